@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal, TypeAlias
 
-from holdfast.runtime.mistakes import AlwaysTrue
 from holdfast.wire import read_error_name
 
 ClosedBy: TypeAlias = Literal["delay", "in_doubt", "pending", "done"]
@@ -85,7 +84,7 @@ class Closure:
 
 
 @dataclass(frozen=True, slots=True)
-class ClosedPage(AlwaysTrue):
+class ClosedPage:
     """One page of closed keys.
 
     Attributes:
@@ -93,8 +92,6 @@ class ClosedPage(AlwaysTrue):
         next: The `after` argument for the next page, or None on the last page.
         raw: The decoded response body.
     """
-
-    _truth_remedy = "test its `closed`"
 
     closed: tuple[Closure, ...]
     next: str | None

@@ -9,7 +9,6 @@ from typing import Any
 
 from holdfast.results.locks import LockInfo, Waiter
 from holdfast.results.records import LateWrite, Record
-from holdfast.runtime.mistakes import AlwaysTrue
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +44,7 @@ class Durations:
 
 
 @dataclass(frozen=True, slots=True)
-class Explanation(AlwaysTrue):
+class Explanation:
     """A diagnosis of why requests wait for a key.
 
     Attributes:
@@ -61,8 +60,6 @@ class Explanation(AlwaysTrue):
         last_end: The event that ended the key's last hold, with its owner and time, if the history has one.
         horizon: The time at which the history begins. None without events, or from an older node.
     """
-
-    _truth_remedy = "call is_locked(key) to see whether the key is held"
 
     lock: LockInfo
     waits_for: tuple[tuple[Waiter, tuple[Blocker, ...]], ...]

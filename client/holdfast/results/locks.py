@@ -119,7 +119,7 @@ class LockInfo(AlwaysTrue):
 
 
 @dataclass(frozen=True, slots=True)
-class LockPage(AlwaysTrue):
+class LockPage:
     """One page of a lock listing.
 
     Attributes:
@@ -127,8 +127,6 @@ class LockPage(AlwaysTrue):
         next: The `after` argument for the next page, or None on the last page.
         raw: The decoded response body.
     """
-
-    _truth_remedy = "test its `locks`"
 
     locks: tuple[LockInfo, ...]
     next: str | None

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from holdfast.runtime.mistakes import AlwaysTrue
 from holdfast.wire import CONTEXT_DONE, MS_PER_SECOND, REASON_FAILED
 
 
@@ -122,7 +121,7 @@ class HistoryGap:
 
 
 @dataclass(frozen=True, slots=True)
-class HistoryPage(AlwaysTrue):
+class HistoryPage:
     """One page of the event history of a key.
 
     Attributes:
@@ -136,8 +135,6 @@ class HistoryPage(AlwaysTrue):
         horizon: The time of `first_revision`, at which the history begins. None without events, or from an older node.
         gaps: The ranges of requested events that the node has lost. They may have included events of this key.
     """
-
-    _truth_remedy = "test its `records`"
 
     key: str
     records: tuple[Record, ...]

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from holdfast.portable import ImportOutcome, PortableRecord
-from holdfast.runtime.mistakes import AlwaysTrue
 from holdfast.wire import VerificationCause
 
 
@@ -31,7 +30,7 @@ class VerificationPeriod:
 
 
 @dataclass(frozen=True, slots=True)
-class RecordPage(AlwaysTrue):
+class RecordPage:
     """One page of the `once` records exported from a store.
 
     Attributes:
@@ -39,8 +38,6 @@ class RecordPage(AlwaysTrue):
         next: The `after` value for the next page, or None at the end.
         floor: An upper bound on the fencing tokens that the store has issued so far.
     """
-
-    _truth_remedy = "test its `records`"
 
     records: list[PortableRecord]
     next: str | None

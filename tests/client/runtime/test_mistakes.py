@@ -121,19 +121,23 @@ class TestUnawaitedCalls:
 class TestObjectsThatAreAlwaysTrue:
     def test_truth_test_warns_at_the_programs_line(self, hf):
         election = hf.election("leader")
-        pages = (hf.list_locks(), hf.closures(), hf.history_page("k"), hf.read_records())
         with election.campaign() as leadership:
-            for each in (
-                election,
-                election.campaign(),
-                leadership,
-                Leadership(),
-                *pages,
-                hf.explain("k"),
-            ):
+            for each in (election, election.campaign(), leadership, Leadership()):
                 with pytest.warns(RuntimeWarning, match="always true") as warned:
                     assert each
                 assert warned[0].filename == __file__
+
+    def test_optional_page_can_be_tested_silently(self, hf, recwarn):
+        assert all(
+            (
+                hf.list_locks(),
+                hf.closures(),
+                hf.history_page("k"),
+                hf.read_records(),
+                hf.explain("k"),
+            )
+        )
+        assert not recwarn.list
 
     def test_lock_that_is_only_tested_warns_at_the_programs_line(self, hf):
         def keep_and_test(make):
