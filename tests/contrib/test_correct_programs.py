@@ -20,6 +20,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import django.test
 import fastapi
+import flask
 import httpx2
 import pytest
 from django.http import JsonResponse
@@ -477,6 +478,26 @@ def django_view(shop):
         )
 
     return get_from_django(shop, view)
+
+
+@program("refused", keys=BOTH_KEYS)
+def flask_request_hooks(shop):
+    app = flask.Flask(__name__)
+    app.add_url_rule("/", "update", lambda: flask.jsonify(shop.work()))
+
+    @app.before_request
+    def acquire():
+        if not shop.hf.acquire_lock(key := shop.key()):
+            return flask.jsonify(False)
+        flask.g.key = key
+        return None
+
+    @app.teardown_request
+    def release(_error):
+        if "key" in flask.g:
+            assert shop.hf.release_lock(flask.g.pop("key"))
+
+    return lambda: app.test_client().get("/").json
 
 
 # -- the test
