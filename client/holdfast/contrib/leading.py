@@ -103,7 +103,7 @@ async def lead(
                     leadership._grant = None  # noqa: SLF001 - as above
             seconds = AFTER_FAILURE_SECONDS
         except LockLost as error:
-            log.warning("leadership lost (%s); campaigning again", error.reason)
+            log.info("leadership lost (%s); campaigning again", error.reason)
         except AlreadyDone as error:
             if (name := error.closed.error) is None:
                 log.info("this process has stopped campaigning: %s", error)
