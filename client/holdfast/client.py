@@ -60,7 +60,7 @@ from holdfast.payments.function import PaymentFunction, PaymentKeywords
 from holdfast.payments.outcomes import Outcome
 from holdfast.runtime import forks
 from holdfast.runtime.durations import Duration
-from holdfast.runtime.functions import find_context_manager_kind, function_name
+from holdfast.runtime.functions import find_wrapped_context_manager_kind, function_name
 from holdfast.runtime.mistakes import (
     LockDecorator,
     begins_when_called,
@@ -348,7 +348,8 @@ class AsyncClient(ClusterCalls):
         def decorate(
             function: Callable[P, Awaitable[R]],
         ) -> Callable[P, Coroutine[Any, Any, Any]]:
-            if find_context_manager_kind(function) == "async":
+            kind = find_wrapped_context_manager_kind(function)
+            if kind == "async" and not inspect.iscoroutinefunction(function):
                 return lock_async_context_manager(
                     function,
                     KeyTemplates(function, templates),

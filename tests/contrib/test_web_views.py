@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import re
 import socket
@@ -60,7 +61,8 @@ class Site:
         source = source.replace("wait=30", f"wait={wait}")
         self.page: dict[str, Any] = {"__name__": "page", "ADDRESS": address, "reports": reports}
         exec(compile(source, PAGE.name, "exec", dont_inherit=True), self.page)  # noqa: S102 - our own page
-        stack.enter_context(self.page["hf"])
+        stack.callback(lambda: asyncio.run(self.page["hf"].aclose()))
+        stack.enter_context(self.page["blocking"])
         stack.enter_context(self.page["workers"])
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         self._port, self._stack = listener.getsockname()[1], stack
@@ -119,7 +121,7 @@ def test_stream_holds_the_lock_to_its_end_while_a_second_request_waits(
     first = site.send()
     signals.wait_for("before row 0")
     second = site.send()
-    block_until(lambda: site.page["hf"].read_lock(KEY).queue_length)
+    block_until(lambda: site.page["blocking"].read_lock(KEY).queue_length)
     signals.say("row 0")
     signals.say("row 1")
     assert first.getresponse().read() == second.getresponse().read() == b"a0\na1\n"

@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import logging
@@ -73,6 +74,7 @@ from holdfast.runtime.docstrings import share_docstring
 from holdfast.runtime.durations import Duration
 from holdfast.runtime.functions import (
     find_context_manager_kind,
+    find_wrapped_context_manager_kind,
     function_name,
     is_coroutine_or_generator,
 )
@@ -244,14 +246,20 @@ class Client(BlockingClusterCalls):
                     f"{function_name(function)} is a coroutine or a generator: its body would run after the lock was released"
                 )
             keys_for = KeyTemplates(function, templates)
+            make_lock = functools.partial(BlockingLock, self, options=options)
             if kind == "blocking":
-                return lock_context_manager(
-                    function, keys_for, lambda keys: BlockingLock(self, keys, options)
-                )
+                return lock_context_manager(function, keys_for, make_lock)
+            may_return_manager = find_wrapped_context_manager_kind(function) == "blocking"
 
             @functools.wraps(function)
             def run(*args: P.args, **kwargs: P.kwargs) -> Any:
-                return run_flow(call_locked(keys_for, options, Call(function, args, kwargs)), self)
+                result = run_flow(
+                    call_locked(keys_for, options, Call(function, args, kwargs)), self
+                )
+                if may_return_manager and isinstance(result, contextlib.ContextDecorator):
+                    manage = lock_context_manager(lambda *_, **__: result, keys_for, make_lock)
+                    return manage(*args, **kwargs)
+                return result
 
             return run
 

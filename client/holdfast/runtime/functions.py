@@ -61,12 +61,13 @@ def is_coroutine_or_generator(function: Callable[..., object]) -> bool:
 
 
 def find_context_manager_kind(function: Callable[..., object]) -> str | None:
-    """Return `"blocking"` if `function` is or wraps a `contextmanager`, `"async"` for an `asynccontextmanager`, or None."""
+    """Return `"blocking"` if `contextmanager` has made `function`, `"async"` if `asynccontextmanager` has, or else None."""
+    return _CONTEXT_MANAGER_KINDS.get(getattr(function, "__code__", None))
 
-    def find_kind(layer: object) -> str | None:
-        return _CONTEXT_MANAGER_KINDS.get(getattr(layer, "__code__", None))
 
-    return find_kind(inspect.unwrap(function, stop=find_kind))
+def find_wrapped_context_manager_kind(function: Callable[..., object]) -> str | None:
+    """Like `find_context_manager_kind`, but also behind other decorators, which may or may not pass the context manager on."""
+    return find_context_manager_kind(inspect.unwrap(function, stop=find_context_manager_kind))
 
 
 _CONTEXT_MANAGER_KINDS: Final[dict[object, str]] = {

@@ -89,7 +89,7 @@ class AcquireRecord:
     hold: ClientHold | None = None
     """The lock, while it is held."""
     end: str | None = None
-    """How the lock has ended: `released`, or the code of its loss."""
+    """How the acquire has ended: `refused`, `released`, or the code of the lock's loss."""
     is_private: bool = False
     """Whether other tasks disregard this record, because it was made for a task on a pool's thread or marks a release."""
 

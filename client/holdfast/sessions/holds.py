@@ -41,9 +41,6 @@ K = TypeVar("K")
 LOST_REMEMBERED_MAX: Final = 100_000
 """The maximum number of lost keys that are kept, so that their `release_lock` does not log the loss again."""
 
-REFUSALS_REMEMBERED_MAX: Final = 1000
-"""The maximum number of refused keys kept for a release whose caller is unknown. A `finally` follows its refusal soon."""
-
 FORGOTTEN_SECONDS: Final = 600.0
 """The age from which a lock that blocks a caller, and whose acquirer has ended, counts as forgotten rather than handed over."""
 
@@ -99,7 +96,7 @@ class HoldRegistry:
         self._by_key: dict[str, dict[int, ClientHold]] = {}
         self._by_holder: dict[object, dict[int, ClientHold]] = {}
         self._lost: dict[str, bool] = {}
-        self._refused_keys: deque[str] = deque(maxlen=REFUSALS_REMEMBERED_MAX)
+        self._refused_keys: deque[str] = deque(maxlen=ownership.REFUSALS_MAX)
         self._warnings: set[str] = set()
         _registries.add(weakref.ref(self, _registries.discard))
 
@@ -154,6 +151,7 @@ class HoldRegistry:
     def note_refusal(self, record: AcquireRecord, caller: object) -> None:
         """Record a failed `acquire_lock` call, so that a later `release_lock` by the refused caller can be recognised."""
         self._refused_keys.append(key := record.key or "")
+        record.end = "refused"
         ownership.remember_request(record, caller)
         hold = self.find_manual_hold(key)
         if hold and hold.measure_seconds_since_request() > FORGOTTEN_SECONDS and _has_ended(hold):
@@ -220,7 +218,7 @@ class HoldRegistry:
                     "`lock.acquire()`, pass the grant to release_lock"
                 )
         last, _ = ownership.find_last_call(self.client, key)
-        if last is not None and last.end is None:
+        if last is not None and last.end in (None, "refused"):
             return REFUSED_CALLER_MESSAGE
         is_suspect = last is None and key in self._refused_keys.copy()
         return RELEASED_BY_REFUSED_MESSAGE if is_suspect else NOT_HELD_MESSAGE

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import itertools
+import math
 import weakref
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
@@ -25,7 +26,11 @@ if TYPE_CHECKING:
     from holdfast.sessions.hold import ClientHold
 
 RECENT_CALLS_MAX: Final = 128
-"""The number of `acquire_lock` calls that a context lists besides those whose lock is still held."""
+"""The number of ended locks of `acquire_lock` that a context lists, and of the calls that are searched for an uncontended key."""
+REFUSALS_MAX: Final = 1_000
+"""The number of refusals that a context lists, and that a client keeps for callers without a context."""
+OPEN_CALLS_MAX: Final = 100_000
+"""The number of unfinished calls that a context lists, as in a large `asyncio.gather`."""
 KEYS_PER_CALLER_MAX: Final = 10_000
 """The number of requested keys that are remembered for one caller outside its context; enough for a large batch."""
 
@@ -69,6 +74,8 @@ def judge_claim(
     if is_task and is_acquirer and asked_at < looked_up_at:
         return "own"
     last, is_complete = find_last_call(granted.client, key)
+    if not is_complete and key in refused_keys.copy():
+        last, _ = find_last_call(granted.client, key, math.inf)
     if is_task and not is_acquirer and (asked_at or (last and last.is_by(caller))):
         return "foreign"
     if is_task and last and last.is_private and (last.end == "released" or not last.is_by(caller)):
@@ -137,15 +144,17 @@ def record_release(granted: AcquireRecord, caller: object) -> None:
         record.is_private, record.end = True, "released"
 
 
-def find_last_call(client: int | None, key: str) -> tuple[AcquireRecord | None, bool]:
-    """Return this context's last recent `acquire_lock` call for `key`, and whether the context has no calls but recent ones."""
+def find_last_call(
+    client: int | None, key: str, calls_max: float = RECENT_CALLS_MAX
+) -> tuple[AcquireRecord | None, bool]:
+    """Return the last `acquire_lock` call for `key` among this context's newest calls, and whether the search was conclusive."""
     calls, record = 0, _latest.get()
-    while record is not None and calls < RECENT_CALLS_MAX:
+    while record is not None and calls < calls_max:
         if record.key == key and client in (record.client, None):
             return record, True
         calls += record.key is not None
         record = record.previous
-    return None, calls < RECENT_CALLS_MAX
+    return None, calls < calls_max
 
 
 def find_newest_record() -> AcquireRecord | None:
@@ -174,10 +183,12 @@ def _is_listed(wanted: AcquireRecord) -> bool:
 
 def _drop_old_records(newest: AcquireRecord) -> None:
     """Unlink the ended acquires behind `newest`, except recent calls. The list may then grow by its own length."""
-    kept, record, calls, size = newest, newest.previous, 0, 0
+    kept, record, size = newest, newest.previous, 0
+    left = {None: OPEN_CALLS_MAX, "refused": REFUSALS_MAX}
     while record is not None:
-        calls += record.key is not None
-        if record.hold is not None or (record.key is not None and calls <= RECENT_CALLS_MAX):
+        if is_call := record.key is not None and record.hold is None:
+            left[record.end] = left.get(record.end, RECENT_CALLS_MAX) - 1
+        if record.hold is not None or (is_call and left[record.end] >= 0):
             kept.previous = record
             kept, size = record, size + 1
         record = record.previous

@@ -4,7 +4,7 @@ import asyncio
 import contextvars
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
-from functools import wraps
+from functools import partial, wraps
 
 import pytest
 
@@ -127,3 +127,22 @@ def test_locked_generator_behind_a_decorator_is_refused_unless_that_decorator_ru
     assert list(decorate(lambda result: (each for each in list(result)))()) == [True]
     with pytest.raises(TypeError, match="after the lock was released"):
         decorate(iter)()
+
+
+async def test_decorator_below_locked_may_enter_the_context_manager_or_pass_it_on(hf, client):
+    @contextmanager
+    def editing():
+        yield hf.is_locked("k")
+
+    def enter():
+        with editing() as is_held:
+            return is_held
+
+    async def enter_async():
+        return enter()
+
+    assert hf.locked("k")(wraps(editing)(enter))() is True
+    with hf.locked("k")(wraps(editing)(partial(editing)))() as is_held:
+        assert is_held
+    assert await client.locked("k")(wraps(asynccontextmanager(enter))(enter_async))() is True
+    assert not hf.is_locked("k")

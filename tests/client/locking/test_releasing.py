@@ -123,7 +123,7 @@ class TestToldWhy:
         assert await client.release_lock("k") is False
         assert ["the hold exceeded max_hold of 5 s" in each for each in caplog.messages] == [True]
         assert await client.release_lock("k") is False
-        assert "never acquired" in caplog.text
+        assert "this client does not hold it" in caplog.text
 
 
 class TestTasks:

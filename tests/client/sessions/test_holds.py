@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import weakref
 from collections import Counter
 
 import pytest
@@ -40,6 +41,7 @@ class Books(HoldRegistry):
 
     def __init__(self) -> None:
         super().__init__()
+        holds._registries.discard(weakref.ref(self))  # other tests must not find these locks
         self.clock = Clock()
         self._last = 0
 

@@ -86,6 +86,30 @@ class TestRepeatedAcquire:
         assert caplog.text == ""
 
 
+@pytest.mark.parametrize("is_gathered", [False, True])
+async def test_child_tasks_release_what_a_large_batch_was_granted_and_nothing_else(
+    holdfast_cluster, is_gathered
+):
+    client, numbers = holdfast_cluster.connect(), range(3 * ownership.RECENT_CALLS_MAX)
+
+    async def run_batch():
+        keys = [f"payments/{number}" for number in (*numbers, *numbers)]
+        calls = map(client.acquire_lock, keys)
+        got = await asyncio.gather(*calls) if is_gathered else [await each for each in calls]
+        return sum(got), keys[len(numbers) :]
+
+    async def release(key):
+        return await client.release_lock(key)
+
+    async def run_careless_batch():
+        count, _ = await run_batch()
+        return count, sum(await asyncio.gather(*(release(f"payments/{each}") for each in numbers)))
+
+    count, repeated = await run_batch()
+    assert await asyncio.create_task(run_careless_batch()) == (0, 0)
+    assert count == sum(await asyncio.gather(*map(release, repeated))) == len(numbers)
+
+
 class TestPoolThreads:
     def test_granted_key_object_releases_on_a_thread_that_was_refused(self, hf, threads, caplog):
         granted, refused = new_key(), new_key()
