@@ -11,11 +11,17 @@ import weakref
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from holdfast.grant import NOT_PICKLABLE_MESSAGE
-from holdfast.runtime.mistakes import ActsWhenUsed, guard_unawaited_calls, refuse_plain_with
+from holdfast.runtime.background import find_running_loop
+from holdfast.runtime.mistakes import (
+    ActsWhenUsed,
+    begins_when_called,
+    guard_unawaited_calls,
+    refuse_plain_with,
+)
 from holdfast.sessions.ownership import is_in_context
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Coroutine
 
     from holdfast.grant import Grant
     from holdfast.locking.core import ClientCore
@@ -116,7 +122,8 @@ class Lock(SharableLock, Generic[G]):
         self._options = options
         self._entries = {}
 
-    async def acquire(self) -> G:
+    @begins_when_called
+    def acquire(self) -> Coroutine[Any, Any, G]:
         """Acquire the lock without a block.
 
         If the lock is lost, the caller is not interrupted: `on_lost` is called and `release` raises `LockLost`.
@@ -127,12 +134,20 @@ class Lock(SharableLock, Generic[G]):
         Raises:
             NotAcquired: The lock was not granted within `wait`.
         """
+        # The caller is noted now, because `asyncio.wait_for` may run the rest in a task of its own.
+        return self._acquire(asyncio.current_task() if find_running_loop() else None)
+
+    async def _acquire(self, caller: object) -> G:
         self._forget_released()
+        caller = caller or asyncio.current_task()
         try:
-            return await self.__aenter__(is_block=False)
+            grant = await self.__aenter__(is_block=False)
         except BaseException:
-            self._note_refusal(asyncio.current_task())
+            self._note_refusal(caller)
             raise
+        if self._refused is not None:
+            self._refused.discard(caller)
+        return grant
 
     async def release(self, *, failed: bool = False) -> None:
         """Release the lock, from any task.

@@ -19,6 +19,7 @@ import asyncio
 import atexit
 import functools
 import logging
+import math
 import threading
 import weakref
 from queue import Empty, SimpleQueue
@@ -84,6 +85,9 @@ class LoopThread:
         self, settings: Settings, ports: Ports, loop: asyncio.AbstractEventLoop
     ) -> None:
         self._loop = loop
+        loop.slow_callback_duration = (
+            math.inf
+        )  # debug mode would report imports and other threads' work
         if type(loop).time is asyncio.BaseEventLoop.time:  # a simulated loop keeps its own clock
             loop.time = BootClock.now  # type: ignore[method-assign]  # freezegun would stop the loop's timers
         self.client: AsyncClient = AsyncClient(settings, ports, make_grant=make_grant_factory(self))
@@ -399,4 +403,6 @@ def _close_all_clients_at_exit() -> None:
         each.stop(max(give_up_at - clock.now(), 0.0))
 
 
+# The first finalizer registers an exit handler that disables all others. Ours must run before it, or sockets would stay open.
+weakref.finalize(_threads, bool).detach()
 atexit.register(_close_all_clients_at_exit)

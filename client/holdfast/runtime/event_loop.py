@@ -155,7 +155,7 @@ class EventLoopBinding:
         held = self._sessions.manual_grants()
         if held:
             log.warning(
-                "the event loop has ended, and %s %s still held: not renewed until the client is used again, and lost in "
+                "the event loop has ended, and %s %s still held: not renewed until a new loop uses the client, and lost in "
                 "%.1f s; where each call has an event loop of its own, take holdfast.connect_sync, which renews on a thread",
                 describe_grants(held),
                 "is" if len(held) == 1 else "are",

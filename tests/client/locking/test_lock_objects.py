@@ -51,6 +51,29 @@ async def test_each_task_that_shares_a_semaphore_object_releases_its_own_permit(
         assert grant.remaining() == 0
 
 
+async def test_waiter_that_was_cancelled_in_its_own_task_cannot_release_a_shared_object(client):
+    lock = client.lock("k", wait=None)
+
+    async def give_up():
+        waiting = asyncio.create_task(lock.acquire())  # as `asyncio.wait_for` does
+        await client.is_locked("k")
+        waiting.cancel()
+        await asyncio.wait([waiting])
+        with pytest.raises(RuntimeError, match="nothing to release"):
+            await lock.release()
+        gave_up.set()
+        await asyncio.create_task(lock.acquire())
+        await lock.release()
+
+    gave_up = asyncio.Event()
+    async with lock as grant, asyncio.timeout(60):
+        other = asyncio.create_task(give_up())
+        await gave_up.wait()
+        assert grant.remaining() > 0
+    await other
+    assert not await client.is_locked("k")
+
+
 def test_late_exit_of_a_lost_block_leaves_the_next_users_lock_alone(hf, holdfast_cluster):
     lock, stalled = hf.lock("k", max_hold=30), contextvars.Context()
     stalled.run(lock.__enter__)

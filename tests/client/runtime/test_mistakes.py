@@ -97,6 +97,16 @@ class TestUnawaitedCalls:
                 await method("k")
                 method.assert_awaited_once_with("k")
 
+    async def test_callbacks_of_a_payment_can_be_async_mocks(self, client):
+        find, book = AsyncMock(return_value=None), AsyncMock()
+
+        @client.payment("payments/{order}", find=find, book=book, resend_for=0)
+        async def collect(order):
+            return holdfast.Paid("charge")
+
+        assert await collect(1) == holdfast.Paid("charge")
+        assert (find.await_count, book.await_count) == (1, 1)
+
     async def test_acquire_lock_and_release_lock_pass_for_coroutine_functions(self, client):
         for method in (client.acquire_lock, client.release_lock):
             assert inspect.iscoroutinefunction(method)

@@ -226,6 +226,13 @@ def test_program_that_never_closes_its_client_exits_silently(address, store, key
     assert (ended.returncode, ended.stderr) == (0, "")
 
 
+def test_program_that_never_closes_its_blocking_client_exits_silently(address, key):
+    program = f"import holdfast\nhf = holdfast.connect_sync({address!r})\nfor _ in range(20):\n    with hf.lock({key!r}): pass"
+    command = [sys.executable, "-X", "dev", "-c", program]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)  # noqa: S603 - our own script
+    assert (ended.returncode, ended.stderr) == (0, "")
+
+
 def test_closing_a_loop_does_not_continue_the_tasks_of_the_application(hf, key):
     steps = []
 
