@@ -69,6 +69,7 @@ from holdfast.runtime.mistakes import (
 )
 from holdfast.sessions.hold import MANUAL, ClientHold
 from holdfast.sessions.holds import log_nothing_released
+from holdfast.sessions.ownership import record_call
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Omitted, Ports, Settings, settings_of
 from holdfast.stores.store_address import SqlEngine, SqlUrl
 
@@ -571,7 +572,8 @@ class AsyncClient(ClusterCalls):
             Unreachable: No node responded in time.
         """
         keys, holder = to_key_tuple(key), self._task_holder()
-        record = self._current_core().holds.begin_manual_acquire(keys[0], holder)
+        holds = self._current_core().holds
+        record = record_call(holds.client, keys[0], holder, holds.find_manual_hold(keys[0]))
         return self._acquire_lock(keys, record, wait, max_hold, holder)
 
     @begins_when_called

@@ -82,7 +82,7 @@ from holdfast.runtime.mistakes import LockDecorator
 from holdfast.runtime.threads import new_caller_local
 from holdfast.sessions import holds
 from holdfast.sessions.hold import MANUAL, ClientHold
-from holdfast.sessions.ownership import record_release, remember_request
+from holdfast.sessions.ownership import record_call, record_release, remember_request
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Omitted, Ports, Settings, settings_of
 from holdfast.stores.store_address import SqlEngine, SqlUrl
 
@@ -352,9 +352,9 @@ class Client(BlockingClusterCalls):
         thread = self._ensure_loop_thread()
         registry, caller = thread.core.holds, self._find_caller()
         keys, holder = to_key_tuple(key), self._thread_holder()
-        record = registry.begin_manual_acquire(keys[0], caller)
+        record = record_call(registry.client, keys[0], caller, registry.find_manual_hold(keys[0]))
         if caller is not holder:
-            remember_request(record, caller)
+            remember_request(registry.client, keys[0], caller)
             if find_running_task() is None:
                 # A thread of a pool is not blocked by the holds of its earlier calls.
                 holder, record.is_private = ThreadHolderIdentity(), True

@@ -33,7 +33,7 @@ from holdfast.options import DEFAULTS
 from holdfast.results.granted import GrantResponse
 from holdfast.runtime.contexts import ThreadHolderIdentity, find_pool_job
 from holdfast.sessions.hold import MANUAL, ClientHold
-from holdfast.sessions.ownership import add_record, find_newest_record
+from holdfast.sessions.ownership import add_record, newest_record
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -143,7 +143,7 @@ class BlockingDriver:
         So a caller shares the identity only of a lock in its own context, and a waiting one only within one job of the pool.
         """
         may_wait = options.wait_seconds > 0 and not options.reentrant
-        found, rest = None, find_newest_record()
+        found, rest = None, newest_record.get()
         while (record := rest) is not None:
             hold, rest = record.hold, record.previous
             if hold is None or record.is_private or record.client != self._holds.client:

@@ -24,14 +24,13 @@ from holdfast.options import AttemptOptions
 from holdfast.results.locks import Holder
 from holdfast.sessions import ownership
 from holdfast.sessions.hold import MANUAL, ClientHold
-from holdfast.sessions.ownership import is_in_context
+from holdfast.sessions.ownership import is_in_context, judge_claim
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from holdfast.options import LockOptions
     from holdfast.sessions.hold import AcquireRecord
-    from holdfast.sessions.ownership import Claim
     from holdfast.settings import Settings
 
 log: logging.Logger = logging.getLogger("holdfast")
@@ -134,17 +133,13 @@ class HoldRegistry:
         if not hold.is_active:  # it was lost meanwhile
             self.unregister(hold)
 
-    def begin_manual_acquire(self, key: str, caller: object) -> AcquireRecord:
-        """Record an `acquire_lock` call in the caller's context."""
-        return ownership.record_call(self.client, key, caller, self.find_manual_hold(key))
-
     def finish_manual_acquire(
         self, hold: ClientHold, record: AcquireRecord, client: object
     ) -> None:
         """Link a lock from `acquire_lock` to its `record`, and to the `client` that it keeps alive."""
         hold.record, record.hold, hold.client = record, hold, client
         if isinstance(hold.caller, asyncio.Task) and not record.is_private:
-            hold.context_token = ownership.mark_context()
+            hold.context_token = ownership.probe.set(None)
         if self._lost:
             self._lost.pop(hold.response.keys[0], None)
 
@@ -152,7 +147,7 @@ class HoldRegistry:
         """Record a failed `acquire_lock` call, so that a later `release_lock` by the refused caller can be recognised."""
         self._refused_keys.append(key := record.key or "")
         record.end = "refused"
-        ownership.remember_request(record, caller)
+        ownership.remember_request(self.client, key, caller)
         hold = self.find_manual_hold(key)
         if hold and hold.measure_seconds_since_request() > FORGOTTEN_SECONDS and _has_ended(hold):
             self.warn_once(FORGOTTEN_MESSAGE, key)
@@ -180,7 +175,8 @@ class HoldRegistry:
     ) -> ClientHold | None:
         """Return the lock on `key` that the caller itself took with `acquire_lock`, or None."""
         hold = self.find_manual_hold(key)
-        return hold if hold and self._judge(hold, key, caller, looked_up_at) == "own" else None
+        claim = hold and judge_claim(hold, key, caller, looked_up_at, self._refused_keys)
+        return hold if claim == "own" else None
 
     def find_hold_to_release(
         self, key: str | Grant, caller: object, looked_up_at: float = math.inf
@@ -192,18 +188,13 @@ class HoldRegistry:
             return found if found in self._holds else "" if is_logged else NOT_HELD_MESSAGE
         if (hold := self.find_manual_hold(key)) is None:
             return self._explain_missing_hold(key)
-        claim = self._judge(hold, key, caller, looked_up_at)
-        if claim in ("own", "handed over"):
+        if judge_claim(hold, key, caller, looked_up_at, self._refused_keys) != "foreign":
             return hold
-        if claim == "unclear":
-            hold.schedule_report()
+        hold.schedule_report()
         return (
             f"{describe_holder(hold.caller)} holds the lock, and the caller's own acquire does not; to release "
             "another caller's lock, call release_lock with its grant"
         )
-
-    def _judge(self, hold: ClientHold, key: str, caller: object, looked_up_at: float) -> Claim:
-        return ownership.judge_claim(hold, key, caller, looked_up_at, self._refused_keys)
 
     def _explain_missing_hold(self, key: str) -> str:
         if self._lost.pop(key, False):

@@ -34,14 +34,15 @@ OPEN_CALLS_MAX: Final = 100_000
 KEYS_PER_CALLER_MAX: Final = 10_000
 """The number of requested keys that are remembered for one caller outside its context; enough for a large batch."""
 
-Claim: TypeAlias = Literal["own", "handed over", "unclear", "foreign"]
+Claim: TypeAlias = Literal["own", "handed over", "foreign"]
 """How a caller relates to a lock. `release_lock` frees it in the first two cases, and `grant_of` returns it in the first."""
 
-
-_latest: Final[contextvars.ContextVar[AcquireRecord | None]] = contextvars.ContextVar(
+newest_record: Final[contextvars.ContextVar[AcquireRecord | None]] = contextvars.ContextVar(
     "holdfast acquire record", default=None
 )
-_probe: Final[contextvars.ContextVar[None]] = contextvars.ContextVar("holdfast context probe")
+"""The head of the current context's list. Walk it with a loop, because an abandoned generator can swallow Ctrl-C."""
+probe: Final[contextvars.ContextVar[None]] = contextvars.ContextVar("holdfast context probe")
+"""A variable that is set only for its token, which the same context accepts, and none of its copies."""
 _requests: Final[
     weakref.WeakKeyDictionary[object, OrderedDict[tuple[int, str], tuple[int, str | None]]]
 ] = weakref.WeakKeyDictionary()
@@ -59,7 +60,7 @@ def judge_claim(
     2. It is another task, and has asked for the key itself: foreign.
     3. The last call for the key in this context got the lock, or repeated the acquirer's request: own.
     4. The key object is that of the granted call, and no refused or earlier call has used it: handed over.
-    5. This context has another call for the key, or only refused calls have used the key object: unclear.
+    5. This context has another call for the key, or only refused calls have used the key object: foreign, to be safe.
     6. Nothing suggests that the caller has ever asked for the key: handed over.
 
     In cases 4 and 6 the lock is the caller's own if the caller is the thread that acquired it.
@@ -73,44 +74,42 @@ def judge_claim(
     asked_at, asked_key = (_requests.get(caller) or {}).get((granted.client, key), (0, None))
     if is_task and is_acquirer and asked_at < looked_up_at:
         return "own"
-    last, is_complete = find_last_call(granted.client, key)
-    if not is_complete and key in refused_keys.copy():
-        last, _ = find_last_call(granted.client, key, math.inf)
+    last, refusals = find_last_call(granted.client, key)
+    if last is None and (asked_at or key in refused_keys.copy()):
+        last, refusals = find_last_call(granted.client, key, math.inf)
     if is_task and not is_acquirer and (asked_at or (last and last.is_by(caller))):
         return "foreign"
     if is_task and last and last.is_private and (last.end == "released" or not last.is_by(caller)):
         last = None
     if last is granted or (last and last.is_by(hold.caller) and _is_listed(granted)):
         return "own"
-    earlier_key = last.key if last else None if is_complete or is_task else asked_key
+    may_have_forgotten = refusals >= REFUSALS_MAX and not is_task
+    earlier_key = last.key if last else asked_key if may_have_forgotten else None
     is_granted_key, is_refused_key = granted.key is key, id(key) in map(id, refused_keys.copy())
     # Python has only one object for each string of one character.
     is_traced = is_granted_key and not is_refused_key and earlier_key is not key and len(key) > 1
     if not is_traced and (earlier_key or (is_refused_key and not is_granted_key)):
-        return "own" if not last and is_acquirer and _is_listed(granted) else "unclear"
+        return "foreign"
     return "own" if is_acquirer else "handed over"
 
 
-def remember_request(record: AcquireRecord, caller: object) -> None:
-    """Remember that `caller` has requested the key of `record`, so that this is known in any context."""
-    if (key := record.key) is not None:
-        requests = _requests.setdefault(caller, OrderedDict())
-        requests.pop((record.client, key), None)
-        requests[record.client, key] = next(moments), key
-        if len(requests) > KEYS_PER_CALLER_MAX:
-            requests.popitem(last=False)
+def remember_request(client: int, key: str, caller: object) -> None:
+    """Remember that `caller` has requested `key`, so that this is known in any context."""
+    requests = _requests.setdefault(caller, OrderedDict())
+    requests.pop((client, key), None)
+    requests[client, key] = next(moments), key
+    if len(requests) > KEYS_PER_CALLER_MAX:
+        requests.popitem(last=False)
 
 
 def add_record(client: int, key: str | None = None, caller: object = None) -> AcquireRecord:
     """List an acquire in the current context. `key` and `caller` are given for `acquire_lock`, and not for a block."""
-    previous = _latest.get()
+    previous = newest_record.get()
     if previous is not None and previous.room <= 0:
         _drop_old_records(previous)
     room = RECENT_CALLS_MAX if previous is None else previous.room - 1
-    record = AcquireRecord(
-        client, key, None if key is None else weakref.ref(caller), previous, room
-    )
-    _latest.set(record)
+    reference = None if key is None else weakref.ref(caller)
+    newest_record.set(record := AcquireRecord(client, key, reference, previous, room))
     return record
 
 
@@ -123,18 +122,13 @@ def record_call(client: int, key: str, caller: object, held: ClientHold | None) 
     record = add_record(client, key, caller)
     if held is not None and held.context_token is not None and held.caller is not caller:
         try:
-            _probe.reset(held.context_token)
+            probe.reset(held.context_token)
         except (ValueError, RuntimeError):  # the lock was acquired in another context
             return record
-        held.context_token = _probe.set(None)
+        held.context_token = probe.set(None)
         if isinstance(held.caller, asyncio.Task) and held.caller.done():
-            _latest.set(record.previous)
+            newest_record.set(record.previous)
     return record
-
-
-def mark_context() -> contextvars.Token[None]:
-    """Return a token that only the current context accepts, and none of its copies."""
-    return _probe.set(None)
 
 
 def record_release(granted: AcquireRecord, caller: object) -> None:
@@ -146,20 +140,16 @@ def record_release(granted: AcquireRecord, caller: object) -> None:
 
 def find_last_call(
     client: int | None, key: str, calls_max: float = RECENT_CALLS_MAX
-) -> tuple[AcquireRecord | None, bool]:
-    """Return the last `acquire_lock` call for `key` among this context's newest calls, and whether the search was conclusive."""
-    calls, record = 0, _latest.get()
+) -> tuple[AcquireRecord | None, int]:
+    """Return the last `acquire_lock` call for `key` among this context's newest calls, and the number of refusals after it."""
+    calls, refusals, record = 0, 0, newest_record.get()
     while record is not None and calls < calls_max:
         if record.key == key and client in (record.client, None):
-            return record, True
+            return record, refusals
         calls += record.key is not None
+        refusals += record.end == "refused"
         record = record.previous
-    return None, calls < calls_max
-
-
-def find_newest_record() -> AcquireRecord | None:
-    """Return the head of the current context's list. Walk it with a loop: an abandoned generator can swallow Ctrl-C."""
-    return _latest.get()
+    return None, refusals
 
 
 def is_in_context(hold: ClientHold) -> bool:
@@ -175,7 +165,7 @@ def is_in_context(hold: ClientHold) -> bool:
 
 
 def _is_listed(wanted: AcquireRecord) -> bool:
-    record = _latest.get()
+    record = newest_record.get()
     while record is not None and record is not wanted:
         record = record.previous
     return record is wanted

@@ -355,6 +355,7 @@ def test_async_and_blocking_clients_accept_on_renewed() -> None:
 
 
 async def test_loss_behind_a_blocked_event_loop_is_logged_once_and_names_that_cause(kit, caplog):
+    caplog.set_level("WARNING", "holdfast")
     client, keys = kit.client(ttl=9.0), [f"payments/{number}" for number in range(150)]
     for key in keys:
         assert await client.acquire_lock(key)
@@ -367,6 +368,7 @@ async def test_loss_behind_a_blocked_event_loop_is_logged_once_and_names_that_ca
 async def test_loss_by_a_partition_or_an_operator_is_logged_once_with_its_cause(
     holdfast_cluster, caplog
 ):
+    caplog.set_level("WARNING", "holdfast")
     client = holdfast_cluster.connect()
     forced = await client.lock("forced").acquire()
     await client.force_release("forced", token=forced.token, reason="stuck", operator="on call")

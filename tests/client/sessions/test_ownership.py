@@ -135,6 +135,25 @@ class TestPoolThreads:
         assert len(errors) == (ending != "grant")
         assert all(KEY in each and "release_lock(grant)" in each for each in errors)
 
+    def test_request_with_a_long_history_releases_on_a_thread_that_refused_another(
+        self, hf, threads
+    ):
+        request = contextvars.Context()
+        for number in range(2 * ownership.RECENT_CALLS_MAX):
+            assert request.run(hf.acquire_lock, f"earlier/{number}")
+        assert request.copy().run(hf.acquire_lock, KEY)
+        assert threads[0](contextvars.Context().run, hf.acquire_lock, KEY) is False
+        assert threads[0](request.copy().run, hf.release_lock, KEY)
+
+    def test_thread_remembers_a_refusal_that_its_context_has_dropped(
+        self, hf, threads, monkeypatch
+    ):
+        monkeypatch.setattr(ownership, "REFUSALS_MAX", 10)
+        assert [hf.acquire_lock(KEY), hf.acquire_lock("other")] == [True, True]
+        keys = [KEY, *["other"] * 3 * ownership.RECENT_CALLS_MAX]
+        assert not any(threads[0](hf.acquire_lock, key) for key in keys)
+        assert threads[0](hf.release_lock, KEY) is False
+
     def test_constant_key_is_released_by_a_thread_that_never_asked(self, hf, threads, caplog):
         assert [each(hf.acquire_lock, KEY) for each in threads] == [True, False]
         assert contextvars.Context().run(hf.release_lock, KEY)
@@ -187,7 +206,7 @@ class TestWaitingOnAReusedThread:
 
 def test_context_lists_a_bounded_number_of_ended_acquires_and_every_held_lock(hf):
     def count_records():
-        count, record = 0, ownership.find_newest_record()
+        count, record = 0, ownership.newest_record.get()
         while record is not None:
             count, record = count + 1, record.previous
         return count
