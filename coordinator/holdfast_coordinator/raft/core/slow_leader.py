@@ -47,8 +47,8 @@ class SlowLeaderTransfer:
         self._sample: tuple[int, float] | None = None
         """The index and send time of the entry whose commit is being timed."""
         self._slowest_commit = self._previous_slowest_commit = self._period_ends_at = 0.0
-        self._has_timed_followers = False
-        """Whether the followers have committed a timed entry without this node."""
+        self._fast_voters: list[str] = []
+        """The voters that last committed a timed entry without this node."""
 
     def discard_sample(self) -> None:
         """Stop timing the current commit, because this node was blocked and could not read the acknowledgements."""
@@ -67,15 +67,12 @@ class SlowLeaderTransfer:
                 self._syncs.latest_seconds or sync_seconds >= sync_history.SLOW_SYNC_SECONDS
             )
             sync_seconds = self._syncs.slow_disk_seconds if is_still_slow else 0.0
-        if not sync_seconds or not self._has_timed_followers:
-            return
         commit_seconds = max(self._slowest_commit, self._previous_slowest_commit)
         may_transfer = now >= self._held_down_until and not self._transfer.is_in_progress
         if may_transfer and sync_seconds > SPEEDUP_MIN * commit_seconds:
             # The target is fixed, because a retry would call a second voter while the first stores its vote, and split the vote.
-            for target in sorted(replica.voter_set.other_voters):
-                match_index = replica.raft.match_index[replica.peers[target]]
-                if match_index >= replica.raft.commit_index and self._transfer.begin(target):
+            for target in self._fast_voters:
+                if self._transfer.begin(target):
                     self._on_transfer_started(target, sync_seconds, commit_seconds)
                     return
 
@@ -91,7 +88,10 @@ class SlowLeaderTransfer:
             if index > raft.commit_index:
                 return
             if raft.commit_index > replica.journal.durable_index:
-                self._has_timed_followers = True
+                matches, voters = raft.match_index, sorted(replica.voter_set.other_voters)
+                self._fast_voters = [
+                    name for name in voters if matches[replica.peers[name]] >= raft.commit_index
+                ]
         last_index = message_filter.last_index(replica.journal)
         self._sample = (last_index, now) if last_index > raft.commit_index else None
 
