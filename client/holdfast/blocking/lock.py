@@ -57,7 +57,7 @@ class BlockingLock(SharableLock, Generic[G]):
         """Acquire the lock without a `with` block, and return its grant."""
         self._forget_released()
         try:
-            return self.__enter__(is_block=False)
+            return self.__enter__(is_block=False)  # type: ignore[call-arg]  # mypy drops the names of special methods
         except BaseException:
             self._note_refusal(self._find_caller())
             raise

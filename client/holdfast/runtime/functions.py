@@ -22,7 +22,7 @@ T = TypeVar("T")
 def signature_of(function: Callable[..., object]) -> inspect.Signature:
     """Return the signature of a user's function or class. Annotations may be forward references or strings."""
     if isinstance(function, getattr(sys.modules.get("unittest.mock"), "AsyncMock", ())):
-        function = function.__call__  # early 3.11 cannot inspect the mock itself
+        function = cast("Any", function).__call__  # early 3.11 cannot inspect the mock itself
     return _inspect_leniently(inspect.signature, function, "annotation_format")
 
 

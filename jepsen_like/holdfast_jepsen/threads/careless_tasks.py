@@ -143,11 +143,10 @@ class _Run:
         }[wrapping]
         if route == "event loop":
             return method(key)
+        job = partial(method, key)
         if route == "to_thread":
-            method = partial(contextvars.copy_context().run, method)
-        return await asyncio.get_running_loop().run_in_executor(
-            self.rng.choice(self.pools), method, key
-        )
+            job = partial(contextvars.copy_context().run, job)
+        return await asyncio.get_running_loop().run_in_executor(self.rng.choice(self.pools), job)
 
     async def run_body(self) -> None:
         self.inside += 1
