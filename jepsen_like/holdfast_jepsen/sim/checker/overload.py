@@ -130,7 +130,8 @@ class OverloadChecker(ClientRequestChecker):
 
     @property
     def _admission(self) -> Admission:
-        return self._libraries[0]._requester.admission
+        # Not `_requester`: the checker also runs on the loops of other processes, and the client would serve those too.
+        return self._libraries[0]._core.requester.admission
 
     def _count_seated(self) -> int:
         admission = self._admission
