@@ -40,11 +40,21 @@ class CoreProvider(Protocol):
 class LockEntry:
     """One use of a lock object, from its acquire to its release. It is the user of its hold."""
 
-    __slots__ = ("cancelling_before", "driver", "has_cancelled", "hold", "is_block", "task")
+    __slots__ = (
+        "cancelling_before",
+        "client",
+        "driver",
+        "has_cancelled",
+        "hold",
+        "is_block",
+        "task",
+    )
 
     hold: ClientHold
     driver: Any
     """The driver of a blocking client."""
+    client: object
+    """An asynchronous client, which must not be garbage-collected while the lock is held."""
     task: asyncio.Task[object]
     cancelling_before: int
 
@@ -169,7 +179,7 @@ class Lock(SharableLock, Generic[G]):
         if task is None:
             raise RuntimeError("a lock is entered in a task")
         entry = LockEntry(is_block=is_block)
-        entry.task = task
+        entry.task, entry.client = task, self._client
         if core.requester.admission.places.free <= 0:
             await core.acquirer.wait_while_crowded()
         entry.hold = await core.acquirer.acquire(

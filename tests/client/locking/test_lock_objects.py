@@ -2,6 +2,8 @@
 
 import asyncio
 import contextvars
+import gc
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial, wraps
@@ -72,6 +74,15 @@ async def test_waiter_that_was_cancelled_in_its_own_task_cannot_release_a_shared
         assert grant.remaining() > 0
     await other
     assert not await client.is_locked("k")
+
+
+async def test_acquired_lock_keeps_its_asynchronous_client_until_the_release(request):
+    client = holdfast.connect("memory://")
+    kept, grant = weakref.ref(client), await client.lock(request.node.name).acquire()
+    del client
+    gc.collect()
+    async with kept() as client:
+        assert await client.release_lock(grant)
 
 
 def test_late_exit_of_a_lost_block_leaves_the_next_users_lock_alone(hf, holdfast_cluster):
