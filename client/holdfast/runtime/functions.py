@@ -95,14 +95,15 @@ class FunctionProxy:
     def __init__(self, function: Callable[..., Any]) -> None:
         self.__wrapped__: Callable[..., Any] = function
         functools.update_wrapper(self, function)
+        self._function = function
 
     @property  # type: ignore[misc]  # `isinstance` reads it, and nothing sets it
     def __class__(self) -> type:
-        return self.__wrapped__.__class__
+        return self._function.__class__
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "__wrapped__"), name)
+        return getattr(object.__getattribute__(self, "_function"), name)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Call the wrapped function."""
-        return self.__wrapped__(*args, **kwargs)
+        return self._function(*args, **kwargs)

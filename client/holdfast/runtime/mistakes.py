@@ -176,6 +176,7 @@ def begins_when_called(method: F) -> F:
     """
     proxy, code = FunctionProxy(method), method.__code__
     vars(proxy)["__code__"] = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
+    del proxy.__wrapped__  # newer versions of `unittest.mock` judge the innermost function
     return cast("F", proxy)
 
 
