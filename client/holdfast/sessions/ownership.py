@@ -71,8 +71,8 @@ def judge_claim(
     if (granted := hold.record) is None:
         return "foreign"  # its acquire has not returned yet
     is_task, is_acquirer = isinstance(caller, asyncio.Task), hold.caller is caller
-    requests = _requests.get(caller)
-    asked_at, asked_key = requests.get((granted.client, key), (0, None)) if requests else (0, None)
+    asked = _requests.get(caller)
+    asked_at, asked_key = asked.get((granted.client, key), (0, None)) if asked else (0, None)
     if is_task and is_acquirer and asked_at < looked_up_at:
         return "own"
     last, refusals = find_last_call(granted.client, key)
