@@ -40,10 +40,10 @@ if TYPE_CHECKING:
 
     from holdfast.connection.requester import FirstTry
     from holdfast.connection.stream.stream_frames import Entry
-    from holdfast.connection.transport import DirectExchange
     from holdfast.locking.core import ClientCore
     from holdfast.options import LockOptions
     from holdfast.sessions.session import Session
+    from holdfast.stores.direct_calls import DirectCalls
     from holdfast.wire import AttemptMark
 
 
@@ -78,7 +78,7 @@ class BlockingDriver:
         self._streams = ThreadStreams(core.requester, core.settings)
         self._endpoint = core.requester.endpoints.current
         self._direct_seconds = min(HEDGE_DELAY_SECONDS, core.settings.timeout)
-        self._store_calls: DirectExchange | None = None
+        self._store_calls: DirectCalls | None = None
         if can_call_directly():
             self._store_calls = getattr(core.requester.transport, "direct_calls", None)
 
@@ -175,9 +175,7 @@ class BlockingDriver:
             return BlockingAcquire(now, context)
         wait = 0.0 if options is DEFAULTS else options.wait_seconds
         entry = session.build_acquire_entry(hold.request_id, keys, wait, context, options)
-        first: GrantResponse | FirstTry | None = None
-        if entry is not None and (sent := self._exchange(entry, now)) is not None:
-            first = _decode_acquire(sent, keys)
+        first = None if entry is None else self._exchange(entry, now, keys)
         if isinstance(first, GrantResponse):
             self._acquirer.create_grant(hold, first, options)
             if session.accept_grant(hold, user) and session.is_healthy():
@@ -276,20 +274,14 @@ class BlockingDriver:
 
     def _try_directly(self, entry: Entry) -> FirstTry | None:
         """Make the first try of a mark, a completion or a release on this thread, like `Requester.try_fast_path`."""
-        if (sent := self._exchange(entry, self._now())) is None:
-            return None
-        response, sent_at, endpoint = sent
-        if response is None:
-            return UnansweredTry(endpoint, sent_at)
-        if is_acknowledgement(response, entry):
-            return ACKNOWLEDGED
-        return decode_outcome(response, None, sent_at, endpoint)
+        return self._exchange(entry, self._now())  # type: ignore[return-value]  # only an acquire gets a grant
 
-    def _exchange(self, entry: Entry, now: float) -> _Sent | None:
-        """Send `entry` from the calling thread, over its WebSocket or to a SQL store. Return None if nothing could be sent."""
+    def _exchange(
+        self, entry: Entry, now: float, keys: tuple[str, ...] = ()
+    ) -> GrantResponse | FirstTry | None:
+        """Send `entry` from the calling thread, over its WebSocket or to a store. Return None if nothing could be sent."""
         if self._store_calls is not None:
-            made = self._store_calls.exchange(entry, self._direct_seconds)
-            return made and (*made, self._endpoint)
+            return self._store_calls.exchange(self._endpoint, entry, self._direct_seconds)
         if (borrowed := self._streams.borrow(now)) is None:
             return None
         slot, stream = borrowed
@@ -299,16 +291,17 @@ class BlockingDriver:
         finally:
             if response is None:
                 stream.close()
-        sent = response, stream.sent_at, stream.parent.endpoint
-        if response is not None:
-            slot.stream = stream
-            if self._requester.hedger.policy.slow_responses:
-                self._requester.hedger.record_fast_path_result(response, sent[1])
-        return sent
-
-
-_Sent = tuple["Entry | None", float, str]
-"""A try on a direct stream: its response if there was one, its send time, and its endpoint."""
+        sent_at, endpoint = stream.sent_at, stream.parent.endpoint
+        if response is None:
+            return UnansweredTry(endpoint, sent_at)
+        slot.stream = stream
+        if self._requester.hedger.policy.slow_responses:
+            self._requester.hedger.record_fast_path_result(response, sent_at)
+        if keys:
+            return decode_acquire_outcome(response, keys, sent_at, endpoint)
+        if is_acknowledgement(response, entry):
+            return ACKNOWLEDGED
+        return decode_outcome(response, None, sent_at, endpoint)
 
 
 def _is_direct(options: LockOptions) -> bool:
@@ -320,10 +313,3 @@ def _undo_acquire(hold: ClientHold) -> None:
     """Release a lock that was granted but never delivered, because its caller was interrupted. Runs on the event loop."""
     hold.give_back()
     hold.session.clean_up(hold)
-
-
-def _decode_acquire(sent: _Sent, keys: tuple[str, ...]) -> GrantResponse | FirstTry:
-    response, sent_at, endpoint = sent
-    if response is None:
-        return UnansweredTry(endpoint, sent_at)
-    return decode_acquire_outcome(response, keys, sent_at, endpoint)

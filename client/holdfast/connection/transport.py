@@ -15,7 +15,6 @@ if TYPE_CHECKING:
 
     from holdfast.connection.endpoints import Endpoints
     from holdfast.protocol.requests import Request
-    from holdfast.protocol.stream_entries import Entry
     from holdfast.results.records import Record
 
 
@@ -90,13 +89,6 @@ class Transport(Protocol):
 
     async def aclose(self) -> None:
         """Close all connections of the transport."""
-
-
-class DirectExchange(Protocol):
-    """The interface through which a blocking caller's thread sends a request directly to a store, bypassing the event loop."""
-
-    def exchange(self, entry: Entry, seconds: float) -> tuple[Entry | None, float] | None:
-        """Send `entry` and return (response, send time), with None for an unknown response. Return None if nothing was executed."""
 
 
 @runtime_checkable

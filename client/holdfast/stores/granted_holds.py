@@ -16,13 +16,14 @@ from __future__ import annotations
 import weakref
 from typing import TYPE_CHECKING, Final
 
-from holdfast.stores.base import Work
+from holdfast.stores.base import DoneResult, Work
+from holdfast.table.operations import Acquire, Cancel, CloseSession, Complete, Release
+from holdfast.table.outcomes import Granted
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from holdfast.table.operations import Attempt
-    from holdfast.table.outcomes import Granted
+    from holdfast.table.operations import Operation
 
 SESSIONS_MAX: Final = 1_000
 """The maximum number of sessions tracked. A client has one, plus one per time-limited hold."""
@@ -39,10 +40,42 @@ _all_sessions: Final = weakref.WeakValueDictionary[str, _SessionHolds]()
 
 
 class GrantedHolds:
-    """A thread-safe record of the locks that a client believes it holds, by session."""
+    """A thread-safe record of the locks that a client believes it holds, by session, and of its running `once` attempts."""
 
     def __init__(self) -> None:
         self._sessions: dict[str, _SessionHolds] = {}
+        self._attempts: dict[int, Work] = {}
+
+    def record_request(self, operation: Operation) -> None:
+        """Stop tracking the holds that `operation` ends. Call this before sending it."""
+        match operation:
+            case Release(session, token) | Complete(session, token):
+                self.forget_token(session, token)
+            case Cancel(session, int(request_id)):
+                self.forget_request(session, request_id)
+            case CloseSession(session):
+                self.forget_session(session)
+
+    def record_success(self, operation: Operation, outcome: object) -> None:
+        """Track the hold and the `once` attempt that `operation` has started, or forget the attempt that it has ended."""
+        match operation:
+            case Release(_, token) | Complete(_, token):
+                self._attempts.pop(token, None)
+            case Acquire(request_id=int(request_id)) if type(outcome) is Granted:
+                self.add(operation.session, request_id, outcome)
+                if (attempt := operation.terms.attempt) is not None:
+                    digest = None if attempt.any_digest else attempt.digest
+                    self._attempts[outcome.token] = Work(attempt.key, digest)
+                    if len(self._attempts) > ATTEMPTS_MAX:
+                        self._attempts.pop(next(iter(self._attempts.copy())), None)
+
+    def build_result(self, operation: Complete) -> DoneResult:
+        """Return the result that `operation` stores, with the key and argument digest of its `once` attempt if it has one.
+
+        An attempt may lock several keys, but only one gets the result. This copy names that key even if the store loses its record.
+        """
+        work = self._attempts.get(operation.token)
+        return DoneResult(operation.result, operation.retain_ms, work)
 
     def add(self, session: str, request_id: int, granted: Granted) -> None:
         """Start tracking a granted lock."""
@@ -77,28 +110,3 @@ class GrantedHolds:
     def filter_unreleased_tokens(self, session: str, missing: Iterable[int]) -> set[int]:
         """Return the tokens in `missing` that the client has not released in the meantime."""
         return set(missing) & self.keys_by_token(session).keys()
-
-
-class RunningAttempts:
-    """The key and argument digest of each running `once` attempt of a client, by token.
-
-    An attempt may lock several keys, but only one gets the result. This copy names that key even if the store loses its record.
-    """
-
-    def __init__(self) -> None:
-        self._work: dict[int, Work] = {}
-
-    def add(self, token: int, attempt: Attempt | None) -> None:
-        """Remember the key and argument digest of a granted `once` attempt under `token`. Do nothing if `attempt` is None."""
-        if attempt is not None:
-            self._work[token] = Work(attempt.key, None if attempt.any_digest else attempt.digest)
-            if len(self._work) > ATTEMPTS_MAX:
-                self.forget(next(iter(self._work.copy())))
-
-    def find(self, token: int) -> Work | None:
-        """Return the key and argument digest of the attempt with this token, or None if the hold is a plain lock."""
-        return self._work.get(token)
-
-    def forget(self, token: int) -> None:
-        """Forget the `once` attempt with this `token`, because its lock has ended."""
-        self._work.pop(token, None)

@@ -7,12 +7,12 @@ attempts and done records. Any other request raises `Unsuitable` before the stor
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
 
 import msgspec
 
 from holdfast import wire
-from holdfast.connection.transport import DirectExchange, NoResponse, Response
+from holdfast.connection.transport import NoResponse, Response
 from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.protocol import bodies, operations, record_calls
 from holdfast.protocol.calls import CALLS_BY_TYPE, WriteCallDefinition, check_field_types
@@ -63,6 +63,7 @@ from holdfast.table.outcomes import Completed, Marked, Resolved, VerificationCha
 if TYPE_CHECKING:
     from holdfast.protocol.requests import Request
     from holdfast.runtime.clock import Clock
+    from holdfast.stores.granted_holds import GrantedHolds
 
 log = logging.getLogger("holdfast")
 
@@ -83,13 +84,19 @@ FULL_STORES_HINT: Final = (
 )
 
 
+class ClientStore(Store, Protocol):
+    """A store with the list of holds that its renewals verify. Its callers keep the list up to date."""
+
+    granted: GrantedHolds
+
+
 class StoreTransport:
     """A transport that executes requests on a SQL or Redis store."""
 
-    def __init__(self, store: Store, clock: Clock) -> None:
+    def __init__(self, store: ClientStore, clock: Clock) -> None:
         self._store = store
         self._records = store if isinstance(store, OnceResultStore) else None
-        self.direct_calls: DirectExchange | None = getattr(store, "direct_calls", None)
+        self.direct_calls = getattr(store, "direct_calls", None)
         self._clock = clock
         self._is_closed = False
 
@@ -101,9 +108,7 @@ class StoreTransport:
         try:
             async with self._clock.timeout(seconds):
                 body = await self._dispatch_request(check_field_types(request))
-        except Refusal as refusal:
-            return Response(refusal.body(), sent_at, endpoint, refusal.code.value)
-        except Problem as problem:
+        except (Refusal, Problem) as problem:
             return problem_response(problem, sent_at, endpoint)
         except TimeoutError as error:
             raise NoResponse(f"{endpoint} did not respond within {seconds:.3g} s") from error
@@ -118,7 +123,9 @@ class StoreTransport:
     async def _dispatch_request(self, request: Request) -> ResponseBody:
         if (call := CALLS_BY_TYPE.get(type(request))) is not None:
             operation = call.operation(request, raise_session_required, LIMITS)
+            self._store.granted.record_request(operation)
             outcome = await self._run_operation(operation)
+            self._store.granted.record_success(operation, outcome)
             return build_outcome_body(call, outcome, is_attempt=is_attempt(operation))
         match request:
             case bodies.ReadLocksBody():
@@ -177,7 +184,7 @@ class StoreTransport:
     async def _complete_hold_with_result(self, operation: Complete) -> Completed:
         store = self._require_result_store(STILL_HELD_MESSAGE)
         keys = operation.keys if isinstance(operation, CompleteKeys) else None
-        done = DoneResult(operation.result, operation.retain_ms)
+        done = self._store.granted.build_result(operation)
         remaining_ms = await store.complete_hold(operation.session, operation.token, done, keys)
         return Completed(operation.token, remaining_ms)
 
@@ -278,8 +285,8 @@ def success_response(body: ResponseBody, sent_at: float, endpoint: str) -> Respo
     )
 
 
-def problem_response(problem: Problem, sent_at: float, endpoint: str) -> Response:
-    """Convert a `Problem` to the error response that a transport returns."""
+def problem_response(problem: Problem | Refusal, sent_at: float, endpoint: str) -> Response:
+    """Convert a `Problem` or a `Refusal` to the error response that a transport returns."""
     return Response(msgspec.to_builtins(problem.body()), sent_at, endpoint, problem.code.value)
 
 

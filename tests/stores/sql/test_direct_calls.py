@@ -11,21 +11,21 @@ import sqlalchemy as sa
 
 import holdfast
 from holdfast.connection.hedging import HedgePolicy
-from holdfast.stores import threads
+from holdfast.connection.requester import ACKNOWLEDGED
+from holdfast.stores import direct_calls, threads
 from holdfast.stores.sql.calls import acquires
-from holdfast.stores.sql.connections import direct_calls
 from holdfast.stores.threads import StoreThreadPool
 from kit.waiting import block_until
 
 
 @pytest.fixture
 def responses(monkeypatch):
-    """The names of the responses of the fast path."""
+    """The type name of each outcome of the fast path, or of the request if it was acknowledged."""
     seen, exchange = [], direct_calls.DirectCalls.exchange
 
-    def record(self, entry, seconds):
-        made = exchange(self, entry, 60.0 if seconds > 0.1 else seconds)
-        seen.append(made and type(made[0]).__name__)
+    def record(self, endpoint, entry, seconds):
+        made = exchange(self, endpoint, entry, 60.0 if seconds > 0.1 else seconds)
+        seen.append(made and type(entry if made is ACKNOWLEDGED else made).__name__)
         return made
 
     monkeypatch.setattr(threads, "has_greenlets", lambda: False)  # other tests import gevent
@@ -95,12 +95,14 @@ def test_payment_gets_its_first_age_and_its_note_on_both_paths(
             collect()
     assert collect() == holdfast.Paid("ch_1")
     assert book.call_count == 2
-    assert ({"GrantEntry", "MarkedEntry"} <= set(responses)) == is_direct
+    assert ({"GrantResponse", "MarkEntry"} <= set(responses)) == is_direct
 
 
 def test_fast_path_gives_the_results_of_the_general_path(hf, responses, monkeypatch):
     fast = play(hf, "fast-path")
-    assert {"GrantEntry", "CompletedEntry", "ReleasedEntry", "ProblemEntry"} <= set(responses)
+    assert {"GrantResponse", "ShortCompleteEntry", "ShortReleaseEntry", "Response"} <= set(
+        responses
+    )
     responses.clear()
     monkeypatch.setattr(StoreThreadPool, "is_ready", False)
     assert play(hf, "slow-path") == fast
@@ -115,7 +117,7 @@ def test_acquire_that_must_wait_keeps_its_place_and_is_granted_on_the_event_loop
     with ThreadPoolExecutor(1) as other:
         with hf.lock("k") as first:
             second = other.submit(wait)
-            block_until(lambda: "NoneType" in responses)
+            block_until(lambda: "UnansweredTry" in responses)
             assert len(hf.read_lock("k").waiters) == 1
         assert second.result() > first.fence
 
@@ -139,7 +141,7 @@ def test_slow_transaction_is_repeated_on_the_event_loop_without_a_second_effect(
     monkeypatch.setattr(StoreThreadPool, "run_blocking", lose_response)
     assert collect("a") == "paid"
     paused = [None] if lost == 1 else []
-    assert responses == ["GrantEntry"] * (lost - 1) + ["NoneType", *paused]
+    assert responses == ["GrantResponse"] * (lost - 1) + ["UnansweredTry", *paused]
     assert (collect("a"), runs) == ("paid", ["a"])
 
 
@@ -170,7 +172,7 @@ def test_interrupted_acquire_strands_no_lock_and_loses_no_other(hf, monkeypatch,
         for each in late:
             each()
         block_until(lambda: not hf.read_lock("k").holders)
-        granted = hf._ensure_loop_thread().client._transport._store._granted
+        granted = hf._ensure_loop_thread().client._transport._store.granted
         assert [list(granted.keys_by_token(each)) for each in granted._sessions] == [[other.token]]
 
 

@@ -111,7 +111,7 @@ class RedisStore:
         # One is reserved for pub/sub.
         self._connection_slots = asyncio.Semaphore(CONNECTIONS_MAX - 1)
         self._has_checked_server = False
-        self._granted = GrantedHolds()
+        self.granted = GrantedHolds()
         self._wakes = WaiterWakeups()
         self._listening: asyncio.Task[None] | None = None
         self._subscribe_attempted = asyncio.Event()
@@ -145,13 +145,13 @@ class RedisStore:
 
     async def renew_session(self, session: str) -> int:
         """Renew a lease and return the milliseconds left, or fail as expired if Redis has lost one of the session's holds."""
-        tokens = list(self._granted.keys_by_token(session))
+        tokens = list(self.granted.keys_by_token(session))
         missing: list[int] = []
         for first in range(0, len(tokens) or 1, HOLDS_PER_SCRIPT):
             found = await self._run_lua("renew", session, *tokens[first : first + HOLDS_PER_SCRIPT])
             missing += map(int, found["missing"])
-        if lost := self._granted.filter_unreleased_tokens(session, missing):
-            self._granted.forget_session(session)
+        if lost := self.granted.filter_unreleased_tokens(session, missing):
+            self.granted.forget_session(session)
             log.warning(
                 "%s has lost %d holds; treating the session as expired", self._shown, len(lost)
             )
@@ -160,7 +160,6 @@ class RedisStore:
 
     async def close_session(self, session: str) -> list[int]:
         """Close a session and return the tokens that were released."""
-        self._granted.forget_session(session)
         return [int(each) for each in (await self._run_lua("close", session))["released"]]
 
     async def acquire(self, request: StoreAcquireRequest) -> Granted:
@@ -208,22 +207,18 @@ class RedisStore:
             left, horizon = int(found["left"]), int(found["horizon"])
             return base.build_grant(request, int(found["token"]), left, previous, horizon)
 
-        granted = await wait_for_grant(
+        return await wait_for_grant(
             request, poll, self._wakes, self._ensure_subscribed, self._clock, self._draw
         )
-        self._granted.add(request.session, request.request_id, granted)
-        return granted
 
     async def release(
         self, session: str, token: int, outcome: str | None = None, error: str | None = None
     ) -> None:
         """Release a hold, recording the outcome of its work if given."""
-        self._granted.forget_token(session, token)
         await self._run_lua("release", session, token, outcome or "")
 
     async def cancel_acquire(self, session: str, request_id: int) -> int | None:
         """Cancel an acquire, and return the token if a hold was released."""
-        self._granted.forget_request(session, request_id)
         released = (await self._run_lua("cancel", session, request_id)).get("released")
         return None if released is None else int(released)
 

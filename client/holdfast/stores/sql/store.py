@@ -14,13 +14,14 @@ import asyncio
 import contextlib
 import logging
 import threading
-from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple, get_args
+from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple, get_args
 
+from holdfast.connection.transport import NotSent
 from holdfast.stores import base
 from holdfast.stores.base import DoneResult, Refusal, Resolution, StoreAcquireRequest
-from holdfast.stores.granted_holds import GrantedHolds, RunningAttempts
+from holdfast.stores.direct_calls import DirectCalls
+from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.sql import obsolete_rows, sweeping
 from holdfast.stores.sql.calls import (
     acquires,
@@ -31,10 +32,11 @@ from holdfast.stores.sql.calls import (
     session_calls,
 )
 from holdfast.stores.sql.connections.database import Database, DiskFull
-from holdfast.stores.sql.connections.direct_calls import DirectCalls
 from holdfast.stores.sql.rows import periods
 from holdfast.stores.threads import StoreThreadPool
+from holdfast.stores.transport import convert_acquire
 from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
+from holdfast.table.operations import Acquire, Complete, MarkAttempt, Release
 from holdfast.wire import Code, Due
 
 if TYPE_CHECKING:
@@ -46,12 +48,7 @@ if TYPE_CHECKING:
     from holdfast.protocol.views import LockState, PeriodsView, RecordPageView
     from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import StoreAddress
-    from holdfast.table.operations import (
-        ImportRecords,
-        MarkAttempt,
-        ReleaseOutcome,
-        SetVerification,
-    )
+    from holdfast.table.operations import ImportRecords, Operation, ReleaseOutcome, SetVerification
     from holdfast.table.outcomes import ClosedBy, ClosedView, Granted, Imported
 
 log = logging.getLogger("holdfast")
@@ -89,11 +86,8 @@ class SqlStore:
         self._pools = threading.Lock()
         self._notify_closed: Callable[[], object] = lambda: None
         self._marking: asyncio.Future[None] | None = None
-        self._granted = GrantedHolds()
-        self._attempts = RunningAttempts()
-        self.direct_calls = DirectCalls(
-            self._transact, self._work, self._granted, self._attempts, clock
-        )
+        self.granted = GrantedHolds()
+        self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)
         self._wakes = WaiterWakeups()
         self._listener = self._database.create_listener(self._wakes, clock)
 
@@ -111,9 +105,9 @@ class SqlStore:
         def work(connection: Connection) -> int | None:
             left_ms = session_calls.renew_session(connection, session)
             missing = session_calls.find_lost_holds(
-                connection, session, self._granted.keys_by_token(session)
+                connection, session, self.granted.keys_by_token(session)
             )
-            if not self._granted.filter_unreleased_tokens(session, missing):
+            if not self.granted.filter_unreleased_tokens(session, missing):
                 return left_ms
             session_calls.expire_session(connection, session)
             return None
@@ -124,7 +118,7 @@ class SqlStore:
                 log.warning("%s has lost a lock that it had granted", self._shown)
                 raise base.session_gone_refusal("expired")
         except Refusal:
-            self._granted.forget_session(session)
+            self.granted.forget_session(session)
             raise
         except asyncio.CancelledError:  # it has timed out, so the next try needs a new connection
             self._database.watchdog.close_idle_connections()
@@ -134,7 +128,6 @@ class SqlStore:
 
     async def close_session(self, session: str) -> list[int]:
         """Close a session and return the tokens that were released."""
-        self._granted.forget_session(session)
         return await self._write_txn(session_calls.close_session, session)
 
     async def acquire(self, request: StoreAcquireRequest) -> Granted:
@@ -158,8 +151,6 @@ class SqlStore:
         granted = await wait_for_grant(
             request, poll, self._wakes, self._ensure_listening, self._clock, self._draw
         )
-        self._granted.add(request.session, request.request_id, granted)
-        self._attempts.add(granted.token, request.attempt)
         self._sweeper.start_if_due()
         return granted
 
@@ -171,8 +162,6 @@ class SqlStore:
         error: str | None = None,
     ) -> None:
         """Release a hold, recording the outcome of its work and the class of its error if given."""
-        self._granted.forget_token(session, token)
-        self._attempts.forget(token)
         await self._write_txn(endings.release_hold, session, token, outcome, error)
 
     async def mark_attempt(self, operation: MarkAttempt) -> None:
@@ -183,11 +172,7 @@ class SqlStore:
         self, session: str, token: int, done: DoneResult, keys: Sequence[str] | None
     ) -> int:
         """End a hold, store its result, and return the remaining retention in milliseconds."""
-        self._granted.forget_token(session, token)
-        done = replace(done, work=self._attempts.find(token))
-        left_ms = await self._write_txn(endings.complete_hold, session, token, done, keys)
-        self._attempts.forget(token)
-        return left_ms
+        return await self._write_txn(endings.complete_hold, session, token, done, keys)
 
     async def resolve_closed_key(
         self, key: str, token: int, done: DoneResult | None, new_idempotency_key: bool = False
@@ -244,7 +229,6 @@ class SqlStore:
 
     async def cancel_acquire(self, session: str, request_id: int) -> int | None:
         """Cancel an acquire, and return the token if a hold was released."""
-        self._granted.forget_request(session, request_id)
         return await self._write_txn(acquires.cancel_acquire, session, request_id)
 
     async def read_lock(self, key: str) -> LockState:
@@ -278,6 +262,25 @@ class SqlStore:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_SECONDS):
                 await ended.wait()
+
+    def _run_directly(self, operation: Operation, seconds: float) -> object:
+        """Run a transaction for `DirectCalls`, on a pool thread: no signal handler may run while rows or the file are locked."""
+        work: tuple[Any, ...] = ()
+        match operation:
+            case Acquire() if request := convert_acquire(operation):
+                work = acquires.acquire, request, True
+            case Release(session, token):
+                work = endings.release_hold, session, token
+            case Complete(session, token):
+                done = self.granted.build_result(operation)
+                work = endings.complete_hold, session, token, done, None
+            case MarkAttempt():
+                work = endings.mark_attempt, operation
+        if not (work and self._work.is_ready):
+            return NotSent("the event loop must run this call")
+        transaction = partial(self._transact, *work, keeps_connection=True)
+        outcome = self._work.run_blocking(transaction, seconds)
+        return NotSent(outcome.detail) if isinstance(outcome, DiskFull) else outcome
 
     async def _ensure_listening(self) -> bool:
         return self._listener is not None and await self._listener.ensure_listening()

@@ -9,11 +9,15 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
 from holdfast.blocking import driver
 from holdfast.connection.admission import NEW, Admission
 from holdfast.connection.requester import FinalResponse, Requester
+from holdfast.connection.transport import UnansweredTry
 from holdfast.locking import core
 from holdfast.locking.turn import AcquireTurn
+from holdfast.results.granted import GrantResponse
 from holdfast.sessions import session
 from holdfast.sessions.known_cluster import KnownCluster
 from holdfast.sessions.pool import SessionPool
@@ -27,7 +31,6 @@ if TYPE_CHECKING:
     from holdfast.connection.stream.stream_frames import Entry
     from holdfast.connection.transport import Response
 
-_decode_acquire = driver._decode_acquire
 _end_turn = AcquireTurn.end
 _send = SessionPool._send
 _exchange = driver.BlockingDriver._exchange
@@ -40,13 +43,18 @@ async def _conclude_without_open_tries(
     return FinalResponse(response, tries.state.may_have_acted)
 
 
-def _forget_unanswered_acquire(sent: Any, keys: tuple[str, ...]) -> object:
-    return None if sent[0] is None else _decode_acquire(sent, keys)
+def _forget_unanswered_acquire(
+    self: driver.BlockingDriver, entry: Entry, now: float, keys: tuple[str, ...] = ()
+) -> object:
+    first = _exchange(self, entry, now, keys)
+    return None if keys and isinstance(first, UnansweredTry) else first
 
 
-def _exchange_and_restart_lease(self: driver.BlockingDriver, entry: Entry, now: float) -> object:
-    sent = _exchange(self, entry, now)
-    return sent and (sent[0], self._now(), sent[2])
+def _exchange_and_restart_lease(self: driver.BlockingDriver, *arguments: Any) -> object:
+    first = _exchange(self, *arguments)
+    if isinstance(first, GrantResponse):
+        return msgspec.structs.replace(first, sent_at=self._now())
+    return first
 
 
 async def _send_and_forget_other_tries(pool: SessionPool, request: Any) -> FinalResponse:
@@ -64,7 +72,7 @@ CLIENT_MUTANTS: Final = (
     AttributeMutant("settles-open-requests", "a client settles request ids whose outcome it does not know",
            RequestIdAllocator, "settled_before", lambda _, request_id: request_id - 1, "hedged-locks"),
     AttributeMutant("direct-try-forgotten", "the event loop forgets the unanswered try of a direct stream",
-           driver, "_decode_acquire", _forget_unanswered_acquire, "blocking-threads"),
+           driver.BlockingDriver, "_exchange", _forget_unanswered_acquire, "blocking-threads"),
     AttributeMutant("direct-lease-from-receipt", "a lease counts from the response on a direct stream",
            driver.BlockingDriver, "_exchange", _exchange_and_restart_lease, "blocking-threads"),
     AttributeMutant("cluster-forgotten", "a client does not remember its cluster",

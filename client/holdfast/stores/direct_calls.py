@@ -1,0 +1,92 @@
+"""The fast path of a blocking client on a store: the calling thread makes the first try of a request without the event loop.
+
+`blocking/driver.py` uses it in place of a cluster connection. It validates a request and runs it as the store's transport would.
+Waiting, retries and errors other than refusals are left to the event loop, which repeats the request under the same id.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import astuple
+
+from holdfast.connection.requester import ACKNOWLEDGED
+from holdfast.connection.transport import NotSent, UnansweredTry
+from holdfast.errors import Unsuitable
+from holdfast.protocol import bodies
+from holdfast.protocol import stream_entries as entries
+from holdfast.protocol.calls import CALLS_BY_TYPE
+from holdfast.protocol.problems import Problem
+from holdfast.results.granted import GrantResponse, build_grant_response
+from holdfast.stores.base import Refusal
+from holdfast.stores.transport import LIMITS, problem_response, raise_session_required
+from holdfast.table.operations import Acquire, Operation
+from holdfast.table.outcomes import Granted
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast.connection.requester import FirstTry
+    from holdfast.runtime.clock import Clock
+    from holdfast.stores.granted_holds import GrantedHolds
+
+log = logging.getLogger("holdfast")
+
+PAUSE_SECONDS: Final = 5.0
+"""How long the fast path stays off after a failure. On a slow store each call would time out and run twice."""
+
+_REQUEST_TYPES: Final[dict[type[entries.Entry], Any]] = {
+    entries.ShortAcquireEntry: bodies.AcquireBody,
+    entries.AcquireEntry: bodies.AcquireBody,
+    entries.ShortReleaseEntry: bodies.ReleaseBody,
+    entries.ShortCompleteEntry: bodies.CompleteBody,
+    entries.MarkEntry: bodies.MarkBody,
+}
+"""The request type of each entry that the fast path knows. A new field comes in a subclass, and so takes the general path."""
+
+
+class DirectCalls:
+    """Runs the first try of an acquire, a release, a completion or a mark for a blocking client's calling thread."""
+
+    def __init__(
+        self, run: Callable[[Operation, float], object], granted: GrantedHolds, clock: Clock
+    ) -> None:
+        """`run(operation, seconds)` blocks for at most `seconds`, and returns the store's result or error.
+
+        It returns `NotSent` for an operation that it leaves to the event loop, and raises only what interrupts the caller.
+        """
+        self._run = run
+        self._granted = granted
+        self._now = clock.now
+        self._paused_until = -math.inf
+
+    def exchange(
+        self, endpoint: str, entry: entries.Entry, seconds: float
+    ) -> GrantResponse | FirstTry | None:
+        """Run the request `entry` and return its outcome, or None if it had no effect and the event loop must run it."""
+        sent_at = self._now()
+        if sent_at < self._paused_until or (kind := _REQUEST_TYPES.get(type(entry))) is None:
+            return None
+        request = entries.ENTRY_TYPES[kind](*astuple(entry))
+        try:
+            operation = CALLS_BY_TYPE[kind].operation(request, raise_session_required, LIMITS)
+        except (Problem, UnicodeError):
+            return None  # the general path names the field
+        self._granted.record_request(operation)
+        outcome = self._run(operation, seconds)
+        if isinstance(outcome, BaseException):
+            if isinstance(outcome, NotSent | Unsuitable):
+                return None
+            if isinstance(outcome, Refusal | Problem):
+                return problem_response(outcome, sent_at, endpoint)
+            log.debug("repeating a call on the event loop after %r", outcome)
+            self._paused_until = self._now() + PAUSE_SECONDS
+            return UnansweredTry(endpoint, sent_at)
+        self._granted.record_success(operation, outcome)
+        if type(outcome) is Granted:
+            return build_grant_response(sent_at, outcome, outcome.keys, outcome.mode, outcome.limit)
+        if type(operation) is Acquire:  # it waits in a queue
+            return UnansweredTry(endpoint, sent_at)
+        return ACKNOWLEDGED
