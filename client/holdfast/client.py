@@ -16,7 +16,7 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, cast, overload
 
 from holdfast.async_grant import new_grant
-from holdfast.connection.http import Encoding
+from holdfast.connection.transport import Encoding
 from holdfast.election import Election
 from holdfast.errors import NotAcquired
 from holdfast.exits import is_work_failure
@@ -35,18 +35,6 @@ from holdfast.locking.decorator import (
     warn_if_in_doubt,
 )
 from holdfast.locking.flows import Call, run_flow
-from holdfast.once import (
-    CLIENT_ATTRIBUTE,
-    ONCE_ATTRIBUTE,
-    OnceFunction,
-    OnceKeywords,
-    check_store_and_key,
-    find_once_function,
-)
-from holdfast.once.collisions import warn_of_shared_template
-from holdfast.once.passes import TaskDriver, link_async_client
-from holdfast.once.reconcile import ReconcileKeywords, bind_functions, parse_options
-from holdfast.once.scheduler import Scheduler
 from holdfast.options import (
     DEFAULTS,
     HoldKeywords,
@@ -56,8 +44,6 @@ from holdfast.options import (
     lock_options,
     manual_lock_options,
 )
-from holdfast.payments.function import PaymentFunction, PaymentKeywords
-from holdfast.payments.outcomes import Outcome
 from holdfast.runtime import forks
 from holdfast.runtime.durations import Duration
 from holdfast.runtime.functions import find_wrapped_context_manager_kind, function_name
@@ -83,7 +69,10 @@ if TYPE_CHECKING:
     from holdfast.fencing import Stale
     from holdfast.grant import Grant
     from holdfast.locking.flows import Flow
-    from holdfast.once import NotDone
+    from holdfast.once import NotDone, OnceFunction, OnceKeywords
+    from holdfast.once.reconcile import ReconcileKeywords
+    from holdfast.payments.function import PaymentKeywords
+    from holdfast.payments.outcomes import Outcome
     from holdfast.results.reconciliation import Reconciliation
     from holdfast.sessions.hold import AcquireRecord
 
@@ -405,6 +394,8 @@ class AsyncClient(ClusterCalls):
             TypeError: The function or an option has the wrong type.
             ValueError: A template or an option is invalid.
         """
+        from holdfast.once import OnceFunction
+
         return self._build_once_decorator(key, OnceFunction, keywords)
 
     def payment(
@@ -441,12 +432,17 @@ class AsyncClient(ClusterCalls):
             TypeError: The function or an option has the wrong type.
             ValueError: A template or an option is invalid.
         """
+        from holdfast.payments.function import PaymentFunction
+
         options = {"find": find, "book": book, "resend_for": resend_for, **keywords}
         return self._build_once_decorator(key, PaymentFunction, options)
 
     def _build_once_decorator(
         self, key: str, kind: type[OnceFunction], keywords: Any
     ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
+        from holdfast.once import CLIENT_ATTRIBUTE, ONCE_ATTRIBUTE, check_store_and_key
+        from holdfast.once.collisions import warn_of_shared_template
+
         check_store_and_key(self._settings, key)
 
         def decorate(function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
@@ -490,6 +486,8 @@ class AsyncClient(ClusterCalls):
             TypeError: The function is neither a `once` function with `recover` nor a payment handler with `find`.
             Unsuitable: The store is Redis, or a cluster below format level 8.
         """
+        from holdfast.once import find_once_function
+
         once, leading = find_once_function(function, is_async=True)
         await once.transaction.warn_of_blocking_caller()
         await self._current_core().acquirer.wait_while_crowded()
@@ -533,6 +531,10 @@ class AsyncClient(ClusterCalls):
             UnknownOutcome: No node responded in time, and the last key may or may not have been settled.
             Unsuitable: The store is Redis, or a cluster below format level 8.
         """
+        from holdfast.once.passes import TaskDriver, link_async_client
+        from holdfast.once.reconcile import bind_functions, parse_options
+        from holdfast.once.scheduler import Scheduler
+
         options, clock = parse_options(keywords), self._ports.clock
         scheduler = Scheduler({self: bind_functions(functions, is_async=True)}, options)
         driver = TaskDriver(scheduler, {self: link_async_client(self, scheduler, clock)}, clock)

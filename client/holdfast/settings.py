@@ -16,8 +16,8 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast.connection.credentials import credentials_from_environment, tls_context
-from holdfast.connection.http import Encoding, parse_endpoints
-from holdfast.connection.transport import Transport
+from holdfast.connection.endpoints import parse_endpoints
+from holdfast.connection.transport import Encoding, Transport
 from holdfast.options import check_ttl, is_number
 from holdfast.protocol.bearer import find_bearer_token_error
 from holdfast.reading.small_files import read_env_variable

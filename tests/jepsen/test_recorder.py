@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.connection.http import response_from_http
+from holdfast.connection.error_responses import response_from_http
 from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.protocol.requests import Request
 from holdfast_jepsen.checker import linearizability, ordering

@@ -12,8 +12,7 @@ import msgspec
 import pytest
 
 from holdfast.cli.cluster.status_watch import format_status_line
-from holdfast.connection.error_responses import error_from_response
-from holdfast.connection.http import response_from_http
+from holdfast.connection.error_responses import error_from_response, response_from_http
 from holdfast.errors import NotAllowed
 from holdfast.health.cluster_poll import ClusterPoll
 from holdfast.health.diagnosis import diagnose

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import importlib
 import inspect
 import logging
 import threading
@@ -43,19 +44,6 @@ from holdfast.locking.decorator import (
     warn_if_in_doubt,
 )
 from holdfast.locking.flows import Call
-from holdfast.once import (
-    CLIENT_ATTRIBUTE,
-    ONCE_ATTRIBUTE,
-    OnceFunction,
-    OnceKeywords,
-    check_store_and_key,
-    find_once_function,
-)
-from holdfast.once.collisions import warn_of_shared_template
-from holdfast.once.heartbeat import HeartbeatWriter
-from holdfast.once.passes import list_open_keys, run_in_threads, run_turn_in_thread
-from holdfast.once.reconcile import ReconcileKeywords, bind_functions, parse_options
-from holdfast.once.scheduler import Scheduler, Turn
 from holdfast.options import (
     DEFAULTS,
     HoldKeywords,
@@ -65,8 +53,6 @@ from holdfast.options import (
     lock_options,
     manual_lock_options,
 )
-from holdfast.payments.function import PaymentFunction, PaymentKeywords
-from holdfast.payments.outcomes import Outcome
 from holdfast.runtime import forks
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.contexts import ThreadHolderIdentity
@@ -93,11 +79,14 @@ if TYPE_CHECKING:
 
     from holdfast.async_grant import SharedGrant
     from holdfast.blocking.grant import BlockingGrant
-    from holdfast.connection.http import Encoding
+    from holdfast.connection.transport import Encoding
     from holdfast.fencing import Stale
     from holdfast.grant import Grant
     from holdfast.locking.flows import Flow
-    from holdfast.once import NotDone
+    from holdfast.once import NotDone, OnceFunction, OnceKeywords
+    from holdfast.once.reconcile import ReconcileKeywords
+    from holdfast.payments.function import PaymentKeywords
+    from holdfast.payments.outcomes import Outcome
     from holdfast.results.reconciliation import Reconciliation
 
 log: logging.Logger = logging.getLogger("holdfast")
@@ -155,6 +144,8 @@ class Client(BlockingClusterCalls):
         self._starting = threading.RLock()
         self._local = threading.local()
         forks.register_for_fork_reset(self)
+        if settings.store is None:  # now, because the first call may come from a signal handler
+            importlib.import_module("holdfast.connection.stream.stream_transport")
 
     @overload
     def lock(
@@ -273,6 +264,8 @@ class Client(BlockingClusterCalls):
 
         An `async def` raises `TypeError`; it needs a client from `holdfast.connect`.
         """
+        from holdfast.once import OnceFunction
+
         return self._build_once_decorator(key, OnceFunction, keywords)
 
     @share_docstring(AsyncClient.payment)
@@ -286,12 +279,17 @@ class Client(BlockingClusterCalls):
         **keywords: Unpack[PaymentKeywords],
     ) -> Callable[[Callable[P, Outcome]], Callable[P, Outcome]]:
         """Decorate a blocking function that sends a payment, so that money moves once for each key and each outcome is booked."""
+        from holdfast.payments.function import PaymentFunction
+
         options = {"find": find, "book": book, "resend_for": resend_for, **keywords}
         return self._build_once_decorator(key, PaymentFunction, options)
 
     def _build_once_decorator(
         self, key: str, kind: type[OnceFunction], keywords: Any
     ) -> Callable[[Callable[P, R]], Callable[P, R]]:
+        from holdfast.once import CLIENT_ATTRIBUTE, ONCE_ATTRIBUTE, check_store_and_key
+        from holdfast.once.collisions import warn_of_shared_template
+
         check_store_and_key(self._settings, key)
 
         def decorate(function: Callable[P, R]) -> Callable[P, R]:
@@ -317,6 +315,8 @@ class Client(BlockingClusterCalls):
     @share_docstring(AsyncClient.settle)
     def settle(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R | NotDone:
         """Call a `once` function's `recover` callback under its locks, and store the result. The function's body never runs."""
+        from holdfast.once import find_once_function
+
         once, leading = find_once_function(function, is_async=False)
         with once.begin_call((*leading, *args), kwargs, self, is_settling=True) as flow:
             result: R | NotDone = run_flow(flow, self)
@@ -327,6 +327,11 @@ class Client(BlockingClusterCalls):
         self, *functions: Callable[..., object], **keywords: Unpack[ReconcileKeywords]
     ) -> Reconciliation:
         """Settle the in-doubt and overdue pending keys of the given `once` functions: call `recover` and store each result."""
+        from holdfast.once.heartbeat import HeartbeatWriter
+        from holdfast.once.passes import list_open_keys, run_in_threads, run_turn_in_thread
+        from holdfast.once.reconcile import bind_functions, parse_options
+        from holdfast.once.scheduler import Scheduler, Turn
+
         options = parse_options(keywords)
         scheduler = Scheduler({self: bind_functions(functions, is_async=False)}, options)
         thread = self._ensure_loop_thread()

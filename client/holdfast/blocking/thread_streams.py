@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
-from holdfast.connection.stream.stream_transport import StreamTransport
 from holdfast.runtime.signals import is_from_signal_handler
 from holdfast.runtime.threads import is_patched_by_gevent
 
@@ -63,10 +62,12 @@ class ThreadStreams:
     def __init__(self, requester: Requester, settings: Settings) -> None:
         self._requester = requester
         self._settings = settings
-        transport = requester.transport
         self._parents: dict[str, StreamConnection] = {}
-        if can_call_directly() and isinstance(transport, StreamTransport):
-            self._parents = transport.connections
+        if settings.store is None and can_call_directly():
+            from holdfast.connection.stream.stream_transport import StreamTransport
+
+            if isinstance(requester.transport, StreamTransport):
+                self._parents = requester.transport.connections
         self._local = threading.local()
         self._entitled: weakref.WeakSet[StreamSlot] = weakref.WeakSet()
         """The slots of the living threads that may have a stream."""

@@ -1,4 +1,4 @@
-"""The list of cluster addresses, with failover and discovery of new members."""
+"""The list of cluster addresses: its parsing, failover, and discovery of new members."""
 
 from __future__ import annotations
 
@@ -87,3 +87,32 @@ class Endpoints:
     def switch_to(self, endpoint: str) -> None:
         """Send requests to `endpoint` until it fails."""
         self.current = endpoint
+
+
+def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
+    """Parse a comma-separated string or a sequence of addresses into base URLs without a trailing slash.
+
+    A console URL (`http://a:7601/ui/`) stands for its node. Raises `ValueError` for an empty list, a scheme other than http
+    or https, or a separator other than a comma.
+    """
+    parts = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
+    found: list[str] = []
+    for part in (each.strip().rstrip("/") for each in parts):
+        if not part:
+            continue
+        address = part if "://" in part else f"http://{part}"
+        scheme, _, rest = address.partition("://")
+        if scheme not in ("http", "https") or not rest:
+            raise ValueError(
+                f"an endpoint must be http://host:port or https://host:port, not {part!r}"
+            )
+        if ";" in part or len(part.split()) > 1:
+            raise ValueError(f"invalid endpoint {part!r}: endpoints must be separated by commas")
+        host, _, path = rest.partition("/")
+        if path.partition("#")[0].strip("/") == "ui":
+            address = f"{scheme}://{host}"
+        if address not in found:
+            found.append(address)
+    if not found:
+        raise ValueError("no endpoint was given; for example http://127.0.0.1:7601")
+    return tuple(found)

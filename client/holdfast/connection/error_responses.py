@@ -5,9 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import errors, wire
-from holdfast.connection.transport import (
-    Response,
-)
+from holdfast.connection.transport import Response
 from holdfast.keys.key_validation import describe_keys
 from holdfast.protocol.decoding import decode_problem
 from holdfast.results.records import ms_to_seconds
@@ -18,6 +16,16 @@ if TYPE_CHECKING:
 
 
 _STATUS_BY_CODE: Final[Mapping[Any, int]] = wire.HTTP_STATUS
+
+
+def response_from_http(
+    status: int, body: Mapping[str, Any], sent_at: float, endpoint: str
+) -> Response:
+    """Convert an HTTP status and body to a `Response`. An error keeps its status for `Refused.status`."""
+    if status < 300:
+        return Response(body, sent_at, endpoint)
+    code = decode_problem(body).code or f"http_{status}"
+    return Response({**body, "status": status}, sent_at, endpoint, code)
 
 
 def http_status_of_error(response: Response) -> int:

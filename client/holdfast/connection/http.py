@@ -1,4 +1,4 @@
-"""The HTTP transport and the parsing of node addresses.
+"""The HTTP transport.
 
 This module maps typed requests to methods and paths, and status codes to responses. Retries are in `requester.py`.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ssl
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
 import aiohttp
@@ -17,27 +17,20 @@ import msgspec
 from holdfast import wire
 from holdfast.connection import connect_errors
 from holdfast.connection.credentials import build_authorization
-from holdfast.connection.error_responses import error_from_response
+from holdfast.connection.error_responses import error_from_response, response_from_http
 from holdfast.connection.resolver import Resolver
 from holdfast.connection.sse_feed import SseFeed
-from holdfast.connection.transport import (
-    NoResponse,
-    NotSent,
-    Response,
-)
+from holdfast.connection.transport import Encoding, NoResponse, NotSent, Response
 from holdfast.errors import ClientClosed
 from holdfast.protocol import bodies
-from holdfast.protocol.decoding import decode_problem
 from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request, request_fields
 from holdfast.protocol.routes import PATHS
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Mapping
 
     from holdfast.connection.transport import ByteStream, EventFeed
     from holdfast.runtime.clock import Clock
-
-Encoding = Literal["json", "msgpack"]
 
 CONNECT_SECONDS_MAX: Final = 2.0
 """The TCP connect timeout. A host that is down never responds, and another endpoint may be available."""
@@ -73,35 +66,6 @@ _POOL_BY_REQUEST: Final[dict[type[Request], PoolKind]] = {
 }
 
 PROBLEM_BYTES_MAX: Final = 64 * 1024
-
-
-def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
-    """Parse a comma-separated string or a sequence of addresses into base URLs without a trailing slash.
-
-    A console URL (`http://a:7601/ui/`) stands for its node. Raises `ValueError` for an empty list, a scheme other than http
-    or https, or a separator other than a comma.
-    """
-    parts = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
-    found: list[str] = []
-    for part in (each.strip().rstrip("/") for each in parts):
-        if not part:
-            continue
-        address = part if "://" in part else f"http://{part}"
-        scheme, _, rest = address.partition("://")
-        if scheme not in ("http", "https") or not rest:
-            raise ValueError(
-                f"an endpoint must be http://host:port or https://host:port, not {part!r}"
-            )
-        if ";" in part or len(part.split()) > 1:
-            raise ValueError(f"invalid endpoint {part!r}: endpoints must be separated by commas")
-        host, _, path = rest.partition("/")
-        if path.partition("#")[0].strip("/") == "ui":
-            address = f"{scheme}://{host}"
-        if address not in found:
-            found.append(address)
-    if not found:
-        raise ValueError("no endpoint was given; for example http://127.0.0.1:7601")
-    return tuple(found)
 
 
 class HttpTransport:
@@ -296,16 +260,6 @@ class HttpStream:
     def close(self) -> None:
         """Close the connection of the HTTP response."""
         self._response.close()
-
-
-def response_from_http(
-    status: int, body: Mapping[str, Any], sent_at: float, endpoint: str
-) -> Response:
-    """Convert an HTTP status and body to a `Response`. An error keeps its status for `Refused.status`."""
-    if status < 300:
-        return Response(body, sent_at, endpoint)
-    code = decode_problem(body).code or f"http_{status}"
-    return Response({**body, "status": status}, sent_at, endpoint, code)
 
 
 def _classify_http_error(endpoint: str, error: Exception, seconds: float) -> NotSent | NoResponse:

@@ -6,7 +6,7 @@ what happens next. HTTP methods, paths and status codes are not part of this int
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol, cast, runtime_checkable
+from typing import TYPE_CHECKING, Any, Literal, Protocol, cast, runtime_checkable
 
 from holdfast.runtime.values import hashable_dataclass
 
@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from holdfast.connection.endpoints import Endpoints
     from holdfast.protocol.requests import Request
     from holdfast.results.records import Record
+
+Encoding = Literal["json", "msgpack"]
 
 
 @hashable_dataclass

@@ -17,10 +17,8 @@ from holdfast import wire
 from holdfast.connection import admission
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.error_responses import error_from_response
-from holdfast.connection.http import HttpTransport
 from holdfast.connection.requester import Requester
 from holdfast.connection.sharing import SharedTransport, TransportUse
-from holdfast.connection.stream.stream_transport import StreamTransport
 from holdfast.connection.transport import (
     HedgingTransport,
     LazyTransport,
@@ -215,6 +213,9 @@ def create_transport(settings: Settings, ports: Ports) -> Transport:
     """Create the transport that `settings` selects: a direct store connection, or HTTP or WebSocket to a cluster."""
     if settings.store is not None:
         return create_store_transport(settings.store, ports.clock, ports.draw)
+    from holdfast.connection.http import HttpTransport
+    from holdfast.connection.stream.stream_transport import StreamTransport
+
     plain = HttpTransport(
         clock=ports.clock, encoding=settings.encoding, token=settings.token, tls=settings.tls
     )

@@ -22,6 +22,7 @@ from holdfast.table.containers.swept_heap import STALE_ITEMS_SLACK, LazyDeletion
 from holdfast.table.formats.record_store import UNCLEAN_END
 from holdfast.table.formats.stored_records import StoredRecords
 from holdfast.table.limits.definitions import Limits
+from holdfast.table.once.resolution import is_unresolved_unclean_end
 from holdfast.table.outcomes import UNCLEAN, Ended, Previous
 
 SWEEP_ITEMS_PER_KEY: Final = 4
@@ -29,11 +30,6 @@ SWEEP_ITEMS_PER_KEY: Final = 4
 
 EVICTION_HEAP_THRESHOLD: Final = 2_000
 """The number of keys above which the eviction heap is built, which takes about a millisecond."""
-
-
-def is_unresolved_unclean_end(end: Previous) -> bool:
-    """Return whether a hold ended uncleanly, and no operator has resolved that."""
-    return not end.resolved and (end.ended in UNCLEAN if end.unclean is None else end.unclean)
 
 
 class HoldAndSessionEndHistory:

@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from holdfast.client import Ports, Settings
-from holdfast.connection.http import HttpTransport, response_from_http
+from holdfast.connection.error_responses import response_from_http
+from holdfast.connection.http import HttpTransport
 from holdfast.connection.stream import stream_frames
 from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.locking.core import create_transport

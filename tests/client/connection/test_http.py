@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import holdfast
-from holdfast.connection.endpoints import Endpoints
-from holdfast.connection.http import HttpTransport, parse_endpoints
+from holdfast.connection.endpoints import Endpoints, parse_endpoints
+from holdfast.connection.http import HttpTransport
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.protocol.requests import StatusBody
 

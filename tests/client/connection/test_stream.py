@@ -13,8 +13,8 @@ from aiohttp import web
 import holdfast
 from holdfast.connection import requester, retry
 from holdfast.connection.endpoints import Endpoints
-from holdfast.connection.error_responses import http_status_of_error
-from holdfast.connection.http import HttpTransport, response_from_http
+from holdfast.connection.error_responses import http_status_of_error, response_from_http
+from holdfast.connection.http import HttpTransport
 from holdfast.connection.requester import Requester
 from holdfast.connection.stream import leader_endpoint, stream_connection, stream_transport
 from holdfast.connection.stream.stream_transport import StreamTransport

@@ -103,7 +103,7 @@ class AdminRequest(msgspec.Struct, frozen=True):
 
 def parse_node_urls(endpoints: str) -> tuple[str, ...]:
     """Parse `--endpoints` into the nodes' base URLs, or exit with a usage error."""
-    from holdfast.connection.http import parse_endpoints
+    from holdfast.connection.endpoints import parse_endpoints
 
     require_cluster_address(endpoints)
     try:
@@ -325,7 +325,7 @@ class _AdminTransport:
         import aiohttp
 
         from holdfast.connection.connect_errors import CONNECT_ERRORS, classify_connect_error
-        from holdfast.connection.http import response_from_http
+        from holdfast.connection.error_responses import response_from_http
 
         url, sent_at, status = endpoint + wire.API_PREFIX + request.path, self._clock.now(), 0
         try:

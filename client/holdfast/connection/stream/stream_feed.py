@@ -9,8 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from holdfast.connection.error_responses import error_from_response
-from holdfast.connection.http import response_from_http
+from holdfast.connection.error_responses import error_from_response, response_from_http
 from holdfast.connection.transport import NoResponse
 from holdfast.protocol import stream_entries, stream_wire
 from holdfast.results.parsing import parse_event_record

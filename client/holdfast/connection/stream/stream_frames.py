@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, get_args
 
 import msgspec
 
-from holdfast.connection.http import response_from_http
+from holdfast.connection.error_responses import response_from_http
 from holdfast.connection.transport import FailedTry, NoResponse, Response
 from holdfast.protocol import stream_entries as entries
 from holdfast.protocol.bodies import AcquireBody, MarkBody

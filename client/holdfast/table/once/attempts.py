@@ -9,7 +9,7 @@ how a finished payment learns of its reversal.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -20,10 +20,17 @@ from holdfast.table.once.closed_views import build_doubt_view, build_refusal_vie
 from holdfast.table.once.doubts import claims_digest, measure_first_age, read_attempt_digest
 from holdfast.table.once.generations import find_generation
 from holdfast.table.once.moment import Moment
-from holdfast.table.operations import Attempt, Terms
+from holdfast.table.operations import Attempt, MarkAttempt, MarkWithNote, Terms
 from holdfast.table.outcomes import Granted, Refused
-from holdfast.table.rules.refusals import closed_key_refusal, limit_reached, payload_mismatch
-from holdfast.table.state import State
+from holdfast.table.rules.refusals import (
+    closed_key_refusal,
+    field_conflict_refusal,
+    limit_reached,
+    payload_mismatch,
+)
+
+if TYPE_CHECKING:
+    from holdfast.table.state import State
 
 KEPT_BYTES_PER_KEY: Final = 256
 KEPT_BYTES_MIN: Final = 1 << 20
@@ -138,4 +145,22 @@ def check_result_capacity(state: State, records: int, size: int) -> Refused | No
         return limit_reached("done_max", limits.done_max, "keys remembered as done")
     if size > 0 and state.done_bytes_in_use + size > limits.done_bytes_max:
         return limit_reached("done_bytes_max", limits.done_bytes_max, "bytes of remembered results")
+    return None
+
+
+def check_mark_fits(hold: Hold, operation: MarkAttempt) -> Refused | None:
+    """Return a refusal if `hold` is not a `once` attempt, or may not report the progress in `operation`. Otherwise None."""
+    if hold.terms.attempt is None:
+        return field_conflict_refusal(
+            "token", "only an attempt can be marked, and this hold is none"
+        )
+    if type(operation) is MarkWithNote and not hold.terms.attempt.payment:
+        return field_conflict_refusal("note", "only the attempt of a payment can leave a note")
+    is_pending = hold.check_at_ms is not None or (hold.doubt is not None and hold.doubt.is_pending)
+    if is_pending and operation.mark in ("body", "not_done"):
+        return field_conflict_refusal(
+            "mark", "the work is pending, so only a result or an operator can end it"
+        )
+    if operation.mark == "not_done" and hold.stage != "lookup":
+        return field_conflict_refusal("mark", "not_done needs a lookup whose body has not begun")
     return None

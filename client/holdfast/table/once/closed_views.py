@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from msgspec import UNSET
 
 from holdfast import wire
@@ -9,8 +11,10 @@ from holdfast.table.entities import Closure, DoubtDetails
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.once.moment import Moment
 from holdfast.table.outcomes import ClosedBy, ClosedView
-from holdfast.table.state import State
 from holdfast.wire import DoubtView
+
+if TYPE_CHECKING:
+    from holdfast.table.state import State
 
 
 def classify_closed_key(state: Moment, closure: Closure) -> ClosedBy:

@@ -16,7 +16,7 @@ Invariants from format level 8 on:
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -27,7 +27,9 @@ from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.once.moment import Moment
 from holdfast.table.operations import Attempt, MarkAttempt, MarkWithNote, ReleaseOutcome, Terms
 from holdfast.table.outcomes import Ended
-from holdfast.table.state import State
+
+if TYPE_CHECKING:
+    from holdfast.table.state import State
 
 REOPENED_CHECK_AFTER_MS: Final = 60_000
 """A reopened key is pending for this long, so that it counts as in doubt only if its lookup never ends."""

@@ -6,12 +6,14 @@ grant. The version is deleted if the key is free `RETAIN_MS` later, when provide
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.table.outcomes import Refused
 from holdfast.table.rules.refusals import limit_reached
-from holdfast.table.state import State
+
+if TYPE_CHECKING:
+    from holdfast.table.state import State
 
 RETAIN_MS: Final = wire.RETAIN_MS_MAX
 EXPIRIES_PER_ENTRY: Final = 16

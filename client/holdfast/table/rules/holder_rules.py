@@ -12,13 +12,12 @@ from holdfast.table.endings import keys_receiving_result
 from holdfast.table.entities import Closure, Hold
 from holdfast.table.formats.levels import STRAY_CLIENTS_LEVEL
 from holdfast.table.once import doubts
-from holdfast.table.once.attempts import check_result_capacity
+from holdfast.table.once.attempts import check_mark_fits, check_result_capacity
 from holdfast.table.operations import (
     Checkpoint,
     Complete,
     CompleteKeys,
     MarkAttempt,
-    MarkWithNote,
     Origin,
 )
 from holdfast.table.outcomes import Checkpointed, Completed, Marked, Refused, StoredCheckpoint
@@ -103,24 +102,6 @@ def mark_attempt(state: State, origin: Origin, operation: MarkAttempt, out: Outc
         del state.recoveries[doubt.key]
         state.note_changed_closure(doubt.key)
         record_reopening(state, doubt, hold.owner)
-
-
-def check_mark_fits(hold: Hold, operation: MarkAttempt) -> Refused | None:
-    """Return a refusal if `hold` is not a `once` attempt, or may not report the progress in `operation`. Otherwise None."""
-    if hold.terms.attempt is None:
-        return field_conflict_refusal(
-            "token", "only an attempt can be marked, and this hold is none"
-        )
-    if type(operation) is MarkWithNote and not hold.terms.attempt.payment:
-        return field_conflict_refusal("note", "only the attempt of a payment can leave a note")
-    is_pending = hold.check_at_ms is not None or (hold.doubt is not None and hold.doubt.is_pending)
-    if is_pending and operation.mark in ("body", "not_done"):
-        return field_conflict_refusal(
-            "mark", "the work is pending, so only a result or an operator can end it"
-        )
-    if operation.mark == "not_done" and hold.stage != "lookup":
-        return field_conflict_refusal("mark", "not_done needs a lookup whose body has not begun")
-    return None
 
 
 def checkpoint(state: State, origin: Origin, operation: Checkpoint, out: OutcomeList) -> None:

@@ -30,9 +30,9 @@ from holdfast.stores.sql.rows.once_codec import DatabaseMoment, encode_closure
 from holdfast.stores.sql.rows.statements import LOCK_HOLD
 from holdfast.table.entities import Closure
 from holdfast.table.once import doubts
+from holdfast.table.once.attempts import check_mark_fits
 from holdfast.table.once.resolution import decide_resolution
 from holdfast.table.outcomes import Ended, Previous
-from holdfast.table.rules.holder_rules import check_mark_fits
 from holdfast.wire import Code
 
 if TYPE_CHECKING:

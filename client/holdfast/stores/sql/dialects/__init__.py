@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
+import pkgutil
 from typing import TYPE_CHECKING, Final
-
-from holdfast.stores.sql.dialects.mysql import MysqlDialect
-from holdfast.stores.sql.dialects.postgresql import PostgresDialect
-from holdfast.stores.sql.dialects.sqlite import SqliteDialect
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
 
     from holdfast.stores.sql.dialects.base import Dialect
 
-DIALECTS: Final[dict[str, Dialect]] = {
-    "sqlite": SqliteDialect(),
-    "postgresql": PostgresDialect(),
-    "mysql": MysqlDialect(),
-}
-"""The dialects by SQLAlchemy's name. MariaDB is reached as `mysql`."""
+_CLASSES: Final = {"sqlite": "Sqlite", "postgresql": "Postgres", "mysql": "Mysql"}
+
+
+class _Dialects(dict[str, "Dialect"]):
+    def __missing__(self, name: str) -> Dialect:
+        kind = pkgutil.resolve_name(f"{__name__}.{name}:{_CLASSES[name]}Dialect")
+        return self.setdefault(name, kind())
+
+
+DIALECTS: Final = _Dialects()
+"""The dialects by SQLAlchemy's name, each imported at its first use. MariaDB is reached as `mysql`."""
 
 
 def get_dialect(connection: Connection) -> Dialect:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from textwrap import dedent
 from typing import TYPE_CHECKING
 
-from sqlalchemy.dialects import mysql, postgresql
+from sqlalchemy.dialects import registry
 from sqlalchemy.schema import CreateIndex, CreateSequence, CreateTable
 
+from holdfast.stores.sql.schema.mysql_types import TABLE_OPTIONS
 from holdfast.stores.sql.schema.namespaces import CREATION_LOCK, quote
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ def build_script(
 
     The script is one transaction. It inserts no rows, so the first client to connect still initializes the store as new.
     """
-    dialect = postgresql.dialect()  # type: ignore[no-untyped-call]
+    dialect = registry.load("postgresql")()
     elements: list[ExecutableDDLElement] = [
         CreateSequence(each, if_not_exists=True) for each in sequences
     ]
@@ -70,7 +71,8 @@ def build_script(
 
 def build_mysql_table(table: sa.Table, *additions: str) -> str:
     """Return the statement that creates a missing MySQL table with its indexes and `additions`, in a single commit."""
-    dialect = mysql.dialect(paramstyle="qmark")
+    dialect = registry.load("mysql")(paramstyle="qmark")
+    table.dialect_kwargs.update(TABLE_OPTIONS)  # only now, because they import SQLAlchemy's dialect
     columns, _, options = str(
         CreateTable(table, if_not_exists=True).compile(dialect=dialect)
     ).rpartition("\n)")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
+from sqlalchemy.ext.compiler import compiles
 
 if TYPE_CHECKING:
     from sqlalchemy import Dialect
@@ -34,3 +35,17 @@ class ExactText(sa.TypeDecorator[str]):
     def process_result_value(self, value: bytes | None, dialect: Dialect) -> str | None:
         """Decode a value from the database."""
         return None if value is None else value.decode()
+
+
+class MediumText(sa.Text):
+    """MEDIUMTEXT, because TEXT ends at 64 KB. SQLAlchemy's own type would import its MySQL dialect for every database."""
+
+
+class MediumBlob(sa.LargeBinary):
+    """MEDIUMBLOB, for the same reasons."""
+
+
+@compiles(MediumText)
+@compiles(MediumBlob)
+def _name_type(element: object, compiler: object, **options: Any) -> str:
+    return type(element).__name__.upper()

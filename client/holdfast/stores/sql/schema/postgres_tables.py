@@ -31,6 +31,9 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection, Table
 
+# Not in `tables.py`, where it would import SQLAlchemy's PostgreSQL dialect for every database.
+due_index.dialect_kwargs["postgresql_where"] = tables.IS_IN_DUE_INDEX
+
 INDEX_BUILD_SECONDS: Final = 3_600
 """The time limit for building an index, which includes waiting for the transactions that are older than the build."""
 

@@ -9,13 +9,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
-from sqlalchemy.dialects import mysql
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.functions import FunctionElement
 
 from holdfast import wire
 from holdfast.stores.base import Refusal
-from holdfast.stores.sql.schema.mysql_types import TABLE_OPTIONS, ExactText
+from holdfast.stores.sql.schema.mysql_types import ExactText, MediumBlob, MediumText
 from holdfast.stores.sql.schema.namespaces import TableSet
 from holdfast.wire import Code
 
@@ -33,9 +32,8 @@ _KEY = (
     .with_variant(ExactText(wire.KEY_BYTES_MAX), "mysql")
 )
 _OWNER = sa.Text().with_variant(ExactText(wire.OWNER_BYTES_MAX), "mysql")
-# MySQL's TEXT and BLOB end at 64 KB.
-_TEXT = sa.Text().with_variant(mysql.MEDIUMTEXT(), "mysql")
-_BYTES = sa.LargeBinary().with_variant(mysql.MEDIUMBLOB(), "mysql")
+_TEXT = sa.Text().with_variant(MediumText(), "mysql")
+_BYTES = sa.LargeBinary().with_variant(MediumBlob(), "mysql")
 
 store = sa.Table(
     "holdfast_store",
@@ -45,7 +43,6 @@ store = sa.Table(
     sa.Column("token", sa.BigInteger, nullable=False),
     sa.Column("number", sa.BigInteger, nullable=False),
     sa.Column("swept_ms", sa.BigInteger, nullable=False),
-    **TABLE_OPTIONS,
 )
 """The single-row table of schema version and counters.
 
@@ -61,7 +58,6 @@ sessions = sa.Table(
     sa.Column("deadline_ms", sa.BigInteger, nullable=False),
     sa.Column("settled", sa.BigInteger, nullable=False),
     sa.Column("ended", sa.String(8)),
-    **TABLE_OPTIONS,
 )
 """The table of sessions. `ended` is null, `released`, or `expired` once another transaction has acted on the expiry."""
 
@@ -73,7 +69,6 @@ locks = sa.Table(
     sa.Column("session", sa.String(wire.SESSION_ID_CHARS_MAX)),
     sa.Column("owner", _OWNER),
     sa.Column("ended", sa.String(8)),
-    **TABLE_OPTIONS,
 )
 """The table with the current or last hold of each key.
 
@@ -93,7 +88,6 @@ requests = sa.Table(
     sa.Column("token", sa.BigInteger),
     sa.Column("number", sa.BigInteger),
     sa.Column("outcome", _TEXT),
-    **TABLE_OPTIONS,
 )
 """The table of acquire outcomes, for answering retries.
 
@@ -110,7 +104,6 @@ queue = sa.Table(
     sa.Column("owner", _OWNER),
     sa.Column("names", _TEXT, nullable=False),
     sa.Column("deadline_ms", sa.BigInteger, nullable=False),
-    **TABLE_OPTIONS,
 )
 """The table of waiters, with one row per awaited key, numbered in arrival order."""
 sa.Index("holdfast_queue_session", queue.c.session)
@@ -126,7 +119,6 @@ records = sa.Table(
     sa.Column("session", sa.String(wire.SESSION_ID_CHARS_MAX)),
     sa.Column("result", _BYTES),
     sa.Column("expires_ms", sa.BigInteger),
-    **TABLE_OPTIONS,
 )
 """The table of `once` attempts and doubts (`expires_ms` is null; see `once_codec.py`) and stored results.
 
@@ -141,7 +133,6 @@ due_index = sa.Index(
     records.c.expires_ms,
     records.c.recovering,
     records.c.key,
-    postgresql_where=IS_IN_DUE_INDEX,
     sqlite_where=IS_IN_DUE_INDEX,
     info={"is_optional": True},
 )
@@ -153,7 +144,6 @@ generations = sa.Table(
     sa.Column("key", _KEY, primary_key=True),
     sa.Column("generation", sa.BigInteger, nullable=False),
     sa.Column("expires_ms", sa.BigInteger, nullable=False),
-    **TABLE_OPTIONS,
 )
 """The table of keys that an operator has given a new provider idempotency key."""
 sa.Index("holdfast_generations_expiry", generations.c.expires_ms)
