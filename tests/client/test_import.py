@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -37,6 +38,52 @@ def test_creating_clients_imports_no_server_modules() -> None:
     )
     assert "aiohttp" in modules
     assert not modules & set(FOREIGN)
+
+
+NOT_FOR_A_LOCK = {
+    "holdfast.once",
+    "holdfast.payments",
+    "holdfast.health",
+    "holdfast.table.table",
+    "holdfast.table.state",
+    "holdfast.table.history",
+    "aiohttp",  # which parses the system's certificates twice
+    "websockets",
+    "sqlalchemy.dialects.postgresql",
+    "sqlalchemy.dialects.mysql",
+}
+FIRST_LOCK = """
+import holdfast
+hf = holdfast.connect_sync({!r})
+assert hf.acquire_lock("k")
+before = set(sys.modules)
+assert hf.release_lock("k")
+hf.close()
+assert set(sys.modules) == before, "a release may run in a signal handler, where it must import nothing"
+"""
+
+
+@pytest.mark.parametrize(
+    ("address", "needed"),
+    [
+        ("memory://", {"holdfast.table.table", "holdfast.table.state", "holdfast.table.history"}),
+        ("sqlite:///{}/locks.db", set()),
+        pytest.param("redis_url", set(), marks=pytest.mark.needs("redis_server")),
+        pytest.param("postgres_url", {"sqlalchemy.dialects.postgresql"}, marks=pytest.mark.needs("postgres_server")),
+        pytest.param("mariadb_url", {"sqlalchemy.dialects.mysql"}, marks=pytest.mark.needs("mariadb_server")),
+    ],
+)
+@pytest.mark.slow
+def test_first_lock_in_a_store_imports_only_what_that_store_needs(
+    request: pytest.FixtureRequest, tmp_path: Path, address: str, needed: set[str]
+) -> None:
+    address = address.format(tmp_path) if ":" in address else request.getfixturevalue(address)
+    assert loaded(FIRST_LOCK.format(address)) & NOT_FOR_A_LOCK == needed
+
+
+def test_blocking_client_of_a_cluster_imports_its_transport_before_the_first_call() -> None:
+    modules = loaded("import holdfast\nholdfast.connect_sync('127.0.0.1:7601')")
+    assert modules & NOT_FOR_A_LOCK == {"aiohttp"}
 
 
 def test_importing_exceptions_loads_no_network_library() -> None:

@@ -19,7 +19,8 @@ _INVISIBLE_CHARACTERS: Final = (
     "\U0001d173-\U0001d17a\U000e0000-\U000e0fff"
 )
 
-_HIDDEN: Final = re.compile(
+# Compiled at its first use, because that takes several milliseconds and most text is ASCII.
+_HIDDEN: Final = (
     f"[{SPACES}{_INVISIBLE_CHARACTERS}]"
     # Joiners are valid in some scripts and in emoji, but invisible next to a Latin letter.
     "|(?<![\u0600-\U0010ffff])[\u200c\u200d]|[\u200c\u200d](?![\u0600-\U0010ffff])"
@@ -38,7 +39,7 @@ def find_invisible_character(text: str) -> re.Match[str] | None:
     """Find the first invisible character or non-ASCII space in a text."""
     if text.isascii() and text.isprintable():
         return None
-    return _HIDDEN.search(text)
+    return re.search(_HIDDEN, text)
 
 
 def describe_character(character: str) -> str:
