@@ -69,8 +69,14 @@ assert set(sys.modules) == before, "a release may run in a signal handler, where
         ("memory://", {"holdfast.table.table", "holdfast.table.state", "holdfast.table.history"}),
         ("sqlite:///{}/locks.db", set()),
         pytest.param("redis_url", set(), marks=pytest.mark.needs("redis_server")),
-        pytest.param("postgres_url", {"sqlalchemy.dialects.postgresql"}, marks=pytest.mark.needs("postgres_server")),
-        pytest.param("mariadb_url", {"sqlalchemy.dialects.mysql"}, marks=pytest.mark.needs("mariadb_server")),
+        pytest.param(
+            "postgres_url",
+            {"sqlalchemy.dialects.postgresql"},
+            marks=pytest.mark.needs("postgres_server"),
+        ),
+        pytest.param(
+            "mariadb_url", {"sqlalchemy.dialects.mysql"}, marks=pytest.mark.needs("mariadb_server")
+        ),
     ],
 )
 @pytest.mark.slow

@@ -22,8 +22,7 @@ from holdfast.table.containers.swept_heap import STALE_ITEMS_SLACK, LazyDeletion
 from holdfast.table.formats.record_store import UNCLEAN_END
 from holdfast.table.formats.stored_records import StoredRecords
 from holdfast.table.limits.definitions import Limits
-from holdfast.table.once.resolution import is_unresolved_unclean_end
-from holdfast.table.outcomes import UNCLEAN, Ended, Previous
+from holdfast.table.outcomes import UNCLEAN, Ended, Previous, is_unresolved_unclean_end
 
 SWEEP_ITEMS_PER_KEY: Final = 4
 """Stale heap items examined for each key whose hold ends."""

@@ -37,6 +37,11 @@ class Previous(ImmutableRecord, frozen=True, gc=False):
     unclean: bool | None = None
 
 
+def is_unresolved_unclean_end(end: Previous) -> bool:
+    """Return whether a hold ended uncleanly, and no operator has resolved that."""
+    return not end.resolved and (end.ended in UNCLEAN if end.unclean is None else end.unclean)
+
+
 class StoredCheckpoint(ImmutableRecord, frozen=True, gc=False):
     """A stored checkpoint: the token that wrote it, its value, and its number (0 if none was given)."""
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from holdfast.table.entities import Closure
 from holdfast.table.once.doubts import repeats_operator_result
-from holdfast.table.outcomes import UNCLEAN, Previous
+from holdfast.table.outcomes import UNCLEAN, Previous, is_unresolved_unclean_end
 
 
 class ResolveDecision(NamedTuple):
@@ -39,8 +39,3 @@ def decide_resolution(
     is_unfinished = closure is None and named and (named.failed or named.ended in UNCLEAN)
     is_resolvable = is_unclean if result is None else is_unfinished
     return ResolveDecision(named, is_unclean) if is_resolvable else ResolveDecision()
-
-
-def is_unresolved_unclean_end(end: Previous) -> bool:
-    """Return whether a hold ended uncleanly, and no operator has resolved that."""
-    return not end.resolved and (end.ended in UNCLEAN if end.unclean is None else end.unclean)
