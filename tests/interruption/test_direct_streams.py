@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import gc
 import itertools
 import os
 import signal
 import socket
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -22,13 +20,13 @@ from holdfast.client import Ports, Settings
 from holdfast.options import DEFAULTS
 from holdfast.table.operations import CloseSession
 from interruption.blocking_sweeps import nodes_on_a_thread
+from interruption.driver_steps import at_every_step
 from interruption.local_nodes import LEADER, TTL_SECONDS
 
 # An interrupt may come after a coroutine was created and before it was handed over.
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
 
 PATIENCE_SECONDS = 20.0
-DRIVER_CALLS = ("BlockingDriver.acquire", "BlockingDriver._release", "BlockingDriver.complete")
 
 
 @pytest.fixture
@@ -89,35 +87,6 @@ def manual_cycle(hf, key):
 def completing_cycle(hf, key):
     with hf.lock([key, key + "/too"], wait=5) as grant:
         grant.complete("done", retain=60, key=[key, key + "/too"])
-
-
-def at_every_step(call, disturb):
-    """Run `call(step)` for each step inside the driver at which a signal handler can run, and yield after each run."""
-    for step in itertools.count():
-        steps_left, depth = step, 0
-
-        def on_event(frame, event, _):
-            nonlocal steps_left, depth
-            is_boundary = frame.f_code.co_qualname in DRIVER_CALLS and event in ("call", "return")
-            if is_boundary:
-                depth += 1 if event == "call" else -1
-            elif depth and event in ("call", "c_return"):
-                steps_left -= 1
-                if steps_left == -1:
-                    disturb(step)  # noqa: B023 - called within this iteration
-
-        gc.disable()  # a finalizer would swallow an interrupt
-        sys.setprofile(on_event)
-        try:
-            with suppress(KeyboardInterrupt):
-                call(step)
-        finally:
-            sys.setprofile(None)
-            gc.enable()
-        if steps_left >= 0:
-            assert step > 30
-            return
-        yield step
 
 
 def assert_is_free_or_done(other, key):

@@ -81,6 +81,10 @@ class BlockingDriver:
         self._store_calls: DirectCalls | None = None
         if can_call_directly():
             self._store_calls = getattr(core.requester.transport, "direct_calls", None)
+        self.would_deadlock: Callable[[], bool] = getattr(
+            core.requester.transport, "is_locked_by_caller", bool
+        )
+        """Whether the caller is a finalizer or a signal handler whose own thread has locked the table of `memory://`."""
 
     def acquire(
         self,
@@ -213,6 +217,9 @@ class BlockingDriver:
         if hold.state == "released":  # by a completion, or by another caller
             return False
         session = hold.session
+        if self.would_deadlock():
+            self._thread.call_soon(session.clean_up, hold)
+            return False
         if hold.outcome or hold.time_limit or hold.on_end or not session.is_healthy():
             return self._release_on_loop(session.release(hold))
         if not session.begin_release(hold):

@@ -143,6 +143,11 @@ class LoopThread:
         if threading.current_thread() is self._host._runs_on:  # noqa: SLF001 - the same class
             work.close()
             raise RuntimeError("the blocking client cannot be used on its own event loop")
+        if self.driver.would_deadlock():
+            work.close()
+            raise RuntimeError(
+                "a finalizer or signal handler that interrupts a call on memory:// can only release locks"
+            )
         if self.is_stopped:
             work.close()
             raise ClientClosed(CLOSED_MESSAGE)

@@ -13,7 +13,7 @@ from holdfast.runtime.functions import package_of
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-_IO_PACKAGES: Final = sys.stdlib_module_names | {"holdfast", "websockets"}
+_IO_PACKAGES: Final = sys.stdlib_module_names | {"holdfast", "websockets", "redis"}
 
 
 def is_from_signal_handler(error: BaseException) -> bool:

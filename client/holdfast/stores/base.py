@@ -9,7 +9,6 @@ Contract:
 from __future__ import annotations
 
 import hashlib
-import json
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, runtime_checkable
 
@@ -174,8 +173,10 @@ class StoreAcquireRequest:
         if (attempt := self.attempt) is not None:
             fields += [attempt.digest, attempt.recover, attempt.lookup, attempt.any_digest]
             fields += [True] * attempt.verify + ["payment", attempt.reopen] * attempt.payment
-        body = json.dumps(fields, ensure_ascii=False)
-        return hashlib.blake2b(body.encode(), digest_size=16).hexdigest()
+        body = msgspec.json.format(
+            msgspec.json.encode(fields), indent=0
+        )  # as `json.dumps` spaces it
+        return hashlib.blake2b(body, digest_size=16).hexdigest()
 
 
 def build_grant(

@@ -51,11 +51,12 @@ class DirectCalls:
     """Runs the first try of an acquire, a release, a completion or a mark for a blocking client's calling thread."""
 
     def __init__(
-        self, run: Callable[[Operation, float], object], granted: GrantedHolds, clock: Clock
+        self, run: Callable[[Operation, float], object], granted: GrantedHolds | None, clock: Clock
     ) -> None:
         """`run(operation, seconds)` blocks for at most `seconds`, and returns the store's result or error.
 
         It returns `NotSent` for an operation that it leaves to the event loop, and raises only what interrupts the caller.
+        `granted` is None for a store that cannot lose holds.
         """
         self._run = run
         self._granted = granted
@@ -74,7 +75,8 @@ class DirectCalls:
             operation = CALLS_BY_TYPE[kind].operation(request, raise_session_required, LIMITS)
         except (Problem, UnicodeError):
             return None  # the general path names the field
-        self._granted.record_request(operation)
+        if self._granted is not None:
+            self._granted.record_request(operation)
         outcome = self._run(operation, seconds)
         if isinstance(outcome, BaseException):
             if isinstance(outcome, NotSent | Unsuitable):
@@ -84,7 +86,8 @@ class DirectCalls:
             log.debug("repeating a call on the event loop after %r", outcome)
             self._paused_until = self._now() + PAUSE_SECONDS
             return UnansweredTry(endpoint, sent_at)
-        self._granted.record_success(operation, outcome)
+        if self._granted is not None:
+            self._granted.record_success(operation, outcome)
         if type(outcome) is Granted:
             return build_grant_response(sent_at, outcome, outcome.keys, outcome.mode, outcome.limit)
         if type(operation) is Acquire:  # it waits in a queue

@@ -58,16 +58,21 @@ class StoreThreadPool:
         if self._is_closed:
             raise ClientClosed("the client was closed")
         has_idle_thread = self._is_on_demand and len(self._unfinished) < self._started
-        if self._started < self._count and not has_idle_thread:
+        if not has_idle_thread:
+            self.add_thread()
+        done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._unfinished.add(done)
+        self._queue.put((work, done))
+        return done
+
+    def add_thread(self) -> None:
+        """Start another thread, unless the pool has all of them."""
+        if self._started < self._count:
             self._started += 1
             with self._counting:
                 self._running += 1
             name = f"holdfast: {self._name} {self._started}"
             threading.Thread(target=self._run_worker, name=name, daemon=True).start()
-        done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self._unfinished.add(done)
-        self._queue.put((work, done))
-        return done
 
     @property
     def is_ready(self) -> bool:

@@ -13,11 +13,13 @@ import ssl
 import sys
 import tempfile
 from pathlib import Path
+from unittest import mock
 
 import redis
 import trustme
 
 import holdfast
+from holdfast.blocking.loop_thread import LoopThread
 from holdfast.stores.redis import connections as redis_connections
 
 SILENCE_SECONDS = 1.0
@@ -60,6 +62,17 @@ async def use(url: str) -> None:
 def use_blocking(url: str) -> None:
     with holdfast.connect_sync(url) as client, client.lock("blocking", wait=5.0) as grant:
         assert grant.fence
+        with mock.patch.object(
+            LoopThread, "run_coroutine", autospec=True, side_effect=LoopThread.run_coroutine
+        ) as on_loop:
+
+            def is_cycle_direct() -> bool:
+                on_loop.reset_mock()
+                assert client.acquire_lock("direct")
+                assert client.release_lock("direct")
+                return not on_loop.called
+
+            assert any(is_cycle_direct() for _ in range(10_000))
 
 
 async def use_tls(port: int) -> None:
@@ -90,6 +103,8 @@ async def use_tls(port: int) -> None:
                         assert "certificate" in str(error)  # noqa: PT017 - a program, not a test
                         taken = False
                 assert taken is is_named, name
+                if is_named:
+                    await asyncio.to_thread(use_blocking, url)
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -98,7 +98,7 @@ def _detect_capabilities(url: str) -> data.Capabilities:
     address = parse_store_address(url)
     if address is None or address.capabilities is not data.REDIS:
         return capabilities_of(url)
-    from holdfast.stores.redis.port_detection import detect_holdfast_version
+    from holdfast.stores.redis.connections import detect_holdfast_version
 
     try:
         version = asyncio.run(detect_holdfast_version(address.url))

@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import math
 import threading
+import weakref
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
 from holdfast.stores.waiting import wait_for_event
@@ -54,28 +56,27 @@ class TokenRange:
     more: Callable[[int], int] = lambda _: INTEGER_MAX
 
 
-class QueuedAcquire:
-    """A queued acquire, with the future on which its caller waits for the outcome."""
+class Wakeup(asyncio.Event):
+    """An event of the running loop that any thread can set, by calling the event."""
 
-    __slots__ = ("future", "loop", "operation", "outcome", "sequence")
+    def __init__(self) -> None:
+        super().__init__()
+        self._call_soon = asyncio.get_running_loop().call_soon_threadsafe
 
-    def __init__(self, sequence: int, operation: Operation) -> None:
-        self.sequence = sequence
-        self.operation = operation
-        self.outcome: Outcome | None = None
-        self.loop = asyncio.get_running_loop()
-        self.future: asyncio.Future[None] = self.loop.create_future()
-
-    def set_outcome(self, outcome: Outcome) -> None:
-        """Store the outcome and wake the waiting caller. Safe from any thread."""
-        self.outcome = outcome
-        # A closed loop has no caller to wake. The session's holds expire with its lease.
+    def __call__(self) -> None:
+        """Set the event, unless its loop has closed and so has no task to wake."""
         with contextlib.suppress(RuntimeError):
-            self.loop.call_soon_threadsafe(self._wake)
+            self._call_soon(self.set)
 
-    def _wake(self) -> None:
-        if not self.future.done():
-            self.future.set_result(None)
+
+@dataclass(slots=True)
+class QueuedAcquire:
+    """A queued acquire, with the event on which its caller waits for the outcome."""
+
+    sequence: int
+    operation: Operation
+    outcome: Outcome | None = None
+    wake: Wakeup = field(default_factory=Wakeup)
 
 
 class MemoryNode:
@@ -109,25 +110,40 @@ class MemoryNode:
         self._counted_ms = 0  # clock time already applied to the table
         self._sequence = 0
         self._waiting: dict[int, QueuedAcquire] = {}
-        self._deadline_listeners: dict[object, Callable[[], object]] = {}
+        self._deadline_listeners: weakref.WeakSet[Wakeup] = weakref.WeakSet()
         self._alarm_ms = -1  # the earliest deadline known to the listeners, in table time
         self._watchers: dict[object, Callable[[], object]] = {}
         self._apply_entry(0)  # the table ignores the elapsed time of a term's first entry
 
     # -- callers
 
-    def submit(self, operation: Operation) -> Outcome | QueuedAcquire:
-        """Apply an operation and return its outcome, or a `QueuedAcquire` for `wait`. Queuing needs a running event loop."""
+    def submit(self, operation: Operation, *, waits: bool = True) -> Outcome | QueuedAcquire:
+        """Apply an operation and return its outcome, or a `QueuedAcquire` for `wait_for_outcome`, which needs a running loop.
+
+        Without `waits`, a queued acquire returns `Queued`, and a retry with the same request id must take over the wait.
+        """
         with self._mutex:
             lost = self._ownership_loss_reason()
             if lost is not None:
                 return Refused("session_expired", lost, ended="expired")
-            return self._submit(operation)
+            outcome = self._submit(operation)
+            if type(outcome) is not Queued or not waits:
+                return outcome
+            waiting = self._waiting[self._sequence] = QueuedAcquire(self._sequence, operation)
+            return waiting
+
+    def is_locked_by_caller(self) -> bool:
+        """Return whether the caller is a finalizer or a signal handler that has interrupted this thread's work on the table."""
+        frame = inspect.currentframe() if self._mutex.locked() else None
+        while frame := frame and frame.f_back:
+            if frame.f_globals is globals():
+                return True
+        return False
 
     async def wait_for_outcome(self, waiting: QueuedAcquire) -> Outcome:
         """Wait for the outcome of a queued acquire. Cancellation withdraws the acquire."""
         try:
-            await waiting.future
+            await waiting.wake.wait()
         except asyncio.CancelledError:
             self._undo_cancelled_acquire(waiting)
             raise
@@ -174,26 +190,10 @@ class MemoryNode:
         with self._mutex:
             self._watchers.pop(handle, None)
 
-    def add_deadline_listener(self, wake: Callable[[], object]) -> object:
-        """Register a callback for when the next deadline moves earlier, and return its handle.
-
-        The callback runs on any thread, with the table locked.
-        """
+    def next_deadline(self, wake: Wakeup) -> float:
+        """Return the clock time of the next possible expiry, or infinity. `wake`, held weakly, is called if it moves earlier."""
         with self._mutex:
-            handle = object()
-            self._deadline_listeners[handle] = wake
-            return handle
-
-    def remove_deadline_listener(self, handle: object) -> None:
-        """Remove a deadline callback by its handle."""
-        with self._mutex:
-            self._deadline_listeners.pop(handle, None)
-            if not self._deadline_listeners:
-                self._alarm_ms = -1
-
-    def next_deadline(self) -> float:
-        """Return the clock time of the next possible expiry, or infinity if there is none."""
-        with self._mutex:
+            self._deadline_listeners.add(wake)
             self._advance_time()
             due_ms = self._next_deadline_ms()
             if due_ms is None:
@@ -205,21 +205,18 @@ class MemoryNode:
 
     # -- called with the mutex held
 
-    def _submit(self, operation: Operation) -> Outcome | QueuedAcquire:
+    def _submit(self, operation: Operation) -> Outcome:
         state = self._machine.state
         # Reserve a token for this operation and for each waiter, so that later grants cannot fail.
         self._reserve_tokens(len(state.waiters) + 2)
-        self._sequence = sequence = self._sequence + 1
+        self._sequence += 1
         self._advance_time()
         outcome = self._apply_entry(0, operation)
         if outcome is None:
             raise AssertionError("the lock table returned no outcome for a submitted operation")
         if type(outcome) is Imported:  # its floor must outlast the process
             self._reserve_tokens(len(state.waiters) + 1)
-        if type(outcome) is not Queued:
-            return outcome
-        waiting = self._waiting[sequence] = QueuedAcquire(sequence, operation)
-        return waiting
+        return outcome
 
     def _reserve_tokens(self, count: int) -> None:
         needed = self._machine.state.last_token + count
@@ -237,7 +234,8 @@ class MemoryNode:
             if operation is not None and origin.sequence == sequence:
                 own = outcome
             elif (waiting := self._waiting.pop(origin.sequence, None)) is not None:
-                waiting.set_outcome(outcome)
+                waiting.outcome = outcome
+                waiting.wake()
         if self._watchers and machine.event_log.last_revision != last_revision:
             for callback in self._watchers.values():
                 callback()
@@ -245,7 +243,7 @@ class MemoryNode:
             due_ms = self._next_deadline_ms()
             if due_ms is not None and due_ms < self._alarm_ms:
                 self._alarm_ms = due_ms
-                for wake in self._deadline_listeners.values():
+                for wake in self._deadline_listeners:
                     wake()
         return own
 
@@ -314,17 +312,7 @@ class ExpiryTimer:
             await asyncio.wait({task})
 
     async def _run_timer(self) -> None:
-        loop, earlier = asyncio.get_running_loop(), asyncio.Event()
-
-        def wake() -> None:
-            # This loop may be closed. Other loops have their own timers.
-            with contextlib.suppress(RuntimeError):
-                loop.call_soon_threadsafe(earlier.set)
-
-        handle = self._node.add_deadline_listener(wake)
-        try:
-            while self._waiter_count:
-                earlier.clear()
-                await wait_for_event(earlier, self._node.clock, self._node.next_deadline())
-        finally:
-            self._node.remove_deadline_listener(handle)
+        earlier = Wakeup()
+        while self._waiter_count:
+            earlier.clear()
+            await wait_for_event(earlier, self._node.clock, self._node.next_deadline(earlier))

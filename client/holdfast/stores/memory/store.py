@@ -11,38 +11,66 @@ from __future__ import annotations
 
 import threading
 import time
-from dataclasses import dataclass
+from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
+from holdfast.connection.transport import NotSent
+from holdfast.protocol.calls import problem_for_outcome
 from holdfast.runtime import forks
 from holdfast.runtime.clock import BootClock
+from holdfast.stores.base import session_ref
+from holdfast.stores.direct_calls import DirectCalls
 from holdfast.stores.memory.counter_file import CounterFile
 from holdfast.stores.memory.node import MemoryNode, TokenRange
 from holdfast.stores.memory.transport import MemoryTransport
 from holdfast.stores.store_address import parse_memory_store_path
+from holdfast.stores.threads import StoreThreadPool
+from holdfast.table.outcomes import Refused
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import StoreAddress
+    from holdfast.table.operations import Operation
 
-
-@dataclass(frozen=True, slots=True)
-class MemoryTable:
-    """The lock table and the optional counter file of one `memory://` address."""
-
-    node: MemoryNode
-    file: CounterFile | None = None
-
-
-_tables: dict[str, MemoryTable] = {}
+_tables: dict[str, MemoryNode] = {}
+_files: list[CounterFile] = []
 _tables_mutex = forks.ProcessLocal(threading.Lock)
+_table_thread = forks.ProcessLocal(partial(StoreThreadPool, "memory", 1, lambda: None))
+
+
+class DirectMemoryTransport(MemoryTransport):
+    """A transport to an in-process lock table that also takes the direct calls of a blocking client.
+
+    One thread of the process applies them. The caller must not, because an exception could leave the shared table half changed:
+    signal handlers raise them in the main thread, and time limits such as Dramatiq's in any other.
+    """
+
+    @cached_property
+    def direct_calls(self) -> DirectCalls:
+        """The fast path of a blocking client."""
+        with _tables_mutex.get():
+            _table_thread.get().add_thread()
+        return DirectCalls(self._run_directly, None, self._clock)
+
+    def is_locked_by_caller(self) -> bool:
+        """Return whether a call would deadlock, because it has interrupted its own thread's work on the table."""
+        return self._node.is_locked_by_caller()
+
+    def _run_directly(self, operation: Operation, seconds: float) -> object:
+        thread = _table_thread.get()
+        if self._is_closed or not thread.is_ready or self._node.is_locked_by_caller():
+            return NotSent("the event loop must run this call")
+        outcome = thread.run_blocking(partial(self._node.submit, operation, waits=False), seconds)
+        return problem_for_outcome(outcome, session_ref) if type(outcome) is Refused else outcome
 
 
 def open_memory_transport(address: StoreAddress, clock: Clock) -> MemoryTransport:
     """Return a transport to the lock table at a `memory://` address; raise `ValueError` if its file is unusable."""
     node = get_memory_node(address.url)
     node.raise_token_floor(address.fence_floor)
-    return MemoryTransport(node, clock)
+    return DirectMemoryTransport(node, clock)
 
 
 def get_memory_node(url: str) -> MemoryNode:
@@ -50,16 +78,15 @@ def get_memory_node(url: str) -> MemoryNode:
     path = parse_memory_store_path(url)
     name = str(path.resolve()) if path is not None else url.partition("://")[2]
     with _tables_mutex.get():
-        found = _tables.get(name)
-        if found is None:
-            file = None if path is None else CounterFile(path.resolve(), _wall_ms())
-            found = _tables[name] = MemoryTable(_create_node(file), file)
-        return found.node
+        if name not in _tables:
+            _tables[name] = _create_node(path)
+        return _tables[name]
 
 
-def _create_node(file: CounterFile | None) -> MemoryNode:
-    if file is None:
+def _create_node(path: Path | None) -> MemoryNode:
+    if path is None:
         return MemoryNode(BootClock(), wall_ms=_wall_ms)
+    _files.append(file := CounterFile(path.resolve(), _wall_ms()))
     tokens = TokenRange(file.last, file.end, file.reserve_tokens)
     return MemoryNode(
         BootClock(),
@@ -79,10 +106,9 @@ class _ForkReset:
 
     def _reset_after_fork(self) -> None:
         """Discard the inherited lock tables and close their files. This does not release the parent's file locks."""
-        for name in list(_tables):
-            table = _tables.pop(name, None)
-            if table is not None and table.file is not None:
-                table.file.close()
+        _tables.clear()
+        while _files:
+            _files.pop().close()
 
 
 _fork_reset = _ForkReset()

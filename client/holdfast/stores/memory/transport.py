@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import secrets
 from collections.abc import Callable
 from functools import partial
@@ -49,7 +48,7 @@ from holdfast.protocol.requests import ListPeriodsBody, StatusBody
 from holdfast.protocol.views import RecordPageView
 from holdfast.results.parsing import parse_event_record
 from holdfast.stores.base import WAITERS_SHOWN_MAX, session_ref
-from holdfast.stores.memory.node import NODE_NAME, ExpiryTimer, MemoryNode, QueuedAcquire
+from holdfast.stores.memory.node import NODE_NAME, ExpiryTimer, MemoryNode, QueuedAcquire, Wakeup
 from holdfast.stores.transport import (
     ResponseBody,
     build_outcome_body,
@@ -237,9 +236,8 @@ class MemoryFeed:
         self._node = node
         self._keeper = keeper
         self._prefixes = (prefix,)
-        self._loop = asyncio.get_running_loop()
-        self._has_new_events = asyncio.Event()
-        self._subscription = node.add_event_listener(self._on_new_events)
+        self._has_new_events = Wakeup()
+        self._subscription = node.add_event_listener(self._has_new_events)
 
     async def read(self, seconds: float) -> list[Record]:
         """Wait for new events and return those under the prefix; raise `NoLongerKept` if some were dropped."""
@@ -266,11 +264,6 @@ class MemoryFeed:
 
     def _read_batch(self, machine: Machine) -> list[LogRecord]:
         return machine.event_log.read(self.revision, RECORDS_PER_STEP_MAX)
-
-    def _on_new_events(self) -> None:
-        # A closed loop has no reader to wake.
-        with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._has_new_events.set)
 
 
 class ExportStream:

@@ -1,4 +1,4 @@
-"""Redis connection handling for redis-py 5.2 and later, and classification of server errors.
+"""Redis connection handling for redis-py 5.2 and later, and classification of servers and their errors.
 
 Invariants:
 * The retries of the library are switched off. The client decides what may be retried, under the request id.
@@ -21,13 +21,13 @@ from redis.backoff import NoBackoff
 from holdfast.connection.transport import NotSent
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
 CONNECT_SECONDS: Final = 2.0
 RESPONSE_TIMEOUT_SECONDS: Final = 5.0
 """The Redis response timeout. Scripts take microseconds, so reaching it means a frozen or unreachable server."""
 CONNECTIONS_MAX: Final = 64
-"""The maximum number of Redis connections per client. More would only queue inside the server."""
+"""The maximum number of Redis connections of a client's event loop. More would only queue inside the server."""
 
 REJECTION_CAUSES: Final[Mapping[str, str]] = {
     # Found at a script's first write, and at no later one: `scriptVerifyWriteCommandAllow` and `scriptVerifyOOM` of Redis 7 and
@@ -85,20 +85,23 @@ class CommandRejected(Exception):
         self.message = message
 
 
-def create_pool(url: str) -> ConnectionPool:
-    """Create a lazy Redis connection pool. Settings in the URL override the defaults; an unknown one raises `ValueError`."""
-    settings: dict[str, Any] = {}
+def default_settings(url: str) -> dict[str, Any]:
+    """Return the settings of a connection to `url`, which the options in the URL override."""
+    settings: dict[str, Any] = {"socket_connect_timeout": CONNECT_SECONDS, "decode_responses": True}
     if url.startswith("rediss:"):
         # Before 6.0 the library checks the host name only on request, and cannot without a certificate.
         settings["ssl_check_hostname"] = "ssl_cert_reqs=none" not in url.lower()
+    return settings
+
+
+def create_pool(url: str) -> ConnectionPool:
+    """Create a lazy Redis connection pool. An unknown option in the URL raises `ValueError`."""
     pool: ConnectionPool = ConnectionPool.from_url(
         url,
         max_connections=CONNECTIONS_MAX,
-        socket_connect_timeout=CONNECT_SECONDS,
         socket_timeout=RESPONSE_TIMEOUT_SECONDS,
         retry=Retry(NoBackoff(), 0),
-        decode_responses=True,
-        **settings,
+        **default_settings(url),
     )
     try:
         pool.connection_class(**pool.connection_kwargs)  # this does not connect
@@ -109,15 +112,23 @@ def create_pool(url: str) -> ConnectionPool:
     return pool
 
 
-async def get_connection(pool: ConnectionPool) -> Any:
-    """Take a ready connection from the pool. The caller returns it with `pool.release`.
+async def get_connection(
+    pool: ConnectionPool, on_connect: Callable[[Any], None] | None = None
+) -> Any:
+    """Take a ready connection from the pool. The caller returns it with `pool.release`. `on_connect` is called if it is new.
 
     This avoids `get_connection`, which needs a command name before redis-py 5.3 and warns about one afterwards, and which
     reuses a connection that was cancelled during login. It raises `CommandRejected` or the library's errors.
     """
     connection = pool.get_available_connection()  # type: ignore[no-untyped-call]
+    if on_connect is not None:
+        connection.register_connect_callback(on_connect)
     try:
         await pool.ensure_connection(connection)
+        # Version 8 takes the end of a closed connection for a maintenance notification.
+        if hasattr(connection, "can_read") and await connection.can_read():
+            await connection.disconnect(nowait=True)
+            await connection.connect()
     except BaseException as error:
         await connection.disconnect(nowait=True)
         await pool.release(connection)
@@ -125,6 +136,22 @@ async def get_connection(pool: ConnectionPool) -> Any:
             raise CommandRejected(code, str(error)) from error
         raise
     return connection
+
+
+async def detect_holdfast_version(url: str) -> str | None:
+    """Return the version of the Holdfast node at a Redis URL, or None for a real Redis. Raise `ConnectionError` if unreachable."""
+    pool = create_pool(url)
+    try:
+        connection = await get_connection(pool)
+        await connection.send_command("INFO", "server")
+        found = re.search(
+            r"^holdfast_version:(\S+)", await connection.read_response(), re.MULTILINE
+        )
+    except (CommandRejected, exceptions.RedisError, OSError) as error:
+        raise ConnectionError(str(error)) from error
+    finally:
+        await pool.disconnect()
+    return found[1] if found else None
 
 
 def unreachable_error(shown: str, error: Exception) -> NotSent:
@@ -136,7 +163,7 @@ def unreachable_error(shown: str, error: Exception) -> NotSent:
     return NotSent(f"{shown} cannot be reached: {error}", is_lasting=is_lasting)
 
 
-def classify_script_error(error: exceptions.RedisError) -> CommandRejected | None:
+def classify_script_error(error: Exception) -> CommandRejected | None:
     """Return a definite rejection for a script's error, or None if the script may already have written."""
     if "user_script" in str(error) or "script:" in str(error):
         return None
@@ -156,7 +183,7 @@ def parse_first_write_error(message: str) -> CommandRejected:
     return CommandRejected(found[1], message[found.start() :].strip())
 
 
-def _redis_error_code(error: exceptions.RedisError) -> str | None:
+def _redis_error_code(error: Exception) -> str | None:
     for kind in type(error).__mro__:
         if kind in _CODES_BY_TYPE:
             return _CODES_BY_TYPE[kind]

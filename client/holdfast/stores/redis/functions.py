@@ -43,7 +43,7 @@ WRITE_AND_MEMORY_PROBE: Final = (
     _FIRST_WRITE
     + """
 -- When memory is full, only new sessions and requests are refused.
-local full = refusal_of('ZADD', P .. 'nothing', 'XX', 0, '')
+local full = refusal_of('ZADD', P .. 'nothing', 'XX', '0', '')
 local refused = full and refusal_of('DEL', P .. 'nothing')
 if refused then return cjson.encode({refused = refused}) end
 """
@@ -69,7 +69,11 @@ local function request_of(sid, rid)
   local raw = call('HGET', P .. 'r:' .. sid, rid)
   return raw and cjson.decode(raw) or nil
 end
-local function keep_request(sid, rid, request) call('HSET', P .. 'r:' .. sid, rid, cjson.encode(request)) end
+local function keep_request(sid, rid, request)
+  local raw = cjson.encode(request)
+  call('HSET', P .. 'r:' .. sid, rid, raw)
+  return raw
+end
 
 -- Remove a key from the listing if it has no holder and no waiter.
 local function tidy(key)
@@ -98,7 +102,7 @@ end
 -- Return the first live waiter of a key, dropping those that timed out.
 local function head(key)
   while true do
-    local first = call('ZRANGE', P .. 'q:' .. key, 0, 0)[1]
+    local first = call('ZRANGE', P .. 'q:' .. key, '0', '0')[1]
     if not first then return nil end
     local deadline = call('HGET', P .. 'w:' .. first, 'deadline')
     if deadline and tonumber(deadline) > now then return first end
@@ -115,12 +119,11 @@ local function wake(keys)
     if first then call('PUBLISH', P .. 'wake', first) end
   end
 end
--- End a hold, and return those of its keys that have waiters.
+-- End a hold. Return those of its keys that have waiters, and all of them; or nothing if the session has no such hold.
 local function end_hold(sid, token, ended)
-  local waited = {{}}
   local raw = call('HGET', P .. 'sh:' .. sid, token)
-  if not raw then return waited end
-  local keys = cjson.decode(raw)
+  if not raw then return end
+  local waited, keys = {{}}, cjson.decode(raw)
   call('HDEL', P .. 'sh:' .. sid, token)
   for _, key in ipairs(keys) do
     local last = call('HGET', P .. 'k:' .. key, 'token')
@@ -139,7 +142,7 @@ local function end_hold(sid, token, ended)
     call('DEL', P .. 'k:' .. oldest[1])
     call('SET', P .. 'horizon', oldest[2])
   end
-  return waited
+  return waited, keys
 end
 local function end_session(sid, ended)
   local changed, released = {{}}, {{}}
@@ -147,7 +150,7 @@ local function end_session(sid, ended)
     for _, key in ipairs(drop_waiter(number) or {{}}) do changed[#changed + 1] = key end
   end
   for _, token in ipairs(call('HKEYS', P .. 'sh:' .. sid)) do
-    for _, key in ipairs(end_hold(sid, token, ended)) do changed[#changed + 1] = key end
+    for _, key in ipairs((end_hold(sid, token, ended))) do changed[#changed + 1] = key end
     released[#released + 1] = token
   end
   call('ZREM', P .. 'deadlines', sid)
@@ -163,15 +166,12 @@ local function end_session(sid, ended)
 end
 -- Return the milliseconds left of a lease, or nil if the session is unknown or expired.
 local function left_of(sid)
-  local deadline = call('ZSCORE', P .. 'deadlines', sid)
-  if not deadline then return nil end
-  if tonumber(deadline) <= now then
-    end_session(sid, 'expired')
-    return nil
-  end
-  return tonumber(deadline) - now
+  local deadline = tonumber(call('ZSCORE', P .. 'deadlines', sid))
+  if deadline and deadline > now then return deadline - now end
+  if deadline then end_session(sid, 'expired') end
+  return nil
 end
-for _, sid in ipairs(call('ZRANGEBYSCORE', P .. 'deadlines', '-inf', text(now), 'LIMIT', 0, {EXPIRIES_PER_SCRIPT})) do
+for _, sid in ipairs(call('ZRANGEBYSCORE', P .. 'deadlines', '-inf', text(now), 'LIMIT', '0', '{EXPIRIES_PER_SCRIPT}')) do
   end_session(sid, 'expired')
 end
 -- Return the holder of a key or nil, and the key's row.
@@ -184,13 +184,17 @@ end
 """
 
 NEXT_FENCE: Final = f"""
--- The Lua form of `fence_recovery.next_fence`. After data loss it also raises the horizon.
+-- The Lua form of `fence_recovery.next_fence`. It also returns the horizon, which it raises after data loss.
 local function next_fence(floor)
-  local last = tonumber(call('GET', P .. 'token') or '0')
+  local stored = call('MGET', P .. 'token', P .. 'horizon')
+  local last, horizon = tonumber(stored[1]) or 0, stored[2] or '0'
   local clock = (last == 0 or last >= {FOLLOWS_CLOCK_FROM}) and now * {FENCES_PER_MS} or 0
-  local fence = math.max(last + 1, floor + 1, clock)
-  call('SET', P .. 'token', text(fence))
-  if last == 0 then call('SET', P .. 'horizon', text(fence - 1)) end
-  return text(fence)
+  local fence = text(math.max(last + 1, floor + 1, clock))
+  call('SET', P .. 'token', fence)
+  if last == 0 then
+    horizon = text(fence - 1)
+    call('SET', P .. 'horizon', horizon)
+  end
+  return fence, horizon
 end
 """

@@ -42,9 +42,7 @@ from holdfast.stores.redis.functions import PREFIX as PREFIX
 CHANNEL: Final = f"{PREFIX}wake"
 
 _OPEN: Final = (
-    f"""
-local FOLLOWS_CLOCK_FROM = {FOLLOWS_CLOCK_FROM}
-"""
+    f"local FOLLOWS_CLOCK_FROM = {FOLLOWS_CLOCK_FROM}"
     + """
 local sid, ttl, owner, looks = ARGV[1], ARGV[2], ARGV[3], ARGV[4] == '1'
 local left = left_of(sid)
@@ -104,20 +102,17 @@ return cjson.encode({released = end_session(sid, 'released')})
 _ACQUIRE: Final = f"""
 local sid, rid, settled, wait_ms = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
 local fingerprint, owner, first, floor = ARGV[5], ARGV[6], ARGV[7] == '1', tonumber(ARGV[8])
-local keys = {{}}
-for i = 9, #ARGV do keys[#keys + 1] = ARGV[i] end
+local keys = {{unpack(ARGV, 9)}}
 local left = left_of(sid)
-if not left then return gone(sid) end
 local session = call('HMGET', P .. 's:' .. sid, 'settled', 'owner')
-if not session[1] then return gone(sid) end
+if not (left and session[1]) then return gone(sid) end
 if owner == '' then owner = session[2] end
 
 local before = tonumber(session[1])
 if settled > before then
-  call('HSET', P .. 's:' .. sid, 'settled', text(settled))
-  local known = settled - before
-  if known <= 64 then
-    for each = before + 1, settled do call('HDEL', P .. 'r:' .. sid, text(each)) end
+  call('HSET', P .. 's:' .. sid, 'settled', ARGV[3])
+  if settled - before <= 64 then
+    for each = before + 1, settled do call('HDEL', P .. 'r:' .. sid, each == settled and ARGV[3] or text(each)) end
   else
     for _, each in ipairs(call('HKEYS', P .. 'r:' .. sid)) do
       if tonumber(each) <= settled then call('HDEL', P .. 'r:' .. sid, each) end
@@ -175,7 +170,7 @@ for i, key in ipairs(keys) do
 end
 
 if free then
-  local token = next_fence(floor)
+  local token, horizon = next_fence(floor)
   local previous = {{}}
   for i, key in ipairs(keys) do
     local last, ended = rows[i][1], rows[i][4]
@@ -186,16 +181,13 @@ if free then
       call('HSET', P .. 'k:' .. key, 'before', cjson.encode({{token, last, previous[i].ended}}))
     end
     call('HSET', P .. 'k:' .. key, 'token', token, 'session', sid, 'owner', owner, 'ended', '')
-    call('ZREM', P .. 'ended', key)
-    call('ZADD', P .. 'inuse', 0, key)
+    if last then call('ZREM', P .. 'ended', key) end
+    call('ZADD', P .. 'inuse', '0', key)
   end
   call('HSET', P .. 'sh:' .. sid, token, cjson.encode(keys))
   if number then drop_waiter(number) end
-  request = {{state = 'granted', fingerprint = fingerprint, token = token, previous = previous,
-    horizon = call('GET', P .. 'horizon') or '0'}}
-  keep_request(sid, rid, request)
-  request.left = left
-  return cjson.encode(request)
+  request = {{state = 'granted', fingerprint = fingerprint, token = token, previous = previous, horizon = horizon, left = left}}
+  return keep_request(sid, rid, request)
 end
 
 if not number and wait_ms == 0 then
@@ -240,13 +232,15 @@ local function store_outcome(key, token, outcome)
     if before[1] == token then call('HSET', P .. 'k:' .. key, 'token', before[2], 'ended', before[3]) end
   end
 end
+-- Release a hold, and return whether the session had it.
 local function release(sid, token, outcome)
-  local held = outcome ~= '' and cjson.decode(call('HGET', P .. 'sh:' .. sid, token)) or {{}}
-  local keys = end_hold(sid, token, 'released')
-  for _, key in ipairs(held) do store_outcome(key, token, outcome) end
+  local waited, keys = end_hold(sid, token, 'released')
+  if not keys then return false end
+  for _, key in ipairs(outcome ~= '' and keys or {{}}) do store_outcome(key, token, outcome) end
   call('ZADD', P .. 'sr:' .. sid, token, token)
-  call('ZREMRANGEBYRANK', P .. 'sr:' .. sid, 0, -{base.RELEASES_REMEMBERED + 1})
-  wake(keys)
+  call('ZREMRANGEBYRANK', P .. 'sr:' .. sid, '0', '-{base.RELEASES_REMEMBERED + 1}')
+  wake(waited)
+  return true
 end
 """
 
@@ -255,9 +249,7 @@ _RELEASE: Final = (
     + """
 local sid, token = ARGV[1], ARGV[2]
 if not left_of(sid) then return gone(sid) end
-if call('HEXISTS', P .. 'sh:' .. sid, token) == 1 then
-  release(sid, token, ARGV[3] or '')
-elseif not call('ZSCORE', P .. 'sr:' .. sid, token) then
+if not (release(sid, token, ARGV[3] or '') or call('ZSCORE', P .. 'sr:' .. sid, token)) then
   return problem('not_held', 'this session holds no lock with this token')
 end
 return '{}'
@@ -277,8 +269,7 @@ if not request then
   end
 elseif request.state == 'waiting' then
   wake(drop_waiter(text(request.number), 'wait_timeout', 'cancelled by its client') or {})
-elseif request.state == 'granted' and call('HEXISTS', P .. 'sh:' .. sid, text(request.token)) == 1 then
-  release(sid, text(request.token), 'unused')
+elseif request.state == 'granted' and release(sid, text(request.token), 'unused') then
   return cjson.encode({released = request.token})
 end
 return '{}'

@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import json
 import logging
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,11 +20,13 @@ import msgspec
 from redis.asyncio import Redis
 from redis.exceptions import NoScriptError, RedisError
 
+from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.protocol.views import HolderView, LockState
 from holdfast.stores import base
 from holdfast.stores.base import Refusal, StoreAcquireRequest
+from holdfast.stores.direct_calls import DirectCalls
 from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
 from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.redis.connections import (
@@ -37,14 +38,17 @@ from holdfast.stores.redis.connections import (
     CommandRejected,
     classify_script_error,
     create_pool,
+    detect_holdfast_version,
     get_connection,
     parse_first_write_error,
     unreachable_error,
 )
+from holdfast.stores.redis.direct_connections import DirectConnections
 from holdfast.stores.redis.functions import PREFIX
-from holdfast.stores.redis.port_detection import is_holdfast_redis_port
 from holdfast.stores.redis.scripts import CHANNEL, SCRIPTS
+from holdfast.stores.transport import convert_acquire
 from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
+from holdfast.table.operations import Acquire, Operation, Release
 from holdfast.table.outcomes import Granted, Previous
 from holdfast.wire import MS_PER_SECOND, Code
 
@@ -103,6 +107,7 @@ class RedisStore:
     ) -> None:
         """Create the store without connecting. All fencing tokens that it issues exceed `fence_floor`."""
         self.name: str = "redis"
+        self._url = url
         self._shown = shown
         self._clock = clock
         self._draw = draw
@@ -112,6 +117,8 @@ class RedisStore:
         self._connection_slots = asyncio.Semaphore(CONNECTIONS_MAX - 1)
         self._has_checked_server = False
         self.granted = GrantedHolds()
+        self._direct = DirectConnections(url, clock)
+        self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)
         self._wakes = WaiterWakeups()
         self._listening: asyncio.Task[None] | None = None
         self._subscribe_attempted = asyncio.Event()
@@ -129,8 +136,9 @@ class RedisStore:
             found = await self._run_lua("open", session, ttl_ms, owner or "", int(check_server))
         except NoResponse as error:
             # A Holdfast node's Redis port cannot run these scripts.
-            if await is_holdfast_redis_port(self._pool):
-                raise Unsuitable(HOLDFAST_PORT_ERROR.format(self._shown)) from error
+            with contextlib.suppress(ConnectionError):
+                if await detect_holdfast_version(self._url):
+                    raise Unsuitable(HOLDFAST_PORT_ERROR.format(self._shown)) from error
             raise
         if "evicts" in found:
             self._has_checked_server = False
@@ -170,18 +178,7 @@ class RedisStore:
         async def poll(first: bool) -> Granted | QueuedAcquireState:
             nonlocal number, ends_at
             try:
-                found = await self._run_lua(
-                    "acquire",
-                    request.session,
-                    request.request_id,
-                    request.settled,
-                    request.wait_ms,
-                    request.fingerprint,
-                    request.owner or "",
-                    int(first),
-                    self._fence_floor,
-                    *request.keys,
-                )
+                found = await self._run_lua("acquire", *self._list_arguments(request, first))
             except (NotSent, Refusal) as error:
                 if isinstance(error, Refusal) and not error.extra.get("lasting"):
                     raise
@@ -194,18 +191,11 @@ class RedisStore:
                 if left_ms <= 0:
                     raise base.wait_timeout_refusal() from error
                 return QueuedAcquireState(number, left_ms, WAITER_RETRY_MS)
-            if found.get("waiting"):
-                number, left_ms = found["number"], int(found["wait_left"])
-                ends_at = self._clock.now() + left_ms / MS_PER_SECOND
-                return QueuedAcquireState(number, left_ms, found.get("blocked"))
-            previous = tuple(
-                None
-                if each is None
-                else Previous(int(each["token"]), each["ended"], failed="failed" in each)
-                for each in found["previous"]
-            )
-            left, horizon = int(found["left"]), int(found["horizon"])
-            return base.build_grant(request, int(found["token"]), left, previous, horizon)
+            outcome = _parse_acquire_result(request, found)
+            if isinstance(outcome, QueuedAcquireState):
+                number = outcome.number
+                ends_at = self._clock.now() + outcome.wait_left_ms / MS_PER_SECOND
+            return outcome
 
         return await wait_for_grant(
             request, poll, self._wakes, self._ensure_subscribed, self._clock, self._draw
@@ -244,12 +234,41 @@ class RedisStore:
             self._listening.cancel()
             await asyncio.wait({self._listening})
         self._wakes.wake_all()
+        self._direct.close_all()
         # A call that is still connecting would leave its connection behind: wait until none is under way.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_SECONDS):
                 for _ in range(CONNECTIONS_MAX - 1):
                     await self._connection_slots.acquire()
+                if self._direct.opening is not None:
+                    await self._direct.opening
         await self._pool.disconnect()
+
+    def _list_arguments(self, request: StoreAcquireRequest, first: bool) -> tuple[object, ...]:
+        return (
+            request.session, request.request_id, request.settled, request.wait_ms, request.fingerprint,
+            request.owner or "", int(first), self._fence_floor, *request.keys,
+        )  # fmt: skip
+
+    def _run_directly(self, operation: Operation, seconds: float) -> object:
+        """Run an acquire or a release for `DirectCalls`, on the calling thread."""
+        request = convert_acquire(operation) if type(operation) is Acquire else None
+        if request is not None and request.attempt is None:
+            script, arguments = "acquire", self._list_arguments(request, True)
+        elif type(operation) is Release:
+            script, arguments = "release", (operation.session, operation.token)
+        else:
+            return NotSent("Redis does not support this call")
+        response = self._direct.execute(("EVALSHA", _SHA[script], 1, PREFIX, *arguments), seconds)
+        if isinstance(response, Exception):
+            return response
+        found = msgspec.json.decode(response)
+        if "refused" in found or found.get("code") in SESSION_GONE_CODES:
+            self._direct.close_all()
+            return NotSent("the event loop may be connected to another server")
+        if "code" in found:
+            return _parse_refusal(found)
+        return request and _parse_acquire_result(request, found)
 
     async def _run_lua(self, script: str, *arguments: object, is_repeat: bool = False) -> Any:
         """Run a Lua script and return its decoded result, raising `Refusal`, `NotSent` or `NoResponse` on failure."""
@@ -269,12 +288,12 @@ class RedisStore:
             if self._is_closed:
                 raise ClientClosed("the client was closed")
             try:
-                connection = await get_connection(self._pool)
+                connection = await get_connection(self._pool, self._direct.close_all)
             except (RedisError, OSError, TimeoutError) as error:
                 self._has_checked_server = False
                 raise unreachable_error(self._shown, error) from error
             try:
-                found = json.loads(await self._eval_script(connection, script, arguments))
+                found = msgspec.json.decode(await self._eval_script(connection, script, arguments))
                 if isinstance(found, dict) and "refused" in found:
                     raise parse_first_write_error(found["refused"])
             except BaseException:
@@ -283,6 +302,8 @@ class RedisStore:
                 await connection.disconnect(nowait=True)
                 raise
             else:
+                if not self._is_closed:
+                    self._direct.open_if_missed()
                 return found
             finally:
                 await self._pool.release(connection)
@@ -298,7 +319,7 @@ class RedisStore:
                 await connection.send_command("EVAL", SCRIPTS[script], 1, PREFIX, *arguments)
                 return str(await connection.read_response())
         except (RedisError, OSError, TimeoutError) as error:
-            if isinstance(error, RedisError) and (known := classify_script_error(error)):
+            if known := classify_script_error(error):
                 raise known from error
             raise NoResponse(f"{self._shown}: {type(error).__name__}: {error}") from error
 
@@ -349,6 +370,19 @@ class RedisStore:
                     self._wakes.wake_all()  # earlier messages are lost
                 elif message["type"] == "message" and message["data"].isdecimal():
                     self._wakes.wake(int(message["data"]))
+
+
+def _parse_acquire_result(
+    request: StoreAcquireRequest, found: dict[str, Any]
+) -> Granted | QueuedAcquireState:
+    if found.get("waiting"):
+        return QueuedAcquireState(found["number"], int(found["wait_left"]), found.get("blocked"))
+    previous = tuple(
+        each and Previous(int(each["token"]), each["ended"], failed="failed" in each)
+        for each in found["previous"]
+    )
+    left, horizon = int(found["left"]), int(found["horizon"])
+    return base.build_grant(request, int(found["token"]), left, previous, horizon)
 
 
 def _parse_refusal(problem: dict[str, Any]) -> Refusal:

@@ -1,0 +1,130 @@
+"""The blocking connections on which the calling threads of a blocking client run scripts themselves.
+
+Invariants:
+* A caller never connects, because a name lookup has no deadline. It counts a miss, and the event loop has a connection opened.
+* There is no mutex. A connection in use is out of the list, so a signal handler that interrupts the call cannot use it too.
+* A connection returns to the list only after a complete response. Any exception closes it.
+* All are closed when one fails or the event loop opens a connection of its own. They therefore follow each failover.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import weakref
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final
+
+from redis.connection import Connection, parse_url
+from redis.exceptions import NoScriptError, RedisError
+
+from holdfast.connection.transport import NotSent
+from holdfast.runtime.functions import package_of
+from holdfast.runtime.signals import is_from_signal_handler
+from holdfast.stores.redis.connections import classify_script_error, default_settings
+
+if TYPE_CHECKING:
+    from holdfast.runtime.clock import Clock
+
+log = logging.getLogger("holdfast")
+
+MISSES_BEFORE_OPENING: Final = 8
+"""The number of calls that find no idle connection before another one is opened. A client that calls rarely needs none."""
+CONNECTIONS_MAX: Final = 32
+"""The maximum number of direct connections of one client. Further threads go through the event loop."""
+IDLE_SECONDS_MAX: Final = 20.0
+"""The idle time after which a connection is not used again, because a firewall may have dropped it silently."""
+
+
+class DirectConnections:
+    """The blocking Redis connections of one client, which its calling threads share."""
+
+    def __init__(self, url: str, clock: Clock) -> None:
+        self.opening: asyncio.Future[None] | None = None
+        self._url = url
+        self._now = clock.now
+        self._idle: deque[tuple[Any, float]] = deque()
+        self._open: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._misses = 0
+        self._seconds = 0.0
+
+    def execute(self, command: tuple[object, ...], seconds: float) -> str | Exception:
+        """Send `command`, and return its response or the error. The error is `NotSent` if the command had no effect."""
+        idle, now, is_sent, response = self._idle, self._now(), False, None
+        try:
+            connection, used_at = idle.pop()
+        except IndexError:
+            self._misses, self._seconds = self._misses + 1, seconds
+            return NotSent("no connection is idle")
+        try:
+            if now > used_at + IDLE_SECONDS_MAX or connection.can_read():
+                return NotSent("the connection is stale")
+            is_sent = True
+            connection.send_packed_command([_pack(command, connection.encoder.encoding)], False)
+            response = connection.read_response()
+        except (RedisError, OSError) as error:
+            _raise_if_from_signal_handler(error)
+            self.close_all()
+            is_rejected = isinstance(error, NoScriptError) or classify_script_error(error)
+            return error if is_sent and not is_rejected else NotSent(str(error))
+        finally:
+            if response is None:
+                self._close(connection)
+        self._put_back(connection, idle)
+        return str(response)
+
+    def open_if_missed(self) -> None:
+        """Start opening a connection if callers have missed one. The event loop calls this when Redis has answered."""
+        is_wanted = self._misses >= MISSES_BEFORE_OPENING and len(self._open) < CONNECTIONS_MAX
+        if is_wanted and (self.opening is None or self.opening.done()):
+            self._misses = 0
+            loop = asyncio.get_running_loop()
+            self.opening = loop.run_in_executor(None, self._connect, self._idle)
+
+    def close_all(self, _: object = None) -> None:
+        """Close the idle connections now, and the others when their call or their handshake ends."""
+        idle, self._idle = self._idle, deque()
+        self._close_idle(idle)
+
+    def _connect(self, idle: deque[tuple[Any, float]]) -> None:
+        settings = default_settings(self._url) | parse_url(self._url)  # type: ignore[no-untyped-call]
+        settings["socket_timeout"] = self._seconds
+        settings.pop("max_connections", None)
+        try:
+            connection = settings.pop("connection_class", Connection)(**settings)
+            connection.connect()
+        except (RedisError, OSError, TypeError) as error:
+            log.info("cannot open a further connection to Redis (%r); sharing the others", error)
+        else:
+            self._open.add(connection)
+            self._put_back(connection, idle)
+
+    def _put_back(self, connection: Any, idle: deque[tuple[Any, float]]) -> None:
+        idle.append((connection, self._now()))
+        if idle is not self._idle:
+            self._close_idle(idle)
+
+    def _close_idle(self, idle: deque[tuple[Any, float]]) -> None:
+        with contextlib.suppress(IndexError):
+            while True:
+                self._close(idle.pop()[0])
+
+    def _close(self, connection: Any) -> None:
+        self._open.discard(connection)
+        connection.disconnect()
+
+
+def _pack(command: tuple[object, ...], encoding: str) -> bytes:
+    """Encode a command of strings and integers, three times as fast as redis-py does."""
+    parts = [str(each).encode(encoding) for each in command]
+    return b"*%d\r\n%b" % (len(parts), b"".join([b"$%d\r\n%b\r\n" % (len(x), x) for x in parts]))
+
+
+def _raise_if_from_signal_handler(error: BaseException) -> None:
+    """Raise the exception of a signal handler, also if redis-py has taken it for a socket's error and replaced it."""
+    cause = error.__context__
+    if cause and cause.__traceback__ and package_of(cause.__traceback__.tb_frame) == "redis":
+        error = cause
+    if is_from_signal_handler(error):
+        raise error from None
