@@ -45,7 +45,7 @@ setup: $(VENV)/.ready-with-servers ## the same, with everything that tests and c
 demo: $(VENV)/.ready-to-run ## run payments through `payment` under faults; compare provider and ledger (MESSAGES=file)
 	$(BIN)/holdfast demo $(if $(MESSAGES),--messages "$(MESSAGES)") $(ARGS)
 
-test: $(VENV)/.ready-to-develop ## the fast tier: three minutes at most, and only Python (ARGS="-k name" for some of it)
+test: $(VENV)/.ready-to-develop ## the fast tier: about five minutes on two cores, and only Python (ARGS="-k name" for some of it)
 	$(PYTEST) --tier fast $(ARGS)
 
 test-all: $(VENV)/.ready-with-servers ## every test: also database servers, brokers, browser, proxies, installs and long sweeps

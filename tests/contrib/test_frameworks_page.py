@@ -14,12 +14,13 @@ from django.core.management import call_command
 from django.test import override_settings
 from fastapi.testclient import TestClient
 from sqlalchemy import create_engine, text
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import scoped_session, sessionmaker
 
 import holdfast
 from holdfast.contrib.celery import client_of
 from kit.payments import PAID, Shop
 from kit.waiting import block_until
+from project.docs.page_provider import Provider
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -32,8 +33,8 @@ RECIPES = {"APScheduler", "FastAPI", "Web views"}
 """The headings of the programs that test_recipes.py and test_web_views.py run."""
 
 
-class CardDeclined(Exception):
-    """The provider's refusal."""
+class AddressRefused(Exception):
+    """The carrier's refusal."""
 
 
 @pytest.fixture
@@ -51,7 +52,8 @@ def programs(locks: Locks) -> Iterator[dict[str, dict[str, Any]]]:
             namespace: dict[str, Any] = {
                 "__name__": "page",
                 "ADDRESS": locks.address,
-                "CardDeclined": CardDeclined,
+                "AddressRefused": AddressRefused,
+                "Session": scoped_session(sessionmaker()),
             }
             exec(compile(source, PAGE.name, "exec"), namespace)  # noqa: S102 - our own page
             if isinstance(app := namespace.get("app"), Celery):
@@ -61,20 +63,19 @@ def programs(locks: Locks) -> Iterator[dict[str, dict[str, Any]]]:
     _state._on_app_finalizers.intersection_update(before)
 
 
-def test_documented_payment_task_recovers_after_timeout(
+def test_documented_once_task_stores_a_refusal_and_recovers_after_a_timeout(
     programs: dict[str, dict[str, Any]],
 ) -> None:
-    """A decline is stored, and not retried. A timeout is retried, and the retry finds the charge."""
     page = programs["Celery"]
-    provider = page["provider"] = Mock()
-    provider.charge.side_effect = [CardDeclined, TimeoutError]
-    provider.find.return_value = {"id": "ch-1"}
+    carrier = page["carrier"] = Mock()
+    carrier.create_label.side_effect = [AddressRefused, TimeoutError]
+    carrier.find_label.return_value = {"id": "L1"}
     for _ in range(2):
-        with pytest.raises(CardDeclined):
-            page["collect"].apply(("p-0", "1234", 500)).get()
+        with pytest.raises(AddressRefused):
+            page["create_label"].apply(("o-0",)).get()
     for _ in range(2):
-        assert page["collect"].apply(("p-1", "1234", 500)).get() == {"id": "ch-1"}
-    assert (provider.charge.call_count, provider.find.call_count) == (2, 1)
+        assert page["create_label"].apply(("o-1",)).get() == {"id": "L1"}
+    assert (carrier.create_label.call_count, carrier.find_label.call_count) == (2, 1)
     client_of(page["app"]).close()
 
 
@@ -144,14 +145,13 @@ def test_documented_session_example_books_the_charge_after_a_rollback(
     programs: dict[str, dict[str, Any]],
 ) -> None:
     page, engine = programs["Transactions"], create_engine("sqlite://")
-    provider = page["provider"] = Mock()
-    provider.find.return_value = provider.charge.return_value = {"id": "ch-1"}
-    with page["hf"], Session(engine) as session:
+    provider = page["provider"] = Provider()
+    with page["hf"], page["Session"](bind=engine) as session:
         session.execute(text("CREATE TABLE paid (id text PRIMARY KEY)"))
         session.commit()
-        for end in (session.rollback, session.commit):
-            assert page["collect"](session, "o-1", 1999) == {"id": "ch-1"}
+        for end, booked in ((session.rollback, []), (session.commit, ["o-1"])):
+            assert page["collect"]("o-1", 1999) == holdfast.Paid("psp-1")
             end()
-        assert session.scalars(text("SELECT id FROM paid")).all() == ["o-1"]
+            assert session.scalars(text("SELECT id FROM paid")).all() == booked
     engine.dispose()
-    provider.charge.assert_called_once()
+    assert len(provider.transfers) == 1

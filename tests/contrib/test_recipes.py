@@ -1,7 +1,6 @@
-"""The two recipes of docs/guide/frameworks.md that are built on `once`, run in their frameworks, on several replicas.
+"""The recipes of docs/guide/frameworks.md for an Idempotency-Key header and for APScheduler, run on several replicas.
 
-The provider ignores idempotency keys, and its books decide. tests/project/docs/test_handlers.py also fails the endpoint's
-`collect` after each of its statements.
+The provider ignores idempotency keys, and its books decide.
 """
 
 from __future__ import annotations
@@ -13,6 +12,7 @@ from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
+from unittest.mock import Mock
 
 import pytest
 from apscheduler.events import EVENT_JOB_ERROR, EVENT_JOB_EXECUTED, EVENT_JOB_MISSED
@@ -20,13 +20,15 @@ from fastapi import Header
 from fastapi.testclient import TestClient
 
 import holdfast
-from kit.waiting import WITHIN_SECONDS, block_until
-from project.docs.page_provider import CardDeclined, Provider
+from kit.waiting import block_until
+from project.docs.page_provider import Provider
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-PAGE = Path(__file__).parents[2] / "docs" / "guide" / "frameworks.md"
+ROOT = Path(__file__).parents[2]
+PAGE = ROOT / "docs" / "guide" / "frameworks.md"
+(HANDLER,) = re.findall(r"```python\n([^`]*@hf\.payment[^`]*)```", (ROOT / "README.md").read_text())
 
 
 def run_recipe(heading: str, names: dict[str, Any], *edits: tuple[str, str]) -> dict[str, Any]:
@@ -68,16 +70,22 @@ class Shop:
         """What happens, once, at a failure point of the provider."""
         self.provider = Provider(lambda point: self.faults.pop(point, lambda: None)())
 
-    def start_replica(self, *edits: tuple[str, str]) -> TestClient:
-        names = {"ADDRESS": self.address, "authenticate": authenticate}
-        names |= {"provider": self.provider, "CardDeclined": CardDeclined}
-        page = run_recipe("FastAPI", names, *edits)
-        self.stack.enter_context(page["hf"])
+    def start_replica(self) -> TestClient:
+        """Start the page's endpoint on the README's handler."""
+        hf = self.stack.enter_context(holdfast.connect_sync(self.address))
+        names = {"holdfast": holdfast, "hf": hf, "provider": self.provider, "ledger": Mock()}
+        exec(compile(HANDLER, "README.md", "exec", dont_inherit=True), names)  # noqa: S102 - our own page
+        page = run_recipe("FastAPI", names | {"authenticate": authenticate})
         return self.stack.enter_context(TestClient(page["app"]))
 
     @property
     def charged(self) -> list[int]:
-        return [each["amount"] for each in self.provider.transfers]
+        return [each["amount"] for each in self.provider.transfers if each["status"] == "succeeded"]
+
+    @property
+    def paid(self) -> tuple[int, dict[str, str]]:
+        """The response that reports the first charge as paid."""
+        return 200, {"payment": self.provider.transfers[0]["payment"], "status": "paid"}
 
 
 BEFORE, AFTER = "before the provider moved money", "after the provider moved money"
@@ -105,42 +113,40 @@ def raise_error(error: type[Exception]):
 def test_repeat_gets_the_first_response_and_another_order_gets_422(shop: Shop) -> None:
     first, second = shop.start_replica(), shop.start_replica()
     response = pay(first)
-    assert response == (200, shop.provider.transfers[0])
+    assert response == shop.paid
     assert pay(second, amount=501)[0] == 422
     assert pay(first) == pay(second) == response
     assert pay(second, key="k-2", amount=7)[0] == 200
     assert shop.charged == [500, 7]
 
 
-def test_repeat_of_a_declined_payment_is_declined_without_a_charge(shop: Shop) -> None:
+@pytest.mark.parametrize(
+    ("decision", "status", "charged"), [("failed", 402, []), ("succeeded", 200, [500])]
+)
+def test_repeat_of_a_processing_payment_gets_the_decision_without_another_charge(
+    shop: Shop, decision: str, status: int, charged: list[int]
+) -> None:
     replica = shop.start_replica()
-    shop.faults[BEFORE] = raise_error(CardDeclined)
-    assert [pay(replica)[0] for _ in range(2)] == [402, 402]
-    assert shop.charged == []
+    shop.provider.first_status = "processing"
+    assert pay(replica)[1]["status"] == "processing"
+    shop.provider.decide_charges(decision)
+    assert [pay(replica)[0] for _ in range(2)] == [status, status]
+    assert (len(shop.provider.transfers), shop.charged) == (1, charged)
 
 
 def test_concurrent_duplicates_charge_once_and_get_the_same_response(shop: Shop, locks) -> None:
-    patient = ("wait=5", f"wait={WITHIN_SECONDS}")
-    replicas = [shop.start_replica(patient) for _ in range(2)] * 2
+    replicas = [shop.start_replica() for _ in range(2)] * 2
     shop.faults[BEFORE] = lambda: block_until(lambda: count_waiters(locks) == 3)
     with ThreadPoolExecutor(4) as callers:
         responses = list(callers.map(pay, replicas))
     assert shop.charged == [500]
-    assert responses == [(200, shop.provider.transfers[0])] * 4
-
-
-def test_duplicate_that_waits_in_vain_gets_503(shop: Shop) -> None:
-    first, second = shop.start_replica(), shop.start_replica(("wait=5", "wait=0.01"))
-    meanwhile = []
-    shop.faults[AFTER] = lambda: meanwhile.append(pay(second)[0])
-    assert pay(first) == pay(second)
-    assert (meanwhile, shop.charged) == ([503], [500])
+    assert responses == [shop.paid] * 4
 
 
 def test_customers_never_share_a_payment_whatever_header_they_send(shop: Shop) -> None:
     replica = shop.start_replica()
     callers = [("k", "ann"), ("k", "bob"), ("k/a", "b"), ("k", "a/b"), ("b/k", "a"), ("ka", "nn")]
-    charges = [pay(replica, key, customer=customer)[1]["id"] for key, customer in callers]
+    charges = [pay(replica, key, customer=customer)[1]["payment"] for key, customer in callers]
     assert len(set(charges)) == len(shop.charged) == len(callers)
 
 
@@ -161,7 +167,7 @@ def test_provider_timeout_gets_503_and_the_repeat_leaves_one_charge(shop: Shop, 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(shop.provider, "find", raise_error(ConnectionError))
         assert pay(second)[0] == 503
-    assert pay(second) == pay(first) == (200, shop.provider.transfers[0])
+    assert pay(second) == pay(first) == shop.paid
     assert shop.charged == [500]
 
 
@@ -169,14 +175,8 @@ def test_lock_lost_after_the_charge_is_no_refusal_and_no_second_charge(shop: Sho
     first, second = shop.start_replica(), shop.start_replica()
     shop.faults[AFTER] = locks.expire_all
     assert pay(first)[0] in (200, 503)
-    assert pay(second) == (200, shop.provider.transfers[0])
+    assert pay(second) == shop.paid
     assert shop.charged == [500]
-
-
-def test_unreachable_store_gets_503_without_a_charge(unreachable: str, stack: ExitStack) -> None:
-    shop = Shop(unreachable, stack)
-    replica = shop.start_replica(("wait=5", "wait=0"))  # with a wait, it would wait for a start
-    assert (pay(replica)[0], shop.charged) == (503, [])
 
 
 def test_reconcile_settles_a_payment_whose_caller_gave_up(shop: Shop) -> None:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import contextlib
 import io
 import re
+import tempfile
 from pathlib import Path
 from typing import Any
 
 import psycopg
 import pytest
+from prometheus_client import REGISTRY
 
 from holdfast.stores.memory import store as memory
 
@@ -22,12 +24,19 @@ def blocks(page: str) -> list[tuple[str, str]]:
     return re.findall(r"^```(\w+)\n(.*?)^```$", page, flags=re.MULTILINE | re.DOTALL)
 
 
-def test_fencing_guide_code_prints_documented_output(
+def test_fencing_guide_code_prints_documented_output_twice_on_one_database(
     postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One program, as a reader would type it."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(memory, "_tables", {})  # as in a process that has just begun: fences from 1
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    for _ in range(2):
+        with monkeypatch.context() as process:
+            run_page(postgres_url, process)
+
+
+def run_page(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run the blocks as one program, in what looks like a new process."""
+    monkeypatch.setattr(memory, "_tables", {})  # fences begin at 1
     opened: list[psycopg.Connection[Any]] = []
     connect = psycopg.connect
 
@@ -55,5 +64,6 @@ def test_fencing_guide_code_prints_documented_output(
     assert not printed
     assert (ran, compared) == (8, 6)
     namespace["engine"].dispose()
+    REGISTRY.unregister(namespace["refused"])
     for each in opened:
         each.close()

@@ -46,11 +46,9 @@ def test_guide_example_fails_without_fencing_token_and_passes_with_it(project: P
         "test_worker.py",
         "pytest.ini",
         "test_losing.py",
-        "collecting.py",
-        "test_collecting.py",
     }
     told = run(project)
     assert "[with_the_fence] PASSED" in told, told
     assert "[without_the_fence] FAILED" in told, told
     assert "assert ['p-1', 'p-1'] == ['p-1']" in told
-    assert "1 failed, 6 passed" in told, told
+    assert "1 failed, 3 passed" in told, told

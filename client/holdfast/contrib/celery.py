@@ -4,8 +4,8 @@
 
     app.conf.holdfast_address = "http://n1:7601,http://n2:7601,http://n3:7601"
 
-    @app.task(base=OnceTask, once="payments/{payment}/collect", once_recover=find_charge)
-    def collect(payment: str, amount: int) -> dict: ...
+    @app.task(base=OnceTask, once="orders/{order}/label", once_recover=find_label)
+    def create_label(order: str) -> dict: ...
 
 A `payment` handler needs no base class: call it from any task, or register it as a task itself.
 

@@ -165,7 +165,9 @@ access:
                 await stranger.get("payments/1")
 
 
-def test_documented_example_programs_run(cluster: Cluster, tmp_path: Path) -> None:
+def test_documented_example_programs_run_twice_in_one_folder(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     page = (Path(__file__).parents[3] / "docs" / "guide" / "redis-port.md").read_text()
     programs = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     said = [
@@ -176,6 +178,6 @@ def test_documented_example_programs_run(cluster: Cluster, tmp_path: Path) -> No
             text=True,
             check=True,
         ).stdout
-        for program in programs
+        for program in programs * 2
     ]
-    assert said == ["I hold the lock\n", "p-1\n"]
+    assert said == ["I hold the lock\n", "p-1\n"] * 2

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from types import CodeType
 
-SUPPLIED = frozenset({"hf", "ledger", "provider", "CardDeclined", "ADDRESS"})
+SUPPLIED = frozenset({"hf", "ledger", "provider", "Session", "ADDRESS"})
 """Names that the test defines in place of the page."""
 
 READ_ONLY = frozenset(

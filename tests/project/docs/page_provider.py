@@ -1,4 +1,4 @@
-"""The `provider` and `CardDeclined` that the pages assume. The provider ignores idempotency keys, as if each had expired."""
+"""The `provider` that the pages assume. It ignores idempotency keys, as if each had expired."""
 
 from __future__ import annotations
 
@@ -8,21 +8,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-class CardDeclined(Exception):
-    """The provider refused a charge or a refund, and no money moved."""
-
-
 class Provider:
     """Records every charge and refund. `failure_point` is called before and after money moves.
 
-    It refuses the next request for each payment in `refusing`: it raises `CardDeclined`, or with `lists_refusals` it records and
-    returns a failed transfer. A charge has `first_status` until `decide_charges`.
+    It records and returns a failed transfer for the next request of each payment in `refusing`.
+    A charge has `first_status` until `decide_charges`.
     """
 
     def __init__(self, failure_point: Callable[[str], None] = lambda _: None) -> None:
         self.transfers: list[dict[str, Any]] = []
         self.refusing: set[str] = set()
-        self.lists_refusals = False
         self.first_status = "succeeded"
         self._failure_point = failure_point
 
@@ -55,8 +50,6 @@ class Provider:
         self._failure_point("before the provider moved money")
         if payment in self.refusing and status != "processing":
             self.refusing.remove(payment)
-            if not self.lists_refusals:
-                raise CardDeclined(payment)
             status, fields["code"] = "failed", "card_declined"
         name = f"psp-{len(self.transfers) + 1}"
         self.transfers.append({"id": name, "payment": payment, "status": status, **fields})

@@ -17,15 +17,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from celery import Task
 from page_handlers import Handler, find_handlers
-from page_provider import AsyncProvider, CardDeclined, Provider
+from page_provider import AsyncProvider, Provider
 from sqlalchemy import StaticPool, create_engine
 from sqlalchemy import text as sql_text
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, scoped_session
 
 import holdfast
-from holdfast.contrib.celery import client_of
 from holdfast_ledger import Ledger, RefundRefused
 
 ROOT = Path(__file__).parents[3]
@@ -36,7 +34,7 @@ PAGES = {
     if "node_modules" not in path.parts and "```py" in (text := path.read_text(encoding="utf-8"))
 }
 del PAGES["docs/guide/checking-a-handler.md"]  # wrong on purpose; tests/testing runs it
-WITH_HANDLERS = {"README.md", "docs/reference/once.md"} | {
+WITH_HANDLERS = {"README.md"} | {
     f"docs/guide/{name}.md"
     for name in ("frameworks", "ledger", "payments", "testing_workers", "tutorial")
 }
@@ -63,9 +61,6 @@ class Trial:
         self.payments = 0
         self.is_refusing = False
         self.provider = Provider(self.failure_point)
-        self.provider.lists_refusals = handler.mentions("Declined(") and not handler.mentions(
-            "CardDeclined"
-        )
         self.ledger = stack.enter_context(Ledger("sqlite://"))
         self.runner = stack.enter_context(asyncio.Runner())
         address = f"memory://{uuid.uuid4().hex}"
@@ -84,23 +79,18 @@ class Trial:
             with self.session.begin():
                 self.session.execute(sql_text("CREATE TABLE paid (id text PRIMARY KEY)"))
         names = {
-            "__name__": f"page_{uuid.uuid4().hex}",  # Celery shares tasks of the same name between applications
+            "__name__": f"page_{uuid.uuid4().hex}",
             "holdfast": holdfast,
             "hf": hf,
             "ADDRESS": address,
             "ledger": self.ledger,
             "provider": AsyncProvider(self.provider) if handler.is_async else self.provider,
-            "CardDeclined": CardDeclined,
+            "Session": scoped_session(lambda: self.session),
             "failure_point": self.failure_point,
         }
         code, self.unreached = handler.instrument()
         exec(code, names)  # noqa: S102 - our own page
         self.function: Any = names[handler.name]
-        self.arguments = {"session": self.session}
-        if "Order" in names:  # the body of a request
-            self.arguments["order"] = names["Order"](amount=AMOUNT)
-        if isinstance(self.function, Task):
-            stack.enter_context(client_of(self.function.app))
         if handler.name.startswith("make_"):
             self.function = call(self.function, names)
 
@@ -142,14 +132,12 @@ class Trial:
     def deliver(self, message: dict[str, Any]) -> object:
         try:
             with nullcontext() if self.session is None else self.session.begin():
-                result = call(self.function, message | self.arguments)
+                result = call(self.function, message)
             result = self.runner.run(result) if self.handler.is_async else result
             return OUTCOMES.get(type(result), result)
         except holdfast.InDoubt:
             return IN_DOUBT
-        except holdfast.Pending:
-            return PENDING
-        except (CardDeclined, RefundRefused):
+        except RefundRefused:
             return DECLINED
         except (TimeoutError, asyncio.CancelledError, SystemExit, Killed):
             if self.injected is None:
@@ -218,8 +206,8 @@ class Trial:
 
 
 def call(function: Any, values: dict[str, Any], caller: Any = None) -> Any:
-    """Call a function or a Celery task, or else `caller`, with those of `values` that the function takes."""
-    parameters = inspect.signature(getattr(function, "run", function)).parameters
+    """Call a function, or else `caller`, with those of `values` that the function takes."""
+    parameters = inspect.signature(function).parameters
     return (caller or function)(**{name: values[name] for name in parameters if name in values})
 
 
@@ -229,7 +217,7 @@ def check(handler: Handler, failure: str) -> None:
         scenarios = [(False, "succeeded")]
         if handler.mentions("except RefundRefused"):
             trial.run_refunds_that_the_ledger_refuses()
-        if handler.mentions("except CardDeclined") or trial.provider.lists_refusals:
+        if handler.mentions("Declined("):
             scenarios += [(True, "succeeded")]
         if handler.mentions("Processing(") and handler.mentions("provider.charge"):
             scenarios += [(False, "processing"), (True, "processing")]
@@ -273,7 +261,7 @@ async def collect(payment: str, amount: int) -> str:
         return done.result
 ```
 """
-"""The handler that docs/guide/testing_workers.md showed before `once`, with this test's provider."""
+"""A handler that looks safe, but has only a lock, a checkpoint and a done record."""
 
 
 @pytest.mark.parametrize("failure", FAILURES)

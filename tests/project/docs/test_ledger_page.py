@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -22,11 +23,17 @@ def joined(language: str) -> str:
     )
 
 
-def test_ledger_guide_code_prints_documented_output(
+def test_ledger_guide_code_prints_documented_output_twice_in_one_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Neither the duplicate nor the excessive refund reaches the provider."""
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    for _ in range(2):
+        run_page(capsys)
+
+
+def run_page(capsys: pytest.CaptureFixture[str]) -> None:
+    """Neither the duplicate nor the excessive refund may reach the provider."""
     provider = Provider()
     names: dict[str, Any] = {"__name__": "page", "provider": provider}
     code = compile(joined("python"), PAGE.name, "exec", dont_inherit=True)
