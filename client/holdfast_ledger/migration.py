@@ -154,7 +154,7 @@ def _create_or_migrate(connection: Connection, tables: list[Table]) -> None:
                     f"({describe_driver_error(error)}); open the ledger once as their owner"
                 ) from error
             error.add_note(
-                "The ledger was not migrated and is unchanged: see docs/guide/ledger.md, 'Upgrading'."
+                "The ledger was not migrated and is unchanged: see docs/operations/upgrading.md, 'The ledger'."
             )
             raise
 

@@ -9,7 +9,7 @@ cluster: holdfast-local
 # earlier ones, and nodes of the old cluster are refused.
 # incarnation: 1
 
-# Raise it by one for each change of an address below (docs/operations/replacing-a-node.md).
+# Raise it by one for each change of an address below (docs/operations/members.md).
 # epoch: 1
 
 # Folder of the journals, relative to this file. Each node uses <data_dir>/<name>.

@@ -21,8 +21,14 @@ NPM_SETTINGS = {
     "npm_config_fund": "false",
 }
 PAGES = {
-    "guide/typescript.md": ("payments.ts", "worker.ts", "locks.ts"),
-    "guide/typescript-testing.md": ("holdfast.setup.ts", "vitest.config.ts", "payments.test.ts"),
+    "guide/typescript.md": (
+        "payments.ts",
+        "worker.ts",
+        "locks.ts",
+        "holdfast.setup.ts",
+        "vitest.config.ts",
+        "payments.test.ts",
+    ),
     "reference/typescript.md": ("once.ts",),
 }
 """The file under which each example of a page is saved."""

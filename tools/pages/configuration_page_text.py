@@ -88,7 +88,7 @@ If it refuses the file, the previous settings stay in force, and the command, th
 * removes `access`, or adds or removes the cluster secret;
 * keeps none of the secrets that are in force (see [rotation](../operations/security.md#rotate-the-cluster-secret));
 * has `certificate_names` although the node started without `http_tls.ca`;
-* breaks the rules for a [change of an address](../operations/replacing-a-node.md).
+* breaks the rules for a [change of an address](../operations/members.md#replace-a-node).
 
 If the file changes a setting that a reload cannot apply, the node applies the others, and the command exits with 0. Every reload
 names the setting until it is in force, as do `holdfast doctor` and the log (`config_needs_restart`, `limits_differ_from_file`):

@@ -1,14 +1,14 @@
 # Values of the chart. values.schema.json refuses names that are not here.
 
 # Nodes. Three survive the loss of one, five of two. One is for trying out: it is not available when its machine is not. The number can be
-# changed while the cluster serves (docs/operations/deployment.md).
+# changed while the cluster serves (docs/operations/kubernetes.md).
 replicas: 3
 
 # serve: the nodes run. stopped: there are no pods; use it instead of `kubectl scale`, which `helm upgrade` undoes. restore: the pods mount
-# their volumes and run no node (docs/operations/restoring-on-kubernetes.md). Go through `stopped` before and after `restore`.
+# their volumes and run no node (docs/operations/kubernetes.md). Go through `stopped` before and after `restore`.
 mode: serve
 
-# true: upgrade although a node is down, because this upgrade repairs it. The cluster may pause (docs/operations/deployment.md).
+# true: upgrade although a node is down, because this upgrade repairs it. The cluster may pause (docs/operations/kubernetes.md).
 repair: false
 
 # The credentials of the Jobs that add new pods, check the nodes before an upgrade and make backups, and of `hf` in the release's notes.
@@ -53,7 +53,7 @@ secret:
   #   kubectl create secret generic holdfast --from-literal=cluster-secret="$(openssl rand -hex 32)"
   existingSecret: ""
   key: cluster-secret
-  # The key of a second valid secret, during a rotation (docs/operations/deployment.md).
+  # The key of a second valid secret, during a rotation (docs/operations/kubernetes.md).
   secondaryKey: ""
 
 # Further settings of cluster.yml, as they stand there (docs/reference/configuration.md): http_tls, timing, snapshots, limits, quotas, raft_tls, ...
@@ -68,7 +68,7 @@ redis:
 files: []
 
 # A disk that keeps what was flushed. Every grant waits for its fdatasync, so its latency is the cluster's. Kubernetes refuses to change
-# these values in an existing release; docs/operations/deployment.md says how to enlarge the volumes.
+# these values in an existing release; docs/operations/kubernetes.md says how to enlarge the volumes.
 storage:
   # Empty: what the release already has, or 100Gi for a new one, which holds all that the default limits allow.
   # 32Gi carry a million payments a day with small results (docs/operations/sizing.md).

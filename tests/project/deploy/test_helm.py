@@ -158,8 +158,8 @@ def test_redis_port_is_off_by_default_and_otherwise_served_by_ready_pods() -> No
 
 
 def test_documented_helm_install_command_renders_chart(tmp_path: Path) -> None:
-    """`helm install` of docs/operations/deployment.md, with the values file that stands above it, the digest filled in."""
-    page = (ROOT / "docs" / "operations" / "deployment.md").read_text()
+    """`helm install` of docs/operations/kubernetes.md, with the values file that stands above it, the digest filled in."""
+    page = (ROOT / "docs" / "operations" / "kubernetes.md").read_text()
     written = re.search(
         r"^cat > (\S+) <<'END'\n(.*?)^END\nhelm install (.*?)$", page, re.MULTILINE | re.DOTALL
     )

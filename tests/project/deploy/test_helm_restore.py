@@ -145,7 +145,7 @@ def test_documented_restore_steps_work_on_the_rendered_chart(tmp_path, monkeypat
         (tmp_path / node / node).mkdir()
         (tmp_path / node / node / "old journal").touch()
     release = Release(tmp_path)
-    page = (ROOT / "docs" / "operations" / "restoring-on-kubernetes.md").read_text()
+    page = (ROOT / "docs" / "operations" / "kubernetes.md").read_text()
     steps = re.findall(r"^\d\. \*\*(.*?)\*\*.*?```sh\n(.*?)```", page, re.MULTILINE | re.DOTALL)
     for title, script in steps:
         if "settings.incarnation" in title:

@@ -10,7 +10,7 @@
 {{- /* A node that was removed from the cluster is not ready. */}}
 {{- $surplusServes := and (not .Values.probes.tcp) (gt (dig "status" "readyReplicas" 0 $stateful | int) $replicas) }}
 {{- if and (lt $replicas $count) (not $restores) (or $surplusServes (ne $mode "serve")) }}
-{{- fail (printf "replicas is %d, but the cluster has %d nodes: write `replicas: %d` in your values file. To shrink the cluster, first run `holdfast members remove` for each surplus node, and wait until its pod is not ready (docs/operations/deployment.md)" $replicas $count $count) }}
+{{- fail (printf "replicas is %d, but the cluster has %d nodes: write `replicas: %d` in your values file. To shrink the cluster, first run `holdfast members remove` for each surplus node, and wait until its pod is not ready (docs/operations/kubernetes.md)" $replicas $count $count) }}
 {{- end }}
 
 {{- if eq $mode "serve" }}

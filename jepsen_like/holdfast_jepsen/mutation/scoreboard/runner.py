@@ -42,22 +42,6 @@ STALE_MUTANT_ERRORS = (
 SEARCH_SECONDS_MAX = 600.0
 """The CPU time limit of one search for a killing seed."""
 GROUP_TITLES = {"D": "corrections to pysyncobj", "G": "guarantees G1 to G11"}
-PAGE = """\
-# The scoreboard
-
-The scoreboard shows that the tests can fail. Each of its [mutants](testing.md#planted-bugs) disables one safeguard, and must be
-killed by a simulated run or by a named test.
-
-{table}
-
-{total}
-
-```sh
-holdfast-jepsen scoreboard                      # prints each mutant and the violation or test that killed it
-holdfast-jepsen scoreboard votes-forgotten      # one mutant
-holdfast-jepsen scoreboard --starts {starts} --table docs/internals/scoreboard.md    # wrote this page
-```
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,7 +173,7 @@ def run_scoreboard(
     total = _total(rows)
     print("\n".join(total))
     if table is not None:
-        table.write_text(render_page(rows, starts, total), encoding="utf-8")
+        table.write_text(render_summary(rows, total), encoding="utf-8")
     return 0 if all(row.found for row in rows) else 1
 
 
@@ -207,8 +191,8 @@ def _total(rows: Sequence[Row]) -> list[str]:
     return [*lines, f"{len(rows)} mutants, {survived}."]
 
 
-def render_page(rows: Sequence[Row], starts: int, total: Sequence[str]) -> str:
-    """Render a summary of the scoreboard as a Markdown page, with one line for each group of safeguards."""
+def render_summary(rows: Sequence[Row], total: Sequence[str]) -> str:
+    """Render a summary of the scoreboard as a Markdown table, with one line for each group of safeguards."""
     groups: dict[str, list[Row]] = {}
     for row in rows:
         letter = re.match(r"[DG](?=\d)", row.weakens)
@@ -222,7 +206,7 @@ def render_page(rows: Sequence[Row], starts: int, total: Sequence[str]) -> str:
         seeds = round(max(row.seeds for row in group))
         cells = (title, len(group), kills["run"], seeds, kills["test"], kills["absent"])
         lines.append(f"| {' | '.join(str(cell or '') for cell in cells)} |")
-    return PAGE.format(table="\n".join(lines), total=" ".join(total), starts=starts)
+    return "\n".join([*lines, "", " ".join(total), ""])
 
 
 def _order(mutant: Mutant | UnitTestedMutant) -> tuple[str, int, str]:
