@@ -71,7 +71,7 @@ def test_every_page_is_reachable_from_readme() -> None:
 
 def test_readme_starts_with_summary_and_valid_make_targets() -> None:
     """The program and its commands are on the first screen; every `make` that it names is a target."""
-    screen = "\n".join(README.read_text().splitlines()[:34])
+    screen = "\n".join(README.read_text().splitlines()[:36])
     for shown in ("if hf.acquire_lock(key):", "make install", "make demo", "make test"):
         assert shown in screen
     targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))

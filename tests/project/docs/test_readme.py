@@ -124,6 +124,9 @@ STAND_INS = {
     # The environment of the tests has all of this. `tools/first_minute.sh clone` runs the real installation.
     "make install": 'ln -s "$TEST_VENV" .venv',
     "pip install --editable '.[postgres,mysql,redis]'": "python -c 'import psycopg, pymysql, redis'",
+    # Other tests run the demo.
+    "make demo": "true",
+    "make test": "true",
     # The first terminal.
     "holdfast up": "mkfifo up; holdfast up > up & exec 3< up; grep -m 1 ^ready <&3",
 }
