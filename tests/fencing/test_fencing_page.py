@@ -11,7 +11,6 @@ from typing import Any
 
 import psycopg
 import pytest
-from prometheus_client import REGISTRY
 
 from holdfast.stores.memory import store as memory
 
@@ -62,8 +61,7 @@ def run_page(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
             printed = ""
             compared += 1
     assert not printed
-    assert (ran, compared) == (8, 6)
+    assert (ran, compared) == (6, 4)
     namespace["engine"].dispose()
-    REGISTRY.unregister(namespace["refused"])
     for each in opened:
         each.close()

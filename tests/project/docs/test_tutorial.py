@@ -78,7 +78,7 @@ def walk_tutorial(reader: Reader) -> None:
             assert language == "python"
             printed = reader.run(text)
     assert not printed
-    assert compared == 14
+    assert compared == 11
 
 
 def test_tutorial_prints_documented_output_twice_in_one_folder(

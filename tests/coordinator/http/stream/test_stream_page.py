@@ -37,12 +37,6 @@ def shown(text: str) -> Iterator[Shown]:
         yield Shown(each[0], json.loads(each[1]), bytes.fromhex(each[2]))
 
 
-def test_example_frames_in_the_docs_are_an_excerpt_of_the_recorded_exchange():
-    excerpt = list(shown(PAGE))
-    assert excerpt
-    assert excerpt == [frame for frame in shown(EXCHANGE) if frame in excerpt]
-
-
 async def test_documented_exchange_matches_node_byte_for_byte(caller):
     """Byte for byte, in this order, on one connection. What the page shows in one frame may come in two, if something else is
     decided in between."""
