@@ -215,7 +215,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     "epoch": SettingDoc(
         "number",
         ValueRange(0, wire.INTEGER_MAX),
-        "Version of the addresses in `nodes`. Raise it by one for each [change of an address](../operations/members.md#replace-a-node).",
+        "Version of the addresses in `nodes`. Raise it by one for each [change of an address](../operations/members.md).",
     ),
     "format_level_max": SettingDoc(
         "level",

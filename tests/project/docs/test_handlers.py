@@ -35,8 +35,7 @@ PAGES = {
 }
 del PAGES["docs/guide/checking-a-handler.md"]  # wrong on purpose; tests/testing runs it
 WITH_HANDLERS = {"README.md"} | {
-    f"docs/guide/{name}.md"
-    for name in ("frameworks", "ledger", "payments", "testing_workers")
+    f"docs/guide/{name}.md" for name in ("frameworks", "ledger", "payments", "testing_workers")
 }
 """Finding no handler in one of these pages means that the extraction is broken."""
 
