@@ -178,7 +178,7 @@ class Trial:
         if self.session is not None:
             with self.session.begin():
                 booked = self.session.scalars(sql_text("SELECT id FROM paid")).all()
-            assert payment in booked, f"not booked: {story}"
+            assert (payment in booked) == bool(paid), f"not booked as paid: {story}"
         if self.handler.mentions("ledger."):
             assert self.list_booked(payment) == paid, f"not booked as paid: {story}"
         if paid and self.handler.mentions("'returned'"):
