@@ -3,7 +3,7 @@
 Invariants:
 * Notifications are only an optimization. A waiter also polls when the holder's lease or its own wait ends, and with jittered
   backoff, so a lost notification causes only a delay.
-* A waiter polls once after subscribing, since the lock may have been released before then.
+* A waiter learns its number only after it is queued. It polls at once if its notification may have come before that.
 * A waiter keeps no connection or transaction open.
 * Only a few waiters poll at a time, so that they cannot crowd out the release that they wait for. A notified one polls at once.
 """
@@ -11,31 +11,32 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
+from collections import deque
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from holdfast.runtime.forks import ProcessLocal
 from holdfast.stores.base import StoreAcquireRequest, superseded_by_retry_error
 from holdfast.table.outcomes import Granted
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Iterable
 
     from holdfast.runtime.clock import Clock
 
-POLL_FIRST_SECONDS: Final = 0.02
-"""The delay before a waiter's first poll, which is short because many locks are held briefly."""
+POLL_FIRST_SECONDS: Final = 0.001
+"""The first polling interval of a waiter that has just reached the head of its queue. Many locks are held only briefly."""
+POLL_HEAD_SECONDS_MAX: Final = 0.05
+"""The interval to which that waiter backs off. It bounds the delay of a hand-over without notifications."""
 POLL_MAX_SECONDS: Final = 0.5
-"""The longest polling interval of a waiter that gets no notifications."""
-POLL_PER_POSITION_SECONDS: Final = 0.05
-"""The polling interval per queue position, which bounds the hand-over delay without notifications.
-
-The second waiter polls half as often as the first, and so on, so 100 waiters poll 200 times a second rather than 2,000.
-"""
+"""The longest polling interval without notifications. The further back a waiter is, the less often it polls."""
 POLL_FALLBACK_SECONDS: Final = 5.0
 """The polling interval of a waiter that gets notifications, as a fallback for lost ones."""
 POLLS_AT_ONCE_MAX: Final = 2
 """The polls of one client in flight, apart from those that follow a notification."""
+REMEMBERED_MAX: Final = 256
+"""The most notifications, and the most states of directly queued acquires, that a client keeps for waiters that are starting."""
 EXPIRY_MARGIN_SECONDS: Final = 0.002
 """The margin added to a deadline, so that a poll arrives just after the expiry rather than just before."""
 
@@ -54,24 +55,53 @@ class QueuedAcquireState:
     before: int | None = None
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class WaiterWakeups:
     """The wake-up events of one client's waiters, by waiter number for notifications and by request id for retries."""
 
     by_number: dict[int, asyncio.Event] = field(default_factory=dict)
     by_request: dict[tuple[str, int], asyncio.Event] = field(default_factory=dict)
     polls: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(POLLS_AT_ONCE_MAX))
+    notified: deque[int] = field(default_factory=lambda: deque(maxlen=REMEMBERED_MAX))
+    received: int = 0
+    """The number of notifications so far. A possible loss of notifications counts as more than `notified` keeps."""
+    queued: dict[tuple[str, int], tuple[QueuedAcquireState, int]] = field(default_factory=dict)
 
     def wake(self, number: int) -> None:
         """Wake the waiter with this number, if it belongs to this client."""
-        event = self.by_number.get(number)
-        if event is not None:
+        self.received += 1
+        self.notified.append(number)
+        if (event := self.by_number.get(number)) is not None:
             event.set()
 
     def wake_all(self) -> None:
         """Wake all waiters so that they poll, because notifications may have been lost."""
+        self.received += REMEMBERED_MAX
         for event in self.by_number.values():
             event.set()
+
+    def note_queued(
+        self, request: StoreAcquireRequest, state: QueuedAcquireState, received: int
+    ) -> None:
+        """Spare `wait_for_grant` its first poll, which another thread began after `received` notifications. Thread-safe."""
+        if len(self.queued) >= REMEMBERED_MAX:
+            self.queued.clear()
+        self.queued[request.session, request.request_id] = state, received
+
+
+_polling: Final = ProcessLocal(
+    dict[str, dict[asyncio.Event, tuple[int, asyncio.AbstractEventLoop]]]
+)
+"""The number and event loop of each waiter in this process that gets no notifications, by key. Each access is atomic."""
+
+
+def wake_polling_waiters(keys: Iterable[str]) -> None:
+    """Make this process's first waiter for each of `keys` poll now, if it gets no notifications. Thread-safe."""
+    for key in keys:
+        if waiters := _polling.get().get(key, {}).copy():
+            first = min(waiters, key=lambda event: waiters[event][0])
+            with suppress(RuntimeError):  # its event loop has closed
+                waiters[first][1].call_soon_threadsafe(first.set)
 
 
 async def wait_for_grant(
@@ -81,49 +111,64 @@ async def wait_for_grant(
     ready: Callable[[], Awaitable[bool]],
     clock: Clock,
     draw: Callable[[], float],
+    poll_unless_blocked: Callable[[], Awaitable[Granted | QueuedAcquireState]] | None = None,
 ) -> Granted:
     """Poll a store until an acquire is granted, sleeping between polls until notified or due.
 
-    `poll(first)` runs one transaction or script; with `first` it may enqueue the request or extend its wait. `ready` returns
-    whether notifications are available. Errors of `poll` propagate, and `Refusal` is raised if a retry takes over the wait.
+    `poll(first)` runs one transaction or script; with `first` it may enqueue the request or extend its wait. A waiter that was not
+    notified prefers `poll_unless_blocked`. `ready` returns whether notifications are available. Errors of a poll propagate, and
+    `Refusal` is raised if a retry takes over the wait.
     """
     name = (request.session, request.request_id)
-    async with wakes.polls if name in wakes.by_request else nullcontext():
-        outcome = await poll(True)
+    outcome: Granted | QueuedAcquireState | None
+    outcome, received = wakes.queued.pop(name, (None, wakes.received))
+    if outcome is None or request.wait_ms == 0:
+        async with wakes.polls if name in wakes.by_request else nullcontext():
+            outcome = await poll(True)
     if isinstance(outcome, Granted):
         return outcome
-    older = wakes.by_request.get(name)
-    event = wakes.by_request[name] = wakes.by_number[outcome.number] = asyncio.Event()
+    number, older, polled = outcome.number, wakes.by_request.get(name), _polling.get()
+    event = wakes.by_request[name] = wakes.by_number[number] = asyncio.Event()
     if older is not None:
         older.set()
+    if number in wakes.notified or wakes.received - received >= REMEMBERED_MAX:
+        event.set()
     try:
         is_pushed = await ready()
-        if is_pushed:
-            event.set()  # poll again, in case of a release before the subscription
+        for key in () if is_pushed else request.keys:
+            polled.setdefault(key, {})[event] = number, asyncio.get_running_loop()
         pause = POLL_FIRST_SECONDS
         while True:
-            if outcome.before is not None:
-                pause = min(pause, POLL_PER_POSITION_SECONDS * (outcome.before + 1))
-            longest = POLL_FALLBACK_SECONDS if is_pushed else pause
-            due = min(
-                longest * (0.5 + draw() / 2), outcome.wait_left_ms / 1000 + EXPIRY_MARGIN_SECONDS
-            )
-            if outcome.blocked_ms is not None:
-                due = min(due, outcome.blocked_ms / 1000 + EXPIRY_MARGIN_SECONDS)
-            await wait_for_event(event, clock, clock.now() + due)
+            before = outcome.before
+            longest = min(pause * (1 + 2 * (before or 0)), POLL_MAX_SECONDS)
+            due = (POLL_FALLBACK_SECONDS if is_pushed else longest) * (0.5 + draw() / 2)
+            for left_ms in (outcome.wait_left_ms, outcome.blocked_ms):
+                if left_ms is not None:
+                    due = min(due, left_ms / 1000 + EXPIRY_MARGIN_SECONDS)
+            with suppress(TimeoutError):
+                async with clock.timeout(due):
+                    await event.wait()
             async with nullcontext() if event.is_set() else wakes.polls:
+                is_notified = event.is_set() and (number in wakes.notified or before == 0)
                 event.clear()
                 if wakes.by_request.get(name) is not event:
                     raise superseded_by_retry_error()
-                outcome = await poll(False)
-            pause = min(pause * 2, POLL_MAX_SECONDS)
+                if is_notified or poll_unless_blocked is None:
+                    outcome = await poll(False)
+                else:
+                    outcome = await poll_unless_blocked()
             if isinstance(outcome, Granted):
                 return outcome
+            limit = POLL_MAX_SECONDS if before is None else POLL_HEAD_SECONDS_MAX
+            pause = min(pause * 1.5, limit) if outcome.before == before else POLL_FIRST_SECONDS
     finally:
         if wakes.by_request.get(name) is event:
             del wakes.by_request[name]
-        for number in [each for each, known in wakes.by_number.items() if known is event]:
+        if wakes.by_number.get(number) is event:
             del wakes.by_number[number]
+        for key in request.keys:
+            if (waiters := polled.get(key)) and waiters.pop(event, None) and not waiters:
+                polled.pop(key, None)
 
 
 async def wait_for_event(event: asyncio.Event, clock: Clock, instant: float) -> None:

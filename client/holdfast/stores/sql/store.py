@@ -128,18 +128,20 @@ class SqlStore:
 
     async def close_session(self, session: str) -> list[int]:
         """Close a session and return the tokens that were released."""
-        return await self._write_txn(session_calls.close_session, session)
+        return await self._work.run(partial(self._transact, session_calls.close_session, session))
 
     async def acquire(self, request: StoreAcquireRequest) -> Granted:
         """Acquire keys, waiting up to `wait_ms` without keeping a transaction open."""
 
-        async def poll(first: bool) -> Granted | QueuedAcquireState:
-            if not first:
-                waits = await self._read_txn(acquires.queue_state_if_still_blocked, request)
-                if waits is not None:
-                    return waits
+        def decide(first: bool, *, looks_first: bool) -> Granted | QueuedAcquireState | Refusal:
+            waits = None
+            if looks_first:
+                waits = self._transact(acquires.read_state_if_blocked, request, read_only=True, keeps_connection=True)
+            return waits or self._transact(acquires.acquire, request, first, keeps_connection=True)
+
+        async def poll(first: bool, *, looks_first: bool = False) -> Granted | QueuedAcquireState:
             try:
-                outcome = await self._write_txn(acquires.acquire, request, first)
+                outcome = await self._work.run(partial(decide, first, looks_first=looks_first))
             except DiskFull as full:
                 if request.attempt is None:
                     raise
@@ -148,8 +150,9 @@ class SqlStore:
                 raise outcome
             return outcome
 
+        look = partial(poll, False, looks_first=True)
         granted = await wait_for_grant(
-            request, poll, self._wakes, self._ensure_listening, self._clock, self._draw
+            request, poll, self._wakes, self._ensure_listening, self._clock, self._draw, look
         )
         self._sweeper.start_if_due()
         return granted
@@ -295,7 +298,7 @@ class SqlStore:
                 self._notify_closed()
 
     async def _write_txn(self, work: Callable[[Connection, *Arguments], T], *args: *Arguments) -> T:
-        return await self._work.run(partial(self._transact, work, *args))
+        return await self._work.run(partial(self._transact, work, *args, keeps_connection=True))
 
     async def _read_txn(self, work: Callable[[Connection, *Arguments], T], *args: *Arguments) -> T:
         return await self._work.run(partial(self._transact, work, *args, read_only=True))

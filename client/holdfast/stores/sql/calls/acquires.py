@@ -20,10 +20,9 @@ A refusal that must be stored is returned (and committed); one that is raised is
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import and_, delete, func, insert, select, update
+from sqlalchemy import insert
 
 from holdfast.stores import base
 from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Refusal, StoreAcquireRequest
@@ -33,20 +32,21 @@ from holdfast.stores.sql.connections.pipeline import Rows, first_row, first_valu
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import generations, key_rows, once_rows, outcomes
 from holdfast.stores.sql.rows.access import can_use_added_tables, require_records_table
-from holdfast.stores.sql.rows.key_rows import notify_first_waiters
+from holdfast.stores.sql.rows.key_rows import notify_waiters
 from holdfast.stores.sql.rows.periods import decode_periods
 from holdfast.stores.sql.rows.statements import (
-    COUNT_WAITERS,
     COUNT_WAITERS_AHEAD,
+    ENQUEUE,
+    EXTEND_WAIT,
     GRANT_KEYS,
-    SELECT_REQUEST,
-    session_is_alive,
+    READ_HOLDER_LEASE,
+    READ_WAIT_LEFT,
 )
-from holdfast.stores.sql.schema.tables import locks, now_ms, queue, requests, sessions
+from holdfast.stores.sql.schema.tables import requests
 from holdfast.stores.waiting import QueuedAcquireState
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Mapping
 
     from sqlalchemy import Connection, Row
 
@@ -57,27 +57,36 @@ if TYPE_CHECKING:
 
 
 class _KeyReads:
-    """The first queries of an acquire. They lock the keys' rows, and read `once` records, waiters and the idempotency key version.
+    """The first queries of an acquire. They lock the keys' rows, and then read the request, `once` records and waiters.
 
-    On a server a single query first checks whether any such data exists, because most keys have none.
+    On a server, a new request first checks with a single query whether any record or waiter exists, because most keys have none.
     """
 
-    def __init__(self, connection: Connection, request: StoreAcquireRequest) -> None:
-        keys = request.keys
+    def __init__(self, connection: Connection, request: StoreAcquireRequest, first: bool) -> None:
+        keys, dialect = request.keys, get_dialect(connection)
         self.locked = key_rows.send_row_locks(connection, keys)
-        self.drawn = None
-        if can_use_added_tables(connection):
-            self.drawn = first_row(
-                get_dialect(connection).send_token_draw_if_unused(connection, keys)
-            )
+        self.stored = outcomes.send_request_query(connection, request.session, request.request_id)
+        self.drawn: Rows = ()
         self.records: Rows = ()
         self.waiters: Rows = ()
         self.generations: Rows = ()
-        if self.drawn is None:
+        if first and can_use_added_tables(connection):
+            self.drawn = list(dialect.send_early_token_draw(connection, keys))
+        if not self.drawn:
             self.records = once_rows.send_records_query(connection, keys)
-            self.waiters = send(connection, COUNT_WAITERS, {"some_keys": keys})
+            self.waiters = send(connection, COUNT_WAITERS_AHEAD, _name_waiter(request))
             if request.attempt is not None:
                 self.generations = generations.send_generation_query(connection, keys[0])
+        if not first:
+            self.drawn = dialect.send_early_token_draw(connection, None)
+
+
+def _name_waiter(request: StoreAcquireRequest) -> dict[str, Any]:
+    return {
+        "some_keys": request.keys,
+        "a_session": request.session,
+        "a_request": request.request_id,
+    }
 
 
 def acquire(
@@ -89,20 +98,14 @@ def acquire(
     """
     if request.attempt is not None:
         require_records_table(connection)
-    stored = outcomes.send_request_query(connection, request.session, request.request_id)
-    reads = _KeyReads(connection, request)
-    known = require_live_session(first_row(stored))
+    reads = _KeyReads(connection, request, first)
+    known = require_live_session(first_row(reads.stored))
     if known.state is not None:
         replayed = outcomes.replay_outcome(connection, request, known)
         if replayed is not None:
             return replayed
     elif request.request_id <= known.settled:
         raise base.request_id_conflict_refusal(base.REQUEST_ID_SETTLED_MESSAGE)
-    if known.state == "waiting":  # a poll or cancel may have decided it before the rows were locked
-        known = outcomes.read_live_request(connection, request.session, request.request_id)
-        replayed = outcomes.replay_outcome(connection, request, known)
-        if replayed is not None:
-            return replayed
     if request.settled - known.settled >= outcomes.SETTLE_BATCH_SIZE:
         outcomes.delete_settled_requests(connection, request)
     number = known.number if known.state == "waiting" else None
@@ -112,9 +115,7 @@ def acquire(
     refusal = once_rows.acquire_refusal_from_record(request, found, is_waiting=number is not None)
     if refusal is not None:
         return _save_refusal(connection, request, number, refusal)
-    ahead = list(
-        reads.waiters if number is None else _count_waiters_ahead(connection, request.keys, number)
-    )
+    ahead = list(reads.waiters)
     owner = request.owner if request.owner is not None else known.owner
     if not holders and not ahead:
         return _grant_acquire(connection, request, owner, number, free, found, known, reads)
@@ -128,11 +129,15 @@ def acquire(
     if number is None:
         number = _enqueue_waiter(connection, request, owner)
         return QueuedAcquireState(number, request.wait_ms, blocked_ms, queue_length)
-    waits = QueuedAcquireState(int(number), 0, blocked_ms, queue_length)
-    return _extend_or_time_out_wait(connection, request, waits, first)
+    if first:
+        send(connection, EXTEND_WAIT, {"a_number": number, "a_wait_ms": request.wait_ms})
+    wait = first_row(send(connection, READ_WAIT_LEFT, _name_waiter(request)))
+    if wait is None or wait.left_ms <= 0:
+        return _save_refusal(connection, request, number, base.wait_timeout_refusal())
+    return QueuedAcquireState(int(number), int(wait.left_ms), blocked_ms, queue_length)
 
 
-def queue_state_if_still_blocked(
+def read_state_if_blocked(
     connection: Connection, request: StoreAcquireRequest
 ) -> QueuedAcquireState | None:
     """Return a waiter's queue state if it is certainly still blocked, or None if `acquire` must decide.
@@ -140,37 +145,20 @@ def queue_state_if_still_blocked(
     This takes no locks, so polling waiters do not block other transactions. The next notification or poll catches later
     changes.
     """
-    names = {"a_session": request.session, "a_request": request.request_id}
-    known = first_row(send(connection, SELECT_REQUEST, names))
-    if known is None or known.state != "waiting" or known.deadline_ms <= known.now:
-        return None
-    mine = select(func.min(queue.c.deadline_ms) - now_ms()).where(queue.c.number == known.number)
-    left_ms = connection.execute(mine).scalar()
-    if left_ms is None or left_ms <= 0:
-        return None
+    waits, holders, waiters = (
+        send(connection, each, _name_waiter(request))
+        for each in (READ_WAIT_LEFT, READ_HOLDER_LEASE, COUNT_WAITERS_AHEAD)
+    )
     found = once_rows.read_records(connection, request.keys)
+    wait, ahead = first_row(waits), list(waiters)
+    ends = [int(each.left_ms) for each in (*holders, *ahead)]
+    if wait is None or wait.left_ms <= 0 or not ends:
+        return None
     if once_rows.acquire_refusal_from_record(request, found, is_waiting=True):
         return None
-    holding = (
-        select(func.min(sessions.c.deadline_ms) - now_ms())
-        .join(locks, sessions.c.id == locks.c.session)
-        .where(locks.c.key.in_(request.keys), locks.c.ended.is_(None), session_is_alive())
-    )
-    ahead = _count_waiters_ahead(connection, request.keys, known.number)
-    ends = [connection.execute(holding).scalar(), *(each.left_ms for each in ahead)]
-    blocked = [int(each) for each in ends if each is not None]
-    if not blocked:
-        return None
     return QueuedAcquireState(
-        int(known.number), int(left_ms), max(0, min(blocked)), _longest_queue_length(ahead)
+        int(wait.number), int(wait.left_ms), max(0, min(ends)), _longest_queue_length(ahead)
     )
-
-
-def _count_waiters_ahead(
-    connection: Connection, keys: Sequence[str], number: int
-) -> list[Row[Any]]:
-    """Return, per key, how many live waiters are ahead of queue position `number`, and the time until the first of them expires."""
-    return list(send(connection, COUNT_WAITERS_AHEAD, {"some_keys": keys, "a_number": number}))
 
 
 def _longest_queue_length(ahead: Iterable[Row[Any]]) -> int:
@@ -188,7 +176,9 @@ def _grant_acquire(
     session: Row[Any],
     reads: _KeyReads,
 ) -> Granted:
-    drawn = reads.drawn or next(iter(get_dialect(connection).send_token_draw(connection)))
+    drawn = first_row(reads.drawn) or next(
+        iter(get_dialect(connection).send_token_draw(connection))
+    )
     token, periods = int(drawn[0]), decode_periods(connection, drawn.periods)
     lost_leases.require_lost_leases_ended(connection, request.keys, session, periods)
     holder = {"a_session": request.session, "an_owner": owner, "a_token": token}
@@ -213,7 +203,7 @@ def _save_refusal(
     """Store the refusal of a new request, or of the waiter `number`, which leaves its queues."""
     _store_outcome(connection, request, number, "refused", outcome=outcomes.encode_refusal(refusal))
     if number is not None:
-        notify_first_waiters(connection, request.keys)
+        notify_waiters(connection, request.keys)
     return refusal
 
 
@@ -224,38 +214,17 @@ def _store_outcome(
     if number is None:
         outcomes.insert_request(connection, request, state, **row)
     else:
-        connection.execute(delete(queue).where(queue.c.number == number))
-        outcomes.update_request(connection, request.session, request.request_id, state=state, **row)
+        outcomes.end_wait(connection, request.session, request.request_id, number, state, **row)
 
 
 def _enqueue_waiter(connection: Connection, request: StoreAcquireRequest, owner: str | None) -> int:
     number = get_dialect(connection).draw_waiter_number(connection)
     names = json.dumps(request.keys, ensure_ascii=False)
-    common = {"number": number, "session": request.session, "owner": owner, "names": names}
-    rows = [
-        {"key": key, **common, "deadline_ms": now_ms() + request.wait_ms} for key in request.keys
-    ]
-    connection.execute(insert(queue).values(rows))
+    row = {"number": number, "session": request.session, "owner": owner, "names": names}
+    for key in request.keys:
+        send(connection, ENQUEUE, {**row, "key": key, "a_wait_ms": request.wait_ms})
     outcomes.insert_request(connection, request, "waiting", number=number)
     return number
-
-
-def _extend_or_time_out_wait(
-    connection: Connection, request: StoreAcquireRequest, waits: QueuedAcquireState, first: bool
-) -> QueuedAcquireState | Refusal:
-    """Keep a waiter queued, extending its deadline on a new call, or refuse it if its wait has timed out."""
-    mine = queue.c.number == waits.number
-    if first:
-        later = and_(mine, queue.c.deadline_ms < now_ms() + request.wait_ms)
-        connection.execute(
-            update(queue).where(later).values(deadline_ms=now_ms() + request.wait_ms)
-        )
-    left_ms = connection.execute(
-        select(func.min(queue.c.deadline_ms) - now_ms()).where(mine)
-    ).scalar()
-    if left_ms is not None and left_ms > 0:
-        return replace(waits, wait_left_ms=int(left_ms))
-    return _save_refusal(connection, request, waits.number, base.wait_timeout_refusal())
 
 
 # -- cancel
@@ -281,11 +250,9 @@ def cancel_acquire(connection: Connection, session: str, request_id: int) -> int
     key_rows.create_and_lock_rows(connection, keys)
     known = outcomes.read_live_request(connection, session, request_id)
     if known.state == "waiting":
-        refusal = base.wait_timeout_refusal("cancelled by its client")
-        connection.execute(delete(queue).where(queue.c.number == known.number))
-        outcome = outcomes.encode_refusal(refusal)
-        outcomes.update_request(connection, session, request_id, state="refused", outcome=outcome)
-        notify_first_waiters(connection, keys)
+        outcome = outcomes.encode_refusal(base.wait_timeout_refusal("cancelled by its client"))
+        outcomes.end_wait(connection, session, request_id, known.number, "refused", outcome=outcome)
+        notify_waiters(connection, keys)
     elif known.state == "granted" and endings.end_hold(connection, session, known.token, "unused"):
         return int(known.token)
     return None

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from holdfast.stores.sql.connections.pipeline import Rows
 from holdfast.stores.sql.rows import generations, key_rows, once_rows
-from holdfast.stores.sql.rows.key_rows import notify_all_waiters
+from holdfast.stores.sql.rows.key_rows import notify_waiters
 from holdfast.stores.sql.rows.once_codec import (
     DatabaseMoment,
     KeyRecord,
@@ -55,10 +55,8 @@ def read_locked_keys(
     Attempts with an expired lease are first recorded as ended. `rows` must have been locked before `record_rows` was read.
     """
     holders, free = key_rows.read_holds_and_expire_sessions(connection, rows)
-    if record_rows is None or not all(each.ended for each in rows.values()):
-        record_rows = once_rows.send_records_query(
-            connection, list(rows)
-        )  # after any end of a lease
+    if record_rows is None or not all(rows[key].ended for key in free):  # a lease has ended
+        record_rows = once_rows.send_records_query(connection, list(rows))
     found = once_rows.decode_records(record_rows, [each.token for each in holders])
     for key, record in list(found.items()):
         if record.is_outdated:
@@ -139,7 +137,7 @@ def end_attempt(
     is_unused = outcome == "unused" and found and key_rows.has_failed_or_expired(found)
     if is_unused or doubts.leaves_key_as_found(moment, hold, outcome):
         key_rows.free_keys(connection, {key: found})
-    notify_all_waiters(connection, [key])
+    notify_waiters(connection, [key], only_first=False)
 
 
 def end_attempts_without_outcome(connection: Connection, freed: Sequence[Row[Any]]) -> None:

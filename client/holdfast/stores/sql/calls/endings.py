@@ -25,7 +25,7 @@ from holdfast.stores.sql.connections.pipeline import first_row, send
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import generations, key_rows, once_rows, outcomes
 from holdfast.stores.sql.rows.access import can_use_records_table, require_records_table
-from holdfast.stores.sql.rows.key_rows import notify_all_waiters, notify_first_waiters
+from holdfast.stores.sql.rows.key_rows import notify_waiters
 from holdfast.stores.sql.rows.once_codec import DatabaseMoment, encode_closure
 from holdfast.stores.sql.rows.statements import LOCK_HOLD
 from holdfast.table.entities import Closure
@@ -67,7 +67,7 @@ def release_hold(
         )
         if freed:
             attempts.end_attempts_without_outcome(connection, freed)
-            notify_first_waiters(connection, [each.key for each in freed])
+            notify_waiters(connection, [each.key for each in freed])
             return
     elif end_hold(connection, session, token, outcome, error):
         return
@@ -98,7 +98,7 @@ def end_hold(
     key_rows.free_keys(connection, holds)
     if attempt is not None:
         attempts.end_attempt(connection, attempt, outcome, error)
-    notify_first_waiters(connection, keys)
+    notify_waiters(connection, keys)
     return True
 
 
@@ -153,8 +153,8 @@ def complete_hold(
         expires_ms=now_ms + done.retain_ms,
     )
     outcomes.mark_completed(connection, session, token)
-    notify_all_waiters(connection, closed)
-    notify_first_waiters(connection, [key for key in keys if key not in closed])
+    notify_waiters(connection, closed, only_first=False)
+    notify_waiters(connection, [key for key in keys if key not in closed])
     return done.retain_ms
 
 
@@ -204,7 +204,7 @@ def resolve_closed_key(
             )
             closure.digest = None if record is None else record.digest
         once_rows.replace_records(connection, [key], **encode_closure(closure))
-    notify_all_waiters(connection, [key])
+    notify_waiters(connection, [key], only_first=False)
     return Resolution(None if record is None else record.result)
 
 

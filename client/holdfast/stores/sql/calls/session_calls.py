@@ -15,7 +15,7 @@ from holdfast.stores.sql.calls.attempts import end_attempts_without_outcome
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows.access import can_use_records_table
-from holdfast.stores.sql.rows.key_rows import notify_first_waiters
+from holdfast.stores.sql.rows.key_rows import notify_waiters
 from holdfast.stores.sql.rows.statements import (
     SELECT_SESSIONS,
     session_is_alive,
@@ -102,7 +102,7 @@ def close_session(connection: Connection, session: str) -> list[int]:
         if found is None or found.ended != "released":
             _raise_session_gone(connection, session)
     connection.execute(delete(requests).where(requests.c.session == session))
-    notify_first_waiters(connection, changed)
+    notify_waiters(connection, changed)
     return sorted({int(each.token) for each in freed})
 
 

@@ -46,9 +46,10 @@ from holdfast.stores.sql.dialects import DIALECTS
 from holdfast.stores.sql.dialects.base import CONNECT_SECONDS, ROUND_TRIP_SECONDS
 from holdfast.stores.sql.losses.detection import LossDetector
 from holdfast.stores.sql.losses.markers import LossSuspected
+from holdfast.stores.sql.rows.key_rows import CHANGED_KEYS
 from holdfast.stores.sql.rows.reserved_rows import read_marker
 from holdfast.stores.sql.schema import namespaces
-from holdfast.stores.waiting import WaiterWakeups
+from holdfast.stores.waiting import WaiterWakeups, wake_polling_waiters
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -137,7 +138,8 @@ class Database:
     ) -> T:
         """Run `work` in a transaction, retrying after an insert conflict or after preparing the schema.
 
-        With `keeps_connection`, a pipelined connection stays out of the pool for the next such call, which saves CPU.
+        With `keeps_connection`, a pipelined connection stays out of the pool for the next such call, which saves CPU. Such
+        work sees one snapshot only if it uses `pipeline.send` alone.
         """
         for _ in range(TRANSACTION_TRIES_MAX):
             prepared = self._prepared or self._prepare_once(None)
@@ -252,21 +254,26 @@ class Database:
     ) -> T:
         """Run `work` in one transaction, without retries. `prepared` is the last check of the tables, which must still hold."""
         connection = self._take_kept_connection(prepared if keeps else None)
-        connection = connection or self._connect(prepared, read_only=read_only)
+        connection = connection or self._connect(prepared, read_only=read_only and not keeps)
         is_kept = False
         try:
+            if connection.get_execution_options()[READ_ONLY_OPTION] != read_only:
+                connection.execution_options(**{READ_ONLY_OPTION: read_only})
             outcome, commit_error = self._run_work(work, connection, prepared)
             if prepared is not None and not read_only:
                 self._may_have_written = True
             is_kept = keeps and commit_error is None and pipeline.has_committed(connection)
             if not is_kept:
                 self._commit(connection, commit_error)
+            changed = connection.info.pop(CHANGED_KEYS, ())
         finally:
             if is_kept:
+                self.dialect.set_aside(connection)
                 self._kept.append((connection, prepared))
             else:
                 _close(connection)
         self._losses.note_outcome(outcome)
+        wake_polling_waiters(changed)
         return outcome
 
     def _take_kept_connection(self, prepared: _Prepared | None) -> Connection | None:
@@ -278,7 +285,7 @@ class Database:
                 break
             if kept_under is None or kept_under.lost_connections != self._lost_connections:
                 connection.detach()  # it is probably broken too, and its pool may have been replaced
-            elif kept_under is prepared:
+            elif kept_under is prepared and self.dialect.try_reuse(connection):
                 return connection
             _close(connection)
         return None

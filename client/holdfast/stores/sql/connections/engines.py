@@ -17,14 +17,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
-from sqlalchemy import create_engine, event
+from sqlalchemy import create_engine, event, text
 from sqlalchemy.exc import DisconnectionError, NoSuchModuleError
 
 from holdfast.errors import Unsuitable
 from holdfast.runtime import forks
 from holdfast.runtime.extras import advise_default_driver, missing_driver_error
 from holdfast.runtime.posix import HAS_POSIX, explain_missing_posix
-from holdfast.stores.sql.connections import driver_errors, files, sqlite_pool
+from holdfast.stores.sql.connections import driver_errors, files, pipeline, sqlite_pool
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -43,6 +43,8 @@ LIBPQ: Final = frozenset({"psycopg", "psycopg2"})
 """The database drivers that accept libpq connection parameters."""
 
 _OPENED: Final = "holdfast_opened"
+_BEGIN_READ: Final = text("BEGIN")
+_BEGIN_WRITE: Final = text("BEGIN IMMEDIATE")
 
 
 def require_driver(url: URL) -> None:
@@ -128,7 +130,7 @@ def open_sqlite(
     )
     sqlite_pool.track_connections(engine, file)
     event.listen(engine, "connect", partial(_set_sqlite_pragmas, lock_ms))
-    event.listen(engine, "begin", _begin_sqlite_transaction)
+    event.listen(engine, "begin", begin_sqlite_transaction)
     if file is not None:
         _install_sqlite_file_checks(engine, file, refuse, on_replaced)
     return engine
@@ -189,14 +191,13 @@ def _install_sqlite_file_checks(
         cursor.fetchall()
         cursor.close()
         beside = os.path.realpath(file)
-        entry.info[_OPENED] = (files.read_sqlite_file_inodes(file, beside), beside)
+        entry.info[_OPENED] = (files.read_sqlite_file_inodes(file, beside), file, beside)
         opened_inode, opened_at_forks = files.read_inode(file), forks.count_forks()
 
     @event.listens_for(engine, "checkout")
     def on_checkout(_connection: object, entry: ConnectionPoolEntry, _fairy: object) -> None:
         nonlocal lost
-        identity, beside = entry.info[_OPENED]
-        if files.read_sqlite_file_inodes(file, beside) == identity:
+        if has_same_files(entry.info):
             return
         if on_replaced is None:
             lost = replaced
@@ -220,9 +221,16 @@ def diagnose_open_failure(url: URL) -> str | None:
     return None if file is None else files.diagnose_open_failure(file)
 
 
-def _begin_sqlite_transaction(connection: Connection) -> None:
+def begin_sqlite_transaction(connection: Connection) -> None:
+    """Begin a transaction, which locks the file unless the connection is marked as read-only."""
     reads = connection.get_execution_options().get(READ_ONLY_OPTION, False)
-    connection.exec_driver_sql("BEGIN" if reads else "BEGIN IMMEDIATE")
+    pipeline.send(connection, _BEGIN_READ if reads else _BEGIN_WRITE, {})
+
+
+def has_same_files(info: dict[Any, Any]) -> bool:
+    """Return whether the paths of a SQLite database still lead to the files that the connection with this `info` has open."""
+    identity, file, beside = info[_OPENED]
+    return bool(files.read_sqlite_file_inodes(file, beside) == identity)
 
 
 def get_file_identity(connection: Connection) -> files.Identity:

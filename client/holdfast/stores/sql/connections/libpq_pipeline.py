@@ -25,7 +25,7 @@ from holdfast.stores.sql.connections.prebuilt import (
     Compiled,
     QueuedStatement,
     bind_values,
-    build_row_maker,
+    find_row_maker,
     wrap_error,
 )
 
@@ -98,14 +98,12 @@ class LibpqPipeline:
         """Drop the statements of an abandoned transaction."""
         self._queue = []
 
-    def load_rows(self, queued: QueuedStatement) -> list[Any]:
-        """Convert the result of a statement to named tuples."""
-        compiled, result = queued.compiled, queued.result
+    def _load_rows(self, compiled: Compiled, result: PGresult) -> list[Any]:
         if not result.ntuples:
             return []
         if (make_row := self._row_makers.get(compiled.text)) is None:
-            names = [(result.fname(at) or b"").decode() for at in range(result.nfields)]
-            make_row = self._row_makers[compiled.text] = build_row_maker(names)
+            columns = tuple(((result.fname(at) or b"").decode(),) for at in range(result.nfields))
+            make_row = self._row_makers[compiled.text] = find_row_maker(columns)
         self._transformer.set_pgresult(result)
         return self._transformer.load_rows(0, result.ntuples, make_row)
 
@@ -144,7 +142,7 @@ class LibpqPipeline:
                     return error
                 raise error from cause
             if name is None:
-                queued.result = result
+                queued.rows = self._load_rows(queued.compiled, result)
             else:
                 self._names[queued.compiled.text] = name
         return None

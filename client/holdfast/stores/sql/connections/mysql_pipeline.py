@@ -18,12 +18,12 @@ from holdfast.stores.sql.connections.mysql import END_OF_TRANSACTION, begin_tran
 from holdfast.stores.sql.connections.prebuilt import (
     QueuedStatement,
     bind_values,
-    build_row_maker,
+    find_row_maker,
     wrap_error,
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
     from contextlib import AbstractContextManager
 
     from sqlalchemy import Connection, Executable
@@ -42,7 +42,6 @@ class MysqlPipeline:
         self._cursor = connection.cursor()
         self._deadline = deadline
         self._queue: list[QueuedStatement] = []
-        self._readers: dict[bytes, tuple[Callable[[Sequence[Any]], Any], list[int]]] = {}
 
     def begin(self, connection: Connection) -> None:
         """Begin another transaction after one that `run` has committed."""
@@ -63,25 +62,6 @@ class MysqlPipeline:
         """Drop the statements of an abandoned transaction."""
         self._queue, self.is_idle = [], True
 
-    def load_rows(self, queued: QueuedStatement) -> list[Any]:
-        """Convert the result of a statement to named tuples. A VARBINARY column is `ExactText`, and is decoded."""
-        rows, columns = queued.result
-        if not rows:
-            return []
-        if (reader := self._readers.get(queued.compiled.text)) is None:
-            texts = [at for at, each in enumerate(columns) if each[1] == FIELD_TYPE.VAR_STRING]
-            reader = self._readers[queued.compiled.text] = (
-                build_row_maker([each[0] for each in columns]),
-                texts,
-            )
-        make_row, texts = reader
-        decoded = [list(each) for each in rows]
-        for row in decoded:
-            for at in texts:
-                if type(row[at]) is bytes:
-                    row[at] = row[at].decode()
-        return [make_row(each) for each in decoded]
-
     def run(self, connection: Connection, *, commits: bool = False) -> DBAPIError | None:
         """Send all queued statements, followed by COMMIT if `commits`. See `Pipeline.run`."""
         queue, self._queue = self._queue, []
@@ -93,7 +73,7 @@ class MysqlPipeline:
             with self._deadline:
                 cursor.execute(";".join(texts), [value for each in queue for value in each.values])
                 for queued in queue:
-                    queued.result = cursor.fetchall(), cursor.description
+                    queued.rows = _load_rows(cursor.fetchall(), cursor.description)
                     answered += 1
                     cursor.nextset()
                 if commits:
@@ -113,3 +93,18 @@ class MysqlPipeline:
             raise
         self.is_idle = commits
         return None
+
+
+def _load_rows(rows: Sequence[Sequence[Any]], columns: Any) -> list[Any]:
+    """Convert the result of a statement to named tuples. A VARBINARY column is `ExactText`, and is decoded."""
+    return [
+        find_row_maker(columns)(
+            [
+                value.decode()
+                if type(value) is bytes and column[1] == FIELD_TYPE.VAR_STRING
+                else value
+                for value, column in zip(row, columns, strict=True)
+            ]
+        )
+        for row in rows
+    ]

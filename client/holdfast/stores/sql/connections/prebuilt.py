@@ -1,4 +1,4 @@
-"""What the two pipelines share: statements that are compiled once, rows that are read lazily, and the wrapping of errors."""
+"""What the pipelines share: statements that are compiled once, rows that are read lazily, and the wrapping of errors."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Pipeline(Protocol):
 
     def send(
         self, connection: Connection, statement: Executable, values: Mapping[str, Any]
-    ) -> QueuedStatement:
+    ) -> Iterable[Any]:
         """Queue a statement and return its rows lazily: reading them sends all queued statements."""
 
     def run(self, connection: Connection, *, commits: bool = False) -> DBAPIError | None:
@@ -45,9 +45,6 @@ class Pipeline(Protocol):
         An error that certainly rolled the transaction back is raised. A failed or unanswered COMMIT is returned as an error.
         """
 
-    def load_rows(self, queued: QueuedStatement) -> list[Any]:
-        """Convert the result of a statement to named tuples."""
-
     def clear(self) -> None:
         """Drop the statements of an abandoned transaction."""
 
@@ -55,21 +52,21 @@ class Pipeline(Protocol):
 class QueuedStatement:
     """A statement queued in a pipeline. Iterating over it runs the pipeline if necessary, and yields the statement's rows."""
 
-    __slots__ = ("compiled", "connection", "pipeline", "result", "values")
+    __slots__ = ("compiled", "connection", "pipeline", "rows", "values")
 
     def __init__(
         self, pipeline: Pipeline, connection: Connection, compiled: Compiled, values: Any
     ) -> None:
         self.pipeline, self.connection = pipeline, connection
         self.compiled, self.values = compiled, values
-        self.result: Any = None
+        self.rows: Sequence[Any] | None = None
 
     def __iter__(self) -> Iterator[Any]:
-        if self.result is None:
+        if self.rows is None:
             self.pipeline.run(self.connection)
-        if self.result is None:
+        if self.rows is None:
             raise RuntimeError("the rows of a failed transaction were read")
-        return iter(self.pipeline.load_rows(self))
+        return iter(self.rows)
 
 
 def bind_values(
@@ -107,9 +104,10 @@ def _compile(
     )
 
 
-def build_row_maker(names: Iterable[str]) -> Callable[[Sequence[Any]], Any]:
-    """Return a function that converts the values of a row to a tuple whose fields have these `names`."""
-    row_type = namedtuple("row_type", names, rename=True)  # type: ignore[misc]
+@functools.lru_cache(COMPILED_STATEMENTS_MAX)
+def find_row_maker(columns: tuple[tuple[Any, ...], ...]) -> Callable[[Sequence[Any]], Any]:
+    """Return a function that converts the values of a row to a named tuple. `columns` is like a cursor's description."""
+    row_type = namedtuple("row_type", [each[0] for each in columns], rename=True)  # type: ignore[misc]
     return functools.partial(tuple.__new__, row_type)
 
 

@@ -36,7 +36,7 @@ if HAS_POSIX:  # otherwise only databases in memory are opened
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from sqlalchemy import Engine
+    from sqlalchemy import Connection, Engine
     from sqlalchemy.engine.interfaces import DBAPIConnection
     from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
@@ -127,6 +127,18 @@ def track_connections(engine: Engine, file: str | None) -> None:
     @event.listens_for(engine, "close")
     def on_close(_connection: object, entry: ConnectionPoolEntry) -> None:
         entry.info[_FORGET]()
+
+
+def pause_use(connection: Connection) -> None:
+    """Let a fork go ahead while `connection` is checked out but idle."""
+    _end_use(cast("dict[str, _Use]", connection.connection.record_info)[_USE])
+
+
+def resume_use(connection: Connection) -> None:
+    """Make a fork wait for `connection` again, until it is paused or returned."""
+    info = cast("dict[str, _Use]", connection.connection.record_info)
+    info[_USE] = _Use(info[_USE].file, threading.get_ident())
+    _begin_use(info[_USE])
 
 
 def _forget_connection(connection: DBAPIConnection) -> None:

@@ -82,6 +82,13 @@ class Dialect(ABC):
     def identify_place(self, connection: Connection) -> object:
         """Return, without a query, a value that changes when a connection leads to another file, server or run of a server."""
 
+    def set_aside(self, connection: Connection) -> None:
+        """Note that a connection is idle, although it stays out of the pool."""
+
+    def try_reuse(self, connection: Connection) -> bool:
+        """Note that a connection that was set aside is in use again. Return False if it must pass through the pool instead."""
+        return True
+
     def check_server(
         self, connection: Connection, address: StoreAddress, *, is_new_place: bool
     ) -> None:
@@ -174,8 +181,8 @@ class Dialect(ABC):
     def send_token_draw(self, connection: Connection) -> Rows:
         """Draw a fencing token. The one row has the token, and `markers.STORED_PERIODS`."""
 
-    def send_token_draw_if_unused(self, connection: Connection, keys: Sequence[str]) -> Rows:
-        """Draw a token early if `statements.ARE_KEYS_UNUSED` holds, to save a round trip. With no row, the caller draws later."""
+    def send_early_token_draw(self, connection: Connection, keys: Sequence[str] | None) -> Rows:
+        """Draw a token if that saves a round trip and any `keys` are unused (`ARE_KEYS_UNUSED`). Otherwise return no row."""
         return ()
 
     @abstractmethod

@@ -64,6 +64,7 @@ _LIFT: Final = {
     "salt": sa.literal_column("1 + FLOOR(RAND() * 1e15)"),
 }
 _INSERT_TOKEN: Final = sa.insert(token_rows).values([_LIFT, {"token": sa.null(), "salt": 0}])
+_READ_NUMBER: Final = sa.select(_DRAWN)
 _READ_TOKEN: Final = sa.select(_DRAWN, markers.STORED_PERIODS)
 _READ_TOKEN_IF_UNUSED: Final = _READ_TOKEN.where(statements.ARE_KEYS_UNUSED)
 _READ_KEY_ROWS: Final = sa.select(locks).where(
@@ -194,8 +195,9 @@ class MysqlDialect(Dialect):
     def send_token_draw(self, connection: Connection) -> Rows:
         return _draw_token(connection, _READ_TOKEN, {})
 
-    def send_token_draw_if_unused(self, connection: Connection, keys: Sequence[str]) -> Rows:
-        return _draw_token(connection, _READ_TOKEN_IF_UNUSED, {"some_keys": keys})
+    def send_early_token_draw(self, connection: Connection, keys: Sequence[str] | None) -> Rows:
+        query = _READ_TOKEN_IF_UNUSED if keys else _READ_TOKEN
+        return _draw_token(connection, query, {"some_keys": keys})
 
     def draw_tokens(self, connection: Connection, count: int) -> Sequence[int]:
         first, salt = self.draw_waiter_number(connection), -secrets.randbits(62) - 1
@@ -208,8 +210,8 @@ class MysqlDialect(Dialect):
         return connection.scalars(drawn.order_by(token_rows.c.token)).all()
 
     def draw_waiter_number(self, connection: Connection) -> int:
-        connection.execute(_INSERT_TOKEN)
-        return int(connection.execute(sa.select(_DRAWN)).scalar_one())
+        send(connection, _INSERT_TOKEN, {})
+        return int(next(iter(send(connection, _READ_NUMBER, {})))[0])
 
     def read_last_token(self, connection: Connection) -> int:
         return int(connection.scalar(sa.select(sa.func.max(token_rows.c.token))) or 0)

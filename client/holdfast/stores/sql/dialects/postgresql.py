@@ -187,15 +187,15 @@ class PostgresDialect(Dialect):
     def send_token_draw(self, connection: Connection) -> Rows:
         return send(connection, _DRAW_TOKEN, {})
 
-    def send_token_draw_if_unused(self, connection: Connection, keys: Sequence[str]) -> Rows:
-        return send(connection, _DRAW_TOKEN_IF_UNUSED, {"some_keys": keys})
+    def send_early_token_draw(self, connection: Connection, keys: Sequence[str] | None) -> Rows:
+        return send(connection, _DRAW_TOKEN_IF_UNUSED if keys else _DRAW_TOKEN, {"some_keys": keys})
 
     def draw_tokens(self, connection: Connection, count: int) -> Sequence[int]:
         query = sa.select(tokens.next_value()).select_from(sa.func.generate_series(1, count))
         return connection.execute(query).scalars().all()
 
     def draw_waiter_number(self, connection: Connection) -> int:
-        return int(connection.execute(_DRAW_NUMBER).scalar_one())
+        return int(next(iter(send(connection, _DRAW_NUMBER, {})))[0])
 
     def read_last_token(self, connection: Connection) -> int:
         last = sa.func.pg_sequence_last_value(qualify_name(connection, tokens.name))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
@@ -13,8 +14,9 @@ from sqlalchemy.schema import CreateIndex
 
 from holdfast.stores.base import Refusal
 from holdfast.stores.fence_recovery import FENCES_PER_MS, FOLLOWS_CLOCK_FROM
-from holdfast.stores.sql.connections import borrowing, engines
+from holdfast.stores.sql.connections import borrowing, engines, pipeline, sqlite_pool
 from holdfast.stores.sql.connections.pipeline import Rows, send
+from holdfast.stores.sql.connections.sqlite_pipeline import SqlitePipeline
 from holdfast.stores.sql.dialects.base import LOCK_SECONDS, Dialect
 from holdfast.stores.sql.losses import markers
 from holdfast.stores.sql.losses.witnesses import WitnessFile
@@ -42,10 +44,11 @@ INDEXED_BYTES_MAX: Final = 256 << 20
 """The largest file to which a client adds an index. That blocks all writers, here for well under `LOCK_SECONDS`."""
 
 _HAS_TAG: Final = f"SELECT 1 FROM sqlite_master WHERE name = '{TAG}'"  # noqa: S608 - a constant
-_STATE: Final = (
+_STATE: Final = sa.text(
     f"SELECT (SELECT token FROM {store.name}), ({_HAS_TAG}), (SELECT outcome FROM {requests.name}"  # noqa: S608 - constants
     f" WHERE session = '{markers.RESERVED_SESSION}' AND request_id = {markers.MARKER_ROW})"
 )
+_DROP_CACHE: Final = sa.text("PRAGMA shrink_memory")
 _CLOCK: Final = now_ms() * FENCES_PER_MS
 _NEXT_TOKEN: Final = sa.case(
     # Follow the clock (`fence_recovery.py`), because an older copy of the file may have been restored.
@@ -74,12 +77,20 @@ class SqliteDialect(Dialect):
             ),
             **pool_options,
         )
+        pipeline.enable_pipelines(engine, watchdog, SqlitePipeline)
         if address.engine is not None:
             borrowing.connect_like(engine, address.engine)
         return engine
 
     def identify_place(self, connection: Connection) -> object:
         return engines.get_file_identity(connection)
+
+    def set_aside(self, connection: Connection) -> None:
+        sqlite_pool.pause_use(connection)
+
+    def try_reuse(self, connection: Connection) -> bool:
+        sqlite_pool.resume_use(connection)
+        return engines.has_same_files(connection.info)
 
     def build_upsert(self, table: sa.Table, rows: Any, *changed: str) -> Any:
         return add_conflict_clause(sqlite.insert(table), rows, changed)
@@ -105,7 +116,7 @@ class SqliteDialect(Dialect):
         return range(last - count + 1, last + 1)
 
     def draw_waiter_number(self, connection: Connection) -> int:
-        return int(connection.execute(_DRAW_NUMBER).scalar_one())
+        return int(next(iter(send(connection, _DRAW_NUMBER, {})))[0])
 
     def read_last_token(self, connection: Connection) -> int:
         return int(connection.execute(sa.select(store.c.token)).scalar_one())
@@ -137,14 +148,14 @@ class SqliteDialect(Dialect):
             version = file.read_database_version()
             if connection.info.get(file.path) != version:
                 # After a copy over the file, the cache would still show the former pages.
-                connection.exec_driver_sql("PRAGMA shrink_memory")
+                send(connection, _DROP_CACHE, {})
                 connection.info[file.path] = version
-        token, has_tag, marker = connection.exec_driver_sql(_STATE).one()
+        token, has_tag, marker = next(iter(send(connection, _STATE, {})))
         if (
             token is None
             or (has_tag, marker) != (checked.records, markers.encode_marker(checked))
             or any(each.token > token for each in copies)
-            or (file is not None and checked.has_witness_file and not file.path.exists())
+            or (file is not None and checked.has_witness_file and not os.access(file.path, os.F_OK))
         ):
             raise markers.LossSuspected
 

@@ -63,7 +63,7 @@ def start_generation(connection: Connection, key: str, generation: int) -> None:
 def extend_generations(connection: Connection, keys: Collection[str]) -> None:
     """Postpone the expiry of any idempotency key versions stored for `keys` until `RETAIN_MS` from now."""
     if keys and has_generations_table(connection):
-        connection.execute(_EXTEND, {"some_keys": list(keys)})
+        send(connection, _EXTEND, {"some_keys": list(keys)})
 
 
 def list_expired_generations(connection: Connection, now: int, count: int) -> list[str]:

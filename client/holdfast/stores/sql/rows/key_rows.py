@@ -7,7 +7,7 @@ it, so the details need no DDL and cannot be mistaken for those of a later hold.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from sqlalchemy import update
 
@@ -30,6 +30,9 @@ if TYPE_CHECKING:
 
     from holdfast.protocol.views import HolderView
     from holdfast.table.outcomes import Ended
+
+CHANGED_KEYS: Final = "holdfast_changed_keys"
+"""The name in `Connection.info` of the keys whose waiters in this process are woken after the commit."""
 
 
 def create_and_lock_rows(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
@@ -102,15 +105,11 @@ def free_keys(connection: Connection, holds: Mapping[str, Previous | None]) -> N
         send(connection, SET_LAST_HOLD, _encode_last_hold(key, hold))
 
 
-def notify_first_waiters(connection: Connection, keys: Iterable[str]) -> None:
-    """Notify the first waiter of each key when this transaction commits, unless waiters poll on this database."""
+def notify_waiters(connection: Connection, keys: Iterable[str], *, only_first: bool = True) -> None:
+    """Wake the first waiter of each key when this transaction commits, or all waiters if a changed record may refuse them."""
     if names := list(keys):
-        get_dialect(connection).notify_waiters(connection, names, only_first=True)
-
-
-def notify_all_waiters(connection: Connection, keys: Iterable[str]) -> None:
-    """Notify every waiter of the keys, because a changed record may refuse any of them."""
-    get_dialect(connection).notify_waiters(connection, list(keys), only_first=False)
+        get_dialect(connection).notify_waiters(connection, names, only_first=only_first)
+        connection.info.setdefault(CHANGED_KEYS, []).extend(names)
 
 
 def has_failed_or_expired(hold: Previous) -> bool:

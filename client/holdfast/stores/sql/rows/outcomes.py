@@ -17,7 +17,7 @@ from holdfast.stores.sql.calls.attempts import describe_repeated_grant
 from holdfast.stores.sql.calls.session_calls import require_live_session
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
 from holdfast.stores.sql.dialects import get_dialect
-from holdfast.stores.sql.rows.statements import bind_all_columns
+from holdfast.stores.sql.rows.statements import DEQUEUE, bind_all_columns
 from holdfast.stores.sql.schema.tables import locks, requests, sessions
 from holdfast.table.outcomes import Previous
 from holdfast.wire import Code
@@ -42,6 +42,14 @@ _READ_GRANT: Final = select(requests.c.state, requests.c.names, requests.c.outco
     _MATCHES_HOLD
 )
 _MARK_COMPLETED: Final = update(requests).where(_MATCHES_HOLD).values(state="done")
+_DECIDE: Final = (
+    update(requests)
+    .where(
+        requests.c.session == bindparam("a_session"),
+        requests.c.request_id == bindparam("a_request"),
+    )
+    .values({name: bindparam(name) for name in ("state", "token", "outcome")})
+)
 _SETTLE: Final = (
     update(sessions)
     .where(sessions.c.id == bindparam("a_session"), sessions.c.settled < bindparam("a_request"))
@@ -155,13 +163,13 @@ def insert_request(
     send(connection, _INSERT, _BLANK | row | values)
 
 
-def update_request(connection: Connection, session: str, request_id: int, **values: Any) -> None:
-    """Update the stored outcome of a request that was waiting."""
-    connection.execute(
-        update(requests)
-        .where(requests.c.session == session, requests.c.request_id == request_id)
-        .values(**values)
-    )
+def end_wait(
+    connection: Connection, session: str, request_id: int, number: int, state: str, **values: Any
+) -> None:
+    """Remove the waiter `number` from its queues, and store the outcome of its request."""
+    send(connection, DEQUEUE, {"a_number": number})
+    decided = {"a_session": session, "a_request": request_id, "state": state, "token": None}
+    send(connection, _DECIDE, decided | values)
 
 
 def encode_refusal(refusal: Refusal) -> str:

@@ -4,7 +4,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import Select, and_, bindparam, case, func, select, update
+from sqlalchemy import (
+    BigInteger,
+    Select,
+    and_,
+    bindparam,
+    case,
+    delete,
+    func,
+    insert,
+    literal_column,
+    select,
+    update,
+)
 
 from holdfast.stores.sql.schema.tables import (
     ADDED_TABLES,
@@ -96,7 +108,15 @@ _ENDS_MS: Final = case(
     (queue.c.deadline_ms < sessions.c.deadline_ms, queue.c.deadline_ms),
     else_=sessions.c.deadline_ms,
 )
-COUNT_WAITERS: Final[Select[Any]] = (
+_OWN_NUMBER: Final = (
+    select(requests.c.number)
+    .where(
+        requests.c.session == bindparam("a_session"),
+        requests.c.request_id == bindparam("a_request"),
+    )
+    .scalar_subquery()
+)
+COUNT_WAITERS_AHEAD: Final[Select[Any]] = (
     select(
         queue.c.key,
         func.count().label("waiters"),
@@ -105,15 +125,40 @@ COUNT_WAITERS: Final[Select[Any]] = (
     .join(sessions, sessions.c.id == queue.c.session)
     .where(
         queue.c.key.in_(bindparam("some_keys", expanding=True)),
+        queue.c.number < func.coalesce(_OWN_NUMBER, literal_column(str(2**63 - 1))),
         queue.c.deadline_ms > now_ms(),
         session_is_alive(),
     )
     .group_by(queue.c.key)
 )
-"""The query for the number of live waiters on each of `some_keys`, and the time until the first one expires."""
+"""The query for the live waiters ahead of request `a_request` on each of `some_keys`, and the time until the first one expires."""
 
-COUNT_WAITERS_AHEAD: Final = COUNT_WAITERS.where(queue.c.number < bindparam("a_number"))
-"""The query that counts, for each of `some_keys`, the live waiters ahead of waiter `a_number`."""
+READ_HOLDER_LEASE: Final[Select[Any]] = (
+    select((sessions.c.deadline_ms - now_ms()).label("left_ms"))
+    .join(locks, sessions.c.id == locks.c.session)
+    .where(
+        locks.c.key.in_(bindparam("some_keys", expanding=True)),
+        locks.c.ended.is_(None),
+        session_is_alive(),
+    )
+)
+"""The query for the time until each live holder of `some_keys` expires."""
+
+_IS_WAITER: Final = queue.c.number == bindparam("a_number")
+_WAIT_END: Final = now_ms() + bindparam("a_wait_ms", type_=BigInteger)
+ENQUEUE: Final = insert(queue).values(
+    {each.name: bindparam(each.name) for each in queue.c} | {"deadline_ms": _WAIT_END}
+)
+DEQUEUE: Final = delete(queue).where(_IS_WAITER)
+EXTEND_WAIT: Final = (
+    update(queue).where(_IS_WAITER, queue.c.deadline_ms < _WAIT_END).values(deadline_ms=_WAIT_END)
+)
+READ_WAIT_LEFT: Final[Select[Any]] = (
+    select(queue.c.number, (queue.c.deadline_ms - now_ms()).label("left_ms"))
+    .join(sessions, sessions.c.id == queue.c.session)
+    .where(queue.c.number == _OWN_NUMBER, session_is_alive())
+)
+"""The query for the number and the remaining wait of request `a_request`, if it is queued and its session is alive."""
 
 
 def select_unsettled(query: Select[Any]) -> Select[Any]:
