@@ -10,6 +10,7 @@ import weakref
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
+from holdfast.runtime.background import find_running_loop
 from holdfast.runtime.context import call_with_value
 from holdfast.runtime.functions import FunctionProxy
 from holdfast.sessions.ownership import moments
@@ -27,10 +28,7 @@ _delegating: Final[contextvars.ContextVar[tuple[weakref.ref[asyncio.Task[Any]], 
 
 def find_running_task() -> asyncio.Task[Any] | None:
     """Return the asyncio task that is running on this thread, or None."""
-    try:
-        return asyncio.current_task()
-    except RuntimeError:  # no event loop runs here
-        return None
+    return None if (loop := find_running_loop()) is None else asyncio.current_task(loop)
 
 
 def find_calling_task() -> asyncio.Task[Any] | None:

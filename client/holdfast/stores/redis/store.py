@@ -173,10 +173,10 @@ class RedisStore:
     async def acquire(self, request: StoreAcquireRequest) -> Granted:
         """Acquire keys, waiting up to `wait_ms` with pub/sub wake-ups and polling."""
         is_queued = (request.session, request.request_id) in self._wakes.by_request
-        number, ends_at = 0, 0.0
+        ends_at = self._clock.now() + request.wait_ms / MS_PER_SECOND
 
         async def poll(first: bool) -> Granted | QueuedAcquireState:
-            nonlocal number, ends_at
+            nonlocal ends_at
             try:
                 found = await self._run_lua("acquire", *self._list_arguments(request, first))
             except (NotSent, Refusal) as error:
@@ -190,10 +190,9 @@ class RedisStore:
                 left_ms = int((ends_at - self._clock.now()) * MS_PER_SECOND)
                 if left_ms <= 0:
                     raise base.wait_timeout_refusal() from error
-                return QueuedAcquireState(number, left_ms, WAITER_RETRY_MS)
+                return QueuedAcquireState(0, left_ms, WAITER_RETRY_MS)
             outcome = _parse_acquire_result(request, found)
             if isinstance(outcome, QueuedAcquireState):
-                number = outcome.number
                 ends_at = self._clock.now() + outcome.wait_left_ms / MS_PER_SECOND
             return outcome
 
@@ -259,6 +258,7 @@ class RedisStore:
             script, arguments = "release", (operation.session, operation.token)
         else:
             return NotSent("Redis does not support this call")
+        received = self._wakes.received
         response = self._direct.execute(("EVALSHA", _SHA[script], 1, PREFIX, *arguments), seconds)
         if isinstance(response, Exception):
             return response
@@ -268,7 +268,10 @@ class RedisStore:
             return NotSent("the event loop may be connected to another server")
         if "code" in found:
             return _parse_refusal(found)
-        return request and _parse_acquire_result(request, found)
+        outcome = request and _parse_acquire_result(request, found)
+        if request and type(outcome) is QueuedAcquireState:
+            self._wakes.note_queued(request, outcome, received)
+        return outcome
 
     async def _run_lua(self, script: str, *arguments: object, is_repeat: bool = False) -> Any:
         """Run a Lua script and return its decoded result, raising `Refusal`, `NotSent` or `NoResponse` on failure."""

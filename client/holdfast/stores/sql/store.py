@@ -136,7 +136,9 @@ class SqlStore:
         def decide(first: bool, *, looks_first: bool) -> Granted | QueuedAcquireState | Refusal:
             waits = None
             if looks_first:
-                waits = self._transact(acquires.read_state_if_blocked, request, read_only=True, keeps_connection=True)
+                waits = self._transact(
+                    acquires.read_state_if_blocked, request, read_only=True, keeps_connection=True
+                )
             return waits or self._transact(acquires.acquire, request, first, keeps_connection=True)
 
         async def poll(first: bool, *, looks_first: bool = False) -> Granted | QueuedAcquireState:
@@ -282,7 +284,10 @@ class SqlStore:
         if not (work and self._work.is_ready):
             return NotSent("the event loop must run this call")
         transaction = partial(self._transact, *work, keeps_connection=True)
+        received = self._wakes.received
         outcome = self._work.run_blocking(transaction, seconds)
+        if type(outcome) is QueuedAcquireState:
+            self._wakes.note_queued(work[1], outcome, received)
         return NotSent(outcome.detail) if isinstance(outcome, DiskFull) else outcome
 
     async def _ensure_listening(self) -> bool:

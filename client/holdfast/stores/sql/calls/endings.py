@@ -61,11 +61,11 @@ def release_hold(
 ) -> None:
     """Release a hold. A retry succeeds without effect."""
     if outcome is None:
-        has_records = can_use_records_table(connection)
-        freed = get_dialect(connection).release_holds(
-            connection, session, token, has_records=has_records
-        )
-        if freed:
+        dialect, has_records = get_dialect(connection), can_use_records_table(connection)
+        if has_records and (keys := dialect.release_and_commit(connection, session, token)):
+            connection.info[key_rows.CHANGED_KEYS] = keys
+            return
+        if freed := dialect.release_holds(connection, session, token, has_records=has_records):
             attempts.end_attempts_without_outcome(connection, freed)
             notify_waiters(connection, [each.key for each in freed])
             return

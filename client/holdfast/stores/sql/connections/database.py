@@ -17,9 +17,10 @@ from __future__ import annotations
 import logging
 import threading
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, TypeVarTuple
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, TypeVarTuple, cast
 
-from sqlalchemy import event
+from sqlalchemy import Connection, event
 from sqlalchemy.engine import make_url
 from sqlalchemy.exc import (
     DBAPIError,
@@ -55,7 +56,7 @@ from holdfast.wire import Code
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from sqlalchemy import Connection, Engine
+    from sqlalchemy import Engine
 
     from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import StoreAddress
@@ -94,6 +95,12 @@ _Preparation: TypeAlias = "tuple[_Prepared, Callable[[], object]]"
 
 class DiskFull(Refusal):
     """A transaction was refused because the database's disk is full."""
+
+
+class _Connection(Connection):
+    """A connection that looks up its `info` only once. It is never used again after it has lost its driver connection."""
+
+    info = cached_property(lambda self: self.connection.info)
 
 
 class Database:
@@ -302,7 +309,7 @@ class Database:
         if prepared is not None and prepared.placement is not None:
             options["schema_translate_map"] = {None: prepared.placement.schema}
         try:
-            return self.engine.connect().execution_options(**options)
+            return _Connection(self.engine).execution_options(**options)
         except Unsuitable as error:
             raise self._build_lasting_error(f"{self._shown} cannot be used: {error}") from None
         except (DBAPIError, PoolTimeoutError, InvalidRequestError, OSError) as error:
@@ -330,6 +337,8 @@ class Database:
             if prepared is not None:
                 self._require_checked_tables(connection, prepared)
             return work(connection), pipeline.send_commit(connection)
+        except pipeline.CommitFailed as failure:
+            return cast("T", None), failure.error
         except IntegrityError:
             raise
         except DBAPIError as error:

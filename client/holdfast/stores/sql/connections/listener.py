@@ -51,7 +51,7 @@ class NotificationListener:
         self._clock = clock
         self._task: asyncio.Task[None] | None = None
         self._connect_attempted = asyncio.Event()
-        self._is_listening = False
+        self._is_listening = self._is_needed = False
 
     async def ensure_listening(self) -> bool:
         """Start listening if necessary, and return whether notifications are being received."""
@@ -87,6 +87,7 @@ class NotificationListener:
         if self._given is not None:
             arguments = arguments | await asyncio.to_thread(read_connection_parameters, self._given)
         connection = await psycopg.AsyncConnection.connect(**arguments, autocommit=True)
+        connection.add_notify_handler(lambda message: self._wake(message.payload))  # during a test
         deadline = self._watchdog.watch(connection, connection.fileno())
         try:
             with deadline:
@@ -111,12 +112,32 @@ class NotificationListener:
 
     async def _deliver_for_a_while(self, connection: psycopg.AsyncConnection[Any]) -> bool:
         """Deliver notifications for `REVIEW_SECONDS`, and return whether the client had a waiter in that time."""
-        is_needed = False
-        async for message in connection.notifies(timeout=REVIEW_SECONDS):
-            if message.payload.isdecimal():
-                is_needed |= int(message.payload) in self._wakes.by_number
-                self._wakes.wake(int(message.payload))
-        return is_needed or bool(self._wakes.by_number)
+        # psycopg's own `notifies` takes several turns of the loop for each one, and every client receives all of them.
+        loop, pgconn, socket = asyncio.get_running_loop(), connection.pgconn, connection.fileno()
+        broken: asyncio.Future[None] = loop.create_future()
+        def deliver() -> None:
+            try:
+                pgconn.consume_input()
+            except psycopg.Error as error:
+                loop.remove_reader(socket)
+                broken.set_exception(error)
+            while message := pgconn.notifies():
+                self._wake(message.extra)
+
+        self._is_needed = False
+        loop.add_reader(socket, deliver)
+        try:
+            deliver()
+            if (await asyncio.wait([broken], timeout=REVIEW_SECONDS))[0]:
+                broken.result()
+        finally:
+            loop.remove_reader(socket)
+        return self._is_needed or bool(self._wakes.by_number)
+
+    def _wake(self, payload: str | bytes) -> None:
+        if payload.isascii() and payload.isdigit():
+            self._is_needed |= int(payload) in self._wakes.by_number
+            self._wakes.wake(int(payload))
 
 
 async def _bypasses_pooler(connection: psycopg.AsyncConnection[Any]) -> bool:

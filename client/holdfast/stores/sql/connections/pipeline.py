@@ -28,6 +28,13 @@ Rows: TypeAlias = "Iterable[Row[Any]]"
 _PIPELINE: Final = "holdfast_pipeline"
 
 
+class CommitFailed(Exception):
+    """The COMMIT of `commit_early` has failed, or was not answered."""
+
+    def __init__(self, error: DBAPIError) -> None:
+        self.error = error
+
+
 def send(connection: Connection, statement: Executable, values: Mapping[str, Any]) -> Rows:
     """Execute or queue `statement`, and return its rows. Pass a prebuilt statement, because compiled SQL is cached per object."""
     pipeline: Pipeline | None = connection.info.get(_PIPELINE)
@@ -55,6 +62,12 @@ def send_commit(connection: Connection) -> DBAPIError | None:
     """
     pipeline: Pipeline | None = connection.info.get(_PIPELINE)
     return None if pipeline is None else pipeline.run(connection, commits=True)
+
+
+def commit_early(connection: Connection) -> None:
+    """Commit together with the queued statements, whose rows can then be read. Without a pipeline the transaction goes on."""
+    if (error := send_commit(connection)) is not None:
+        raise CommitFailed(error)
 
 
 def has_committed(connection: Connection | PoolProxiedConnection | ConnectionPoolEntry) -> bool:

@@ -5,10 +5,11 @@ There is no round trip to save, so each statement runs when it is sent.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.stores.sql.connections.engines import begin_sqlite_transaction
 from holdfast.stores.sql.connections.prebuilt import bind_values, find_row_maker, wrap_error
+from holdfast.stores.sql.dialects.base import LOCK_SECONDS
 
 if TYPE_CHECKING:
     import sqlite3
@@ -17,12 +18,16 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Executable
     from sqlalchemy.exc import DBAPIError
 
+BUSY_MS: Final = 8
+"""How long one try waits for the file. SQLite's pauses grow to 100 ms within a try, in which later writers would overtake it."""
+
 
 class SqlitePipeline:
     """The `Pipeline` of one SQLite connection."""
 
     def __init__(self, connection: sqlite3.Connection, _deadline: object) -> None:
         self._cursor = connection.cursor()
+        self._cursor.execute(f"PRAGMA busy_timeout = {BUSY_MS}")
         self.is_idle = True
 
     begin = staticmethod(begin_sqlite_transaction)
@@ -33,10 +38,13 @@ class SqlitePipeline:
         """Run a statement and return its rows."""
         compiled, ordered = bind_values(statement, connection.dialect, None, values)
         self.is_idle = False
-        try:
-            rows = self._cursor.execute(compiled.text.decode(), ordered).fetchall()
-        except self._cursor.connection.Error as cause:
-            raise wrap_error(connection, cause, is_disconnect=False) from cause
+        for tries_left in range(LOCK_SECONDS * 1000 // BUSY_MS, -1, -1):
+            try:
+                rows = self._cursor.execute(compiled.text.decode(), ordered).fetchall()
+                break
+            except self._cursor.connection.Error as cause:
+                if not tries_left or "database is locked" not in str(cause):
+                    raise wrap_error(connection, cause, is_disconnect=False) from cause
         return rows and list(map(find_row_maker(self._cursor.description), rows))
 
     def run(self, connection: Connection, *, commits: bool = False) -> DBAPIError | None:

@@ -156,6 +156,10 @@ class Dialect(ABC):
             send(connection, updates[has_records], {"a_session": session, "a_token": token})
         )
 
+    def release_and_commit(self, connection: Connection, session: str, token: int) -> list[str]:
+        """Release a hold that is no attempt, notify and commit, if that saves a round trip. Return the freed keys, or none."""
+        return []
+
     def select_for_write(self, connection: Connection, query: sa.Select[Any]) -> Any:
         """Return `query`, or its rows, for the IN of a statement that changes the same table."""
         return query

@@ -60,6 +60,7 @@ SWITCHED_OFF: Final = (
 
 _DRAW_TOKEN: Final = sa.select(tokens.next_value(), markers.STORED_PERIODS)
 _DRAW_TOKEN_IF_UNUSED: Final = _DRAW_TOKEN.where(statements.ARE_KEYS_UNUSED)
+_RELEASE_UNLESS_ATTEMPT: Final = statements.RELEASE_ONE_HOLD[False].where(~statements.IS_ATTEMPT)
 _DRAW_NUMBER: Final = sa.select(numbers.next_value())
 _USE_INDEXES: Final = sa.select(
     *(sa.func.set_config(name, "off", True) for name in (*SWITCHED_OFF, "enable_bitmapscan"))
@@ -166,6 +167,17 @@ class PostgresDialect(Dialect):
         connection.execute(
             self.build_upsert(records, sa.select(*columns), *statements.RECORD_VALUES)
         )
+
+    def release_and_commit(self, connection: Connection, session: str, token: int) -> list[str]:
+        hold = {"a_session": session, "a_token": token}
+        freed = send(connection, _RELEASE_UNLESS_ATTEMPT, hold)
+        send(
+            connection, notify.NOTIFY_FIRST_OF_HOLD, hold
+        )  # its snapshot must follow the row locks
+        pipeline.commit_early(connection)
+        if not (keys := [each.key for each in freed]) and pipeline.has_committed(connection):
+            pipeline.begin_next_transaction(connection)
+        return keys
 
     def notify_waiters(self, connection: Connection, keys: list[str], *, only_first: bool) -> None:
         send(

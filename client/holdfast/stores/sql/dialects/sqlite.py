@@ -48,6 +48,7 @@ _STATE: Final = sa.text(
     f"SELECT (SELECT token FROM {store.name}), ({_HAS_TAG}), (SELECT outcome FROM {requests.name}"  # noqa: S608 - constants
     f" WHERE session = '{markers.RESERVED_SESSION}' AND request_id = {markers.MARKER_ROW})"
 )
+_VERSION: Final = "holdfast_file_version"
 _DROP_CACHE: Final = sa.text("PRAGMA shrink_memory")
 _CLOCK: Final = now_ms() * FENCES_PER_MS
 _NEXT_TOKEN: Final = sa.case(
@@ -146,11 +147,11 @@ class SqliteDialect(Dialect):
         copies = witnesses.read()  # before the snapshot, which must not be older
         if file is not None:
             version = file.read_database_version()
-            if connection.info.get(file.path) != version:
+            if connection.info.get(_VERSION) != version:
                 # After a copy over the file, the cache would still show the former pages.
                 send(connection, _DROP_CACHE, {})
-                connection.info[file.path] = version
-        token, has_tag, marker = next(iter(send(connection, _STATE, {})))
+                connection.info[_VERSION] = version
+        token, has_tag, marker = tuple(*send(connection, _STATE, {}))
         if (
             token is None
             or (has_tag, marker) != (checked.records, markers.encode_marker(checked))

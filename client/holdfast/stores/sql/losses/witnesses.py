@@ -38,30 +38,20 @@ class WitnessFile:
     """
 
     def __init__(self, database: str) -> None:
-        self._database = Path(database)
+        self._database = database
         self.path: Final = Path(database + SUFFIX)
         self._has_warned = False
 
     def read(self) -> Witness | None:
         """Return the store id and token in the file, or None if the file is missing, damaged or unreadable."""
-        try:
-            with self.path.open("rb", buffering=0) as file:
-                line = file.read(_LINE_BYTES)
-            name, token, _ = line.split()
-            witness = Witness(name.decode(), int(token))
-        except (FileNotFoundError, ValueError):
-            return None
-        except OSError as error:
-            self._warn(error)
-            return None
-        return witness if _encode(witness) == line else None
+        return self._access(None)
 
     def create(self, name: str) -> bool:
         """Durably create the witness file for the store id `name` with token 0, if missing. Return whether the file exists now."""
         if self.path.exists():
             return True
         try:
-            like = self._database.stat()
+            like = Path(self._database).stat()
             with self.path.open("xb", buffering=0) as file:
                 # As SQLite does for its own files, so that all users of the database can write this one.
                 os.fchmod(file.fileno(), stat.S_IMODE(like.st_mode))
@@ -76,19 +66,28 @@ class WitnessFile:
 
     def write(self, witness: Witness) -> None:
         """Write a token to the file, unless the file has a later one. No lock is taken, so a stopped process blocks nobody."""
-        found = self.read()
-        if found is not None and found.id == witness.id and found.token >= witness.token:
-            return
+        self._access(witness)
+
+    def _access(self, newer: Witness | None) -> Witness | None:
+        """Return what the file has, and write `newer` unless that is later. Every transaction does this, so it avoids `open`."""
         try:
-            with self.path.open("r+b", buffering=0) as file:
-                file.write(_encode(witness))
+            descriptor = os.open(self.path, os.O_RDONLY if newer is None else os.O_RDWR)
+            try:
+                found = _decode(os.read(descriptor, _LINE_BYTES))
+                if newer is not None and (found is None or found.id != newer.id or found < newer):
+                    os.pwrite(descriptor, _encode(newer), 0)
+            finally:
+                os.close(descriptor)
         except OSError as error:
-            self._warn(error)
+            if newer is not None or not isinstance(error, FileNotFoundError):
+                self._warn(error)
+            return None
+        return found
 
     def read_database_version(self) -> tuple[int, int] | None:
         """Return the ctime and size of the SQLite database file, to detect writes to it. Return None if the file is missing."""
         try:
-            found = self._database.stat()
+            found = os.stat(self._database)  # noqa: PTH116 - a Path costs as much as the call
         except FileNotFoundError:
             return None
         return found.st_ctime_ns, found.st_size
@@ -128,3 +127,12 @@ class Witnesses:
 def _encode(witness: Witness) -> bytes:
     text = f"{witness.id} {witness.token}"
     return f"{text} {zlib.crc32(text.encode())}".ljust(_LINE_BYTES - 1).encode() + b"\n"
+
+
+def _decode(line: bytes) -> Witness | None:
+    try:
+        name, token, _ = line.split()
+        witness = Witness(name.decode(), int(token))
+    except ValueError:
+        return None
+    return witness if _encode(witness) == line else None

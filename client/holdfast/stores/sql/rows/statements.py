@@ -202,9 +202,8 @@ IS_THE_HOLD: Final = and_(IS_HELD_BY_SESSION, locks.c.token == bindparam("a_toke
 IS_HOLDER_ALIVE: Final = (
     select(1).where(sessions.c.id == bindparam("a_session"), session_is_alive()).exists()
 )
-DETAILS_AFTER_RELEASE: Final = case(
-    (select(1).where(records.c.token == locks.c.token).exists(), FAILED_FLAG), else_=locks.c.session
-)
+IS_ATTEMPT: Final = select(1).where(records.c.token == locks.c.token).exists()
+DETAILS_AFTER_RELEASE: Final = case((IS_ATTEMPT, FAILED_FLAG), else_=locks.c.session)
 """The `session` of a hold that is released without an outcome. An attempt that ends this way has failed."""
 
 
