@@ -15,6 +15,7 @@ import holdfast
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.calls import acquires, endings, listings, session_calls
+from holdfast.stores.sql.connections import pipeline
 from holdfast.stores.sql.dialects import DIALECTS, get_dialect
 from holdfast.stores.sql.rows import generations, once_rows
 from holdfast.stores.sql.schema import tables
@@ -62,7 +63,7 @@ def read_scalar(engine: Engine, query: Select[Any] | TextClause) -> object:
 
 
 async def test_once_commits_one_transaction_before_calling_the_function_and_one_after(
-    url: str, engine: Engine
+    url: str, engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another connection sees the attempt from the body. The record has a digest and not the arguments."""
     steps: list[str] = []
@@ -79,7 +80,10 @@ async def test_once_commits_one_transaction_before_calling_the_function_and_one_
             steps.append("body")
 
         assert await hf.acquire_lock("opens-the-session")
-        event.listen(engine_of(hf), "commit", lambda _: steps.append("commit"))
+        send_commit = pipeline.send_commit
+        monkeypatch.setattr(
+            pipeline, "send_commit", lambda each: steps.append("commit") or send_commit(each)
+        )
         await collect("card-4242")
         assert steps == ["commit", "body", "commit"]
 
@@ -92,18 +96,19 @@ async def test_once_runs_the_function_a_single_time_when_commit_responses_are_lo
     async with holdfast.connect(url, ttl=3600.0) as hf:
         assert await hf.acquire_lock("opens-the-session")
 
-        def commit(connection: Any) -> None:
-            connection.commit()
+        def commit(connection: Any, send_commit: Any = pipeline.send_commit) -> Any:
+            assert send_commit(connection) is None
             steps.append("repeat" if steps[-1:] == ["lost"] else "lost")
-            if steps[-1] == "lost":
-                raise OperationalError("COMMIT", {}, Exception("the connection broke"))
+            return (
+                OperationalError("COMMIT", {}, Exception("broken")) if steps[-1] == "lost" else None
+            )
 
         @hf.once("k")
         async def collect() -> str:
             steps.append("body")
             return "receipt"
 
-        monkeypatch.setattr(engine_of(hf).dialect, "do_commit", commit)
+        monkeypatch.setattr(pipeline, "send_commit", commit)
         assert await collect() == await collect() == "receipt"
         assert steps == ["lost", "repeat", "body", "lost", "repeat", "lost"]
 

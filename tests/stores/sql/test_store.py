@@ -17,6 +17,7 @@ from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.calls import acquires, endings, session_calls
 from holdfast.stores.sql.calls import reads as looking
+from holdfast.stores.sql.connections import pipeline
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import outcomes
 from holdfast.stores.sql.schema import tables
@@ -135,16 +136,14 @@ async def test_commit_error_is_retried_and_returns_same_grant(
     """The database has committed, and the answer is an error: asked again under the same id, the client gets that very grant."""
     async with holdfast.connect(url) as client:
         assert await client.acquire_lock("warm")
-        dialect = store_of(client)._engine.dialect
-        really, failed = dialect.do_commit, []
+        send_commit, failed = pipeline.send_commit, []
 
-        def commit_and_fail(connection: Any) -> None:
-            really(connection)
-            if not failed:
-                failed.append(True)
-                raise OperationalError("COMMIT", {}, Exception("the connection broke"))
+        def commit_and_fail(connection: Any) -> Any:
+            assert send_commit(connection) is None
+            failed.append(True)
+            return OperationalError("COMMIT", {}, Exception("broken")) if len(failed) == 1 else None
 
-        monkeypatch.setattr(dialect, "do_commit", commit_and_fail)
+        monkeypatch.setattr(pipeline, "send_commit", commit_and_fail)
         assert await client.acquire_lock("k")
         assert failed
         grant = client.grant_of("k")

@@ -130,7 +130,7 @@ def open_sqlite(
     )
     sqlite_pool.track_connections(engine, file)
     event.listen(engine, "connect", partial(_set_sqlite_pragmas, lock_ms))
-    event.listen(engine, "begin", begin_sqlite_transaction)
+    event.listen(engine, "begin", _begin_sqlite_transaction)
     if file is not None:
         _install_sqlite_file_checks(engine, file, refuse, on_replaced)
     return engine
@@ -221,8 +221,7 @@ def diagnose_open_failure(url: URL) -> str | None:
     return None if file is None else files.diagnose_open_failure(file)
 
 
-def begin_sqlite_transaction(connection: Connection) -> None:
-    """Begin a transaction, which locks the file unless the connection is marked as read-only."""
+def _begin_sqlite_transaction(connection: Connection) -> None:
     reads = connection.get_execution_options().get(READ_ONLY_OPTION, False)
     pipeline.send(connection, _BEGIN_READ if reads else _BEGIN_WRITE, {})
 

@@ -18,7 +18,6 @@ from psycopg.adapt import PyFormat, Transformer
 from sqlalchemy.dialects.postgresql import psycopg as psycopg_dialect
 from sqlalchemy.exc import DBAPIError
 
-from holdfast.stores.sql.connections import poolers
 from holdfast.stores.sql.connections.driver_errors import is_read_only
 from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION
 from holdfast.stores.sql.connections.prebuilt import (
@@ -71,10 +70,6 @@ class LibpqPipeline:
         self._named = 0
         self._row_makers: dict[bytes, Callable[[Sequence[Any]], Any]] = {}
         self._queue: list[QueuedStatement] = []
-
-    def begin(self, connection: Connection) -> None:
-        """Begin another transaction after one that `run` has committed."""
-        poolers.begin_transaction(connection)
 
     def send(
         self, connection: Connection, statement: Executable, values: Mapping[str, Any]

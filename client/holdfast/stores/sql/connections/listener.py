@@ -115,6 +115,7 @@ class NotificationListener:
         # psycopg's own `notifies` takes several turns of the loop for each one, and every client receives all of them.
         loop, pgconn, socket = asyncio.get_running_loop(), connection.pgconn, connection.fileno()
         broken: asyncio.Future[None] = loop.create_future()
+
         def deliver() -> None:
             try:
                 pgconn.consume_input()

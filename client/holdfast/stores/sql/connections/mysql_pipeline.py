@@ -14,7 +14,7 @@ import pymysql
 from pymysql.constants import FIELD_TYPE
 
 from holdfast.stores.sql.connections.driver_errors import is_read_only
-from holdfast.stores.sql.connections.mysql import END_OF_TRANSACTION, begin_transaction
+from holdfast.stores.sql.connections.mysql import END_OF_TRANSACTION
 from holdfast.stores.sql.connections.prebuilt import (
     QueuedStatement,
     bind_values,
@@ -42,10 +42,6 @@ class MysqlPipeline:
         self._cursor = connection.cursor()
         self._deadline = deadline
         self._queue: list[QueuedStatement] = []
-
-    def begin(self, connection: Connection) -> None:
-        """Begin another transaction after one that `run` has committed."""
-        begin_transaction(connection)
 
     def send(
         self, connection: Connection, statement: Executable, values: Mapping[str, Any]

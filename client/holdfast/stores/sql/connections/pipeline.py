@@ -77,8 +77,8 @@ def has_committed(connection: Connection | PoolProxiedConnection | ConnectionPoo
 
 
 def begin_next_transaction(connection: Connection) -> None:
-    """Begin another transaction on a connection for which `has_committed` is true."""
-    connection.info[_PIPELINE].begin(connection)
+    """Begin another transaction on a connection for which `has_committed` is true, by running the engine's `begin` hooks."""
+    connection.dispatch.begin(connection)
 
 
 def enable_pipelines(engine: Engine, watchdog: Watchdog, create: Callable[..., Pipeline]) -> None:

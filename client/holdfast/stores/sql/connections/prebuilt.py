@@ -31,9 +31,6 @@ class Pipeline(Protocol):
     def is_idle(self) -> bool:
         """Whether the server has no open transaction on this connection."""
 
-    def begin(self, connection: Connection) -> None:
-        """Begin another transaction after one that `run` has committed."""
-
     def send(
         self, connection: Connection, statement: Executable, values: Mapping[str, Any]
     ) -> Iterable[Any]:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.stores.sql.connections.engines import begin_sqlite_transaction
 from holdfast.stores.sql.connections.prebuilt import bind_values, find_row_maker, wrap_error
 from holdfast.stores.sql.dialects.base import LOCK_SECONDS
 
@@ -29,8 +28,6 @@ class SqlitePipeline:
         self._cursor = connection.cursor()
         self._cursor.execute(f"PRAGMA busy_timeout = {BUSY_MS}")
         self.is_idle = True
-
-    begin = staticmethod(begin_sqlite_transaction)
 
     def send(
         self, connection: Connection, statement: Executable, values: Mapping[str, Any]
