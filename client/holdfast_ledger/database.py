@@ -173,6 +173,8 @@ class Database:
                 else:
                     if (denial := self._explain_denial(error)) is not None:
                         error.add_detail(denial)
+                    elif driver_errors.is_invalid_option(error):
+                        error.add_detail("the address takes schema= and libpq's parameters")
                     raise
                 if (
                     disconnects == ATTEMPTS_MAX

@@ -15,7 +15,7 @@ from holdfast.cli.app import command
         ("status", "psycopg", "scheme=locks", '"scheme"'),
         ("doctor", "psycopg", "scheme=locks", '"scheme"'),
         ("ls", "psycopg2", "scheme=locks", '"scheme"'),
-        ("ls", "psycopg", "sslmode=required", '"required"'),
+        ("ls", "psycopg", "sslmode=sure", '"sure"'),
         ("ls", "psycopg", "connect_timeout=soon", "connect_timeout"),
     ],
 )

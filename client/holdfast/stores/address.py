@@ -8,6 +8,7 @@ Invariants:
 * Holdfast's own options are parameters of the address, for every store in the same way: `?fence_floor=41`, and for PostgreSQL
   `?direct=host:port` and `?schema=name`. So they can be given wherever an address can (`--endpoints`, the settings of Celery and
   Django).
+* An address works as a hosting provider prints it. Of several TLS requirements, the strictest applies.
 """
 
 from __future__ import annotations
@@ -47,10 +48,33 @@ MYSQL_SCHEMES: Final = ("mysql", "mariadb")
 SCHEMA_BYTES_MAX: Final = 63
 """The longest name that PostgreSQL does not truncate."""
 
+_SCHEME_ALIASES: Final = {
+    "postgres": "postgresql",
+    "mysql2": "mysql",
+    "valkey": "redis",
+    "valkeys": "rediss",
+}
+_FOREIGN_OPTIONS: Final = {
+    r"ssl(mode)?=verify(full|identity)|sslaccept=strict|tls=true": "sslmode=verify-full",
+    r"ssl=\{(minversion:tlsv1\.2,)?rejectunauthorized:true\}": "sslmode=verify-full",
+    r"ssl(mode)?=verifyca|verifyservercertificate=true": "sslmode=verify-ca",
+    r"ssl(mode)?=(required?|noverify)|(use|require)?ssl=true|tls=skipverify": "sslmode=require",
+    r"sslaccept=acceptinvalidcerts|ssl=\{rejectunauthorized:false\}": "sslmode=require",
+    r"(ssl(mode)?|tls)=prefer(red)?": "sslmode=prefer",
+    r"ssl(mode)?=allow": "sslmode=allow",
+    r"ssl(mode)?=disabled?|((use)?ssl|tls)=false|ssldisabled=true": "sslmode=disable",
+    r"sslcertreqs=(?:cert)?(none|optional|required)": r"ssl_cert_reqs=\1",
+    r"(requiressl|verifyservercertificate|ssldisabled)=false|allowpublickeyretrieval=true": "",
+    r"((auto)?reconnect|pgbouncer|supa|workaround|connectionlimit|pool(timeout)?|uselibpqcompat)=.*": "",
+}  # fmt: skip
+"""What replaces the options of other client libraries, strictest TLS first. Those that do not concern Holdfast are dropped.
+
+A pattern matches an option in lower case, without hyphens, underscores, quotes and spaces.
+"""
+
 _PASSWORD: Final = re.compile(r"(?<=://)([^:/?@]*):(.*)@")
-_PASSWORD_IN_QUERY: Final = re.compile(r"(?<=[?&])((?:ssl)?password)=[^&]*")
+_PASSWORD_IN_QUERY: Final = re.compile(r"(?<=[?&])([\w-]*password)=[^&]*")
 _CREDENTIALS: Final = re.compile(r"(?<=://)([^:/?@]*):([^?]*)@")
-_ASYNCPG_SSL: Final = re.compile(r"(?<=[?&])ssl=")
 _DIRECT: Final = re.compile(
     r"(?P<host>\[[^\]]+\]|[^:/\[\]]+)(:(?P<port>\d{1,5}))?(/(?P<database>[^/]+))?"
 )
@@ -90,7 +114,7 @@ def parse_store_address(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> 
                 f"a store takes one address, not {len(parts)}; only a cluster has several"
             )
         endpoints = parts[0]
-    url = _normalize_postgres_scheme(endpoints.strip())
+    url = _translate_address(endpoints.strip())
     scheme = _scheme(url)
     if scheme in ("", *CLUSTER_SCHEMES):
         return None
@@ -108,12 +132,13 @@ def parse_store_address(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> 
     has_file = kind == "memory" and parse_memory_store_path(url) is not None
     if not HAS_POSIX and (has_file or kind in ("sqlite", "unix")):
         raise Unsuitable(explain_missing_posix(mask_passwords(url), _REMEDY_WITHOUT_POSIX))
+    if kind in ("sqlite", "postgresql", *MYSQL_SCHEMES):
+        url = normalize_sql_url(url)
+    shown = mask_passwords(url)
     if kind == "memory":
         memory = capabilities.MEMORY_WITH_FILE if has_file else capabilities.MEMORY
-        return StoreAddress(url, mask_passwords(url), memory, fence_floor)
+        return StoreAddress(url, shown, memory, fence_floor)
     if kind == "sqlite":
-        url = normalize_sql_url(url)
-        shown = mask_passwords(url)
         _require_package("sqlalchemy", "sql", shown)
         if not url.partition(":///")[2].partition("?")[0] or re.search(":memory:|mode=memory", url):
             raise ValueError(
@@ -121,8 +146,6 @@ def parse_store_address(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> 
             )
         return StoreAddress(url, shown, capabilities.SQLITE, fence_floor, engine=engine)
     if kind == "postgresql":
-        url = normalize_sql_url(url)
-        shown = mask_passwords(url)
         driver = _scheme(url).partition("+")[2] or "psycopg"
         if driver not in POSTGRES_DRIVERS:
             raise ValueError(f"{scheme}:// is not supported: {_advise_plain_address(url)}")
@@ -134,16 +157,12 @@ def parse_store_address(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> 
         where = None if direct is None else _parse_pooler_bypass_address(direct)
         return StoreAddress(url, shown, capabilities.POSTGRESQL, fence_floor, where, schema, engine)
     if kind in MYSQL_SCHEMES:
-        url = normalize_sql_url(url)
-        shown = mask_passwords(url)
         _require_package("pymysql", "mysql", shown)
         _require_package("sqlalchemy", "mysql", shown)
         promised = capabilities.MYSQL if kind == "mysql" else capabilities.MARIADB
-        return StoreAddress(
-            check_mysql_url(url, engine), shown, promised, fence_floor, engine=engine
-        )
+        url = check_mysql_url(url, engine)
+        return StoreAddress(url, shown, promised, fence_floor, engine=engine)
     if kind in ("redis", "rediss", "unix"):
-        shown = mask_passwords(url)
         _require_package("redis", "redis", shown)
         return StoreAddress(url, shown, capabilities.REDIS, fence_floor)
     raise ValueError(f"unknown store scheme {scheme}://; addresses look like {EXAMPLES}")
@@ -206,8 +225,6 @@ def unpack_sqlalchemy_object(given: SqlUrl | SqlEngine) -> tuple[str, Any]:
                 f"{engine.driver}; pass engine.url, or the address as text, with any TLS settings as parameters (?ssl_ca=...)"
             )
         driver = ""
-    if driver == "asyncpg":
-        rest = _ASYNCPG_SSL.sub("sslmode=", rest)
     scheme = kind if driver in ("", *ASYNCIO_DRIVERS) else f"{kind}+{driver}"
     return f"{scheme}://{rest}", engine
 
@@ -285,7 +302,7 @@ def normalize_sql_url(url: str) -> str:
     Raises:
         ValueError: The URL names an asyncio driver.
     """
-    url = _normalize_postgres_scheme(url)
+    url = _translate_address(url)
     scheme = _scheme(url)
     kind, _, driver = scheme.partition("+")
     if driver in ASYNCIO_DRIVERS:
@@ -307,10 +324,9 @@ def normalize_sql_url(url: str) -> str:
 
 
 def _advise_plain_address(url: str) -> str:
-    """Return advice for an error message: write `url` without its driver name, and with `sslmode=` instead of asyncpg's `ssl=`."""
+    """Return advice for an error message: write `url` without its driver name."""
     kind = _scheme(url).partition("+")[0]
-    rest = _ASYNCPG_SSL.sub("sslmode=", _strip_scheme(mask_passwords(url)))
-    return advise_default_driver(kind, f"{kind}://{rest}")
+    return advise_default_driver(kind, f"{kind}://{_strip_scheme(mask_passwords(url))}")
 
 
 def mask_passwords(url: str) -> str:
@@ -360,10 +376,30 @@ def _scheme(address: str) -> str:
     return scheme.lower() if found else ""
 
 
-def _normalize_postgres_scheme(url: str) -> str:
-    """Rewrite the common `postgres://` and `postgres+driver://` to `postgresql`, which SQLAlchemy requires."""
-    kind, plus, driver = _scheme(url).partition("+")
-    return f"postgresql{plus}{driver}://{_strip_scheme(url)}" if kind == "postgres" else url
+def _translate_address(url: str) -> str:
+    """Rewrite the scheme and the options of a server's address from the spellings of other client libraries to Holdfast's."""
+    kind, plus, driver = _scheme(url).removeprefix("jdbc:").partition("+")
+    kind = _SCHEME_ALIASES.get(kind, kind)
+    if kind not in ("postgresql", *MYSQL_SCHEMES, "redis", "rediss"):
+        return url
+    place, _, query = _strip_scheme(url).partition("?")
+    options = [_translate_option(each) for each in query.split("&") if each]
+    modes = [each for each in _FOREIGN_OPTIONS.values() if "sslmode=" in each and each in options]
+    options = [each for each in options if each and each not in modes]
+    if not kind.startswith("redis"):
+        options += modes[:1]
+    elif modes and modes[0].startswith(("sslmode=verify", "sslmode=require")):
+        kind = "rediss"
+    return f"{kind}{plus}{driver}://{place}?{'&'.join(options)}".removesuffix("?")
+
+
+def _translate_option(option: str) -> str:
+    plain = re.sub(r'[-_" ]', "", unquote_plus(option).lower())
+    plain = re.sub("=(0|no?|off|f)$", "=false", re.sub("=(1|y|yes|on|t)$", "=true", plain))
+    for pattern, replacement in _FOREIGN_OPTIONS.items():
+        if found := re.fullmatch(pattern, plain):
+            return found.expand(replacement)
+    return option
 
 
 def _strip_scheme(url: str) -> str:

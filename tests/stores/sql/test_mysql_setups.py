@@ -2,21 +2,31 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import secrets
+import socket
+import ssl
 
+import pymysql
 import pytest
+import trustme
 from sqlalchemy import NullPool, create_engine, event, make_url
 
 import holdfast
+from holdfast.connection.transport import NotSent
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.base import Refusal, overloaded_refusal
+from holdfast.stores.sql.calls import session_calls
 from holdfast.stores.sql.connections.database import Database
+from holdfast.stores.sql.connections.deadlines import DEADLINE_OPTION
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_jepsen.servers.mysql import MariadbServer
+from holdfast_ledger import Ledger
 from kit.command import run, run_for_json
 from kit.mysql import BOTH, EPHEMERAL, to_sqlalchemy_url
+from kit.proxy import Proxy
 from kit.waiting import block_until
 from stores.sql.sweeps import run_round
 
@@ -180,7 +190,6 @@ def test_engine_of_the_application_lends_its_parameters_and_hooks(server, url):
         ("mysql+mysqldb://u:secret@host/shop", r"write mysql://u:\*\*\*@host/shop"),
         ("mysql+aiomysql://u:secret@host/shop", "asyncio driver"),
         ("mysql://u:secret@host/shop?ssl_ca=/no/ca.pem", "ssl_ca=/no/ca.pem"),
-        ("mysql://u:secret@host/shop?sslmode=require", "no option sslmode="),
     ],
 )
 def test_invalid_address_is_refused_without_connecting(address, message):
@@ -208,9 +217,127 @@ def test_tls_options_verify_what_they_name(mysql_server, mysql_url, options, is_
         assert pay(url) == "p"
 
 
-def test_required_tls_refuses_a_server_without_it(mariadb_url):
+def test_plain_address_uses_offered_tls_with_one_context_and_no_certificates(
+    server, url, monkeypatch
+):
+    monkeypatch.delattr(ssl.SSLContext, "load_default_certs")
+    database = Database(parse_store_address(url))
+    with database.engine.connect() as first, database.engine.connect() as second:
+        assert first.connection.ctx is second.connection.ctx
+        cipher = second.exec_driver_sql("SHOW SESSION STATUS LIKE 'Ssl_cipher'").one()[1]
+        assert bool(cipher) == (server.scheme == "mysql")
+    database.close()
+
+
+def test_new_connection_uses_the_tls_files_as_they_are_now(mysql_server, mysql_url, tmp_path):
+    ca = tmp_path / "ca.pem"
+    trustme.CA().cert_pem.write_to_path(ca)
+    with holdfast.connect_sync(f"{mysql_url}?ssl-ca={ca}") as hf:
+        with pytest.raises(holdfast.Unreachable, match="certificate"):
+            hf.acquire_lock("k")
+        ca.write_bytes((mysql_server.directory / "data" / "ca.pem").read_bytes())
+        assert hf.acquire_lock("k")
+
+
+def test_file_of_options_keeps_its_tls_requirement(mariadb_url, tmp_path):
+    trustme.CA().cert_pem.write_to_path(tmp_path / "ca.pem")
+    (tmp_path / "my.cnf").write_text(f"[client]\nssl-ca={tmp_path / 'ca.pem'}\n")
     with pytest.raises(holdfast.Unreachable, match="SSL is required"):
-        pay(f"{mariadb_url}?ssl=true")
+        pay(f"{mariadb_url}?read_default_file={tmp_path / 'my.cnf'}")
+
+
+def test_socket_login_without_tls_works_before_the_server_has_cached_the_password(
+    mysql_server, mysql_url
+):
+    user, name = f"worker_{secrets.token_hex(4)}", make_url(mysql_url).database
+    mysql_server.query(f"CREATE USER {user} IDENTIFIED BY 'example'")
+    mysql_server.query(f"GRANT ALL ON {name}.* TO {user}")
+    socket_path = mysql_server.directory / "socket"
+    assert pay(f"mysql://{user}:example@/{name}?unix_socket={socket_path}&ssl-mode=DISABLED") == "p"
+
+
+def test_engine_is_asked_again_when_its_former_parameters_fail(mariadb_server, mariadb_url):
+    user, name = f"worker_{secrets.token_hex(4)}", make_url(mariadb_url).database
+    login = {"user": user, "password": "first"}
+    mariadb_server.query(f"CREATE USER {user}@'127.0.0.1' IDENTIFIED BY 'first'")
+    mariadb_server.query(f"GRANT ALL ON {name}.* TO {user}@'127.0.0.1'")
+    engine = create_engine(
+        to_sqlalchemy_url(f"{mariadb_url.replace('mariadb:', 'mysql:')}?ssl_disabled=true")
+    )
+    event.listen(engine, "do_connect", lambda _dialect, _entry, _args, named: named.update(login))
+    database = Database(parse_store_address(engine))
+    with database.engine.connect():
+        mariadb_server.query(f"ALTER USER {user}@'127.0.0.1' IDENTIFIED BY 'second'")
+        login["password"] = "second"  # noqa: S105 - of a temporary server
+        with database.engine.connect() as second:
+            assert second.exec_driver_sql("SELECT CURRENT_USER()").scalar().startswith(user)
+    database.close()
+
+
+def create_tunnel_engine(url, port):
+    """Return an engine that gives PyMySQL a ready socket, as cloud connectors do, with settings that Holdfast cannot use."""
+
+    def connect():
+        connection = pymysql.Connection(
+            unix_socket="/no/socket", user="root", database=make_url(url).database, charset="latin1", autocommit=True,
+            ssl_disabled=True, defer_connect=True,
+        )  # fmt: skip
+        connection.connect(socket.create_connection(("127.0.0.1", port)))
+        return connection
+
+    return create_engine("mysql+pymysql://", creator=connect)
+
+
+def test_engine_with_a_tunnel_shares_the_store_and_the_ledger_with_an_address(server, url):
+    engine = create_tunnel_engine(url, server.port)
+    assert pay(engine, "😀") == "😀"
+    with holdfast.connect_sync(engine) as hf, holdfast.connect_sync(url) as other:
+        assert [each.key for each in other.all_closures()] == ["payments/😀"]
+        assert hf.acquire_lock("k")
+        assert not other.acquire_lock("k")
+        assert hf.release_lock("k")
+        assert other.acquire_lock("k")
+    with Ledger(engine) as ledger:
+        ledger.capture("k", payment="p", customer="c", amount=1, currency="EUR", fence=7)
+    with Ledger(url) as ledger:
+        assert ledger.floor("k") == 7
+
+
+def test_renewal_that_leaves_the_deadline_unchanged_succeeds_through_a_tunnel(
+    mariadb_server, mariadb_url
+):
+    def renew_at_once(connection):
+        connection.exec_driver_sql("SET timestamp = 2000000000")
+        session_calls.open_session(connection, "s", 10_000, None)
+        return session_calls.renew_session(connection, "s")
+
+    database = Database(parse_store_address(create_tunnel_engine(mariadb_url, mariadb_server.port)))
+    assert database.transact(renew_at_once) == 10_000
+    database.close()
+
+
+async def test_round_trip_that_hangs_in_a_tunnel_ends_at_its_deadline(mariadb_server, mariadb_url):
+    async with Proxy(mariadb_server.port) as proxy:
+        database = Database(parse_store_address(create_tunnel_engine(mariadb_url, proxy.port)))
+
+        def hang(connection):
+            proxy.interrupt(0, "request", "freeze")
+            connection.exec_driver_sql("SELECT 1", execution_options={DEADLINE_OPTION: 0.2})
+
+        def select(connection):
+            return connection.exec_driver_sql("SELECT 1").scalar()
+
+        with pytest.raises(NotSent, match=r"did not respond within 0\.2 s"):
+            await asyncio.to_thread(database.transact, hang)
+        assert await asyncio.to_thread(database.transact, select) == 1
+        await asyncio.to_thread(database.close)
+
+
+def test_engine_that_lends_one_connection_is_refused_and_keeps_it(mariadb_server, mariadb_url):
+    with mariadb_server.connect(mariadb_url) as only:
+        with pytest.raises(holdfast.Unsuitable, match="same connection"):
+            pay(create_engine("mysql+pymysql://", creator=lambda: only))
+        assert only.open
 
 
 def test_client_warns_once_of_a_server_that_does_not_flush_each_commit(url, caplog):

@@ -105,9 +105,9 @@ def create_pool(url: str) -> ConnectionPool:
     )
     try:
         pool.connection_class(**pool.connection_kwargs)  # this does not connect
-    except TypeError as error:
+    except (TypeError, exceptions.RedisError) as error:
         raise ValueError(
-            f"the Redis address has an unknown option; correct or remove it ({error})"
+            f"the Redis address has an unknown option or value; correct or remove it ({error})"
         ) from None
     return pool
 

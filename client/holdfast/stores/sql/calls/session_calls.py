@@ -6,7 +6,7 @@ committed.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from sqlalchemy import delete, select, update
 
@@ -54,11 +54,13 @@ def renew_session(connection: Connection, session: str) -> int:
         .values(deadline_ms=now_ms() + sessions.c.ttl_ms)
     )
     get_dialect(connection).require_writable(connection)
+    query = select(sessions.c.ttl_ms).where(sessions.c.id == session)
     if connection.execute(statement).rowcount == 0:
+        # A MySQL connection that an engine has opened may not count a row that was renewed in the same millisecond.
+        query = query.with_only_columns(sessions.c.deadline_ms - now_ms()).where(session_is_alive())
+    if (left_ms := connection.scalar(query)) is None:
         _raise_session_gone(connection, session)
-    return int(
-        connection.execute(select(sessions.c.ttl_ms).where(sessions.c.id == session)).scalar_one()
-    )
+    return int(left_ms)
 
 
 def find_lost_holds(
@@ -125,6 +127,6 @@ def require_live_session(session: Row[Any] | None) -> Row[Any]:
     return session
 
 
-def _raise_session_gone(connection: Connection, session: str) -> None:
+def _raise_session_gone(connection: Connection, session: str) -> NoReturn:
     found = read_session(connection, session)
     raise session_gone_refusal(None if found is None else found.ended or "expired")

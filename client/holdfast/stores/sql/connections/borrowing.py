@@ -22,7 +22,7 @@ from holdfast.stores.sql.connections import poolers
 from holdfast.stores.sql.connections.driver_errors import describe_driver_error
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from sqlalchemy import Dialect
 
@@ -34,7 +34,7 @@ _SESSION_SETTINGS: Final = (
 
 def connect_like(engine: Engine, given: Engine) -> None:
     """Make `engine` connect with the settings of the application's engine `given`. On SQLite, only check that the files match."""
-    is_checked = False
+    is_checked, open_given = False, build_opener(given)
 
     @event.listens_for(engine, "do_connect")
     def on_connecting(
@@ -49,13 +49,30 @@ def connect_like(engine: Engine, given: Engine) -> None:
         if given.dialect.is_async:
             connection = _open_blocking_twin(dialect, given)
         else:
-            connection = _open_detached(given)
-            if not is_checked:
-                _require_new_connections(given, connection)
-                is_checked = True
+            connection = open_given()
             connection.commit()  # a hook may have left its SET in an open transaction
         _apply_defaults(connection, named)
         return connection
+
+
+def build_opener(given: Engine) -> Callable[[], Any]:
+    """Return a function that opens a driver's connection with the engine `given`. Its first call checks that each one is new."""
+    is_checked = False
+
+    def open_connection() -> Any:
+        nonlocal is_checked
+        connection = _open_detached(given)
+        if not is_checked:
+            if (second := _open_detached(given)) is connection:
+                raise Unsuitable(
+                    "the creator of this engine returns the same connection every time, and Holdfast needs its own; pass the "
+                    "address as text"
+                )
+            second.close()
+            is_checked = True
+        return connection
+
+    return open_connection
 
 
 def _apply_defaults(connection: Any, named: dict[str, Any]) -> None:
@@ -89,32 +106,6 @@ def read_connection_parameters(given: Engine) -> dict[str, Any]:
         return _get_parameters(connection)
 
 
-def read_mysql_parameters(given: Engine) -> dict[str, Any]:
-    """Open a connection with the PyMySQL engine `given`, and return the parameters that open an equal one."""
-    with (
-        closing(_open_detached(given)) as connection,
-        connection.cursor(given.dialect.loaded_dbapi.cursors.Cursor) as cursor,
-    ):
-        cursor.execute("SELECT DATABASE()")  # a hook may have chosen it
-        names = (
-            "host",
-            "port",
-            "unix_socket",
-            "bind_address",
-            "user",
-            "password",
-            "init_command",
-            "server_public_key",
-        )
-        parameters = {name: getattr(connection, name) for name in names}
-        parameters["database"] = cursor.fetchone()[0]
-        if not connection.ssl:
-            return parameters | {"ssl_disabled": True}
-        # Without a cipher, the engine only prefers TLS and the server has none.
-        cursor.execute("SHOW SESSION STATUS LIKE 'Ssl_cipher'")
-        return parameters | ({"ssl": connection.ctx} if cursor.fetchone()[1] else {})
-
-
 @contextmanager
 def _report_hook_errors(given: Engine) -> Iterator[None]:
     """Convert an exception from the application's connection hooks, such as a failed password lookup, to `ConnectionError`."""
@@ -132,16 +123,6 @@ def _open_detached(given: Engine) -> Any:
         proxy = given.pool.recreate().connect()
     proxy.detach()
     return proxy.dbapi_connection
-
-
-def _require_new_connections(given: Engine, first: object) -> None:
-    second = _open_detached(given)
-    if second is first:
-        raise Unsuitable(
-            "the creator of this engine returns the same connection every time, and Holdfast needs its own; pass the "
-            "address as text"
-        )
-    second.close()
 
 
 def _require_same_file(given: Engine, file: str) -> None:

@@ -11,16 +11,20 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import re
 import socket
+from concurrent import futures
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import pymysql
-from pymysql.constants import CLIENT, ER
+from pymysql.constants import CLIENT, CR, ER
 from sqlalchemy import bindparam, create_engine, event, text
 
 from holdfast.errors import Unsuitable
+from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.stores.sql.connections import (
     borrowing,
     driver_errors,
@@ -28,18 +32,24 @@ from holdfast.stores.sql.connections import (
     mysql_options,
     pipeline,
 )
+from holdfast.stores.sql.connections.deadlines import TICK_SECONDS, Watchdog
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from sqlalchemy import URL, Connection, Engine
     from sqlalchemy.pool import ConnectionPoolEntry
 
-    from holdfast.stores.sql.connections.deadlines import Watchdog
+log = logging.getLogger("holdfast")
 
 VERSIONS_MIN: Final = {"MySQL": (8, 0), "MariaDB": (10, 11)}
 POOLED_SECONDS_MAX: Final = 8 * 3600
 """The `wait_timeout` between transactions."""
 END_OF_TRANSACTION: Final = f"SET wait_timeout = {POOLED_SECONDS_MAX}"
 
+_FOREIGN_SOCKET: Final = "Not connected"
+"""How PyMySQL describes a connection on a socket that it was given, as by a tunnel. No parameters can open an equal one."""
+_TUNNEL_CALLS: Final = DaemonThreadPool("tunnels", 64)
 _SERVER: Final = "holdfast_server"
 _IDLE_SECONDS: Final = "holdfast_idle_seconds"
 _BEGIN: Final = text("SET wait_timeout = :idle").bindparams(bindparam("idle"))
@@ -92,7 +102,7 @@ def open_mysql(
     Raises:
         ValueError: The address has an invalid option.
     """
-    mysql_options.check_options(url)
+    factory = mysql_options.ConnectionFactory(url if given is None else url.set(query={}))
     engine = create_engine(
         # The dialect recognizes MariaDB by itself.
         url.set(drivername="mysql+pymysql").difference_update_query(
@@ -106,24 +116,36 @@ def open_mysql(
     )
     idle = math.ceil(idle_seconds)
     timeouts = {"lock": math.ceil(lock_seconds), "idle": idle, "pooled": POOLED_SECONDS_MAX}
-    borrowed: dict[str, Any] = {}
+    defaults = {"connect_timeout": connect_seconds, "program_name": engines.APPLICATION_NAME}
+    open_given = None if given is None else borrowing.build_opener(given)
+    borrowed: dict[str, Any] | None = None
+
+    def connect(parameters: dict[str, Any]) -> tuple[Any, ServerRun]:
+        connection = _open_connection(factory, defaults | parameters | _OWN_OPTIONS, watchdog)
+        return _prepare_session(connection, watchdog, timeouts)
+
+    def connect_like_given(open_given: Callable[[], Any]) -> tuple[Any, ServerRun]:
+        nonlocal borrowed
+        if borrowed is not None:
+            try:
+                return connect(borrowed)
+            except (pymysql.OperationalError, OSError) as error:  # such as an expired password
+                log.debug("asking the engine how to connect, because of: %s", error)
+        lent = open_given()
+        if lent.get_host_info() == _FOREIGN_SOCKET:
+            _adopt_connection(lent, watchdog)
+            return _prepare_session(lent, watchdog, timeouts)
+        borrowed = mysql_options.read_parameters(lent)
+        return connect(borrowed)
 
     @event.listens_for(engine, "do_connect")
     def on_connecting(
         _dialect: object, entry: ConnectionPoolEntry, _arguments: object, named: dict[str, Any]
     ) -> Any:
-        if given is not None and not borrowed:
-            borrowed.update(borrowing.read_mysql_parameters(given))
-        defaults = {"connect_timeout": connect_seconds, "program_name": engines.APPLICATION_NAME}
-        parameters = (
-            defaults | (borrowed or mysql_options.correct_parameters(url, named)) | _OWN_OPTIONS
-        )
-        try:
-            connection, entry.info[_SERVER] = _connect(parameters, watchdog, timeouts)
-        except pymysql.OperationalError as error:
-            if error.args[0] == ER.ACCESS_DENIED_ERROR:
-                borrowed.clear()  # a hook of the engine may have a newer password
-            raise
+        if "password" in named:  # other clients send it in UTF-8, and PyMySQL in Latin-1
+            named = named | {"password": named["password"].encode()}
+        opened = connect(named) if open_given is None else connect_like_given(open_given)
+        connection, entry.info[_SERVER] = opened
         entry.info[_IDLE_SECONDS] = idle
         return connection
 
@@ -131,7 +153,7 @@ def open_mysql(
     def on_reset(connection: Any, entry: ConnectionPoolEntry | None, _state: object) -> None:
         if entry is not None and not pipeline.has_committed(entry):
             with watchdog.get_watch(connection), connection.cursor() as cursor:
-                cursor.execute(f"ROLLBACK; {END_OF_TRANSACTION}")
+                _execute_all(cursor, f"ROLLBACK; {END_OF_TRANSACTION}")
 
     event.listen(engine, "begin", begin_transaction)
     watchdog.install(engine)
@@ -146,22 +168,71 @@ def begin_transaction(connection: Connection) -> None:
         pipeline.send(connection, _BEGIN_READ, {})
 
 
-def _connect(
-    parameters: dict[str, Any], watchdog: Watchdog, timeouts: dict[str, int]
-) -> tuple[Any, ServerRun]:
-    """Open a connection under a deadline, apply Holdfast's settings, and check the server."""
-    connection = pymysql.Connection(**parameters)
+def takes_batches(connection: Any) -> bool:
+    """Return whether a driver's connection accepts several statements in one query. One that an engine has opened may not."""
+    return bool(connection.client_flag & CLIENT.MULTI_STATEMENTS)
+
+
+def _execute_all(cursor: Any, statements: str, values: dict[str, int] | None = None) -> None:
+    for each in [statements] if takes_batches(cursor.connection) else statements.split(";"):
+        cursor.execute(each, values)
+
+
+def _open_connection(
+    factory: mysql_options.ConnectionFactory, parameters: dict[str, Any], watchdog: Watchdog
+) -> Any:
+    """Open a connection under a deadline, on a socket that the watchdog knows."""
+    connection = factory.create(parameters)
+    if connection.unix_socket:
+        # PyMySQL treats only its own Unix socket as secure, which a login needs until the server has cached the password.
+        with factory.create(parameters | {"read_timeout": connection.connect_timeout}) as first:
+            first.connect()
     with contextlib.ExitStack() as failure:
         line = failure.enter_context(_open_socket(connection))
         watch = watchdog.watch(connection, line.fileno())
         failure.callback(watchdog.forget, connection)
-        watch.seconds = connection.connect_timeout or watchdog.seconds
+        watch.seconds = connection.connect_timeout
         with watch:
             connection.connect(line)
-        failure.callback(connection.close)
         watch.seconds = watchdog.seconds
-        with watch, connection.cursor() as cursor:
-            cursor.execute(_SETTINGS, timeouts)
+        failure.pop_all()
+    return connection
+
+
+def _adopt_connection(connection: Any, watchdog: Watchdog) -> None:
+    """Give deadlines to a connection whose socket PyMySQL hides: its calls run on threads, and a late one is abandoned."""
+    with socket.socket() as unused:
+        watch = watchdog.watch(connection, unused.fileno())
+    running: list[futures.Future[Any]] = []
+
+    def call(method: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+        if not running:
+            running.append(_TUNNEL_CALLS.submit(method, *arguments, **named))
+            while not watch.has_expired:
+                if futures.wait(running, TICK_SECONDS).done:
+                    return running.pop().result()
+        raise pymysql.OperationalError(CR.CR_SERVER_LOST, "the server did not respond")
+
+    for name in ("query", "next_result", "commit", "rollback", "set_character_set"):
+        setattr(connection, name, partial(call, getattr(connection, name)))
+    close = connection.close  # it would wait for an abandoned call
+    connection.close = lambda: (
+        running[0].add_done_callback(lambda _: close()) if running else close()
+    )
+    connection.cursorclass, connection.use_unicode = pymysql.cursors.Cursor, True
+
+
+def _prepare_session(
+    connection: Any, watchdog: Watchdog, timeouts: dict[str, int]
+) -> tuple[Any, ServerRun]:
+    """Apply Holdfast's settings to a new connection, and check its server."""
+    with contextlib.ExitStack() as failure:
+        failure.callback(watchdog.forget, connection)
+        failure.callback(connection.close)
+        with watchdog.get_watch(connection), connection.cursor() as cursor:
+            if connection.collation != _OWN_OPTIONS["collation"]:
+                connection.set_character_set(_OWN_OPTIONS["charset"], _OWN_OPTIONS["collation"])
+            _execute_all(cursor, _SETTINGS, timeouts)
             run = _identify_suitable_server(cursor)
             cursor.execute("ROLLBACK")
         failure.pop_all()

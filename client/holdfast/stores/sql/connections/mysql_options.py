@@ -1,81 +1,104 @@
 """The options of a MySQL address: their names, and the TLS context that they describe.
 
-SQLAlchemy and PyMySQL each read some of the TLS options. Together they drop `ssl_ca` beside `ssl_verify_cert`, and ignore
-`ssl_verify_identity` without `ssl_ca`. So the context is built here.
+SQLAlchemy and PyMySQL each read some of the TLS options. Together they drop `ssl_ca` beside `ssl_verify_cert`, ignore
+`ssl_verify_identity` without `ssl_ca`, and parse the system's certificates for each connection. So the context is built here, once,
+and again when its files change. `address.py` has reduced all spellings of the TLS mode to `sslmode=`.
 """
 
 from __future__ import annotations
 
 import inspect
 import ssl
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import pymysql
 from sqlalchemy.util import asbool
 
+from holdfast.reading.file_reloader import FileReloader
+
 if TYPE_CHECKING:
     from sqlalchemy import URL
 
 _KNOWN: Final = {
-    *inspect.signature(pymysql.Connection).parameters,
-    "ssl_capath",
-    "ssl_cipher",
-    "ssl_check_hostname",
+    *inspect.signature(pymysql.Connection).parameters.keys() - {"ssl", "ssl_disabled"},
+    *("ssl_capath", "ssl_cipher", "ssl_check_hostname"),
 }
+_COPIED: Final = "host port unix_socket bind_address user password init_command server_public_key"
+_MODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
+_ALIASES: Final = {"sslca": "ssl_ca", "sslcert": "ssl_ca"}
+"""The names that Rails and Prisma have for the file of trusted authorities."""
 
 
-def check_options(url: URL) -> None:
-    """Raise `ValueError` if an option of `url` is unknown or invalid, or names a file that cannot be used."""
-    if unknown := sorted(url.query.keys() - _KNOWN):
-        raise ValueError(
-            f"a MySQL address has no option {unknown[0]}=; its options are fence_floor and PyMySQL's connection "
-            "parameters, such as ssl_ca= and unix_socket="
+class ConnectionFactory:
+    """A maker of unopened PyMySQL connections with the TLS settings of `url`. An invalid option or file raises `ValueError`."""
+
+    def __init__(self, url: URL) -> None:
+        self._options: dict[str, Any] = {}
+        self._mode = url.query.get("sslmode", "prefer")
+        for written, value in url.query.items():
+            name = _ALIASES.get(written, written.replace("ssl-", "ssl_"))
+            if name in _KNOWN and name.startswith("ssl"):
+                self._options[name] = value
+            elif name not in _KNOWN and not (name == "sslmode" and value in _MODES):
+                raise ValueError(
+                    f"the option {written}= of the MySQL address, or its value, is unknown; the options are fence_floor, ssl-mode "
+                    "(DISABLED, PREFERRED, REQUIRED, VERIFY_CA or VERIFY_IDENTITY) and PyMySQL's, such as ssl_ca= and unix_socket="
+                )
+        if self._mode == "disable":
+            self._options.clear()
+        elif self._mode == "verify-ca" or "ssl-ca" in url.query:  # as MySQL's own client does
+            self._options.setdefault("ssl_check_hostname", False)
+        names = ("ssl_ca", "ssl_cert", "ssl_key")
+        self._files = {name: self._options[name] for name in names if name in self._options}
+        self._context = FileReloader(map(Path, self._files.values()), self._load, "the client")
+
+    def create(self, parameters: dict[str, Any]) -> Any:
+        """Create a connection. The driver's `parameters` take precedence if they have TLS settings, or name a file of options."""
+        if self._mode == "disable":
+            parameters = {"ssl_disabled": True} | parameters
+        elif self._options or self._mode not in ("allow", "prefer"):
+            parameters = {"ssl": self._context.read()} | parameters
+        if any(name.startswith(("ssl", "read_default")) for name in parameters):
+            return pymysql.Connection(**parameters)
+        # PyMySQL takes a context only for required TLS. With these attributes it uses TLS if the server offers it.
+        connection: Any = pymysql.Connection(**parameters, ssl_disabled=True)
+        connection.ssl, connection.ctx = True, self._context.read()
+        return connection
+
+    def _load(self, _former: ssl.SSLContext | None) -> ssl.SSLContext:
+        options, context = self._options, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        authorities = options.get("ssl_ca"), options.get("ssl_capath")
+        verifies = asbool(options.get("ssl_verify_cert", any(authorities)))
+        context.check_hostname = self._mode == "verify-full" or asbool(
+            options.get("ssl_verify_identity", options.get("ssl_check_hostname", verifies))
         )
-    try:
-        _build_tls_parameters(url)
-    except OSError as error:
-        files = ", ".join(
-            f"{name}={url.query[name]}"
-            for name in ("ssl_ca", "ssl_cert", "ssl_key")
-            if name in url.query
-        )
-        raise ValueError(
-            f"the TLS files of the MySQL address cannot be loaded ({files}): {error}"
-        ) from error
+        try:
+            if not (verifies or context.check_hostname or self._mode == "verify-ca"):
+                context.verify_mode = ssl.CERT_NONE
+            elif any(authorities):
+                context.load_verify_locations(*authorities)
+            else:
+                context.load_default_certs()
+            if "ssl_cert" in options:
+                password = options.get("ssl_key_password", "")
+                context.load_cert_chain(options["ssl_cert"], options.get("ssl_key"), password)
+            if "ssl_cipher" in options:
+                context.set_ciphers(options["ssl_cipher"])
+        except OSError as error:
+            files = ", ".join(f"{name}={path}" for name, path in self._files.items())
+            raise ValueError(
+                f"the TLS files of the MySQL address cannot be loaded ({files}): {error}"
+            ) from error
+        return context
 
 
-def correct_parameters(url: URL, parameters: dict[str, Any]) -> dict[str, Any]:
-    """Return the driver's `parameters` for `url` with its TLS context, and with the password in UTF-8 as other clients send it."""
-    corrected = parameters | _build_tls_parameters(url)
-    if isinstance(password := corrected.get("password"), str):
-        corrected["password"] = password.encode()
-    return corrected
-
-
-def _build_tls_parameters(url: URL) -> dict[str, Any]:
-    options: dict[str, Any] = {
-        name: value for name, value in url.query.items() if name.startswith("ssl")
-    }
-    if asbool(options.pop("ssl_disabled", False)) or not asbool(options.get("ssl", True)):
-        return {"ssl_disabled": True}
-    if not options:
-        return {}  # PyMySQL then uses TLS if the server offers it
-    authorities: dict[str, Any] = {
-        "cafile": options.get("ssl_ca"),
-        "capath": options.get("ssl_capath"),
-    }
-    verifies = asbool(options.get("ssl_verify_cert", any(authorities.values())))
-    context = ssl.create_default_context(**authorities)
-    # The certificates that MySQL generates fail the strict checks.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    context.check_hostname = asbool(
-        options.get("ssl_verify_identity", options.get("ssl_check_hostname", verifies))
-    )
-    context.verify_mode = ssl.CERT_REQUIRED if verifies or context.check_hostname else ssl.CERT_NONE
-    if "ssl_cert" in options:
-        context.load_cert_chain(
-            options["ssl_cert"], options.get("ssl_key"), options.get("ssl_key_password", "")
-        )
-    if "ssl_cipher" in options:
-        context.set_ciphers(options["ssl_cipher"])
-    return {"ssl": context}
+def read_parameters(connection: Any) -> dict[str, Any]:
+    """Return the parameters that open a connection equal to one of PyMySQL, and close that one."""
+    with connection, connection.cursor(pymysql.cursors.Cursor) as cursor:
+        cursor.execute("SELECT DATABASE()")  # a hook may have chosen it
+        parameters = {name: getattr(connection, name) for name in _COPIED.split()}
+        parameters["database"] = cursor.fetchone()[0]
+    if connection.client_flag & pymysql.constants.CLIENT.SSL:  # TLS is required, not only preferred
+        return parameters | {"ssl": connection.ctx}
+    return parameters if connection.ssl else parameters | {"ssl_disabled": True}

@@ -81,8 +81,10 @@ def begin_next_transaction(connection: Connection) -> None:
     connection.dispatch.begin(connection)
 
 
-def enable_pipelines(engine: Engine, watchdog: Watchdog, create: Callable[..., Pipeline]) -> None:
-    """Give each connection of `engine` a pipeline from `create`. Call this after adding the hooks that set up a connection."""
+def enable_pipelines(
+    engine: Engine, watchdog: Watchdog, create: Callable[..., Pipeline | None]
+) -> None:
+    """Give each connection of `engine` a pipeline from `create`, if any. Call this after adding the hooks for its setup."""
 
     @event.listens_for(engine, "connect")
     def on_connect(connection: Any, entry: ConnectionPoolEntry) -> None:
@@ -90,12 +92,14 @@ def enable_pipelines(engine: Engine, watchdog: Watchdog, create: Callable[..., P
 
     @event.listens_for(engine, "checkout")
     def on_checkout(_connection: object, entry: ConnectionPoolEntry, _proxy: object) -> None:
-        entry.info[_PIPELINE].clear()
+        if (pipeline := entry.info[_PIPELINE]) is not None:
+            pipeline.clear()
 
     @event.listens_for(engine, "before_cursor_execute")
     @event.listens_for(engine, "commit")
     def run_queue(connection: Connection, *_: object) -> None:
-        connection.info[_PIPELINE].run(connection)
+        if (pipeline := connection.info[_PIPELINE]) is not None:
+            pipeline.run(connection)
 
     @event.listens_for(engine, "connect", once=True)
     def after_first_connect(*_: object) -> None:

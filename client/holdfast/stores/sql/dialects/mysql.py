@@ -93,7 +93,7 @@ class MysqlDialect(Dialect):
     loss_of_records = markers.TABLES_LOST
 
     def open_engine(self, address: StoreAddress, watchdog: Watchdog, **pool_options: Any) -> Engine:
-        from holdfast.stores.sql.connections.mysql import open_mysql
+        from holdfast.stores.sql.connections.mysql import open_mysql, takes_batches
         from holdfast.stores.sql.connections.mysql_pipeline import MysqlPipeline
 
         timeouts = {
@@ -104,7 +104,11 @@ class MysqlDialect(Dialect):
         engine = open_mysql(
             sa.make_url(address.url), address.engine, watchdog, **timeouts, **pool_options
         )
-        pipeline.enable_pipelines(engine, watchdog, MysqlPipeline)
+        pipeline.enable_pipelines(
+            engine,
+            watchdog,
+            lambda it, watch: MysqlPipeline(it, watch) if takes_batches(it) else None,
+        )
         return engine
 
     def identify_place(self, connection: Connection) -> tuple[str, int]:
