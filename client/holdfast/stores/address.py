@@ -64,8 +64,10 @@ _FOREIGN_OPTIONS: Final = {
     r"ssl(mode)?=allow": "sslmode=allow",
     r"ssl(mode)?=disabled?|((use)?ssl|tls)=false|ssldisabled=true": "sslmode=disable",
     r"sslcertreqs=(?:cert)?(none|optional|required)": r"ssl_cert_reqs=\1",
+    r"channelbinding=(disable|prefer|require)": r"channel_binding=\1",
     r"(requiressl|verifyservercertificate|ssldisabled)=false|allowpublickeyretrieval=true": "",
     r"((auto)?reconnect|pgbouncer|supa|workaround|connectionlimit|pool(timeout)?|uselibpqcompat)=.*": "",
+    r"(statementcachesize|servertimezone|useunicode|characterencoding|parsetime|family)=.*": "",
 }  # fmt: skip
 """What replaces the options of other client libraries, strictest TLS first. Those that do not concern Holdfast are dropped.
 

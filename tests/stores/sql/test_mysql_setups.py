@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
+import threading
 import secrets
 import socket
 import ssl
@@ -301,6 +303,12 @@ def test_engine_with_a_tunnel_shares_the_store_and_the_ledger_with_an_address(se
         ledger.capture("k", payment="p", customer="c", amount=1, currency="EUR", fence=7)
     with Ledger(url) as ledger:
         assert ledger.floor("k") == 7
+
+    def have_threads_ended():
+        gc.collect()
+        return not any("tunnel" in each.name for each in threading.enumerate())
+
+    block_until(have_threads_ended)
 
 
 def test_renewal_that_leaves_the_deadline_unchanged_succeeds_through_a_tunnel(

@@ -6,6 +6,8 @@ Invariants:
 * A server that is too old, read-only, or one of several writers is refused when connecting, also if the account could write to it.
 * The server ends a transaction whose client has been silent for `idle_seconds`, so a frozen worker keeps no row locked. MySQL has
   no timeout for idle transactions, so `wait_timeout` is short during each transaction, and long between them.
+* An application's engine lends the parameters of one connection, and again after they have failed. If it opens its own sockets,
+  as for a tunnel, its connections are used instead. They are slower, because each statement is a round trip on another thread.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ import logging
 import math
 import re
 import socket
-from concurrent import futures
+import weakref
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -24,7 +26,6 @@ from pymysql.constants import CLIENT, CR, ER
 from sqlalchemy import bindparam, create_engine, event, text
 
 from holdfast.errors import Unsuitable
-from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.stores.sql.connections import (
     borrowing,
     driver_errors,
@@ -32,13 +33,15 @@ from holdfast.stores.sql.connections import (
     mysql_options,
     pipeline,
 )
-from holdfast.stores.sql.connections.deadlines import TICK_SECONDS, Watchdog
+from holdfast.stores.threads import StoreThreadPool
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from sqlalchemy import URL, Connection, Engine
     from sqlalchemy.pool import ConnectionPoolEntry
+
+    from holdfast.stores.sql.connections.deadlines import Watchdog
 
 log = logging.getLogger("holdfast")
 
@@ -49,7 +52,6 @@ END_OF_TRANSACTION: Final = f"SET wait_timeout = {POOLED_SECONDS_MAX}"
 
 _FOREIGN_SOCKET: Final = "Not connected"
 """How PyMySQL describes a connection on a socket that it was given, as by a tunnel. No parameters can open an equal one."""
-_TUNNEL_CALLS: Final = DaemonThreadPool("tunnels", 64)
 _SERVER: Final = "holdfast_server"
 _IDLE_SECONDS: Final = "holdfast_idle_seconds"
 _BEGIN: Final = text("SET wait_timeout = :idle").bindparams(bindparam("idle"))
@@ -181,17 +183,25 @@ def _execute_all(cursor: Any, statements: str, values: dict[str, int] | None = N
 def _open_connection(
     factory: mysql_options.ConnectionFactory, parameters: dict[str, Any], watchdog: Watchdog
 ) -> Any:
-    """Open a connection under a deadline, on a socket that the watchdog knows."""
+    """Open a connection under a deadline. Its socket is opened here, because PyMySQL does not expose one that it has opened."""
     connection = factory.create(parameters)
-    if connection.unix_socket:
-        # PyMySQL treats only its own Unix socket as secure, which a login needs until the server has cached the password.
-        with factory.create(parameters | {"read_timeout": connection.connect_timeout}) as first:
-            first.connect()
+    seconds = connection.connect_timeout
     with contextlib.ExitStack() as failure:
-        line = failure.enter_context(_open_socket(connection))
+        if connection.unix_socket:
+            # PyMySQL treats only its own Unix socket as secure, which a login needs until the server has cached the password.
+            with factory.create(parameters | {"read_timeout": seconds}) as first:
+                first.connect()
+            line = failure.enter_context(socket.socket(socket.AF_UNIX))
+            line.settimeout(seconds)
+            line.connect(connection.unix_socket)
+        else:
+            source = (connection.bind_address, 0) if connection.bind_address else None
+            place = connection.host, connection.port
+            line = failure.enter_context(socket.create_connection(place, seconds, source))
+            line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         watch = watchdog.watch(connection, line.fileno())
         failure.callback(watchdog.forget, connection)
-        watch.seconds = connection.connect_timeout
+        watch.seconds = seconds
         with watch:
             connection.connect(line)
         watch.seconds = watchdog.seconds
@@ -200,25 +210,26 @@ def _open_connection(
 
 
 def _adopt_connection(connection: Any, watchdog: Watchdog) -> None:
-    """Give deadlines to a connection whose socket PyMySQL hides: its calls run on threads, and a late one is abandoned."""
+    """Give deadlines to a connection whose socket PyMySQL hides: its calls run on a thread, and a late one is abandoned."""
     with socket.socket() as unused:
         watch = watchdog.watch(connection, unused.fileno())
-    running: list[futures.Future[Any]] = []
+    thread = StoreThreadPool("tunnel", 1, lambda: None)
+    thread.add_thread()
+    weakref.finalize(connection, thread.close).atexit = False
 
     def call(method: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
-        if not running:
-            running.append(_TUNNEL_CALLS.submit(method, *arguments, **named))
-            while not watch.has_expired:
-                if futures.wait(running, TICK_SECONDS).done:
-                    return running.pop().result()
-        raise pymysql.OperationalError(CR.CR_SERVER_LOST, "the server did not respond")
+        work = partial(method, *arguments, **named)
+        outcome = TimeoutError() if watch.has_expired else thread.run_blocking(work, watch.seconds)
+        if isinstance(outcome, TimeoutError):
+            watch.has_expired = True
+            raise pymysql.OperationalError(CR.CR_SERVER_LOST, "the server did not respond")
+        if isinstance(outcome, BaseException):
+            raise outcome
+        return outcome
 
     for name in ("query", "next_result", "commit", "rollback", "set_character_set"):
         setattr(connection, name, partial(call, getattr(connection, name)))
-    close = connection.close  # it would wait for an abandoned call
-    connection.close = lambda: (
-        running[0].add_done_callback(lambda _: close()) if running else close()
-    )
+    connection.close = partial(thread.run_blocking, connection.close, 0)  # after an abandoned call
     connection.cursorclass, connection.use_unicode = pymysql.cursors.Cursor, True
 
 
@@ -237,23 +248,6 @@ def _prepare_session(
             cursor.execute("ROLLBACK")
         failure.pop_all()
     return connection, run
-
-
-def _open_socket(connection: Any) -> socket.socket:
-    """Open the socket for a connection, because PyMySQL does not expose one that it has opened itself."""
-    if connection.unix_socket:
-        with contextlib.ExitStack() as failure:
-            line = failure.enter_context(socket.socket(socket.AF_UNIX))
-            line.settimeout(connection.connect_timeout)
-            line.connect(connection.unix_socket)
-            failure.pop_all()
-        return line
-    source = (connection.bind_address, 0) if connection.bind_address else None
-    line = socket.create_connection(
-        (connection.host, connection.port), connection.connect_timeout, source
-    )
-    line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return line
 
 
 def _identify_suitable_server(cursor: Any) -> ServerRun:
