@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
-import threading
 import secrets
 import socket
 import ssl
+import threading
 
 import pymysql
 import pytest
