@@ -11,10 +11,12 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import logging
+from abc import ABC, abstractmethod
 from collections import deque
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, ClassVar, Final
 
 from holdfast.runtime.forks import ProcessLocal
 from holdfast.stores.base import StoreAcquireRequest, superseded_by_retry_error
@@ -24,6 +26,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
     from holdfast.runtime.clock import Clock
+
+log = logging.getLogger("holdfast")
 
 POLL_FIRST_SECONDS: Final = 0.001
 """The first polling interval of a waiter that has just reached the head of its queue. Many locks are held only briefly."""
@@ -39,6 +43,8 @@ REMEMBERED_MAX: Final = 256
 """The most notifications, and the most states of directly queued acquires, that a client keeps for waiters that are starting."""
 EXPIRY_MARGIN_SECONDS: Final = 0.002
 """The margin added to a deadline, so that a poll arrives just after the expiry rather than just before."""
+RECONNECT_SECONDS: Final = 1.0
+"""The delay between tries to listen for notifications. Waiters poll in the meantime."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +93,55 @@ class WaiterWakeups:
         if len(self.queued) >= REMEMBERED_MAX:
             self.queued.clear()
         self.queued[request.session, request.request_id] = state, received
+
+
+class Listener(ABC):
+    """A lazily started, reconnecting receiver of a store's notifications."""
+
+    errors: ClassVar[tuple[type[Exception], ...]]
+    """The errors of a broken connection."""
+
+    def __init__(self, name: str, wakes: WaiterWakeups, clock: Clock) -> None:
+        self._name = name
+        self._wakes = wakes
+        self._clock = clock
+        self._task: asyncio.Task[None] | None = None
+        self._connect_attempted = asyncio.Event()
+        self._is_listening = self._is_closed = False
+
+    async def ensure_listening(self) -> bool:
+        """Start listening if necessary, and return whether notifications are being received."""
+        if self._task is None:
+            self._task = asyncio.create_task(self._listen_with_reconnect(), name="holdfast: listen")
+        await self._connect_attempted.wait()
+        return self._is_listening
+
+    async def aclose(self) -> None:
+        """Stop listening and close the connection."""
+        self._is_closed = True
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait({self._task})
+
+    @abstractmethod
+    async def _listen(self) -> None:
+        """Connect, call `_note_attempt`, and deliver notifications. Returning ends the task."""
+
+    def _note_attempt(self, *, is_listening: bool) -> None:
+        self._is_listening = is_listening
+        self._connect_attempted.set()
+        self._wakes.wake_all()  # earlier notifications were missed
+
+    async def _listen_with_reconnect(self) -> None:
+        while True:
+            try:
+                return await self._listen()
+            except self.errors as error:
+                if self._is_closed:
+                    return None  # a connection error can mask this task's cancellation
+                log.warning("%s failed, so waiters poll instead: %s", self._name, error)
+            self._note_attempt(is_listening=False)
+            await self._clock.sleep_until(self._clock.now() + RECONNECT_SECONDS)
 
 
 _polling: Final = ProcessLocal(

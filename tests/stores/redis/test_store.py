@@ -53,6 +53,39 @@ async def test_waiter_is_woken_by_pubsub(redis_url: str) -> None:
             assert asyncio.get_running_loop().time() - started < 2.0
 
 
+@pytest.mark.parametrize("restricted", [None, "holder", "waiter"])
+async def test_waiter_is_woken_on_its_own_channel_or_else_on_the_shared_one(
+    redis_url: str,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    restricted: str | None,
+) -> None:
+    """The ACL of the `restricted` client allows only the shared channel."""
+    monkeypatch.setattr("holdfast.stores.waiting.POLL_FALLBACK_SECONDS", 3600.0)
+    shared = redis_scripts.CHANNEL
+    urls = {restricted: redis_url.replace("//", "//shared:secret@")}
+    with redis.Redis.from_url(redis_url) as server:
+        server.execute_command("ACL SETUSER shared on >secret ~* +@all resetchannels", f"&{shared}")
+        async with (
+            holdfast.connect(urls.get("holder", redis_url), ttl=3600.0) as holder,
+            holdfast.connect(urls.get("waiter", redis_url)) as waiter,
+        ):
+            assert await holder.acquire_lock("k")
+            waiting = asyncio.create_task(waiter.acquire_lock("k", wait=3600.0))
+            channels = 1 if restricted == "waiter" else 2
+            await until(lambda: len(server.pubsub_channels()) == channels)
+            with server.pubsub() as observer:
+                observer.subscribe(shared, "end")
+                await until(lambda: server.pubsub_numsub("end")[0][1])
+                assert await holder.release_lock("k")
+                server.publish("end", "")
+                first = next(each for each in observer.listen() if each["type"] == "message")
+            assert first["channel"].decode() == (shared if restricted else "end")
+            assert await waiting
+        server.acl_deluser("shared")
+    assert not [each for each in caplog.records if each.levelname == "WARNING"]
+
+
 async def test_waiter_polls_when_pubsub_connection_is_lost(redis_url: str) -> None:
     """The subscription is killed while it waits: it takes a look, and goes on."""
     with redis.Redis.from_url(redis_url) as server:

@@ -116,7 +116,8 @@ end
 local function wake(keys)
   for _, key in ipairs(keys) do
     local first = head(key)
-    if first then call('PUBLISH', P .. 'wake', first) end
+    local own = first and call('HGET', P .. 'w:' .. first, 'channel')
+    if first and not (own and redis.pcall('PUBLISH', own, first) == 1) then call('PUBLISH', P .. 'wake', first) end
   end
 end
 -- End a hold. Return those of its keys that have waiters, and all of them; or nothing if the session has no such hold.

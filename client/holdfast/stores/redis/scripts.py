@@ -16,10 +16,10 @@ Keys of the database, all under one prefix with one hash tag (`P`):
                          before: a failed or expired hold (JSON), with the token of the grant that replaced it. Both name a
                          token because earlier releases do not clear them
     q:<key>              sorted set: numbers of its waiters, in order
-    w:<number>           hash: session, request, keys (JSON), owner, deadline
+    w:<number>           hash: session, request, keys (JSON), owner, deadline; channel, which earlier releases omit
     inuse                sorted set, by name: keys that are held or waited for
     ended, horizon       keys whose last hold is remembered, by token; the highest token that was forgotten
-    wake                 channel: the number of a waiter whose turn it may be
+    wake                 channel: the number of a waiter whose turn it may be, unless its own channel, wake:<client>, has taken it
 
 Times are milliseconds of the server's clock (TIME). Every script first ends a bounded number of expired sessions. It returns JSON:
 the result, a lock refusal {"code", "detail", ...}, or a Redis error {"refused"}. Lua encodes an empty list as {}.
@@ -102,7 +102,7 @@ return cjson.encode({released = end_session(sid, 'released')})
 _ACQUIRE: Final = f"""
 local sid, rid, settled, wait_ms = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
 local fingerprint, owner, first, floor = ARGV[5], ARGV[6], ARGV[7] == '1', tonumber(ARGV[8])
-local keys = {{unpack(ARGV, 9)}}
+local keys = {{unpack(ARGV, 10)}}
 local left = left_of(sid)
 local session = call('HMGET', P .. 's:' .. sid, 'settled', 'owner')
 if not (left and session[1]) then return gone(sid) end
@@ -199,7 +199,7 @@ end
 if not number then
   number = text(call('INCR', P .. 'number'))
   call('HSET', P .. 'w:' .. number, 'session', sid, 'request', rid, 'keys', cjson.encode(keys), 'owner', owner,
-    'deadline', text(now + wait_ms))
+    'deadline', text(now + wait_ms), 'channel', ARGV[9])
   call('SADD', P .. 'sw:' .. sid, number)
   for _, key in ipairs(keys) do
     call('ZADD', P .. 'q:' .. key, number, number)

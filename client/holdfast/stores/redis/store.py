@@ -14,11 +14,12 @@ import asyncio
 import contextlib
 import hashlib
 import logging
+import secrets
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from redis.asyncio import Redis
-from redis.exceptions import NoScriptError, RedisError
+from redis.asyncio import ConnectionPool, Redis
+from redis.exceptions import NoPermissionError, NoScriptError, RedisError
 
 from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.connection.transport import NoResponse, NotSent
@@ -47,7 +48,7 @@ from holdfast.stores.redis.direct_connections import DirectConnections
 from holdfast.stores.redis.functions import PREFIX
 from holdfast.stores.redis.scripts import CHANNEL, SCRIPTS
 from holdfast.stores.transport import convert_acquire
-from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
+from holdfast.stores.waiting import Listener, QueuedAcquireState, WaiterWakeups, wait_for_grant
 from holdfast.table.operations import Acquire, Operation, Release
 from holdfast.table.outcomes import Granted, Previous
 from holdfast.wire import MS_PER_SECOND, Code
@@ -61,8 +62,6 @@ log = logging.getLogger("holdfast")
 
 CLOSE_SECONDS: Final = 2.0
 """How long closing the store waits for in-flight calls."""
-RESUBSCRIBE_SECONDS: Final = 1.0
-"""The delay between tries to subscribe to wake-up notifications. Waiters poll in the meantime."""
 LISTEN_SECONDS: Final = RESPONSE_TIMEOUT_SECONDS / 2
 """The timeout of one pub/sub read. It is below the socket timeout, at which redis-py would drop an idle connection."""
 HOLDS_PER_SCRIPT: Final = 500
@@ -120,9 +119,7 @@ class RedisStore:
         self._direct = DirectConnections(url, clock)
         self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)
         self._wakes = WaiterWakeups()
-        self._listening: asyncio.Task[None] | None = None
-        self._subscribe_attempted = asyncio.Event()
-        self._is_listening = False
+        self._listener = Subscriber(self._pool, self._wakes, clock)
         self._is_closed = False
 
     async def open_session(self, session: str, ttl_ms: int, owner: str | None) -> int:
@@ -197,7 +194,7 @@ class RedisStore:
             return outcome
 
         return await wait_for_grant(
-            request, poll, self._wakes, self._ensure_subscribed, self._clock, self._draw
+            request, poll, self._wakes, self._listener.ensure_listening, self._clock, self._draw
         )
 
     async def release(
@@ -229,9 +226,7 @@ class RedisStore:
     async def aclose(self) -> None:
         """Stop the subscriber, wait briefly for in-flight calls, and close all connections."""
         self._is_closed = True
-        if self._listening is not None:
-            self._listening.cancel()
-            await asyncio.wait({self._listening})
+        await self._listener.aclose()
         self._wakes.wake_all()
         self._direct.close_all()
         # A call that is still connecting would leave its connection behind: wait until none is under way.
@@ -246,7 +241,7 @@ class RedisStore:
     def _list_arguments(self, request: StoreAcquireRequest, first: bool) -> tuple[object, ...]:
         return (
             request.session, request.request_id, request.settled, request.wait_ms, request.fingerprint,
-            request.owner or "", int(first), self._fence_floor, *request.keys,
+            request.owner or "", int(first), self._fence_floor, self._listener.own_channel, *request.keys,
         )  # fmt: skip
 
     def _run_directly(self, operation: Operation, seconds: float) -> object:
@@ -334,45 +329,34 @@ class RedisStore:
         cause = REJECTION_CAUSES.get(error.code, "Redis rejects writes")
         return Refusal(Code.OVERLOADED, f"{cause} ({error.message})", lasting=True)
 
-    # -- wake-up notifications
 
-    async def _ensure_subscribed(self) -> bool:
-        if self._listening is None:
-            self._listening = asyncio.create_task(
-                self._listen_with_reconnect(), name="holdfast: listen"
-            )
-        await self._subscribe_attempted.wait()
-        return self._is_listening
+class Subscriber(Listener):
+    """The receiver of Redis wake-up notifications, on the client's own channel and on the one that all clients share."""
 
-    async def _listen_with_reconnect(self) -> None:
-        while True:
-            broken: Exception | None = None
-            try:
-                await self._receive_pubsub_wakeups()
-            except (RedisError, OSError, TimeoutError) as error:
-                broken = error
-            if self._is_closed:
-                return  # a connection error can mask this task's cancellation
-            log.warning("Redis pub/sub failed, so waiters poll instead: %s", broken)
-            self._is_listening = False
-            self._subscribe_attempted.set()
-            self._wakes.wake_all()
-            await self._clock.sleep_until(self._clock.now() + RESUBSCRIBE_SECONDS)
+    errors = RedisError, OSError
 
-    async def _receive_pubsub_wakeups(self) -> None:
-        client = Redis(connection_pool=self._pool)
-        async with client.pubsub() as channel:
-            await channel.subscribe(CHANNEL)
+    def __init__(self, pool: ConnectionPool, wakes: WaiterWakeups, clock: Clock) -> None:
+        super().__init__("Redis pub/sub", wakes, clock)
+        self.own_channel = f"{CHANNEL}:{secrets.token_hex(8)}"
+        self._pool = pool
+
+    async def _listen(self) -> None:
+        async with Redis(connection_pool=self._pool).pubsub() as channels:
+            await channels.subscribe(CHANNEL)
             while not self._is_closed:
-                message = await channel.get_message(timeout=LISTEN_SECONDS)
-                if message is None:
-                    continue
-                if message["type"] == "subscribe":
-                    self._is_listening = True
-                    self._subscribe_attempted.set()
-                    self._wakes.wake_all()  # earlier messages are lost
-                elif message["type"] == "message" and message["data"].isdecimal():
-                    self._wakes.wake(int(message["data"]))
+                try:
+                    message = await channels.get_message(timeout=LISTEN_SECONDS)
+                except NoPermissionError:
+                    if self._is_listening:
+                        continue  # the ACL allows only the shared channel
+                    raise
+                match message:
+                    case {"type": "subscribe"}:
+                        if not self._is_listening:
+                            await channels.subscribe(self.own_channel)
+                        self._note_attempt(is_listening=True)
+                    case {"type": "message", "data": number} if number.isdecimal():
+                        self._wakes.wake(int(number))
 
 
 def _parse_acquire_result(

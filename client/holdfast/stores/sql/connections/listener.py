@@ -16,24 +16,24 @@ import psycopg
 
 from holdfast.stores.sql.connections.borrowing import read_connection_parameters
 from holdfast.stores.sql.connections.notify import CHANNEL
+from holdfast.stores.waiting import Listener, WaiterWakeups
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine
 
     from holdfast.runtime.clock import Clock
     from holdfast.stores.sql.connections.deadlines import Watchdog
-    from holdfast.stores.waiting import WaiterWakeups
 
 log = logging.getLogger("holdfast")
 
-RECONNECT_SECONDS: Final = 1.0
-"""The delay between tries to open the LISTEN connection. Waiters poll in the meantime."""
 REVIEW_SECONDS: Final = 10.0
 """The time between two tests of the connection."""
 
 
-class NotificationListener:
-    """A lazily started, reconnecting receiver of PostgreSQL wake-up notifications."""
+class NotificationListener(Listener):
+    """The receiver of PostgreSQL wake-up notifications."""
+
+    errors = psycopg.Error, OSError
 
     def __init__(
         self,
@@ -44,42 +44,17 @@ class NotificationListener:
         given: Engine | None = None,
     ) -> None:
         """Create a listener that will connect with the `psycopg.connect` `arguments`, or with the settings of engine `given`."""
+        super().__init__("PostgreSQL LISTEN", wakes, clock)
         self._arguments = arguments
         self._watchdog = watchdog
         self._given = given
-        self._wakes = wakes
-        self._clock = clock
-        self._task: asyncio.Task[None] | None = None
-        self._connect_attempted = asyncio.Event()
-        self._is_listening = self._is_needed = False
+        self._is_needed = False
 
     async def ensure_listening(self) -> bool:
         """Start listening if necessary, and return whether notifications are being received."""
         if isinstance(asyncio.get_running_loop(), getattr(asyncio, "ProactorEventLoop", ())):
             return False
-        if self._task is None:
-            self._task = asyncio.create_task(self._listen_with_reconnect(), name="holdfast: listen")
-        await self._connect_attempted.wait()
-        return self._is_listening
-
-    async def aclose(self) -> None:
-        """Stop listening and close the connection."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait({self._task})
-
-    async def _listen_with_reconnect(self) -> None:
-        while True:
-            try:
-                await self._listen()
-            except (psycopg.Error, OSError) as error:
-                log.warning("PostgreSQL LISTEN failed, so waiters poll instead: %s", error)
-            else:
-                return
-            self._is_listening = False
-            self._connect_attempted.set()
-            self._wakes.wake_all()
-            await self._clock.sleep_until(self._clock.now() + RECONNECT_SECONDS)
+        return await super().ensure_listening()
 
     async def _listen(self) -> None:
         """Deliver notifications until nobody waits or the connection breaks. Behind a pooler, give up for good."""
@@ -91,16 +66,14 @@ class NotificationListener:
         deadline = self._watchdog.watch(connection, connection.fileno())
         try:
             with deadline:
-                if await _bypasses_pooler(connection):
+                if is_direct := await _bypasses_pooler(connection):
                     await connection.execute(f"LISTEN {CHANNEL}")
-                    self._is_listening = True
-            self._connect_attempted.set()
-            if not self._is_listening:
+            self._note_attempt(is_listening=is_direct)
+            if not is_direct:
                 log.info(
                     "LISTEN is unavailable behind a pooler, so waiters poll; add ?direct=host:port with the server's own address"
                 )
                 return
-            self._wakes.wake_all()  # earlier notifications were missed
             while await self._deliver_for_a_while(connection):
                 with deadline:
                     await connection.execute("SELECT")
