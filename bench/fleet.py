@@ -7,6 +7,7 @@
 Parts:
     datacenter  latency and cycles with 1 ms between nodes and 2 ms more for each sync, beside etcd and Redis
     shapes      cycles without added delays, beside etcd and one fsyncing Redis
+    stores      cycles on PostgreSQL, MySQL, SQLite and Redis beside a plain lock there; a hot key on a cluster beside etcd's lock
     production  prefix rights, a quota and TLS, relative to the default settings
     once        `once` with a million records on disk, relative to a plain lock cycle
     payments    `payment` and `once` on a cluster and on PostgreSQL, and `once` on MySQL and MariaDB, beside a DBOS workflow
@@ -30,7 +31,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import report
-from drivers import wrk
+from drivers import stores, wrk
 from measuring import FOLDER, answer, parser
 from peers import (
     PACKAGES,
@@ -40,6 +41,7 @@ from peers import (
     mysql_server,
     postgres_server,
     redis_server,
+    sqlite_file,
 )
 from rounds import Contender, Shape, compare, start_workers
 
@@ -50,7 +52,11 @@ SHAPES: Final = {
     "single": Shape("1 process", 1, 1),
 }
 TASKS_64: Final = Shape("64 tasks", 1, 64, is_async=True)
+PROCESSES_8: Final = Shape("8 processes", 8, 1)
 PROCESSES_16: Final = Shape("16 processes", 16, 1)
+ONE_KEY: Final = Shape("8 processes on one key", 8, 1)
+STORE_SHAPES: Final = {SHAPES["single"]: "", PROCESSES_8: "", ONE_KEY: "-hot"}
+"""The shapes of the part `stores`, and the suffix of the names of their clients."""
 ARRIVALS_PER_SECOND: Final = 400
 """The rate of the latency part: under half of what the slowest contender can do."""
 RECORDS, QUICK_RECORDS = 1_000_000, 20_000
@@ -70,6 +76,7 @@ FAST_PATHS: Final = {
     "sql-pipeline": NO_PIPELINE,
     "mysql-pipeline": NO_PIPELINE,
     "sql-direct": {"holdfast.stores.threads.StoreThreadPool.is_ready": "False"},
+    "redis-direct": {"holdfast.blocking.driver.can_call_directly": "lambda: False"},
     "http": {"holdfast_coordinator.http.server.connections.can_use_fast_path": "lambda: False"},
 }
 """For each fast path, the names to replace to switch it off, and the source of each replacement."""
@@ -127,7 +134,7 @@ async def connect(
     client: str, server: Server, shape: Shape, **options: Any
 ) -> AsyncIterator[Contender]:
     address = server.address
-    if client == "etcd":
+    if client.startswith("etcd"):
         from peers.etcd_client import leader_port
 
         address = await leader_port(address)
@@ -167,6 +174,29 @@ async def measure_shapes(run: Run) -> None:
         if shape.concurrency == 1:
             contenders["redis-port"] = connect("redis-port", servers["holdfast"], shape)
         await run.compare(shape.title, contenders, 7, 0.7 if name == "single" else 2)
+
+
+async def measure_stores(run: Run) -> None:
+    for unstarted in (
+        postgres_server.Server(),
+        mysql_server.Server("MySQL"),
+        sqlite_file.Server(),
+        redis_server.Server(durable=False),
+    ):
+        server = await run.start(unstarted)
+        if server.title != "Redis":
+            stores.create_plain_table(server.address)
+        for shape, suffix in STORE_SHAPES.items():
+            contenders = {
+                "holdfast": connect(f"store{suffix}", server, shape),
+                "peer": connect(f"plain{suffix}", server, shape),
+            }
+            await run.compare(f"{server.title}, {shape.title}", contenders, 7, 1)
+    contenders = {
+        "holdfast": connect("store-hot", await run.start_holdfast(), ONE_KEY),
+        "peer": connect("etcd-hot", await run.start(etcd.Server()), ONE_KEY),
+    }
+    await run.compare(f"three nodes beside etcd's lock, {ONE_KEY.title}", contenders, 7, 1)
 
 
 async def measure_production(run: Run) -> None:
@@ -241,6 +271,7 @@ async def measure_fast_paths(run: Run) -> None:
     fast = await run.start_holdfast()
     postgres = await run.start(postgres_server.Server())
     mysql = await run.start(mysql_server.Server("MySQL"))
+    redis = await run.start(redis_server.Server(durable=False))
     for name, client, server, shape in (
         ("client", "holdfast", fast, SHAPES["tasks"]),
         ("direct-stream", "holdfast", fast, SHAPES["processes"]),
@@ -248,6 +279,7 @@ async def measure_fast_paths(run: Run) -> None:
         ("sql-pipeline", "holdfast-once", postgres, PROCESSES_16),
         ("mysql-pipeline", "holdfast-once", mysql, PROCESSES_16),
         ("sql-direct", "holdfast-once", postgres, PROCESSES_16),
+        ("redis-direct", "store", redis, PROCESSES_8),
     ):
         off = switch_off(name, run.directory)
         contenders = {
@@ -276,6 +308,7 @@ async def measure_baseline(run: Run) -> None:
 PARTS: Final = {
     "datacenter": measure_datacenter,
     "shapes": measure_shapes,
+    "stores": measure_stores,
     "production": measure_production,
     "once": measure_once,
     "payments": measure_payments,

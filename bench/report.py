@@ -34,6 +34,8 @@ PAYMENTS: Final = {
     "postgres-keep": "the same with `keep=True` and `verify=True`",
 }
 MYSQL_SERVERS: Final = {"mysql-once": "MySQL", "mariadb-once": "MariaDB"}
+STORE_TARGETS: Final = {"PostgreSQL": (0.45, 0.35), "SQLite": (0.3, 0.2), "Redis": (0.6, 0.5)}
+"""The least ratio to the plain lock: with new keys, and on one key."""
 FAST_PATH_LOADS: Final = {
     "client": "256 tasks",
     "direct-stream": "32 processes",
@@ -41,6 +43,7 @@ FAST_PATH_LOADS: Final = {
     "sql-pipeline": "`once` on PostgreSQL, 16 processes",
     "mysql-pipeline": "`once` on MySQL, 16 processes",
     "sql-direct": "`once` on PostgreSQL, 16 processes",
+    "redis-direct": "Redis, 8 processes",
     "http": "wrk, 64 connections",
 }
 
@@ -71,6 +74,11 @@ DATACENTER_LOADS: Final = {
     "lock cycles a second, 4 processes": DatacenterLoad(4, None, 1.5),
     "lock cycles a second, 32 processes": DatacenterLoad(32, None, 2.2),
 }
+README_DATACENTER_ROWS: Final = (
+    "acquire, p50, at 200 a second",
+    "lock cycles a second, 32 processes",
+)
+README_SHAPES: Final = ("256 tasks", "1 process")
 
 
 def format_table(head: Sequence[str], rows: Iterable[Sequence[str]], labels: int = 1) -> str:
@@ -131,23 +139,17 @@ def render_shapes(part: Part) -> str:
 
 def render_production(part: Part) -> str:
     rows = [
-        [
-            title,
-            shape,
-            format_rate_and_cpu(row["default"]),
-            format_rate_and_cpu(row[name]),
-            format_ratio(row[name], row["default"]),
-        ]
+        [title, shape, format_ratio(row[name], row["default"])]
         for name, title in SETTINGS.items()
         for shape, row in part["comparisons"].items()
     ]
-    return format_table(["settings", "workers", "without", "with", "ratio"], rows, labels=2)
+    return format_table(["settings", "workers", "to the default settings"], rows, labels=2)
 
 
-def render_pairs(part: Part, head: Sequence[str], base: str, other: str, label: str = "{}") -> str:
+def render_pairs(part: Part, head: Sequence[str], base: str, other: str) -> str:
     rows = [
         [
-            label.format(title),
+            title,
             format_rate_and_cpu(row[base]),
             format_rate_and_cpu(row[other]),
             format_ratio(row[other], row[base]),
@@ -158,8 +160,11 @@ def render_pairs(part: Part, head: Sequence[str], base: str, other: str, label: 
 
 
 def render_once(part: Part) -> str:
-    label = f"{{}}, {part['records']:,} records on disk"
-    return render_pairs(part, ["workers", "lock cycle", "`once`"], "cycle", "once", label)
+    rows = [
+        [f"{shape}, {part['records']:,} records on disk", format_ratio(row["once"], row["cycle"])]
+        for shape, row in part["comparisons"].items()
+    ]
+    return format_table(["workers", "`once` to a lock cycle"], rows)
 
 
 def render_payments(part: Part) -> str:
@@ -186,13 +191,20 @@ def render_payments(part: Part) -> str:
     return "\n\n".join(tables)
 
 
+def render_stores(part: Part) -> str:
+    return render_pairs(part, ["store and workers", "peer", "Holdfast"], "peer", "holdfast")
+
+
 def render_baseline(part: Part) -> str:
     return render_pairs(part, ["workers", "baseline", "this tree"], "baseline", "this tree")
 
 
 def render_fast_paths(part: Part) -> str:
-    rows = {f"{name} ({FAST_PATH_LOADS[name]})": row for name, row in part["comparisons"].items()}
-    return render_pairs({"comparisons": rows}, ["fast path (load)", "off", "on"], "off", "on")
+    rows = [
+        [name, FAST_PATH_LOADS[name], format_ratio(row["on"], row["off"])]
+        for name, row in part["comparisons"].items()
+    ]
+    return format_table(["fast path", "load", "on to off"], rows, labels=2)
 
 
 def render_latency(part: Part) -> str:
@@ -208,6 +220,7 @@ def render_latency(part: Part) -> str:
 RENDERERS: Final[dict[str, Callable[[Part], str]]] = {
     "datacenter": render_datacenter,
     "shapes": render_shapes,
+    "stores": render_stores,
     "production": render_production,
     "once": render_once,
     "payments": render_payments,
@@ -268,7 +281,12 @@ def list_targets(results: dict[str, Part]) -> Iterator[tuple[str, float, str, fl
         ("production", "64 tasks", "restricted", "default", 0.95),
         ("once", "32 processes", "once", "cycle", 0.8),
         ("payments", "16 processes", "cluster-payment", "dbos", 3.0),
-        ("payments", "16 processes", "postgres-once", "dbos", 2.0),
+        ("payments", "16 processes", "postgres-payment", "dbos", 2.0),
+        *(
+            ("stores", f"{store}, {shape}", "holdfast", "peer", hot if "key" in shape else new)
+            for store, (new, hot) in STORE_TARGETS.items()
+            for shape in ("1 process", "8 processes", "8 processes on one key")
+        ),
         ("payments", "16 processes", "cluster-keep", "dbos", 5.0),
         *(("payments", "16 processes", name, "postgres-once", 0.5) for name in MYSQL_SERVERS),
     ):
@@ -311,28 +329,27 @@ def render_terminal(results: dict[str, Part]) -> str:
 
 
 def render_readme(results: dict[str, Part]) -> str:
-    """Return the README's tables: the part `datacenter` first, then all rows of `shapes`, whichever system wins them."""
-    blocks = []
-    if datacenter := results.get("datacenter"):
-        latency, cycles = (
-            DATACENTER_LOADS[title].divide_by_etcd(datacenter["comparisons"][title])
-            for title in ("acquire, p50, at 200 a second", "lock cycles a second, 32 processes")
-        )
-        headline = (
-            f"**With the delays of a data centre, an acquire takes {latency:.2f} times as long as on etcd at 200 a second, "
-            f"and 32 processes do {cycles:.1f} times as many lock cycles.**"
-        )
-        blocks += [wrap(headline), render_datacenter(datacenter, "{p50_ms:.1f} ms")]
-    rows = [
+    """Return the README's table: the headline figures beside etcd and Redis, whichever system wins them."""
+    rows = []
+    for title, row in results.get("datacenter", {}).get("comparisons", {}).items():
+        if title in README_DATACENTER_ROWS:
+            format_cell = (
+                "{p50_ms:.1f} ms".format_map if DATACENTER_LOADS[title].rate else format_rate
+            )
+            rows.append(
+                [f"{title}, in a data centre", *(format_cell(row[name]) for name in SYSTEMS)]
+            )
+    rows += [
         [f"lock cycles a second, {label}", *map(format_rate, summaries)]
         for label, *summaries in list_shape_rows(results["shapes"])
+        if label in README_SHAPES
     ]
     failovers = results.get("failover", {}).get("rows", [])
     if killed := {row["contender"]: row["p50_ms"] for row in failovers if row["kind"] == "killed"}:
         cells = (f"{killed[name]:,.0f} ms" if name in killed else "" for name in SYSTEMS)
         rows.append(["time without grants after the leader is killed, p50", *cells])
-    table = format_table(["", *SYSTEMS.values()], rows)
-    return "\n\n".join([*blocks, "On a fast disk, without added delays:", table])
+    note = "The rows for a data centre add 1 ms between nodes and 2 ms to each sync."
+    return f"{format_table(['', *SYSTEMS.values()], rows)}\n\n{note}"
 
 
 def wrap(text: str) -> str:

@@ -16,6 +16,8 @@ from functools import partial
 from time import perf_counter
 from typing import Any, Final
 
+from drivers import stores
+
 Cycle = Callable[[str], float]
 AsyncCycle = Callable[[str], Awaitable[object]]
 
@@ -206,6 +208,11 @@ CLIENTS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "holdfast-payment": ("holdfast.blocking.client", connect_holdfast_payment),
     "holdfast-once": ("holdfast.blocking.client", connect_holdfast_once),
     "holdfast-keep": ("holdfast.blocking.client", partial(connect_holdfast_once, is_full=True)),
+    "store": ("holdfast.blocking.client", stores.connect_holdfast),
+    "store-hot": ("holdfast.blocking.client", partial(stores.connect_holdfast, is_hot=True)),
+    "plain": ("time", stores.connect_plain),
+    "plain-hot": ("time", partial(stores.connect_plain, is_hot=True)),
+    "etcd-hot": ("peers.etcd_client", stores.connect_etcd_lock),
     "dbos": ("dbos", connect_dbos),
     "holdfast-async": ("holdfast", connect_holdfast_async),
     "redis-port": ("redis", connect_redis_port),

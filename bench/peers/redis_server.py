@@ -1,4 +1,4 @@
-"""One Redis that makes every write durable before it answers (`appendfsync always`)."""
+"""One Redis that makes every write durable before it answers (`appendfsync always`), or one without persistence."""
 
 from __future__ import annotations
 
@@ -20,11 +20,12 @@ def program() -> Path | None:
 
 
 class Server:
-    """See `peers.Server`. The address is the port."""
+    """See `peers.Server`. The address is the port, or a URL if the server is not `durable`."""
 
     title = "Redis"
 
-    def __init__(self, *, delayed: bool = False) -> None:
+    def __init__(self, *, delayed: bool = False, durable: bool = True) -> None:
+        self._durable = durable
         self._delayed = delayed
         self._processes = Processes()
         self._port = 0
@@ -42,14 +43,14 @@ class Server:
             "redis",
             [*(SLOW_SYNC_COMMAND if self._delayed else ()),
              program() or "redis-server", "--port", self._port, "--bind", "127.0.0.1", "--dir", directory,
-             "--save", "", "--appendonly", "yes", "--appendfsync", "always"],
+             "--save", "", "--appendonly", "yes" if self._durable else "no", "--appendfsync", "always"],
             directory,
         )  # fmt: skip
         await self._processes.listening([self._port])
 
     @property
     def address(self) -> Any:
-        return self._port
+        return self._port if self._durable else f"redis://127.0.0.1:{self._port}/0"
 
     @property
     def pids(self) -> list[int]:

@@ -57,9 +57,10 @@ def test_throughput_ratio_compares_measurements_from_the_same_benchmark_round(re
 
 
 def test_the_readme_shows_the_rows_in_which_holdfast_is_slower(report: Any) -> None:
-    text = report.render_readme({"shapes": shapes()})
-    assert "| lock cycles a second, 32 processes | 900 | 200 | 1,000 |" in text
-    assert "redis-py on the Redis port | 500 | 200 | 1,000 |" in text
+    text = report.render_readme(
+        {"shapes": {"comparisons": {"1 process": shapes()["comparisons"]["32 processes"]}}}
+    )
+    assert "| lock cycles a second, 1 process | 900 | 200 | 1,000 |" in text
 
 
 def test_publishing_datacenter_alone_leads_the_readme_and_names_the_commit_of_the_other_parts(
@@ -71,10 +72,10 @@ def test_publishing_datacenter_alone_leads_the_readme_and_names_the_commit_of_th
     report.publish(earlier | {"datacenter": datacenter(report) | facts})
     readme = report.README.read_text().partition(report.BEGIN.format("figures"))[2]
     rows = [line for line in readme.splitlines() if line.startswith("|")][2:]
-    assert "takes 0.80 times as long as on etcd" in readme
-    assert rows[0] == "| acquire, p50, at 50 a second | 8.0 ms | 10.0 ms | 2.0 ms | 0.80 |"
-    assert rows[5] == "| lock cycles a second, 32 processes | 120 | 100 | 300 | 1.20 |"
-    assert rows[8].startswith("| lock cycles a second, 32 processes |")  # without delays
+    assert (
+        rows[0] == "| acquire, p50, at 200 a second, in a data centre | 8.0 ms | 10.0 ms | 2.0 ms |"
+    )
+    assert rows[1] == "| lock cycles a second, 32 processes, in a data centre | 120 | 100 | 300 |"
     page = " ".join(report.PAGE.read_text().split())
     assert "| acquire, p50, at 400 a second | 8.0 ms (p99 24.0) |" in page
     assert "Measured on 2030-01-02 at commit `new`" in page
@@ -95,6 +96,16 @@ def test_terminal_report_shows_missed_targets_and_cpu_used_by_other_programs(rep
     assert "| 32 processes: holdfast to redis | 0.90 | at least 1.0 | NO |" in text
     assert "| 32 processes: holdfast to etcd | 4.50 | at least 3.3 | yes |" in text
     assert "Other programs used up to 0.40 cores during `shapes`." in text
+
+
+def test_store_is_compared_with_its_target_for_new_keys_or_for_one_key(report: Any) -> None:
+    row = {"holdfast": summary(25, 25), "peer": summary(100, 100)}
+    titles = ("SQLite, 8 processes", "SQLite, 8 processes on one key")
+    text = report.render_terminal({"stores": {"comparisons": dict.fromkeys(titles, row)}})
+    assert "| SQLite, 8 processes: holdfast to peer | 0.25 | at least 0.3 | NO |" in text
+    assert (
+        "| SQLite, 8 processes on one key: holdfast to peer | 0.25 | at least 0.2 | yes |" in text
+    )
 
 
 def test_payment_on_a_cluster_is_compared_with_three_times_the_rate_of_dbos(report: Any) -> None:
