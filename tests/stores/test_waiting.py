@@ -3,52 +3,127 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 
+import pytest
+
+from holdfast.stores import waiting
 from holdfast.stores.base import StoreAcquireRequest
-from holdfast.stores.waiting import (
-    POLLS_AT_ONCE_MAX,
-    QueuedAcquireState,
-    WaiterWakeups,
-    wait_for_grant,
-)
+from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
 from holdfast.testing.clock import VirtualClock, VirtualTime
-from kit.waiting import until
 
 
-async def test_only_a_few_waiters_poll_at_a_time_but_a_notified_one_polls_at_once():
-    time, wakes, polling = VirtualTime(), WaiterWakeups(), []
+class Waiters:
+    """Waiters that are never granted, under a virtual clock. `polls` has the number, the kind and the time of each poll."""
 
-    async def has_no_notifications():
-        return False
+    def __init__(self):
+        self.time, self.wakes, self.polls, self.tasks = VirtualTime(), WaiterWakeups(), [], []
+        self.is_pushed, self.hangs, self.before, self.on_enqueue = False, False, 0, lambda: None
 
-    def start_waiter(number):
-        async def poll(first):
-            if not first:
-                polling.append(number)
+    async def start(self, number, key=None):
+        async def poll(kind):
+            self.polls.append((number, kind, self.time.now()))
+            if kind == "first":
+                self.on_enqueue()
+            elif self.hangs:
                 await asyncio.Event().wait()
-            return QueuedAcquireState(number, 60_000, None)
+            return QueuedAcquireState(number, 60_000, None, self.before)
 
-        request = StoreAcquireRequest("session", number, (f"k{number}",), 60_000, -1, None, None)
-        return asyncio.create_task(
-            wait_for_grant(
-                request, poll, wakes, has_no_notifications, VirtualClock(time), lambda: 0
-            )
+        async def ready():
+            return self.is_pushed
+
+        wait = wait_for_grant(
+            build_request(number, key),
+            lambda first: poll("first" if first else "acquire"),
+            self.wakes,
+            ready,
+            VirtualClock(self.time),
+            lambda: 1,
+            lambda: poll("look"),
         )
+        self.tasks.append(asyncio.create_task(wait))
+        await self.pass_time(0)
 
-    async def settle():
-        for _ in range(20):
-            await asyncio.sleep(0)
+    async def pass_time(self, seconds, steps=1):
+        for _ in range(steps):
+            self.time.move_to(self.time.now() + seconds / steps)
+            for _ in range(10):
+                await asyncio.sleep(0)
 
-    waiters = [start_waiter(number) for number in range(20)]
-    await settle()
-    time.move_to(time.now() + 1)
-    await settle()
-    assert len(polling) == POLLS_AT_ONCE_MAX
-    waiters.append(start_waiter(20))
-    await until(lambda: 20 in wakes.by_number)
-    wakes.wake(20)
-    await settle()
-    assert polling[POLLS_AT_ONCE_MAX:] == [20]
-    for each in waiters:
+    def take_polls(self):
+        taken, self.polls = [each[:2] for each in self.polls], []
+        return taken
+
+
+def build_request(number, key=None):
+    return StoreAcquireRequest("session", number, (key or f"k{number}",), 60_000, -1, None, None)
+
+
+@pytest.fixture
+async def waiters():
+    made = Waiters()
+    yield made
+    for each in made.tasks:
         each.cancel()
-    await asyncio.wait(waiters)
+    await asyncio.wait(made.tasks)
+    assert made.wakes.by_number == made.wakes.by_request == made.wakes.queued == {}
+
+
+async def test_only_a_few_waiters_poll_at_a_time_but_a_notified_one_polls_at_once(waiters):
+    waiters.hangs = True
+    for number in range(20):
+        await waiters.start(number)
+    waiters.take_polls()
+    await waiters.pass_time(1)
+    assert len(waiters.take_polls()) == waiting.POLLS_AT_ONCE_MAX
+    await waiters.start(20)
+    waiters.wakes.wake(20)
+    await waiters.pass_time(0)
+    assert waiters.take_polls() == [(20, "first"), (20, "acquire")]
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "polls"),
+    [
+        (lambda wakes: wakes.wake(2), []),
+        (lambda wakes: wakes.wake(1), [(1, "acquire")]),
+        (lambda wakes: wakes.wake_all(), [(1, "look")]),
+        (lambda wakes: list(map(wakes.wake, range(1, 1_000))), [(1, "look")]),
+    ],
+    ids=["another waiter's", "its own", "lost ones", "more than are remembered"],
+)
+@pytest.mark.parametrize("is_direct", [False, True])
+async def test_new_waiter_polls_only_if_it_may_have_missed_its_notification(
+    waiters, meanwhile, polls, is_direct
+):
+    waiters.is_pushed, waiters.before = True, 1
+    waiters.on_enqueue = lambda: meanwhile(waiters.wakes)
+    if is_direct:
+        waiters.on_enqueue()
+        waiters.wakes.note_queued(build_request(1), QueuedAcquireState(1, 60_000, None, 1), 0)
+    await waiters.start(1)
+    await waiters.pass_time(1)
+    assert waiters.take_polls() == ([] if is_direct else [(1, "first")]) + polls
+
+
+async def test_first_waiter_polls_fast_then_backs_off_and_starts_again_when_it_advances(waiters):
+    await waiters.start(1)
+    await waiters.pass_time(0.3, steps=600)
+    gaps = [b[2] - a[2] for a, b in itertools.pairwise(waiters.polls)]
+    assert gaps[0] < 0.002
+    assert gaps[-1] == pytest.approx(waiting.POLL_HEAD_SECONDS_MAX, abs=0.001)
+    waiters.before = 100
+    await waiters.pass_time(2, steps=200)
+    assert waiters.polls[-1][2] - waiters.polls[-2][2] == pytest.approx(0.5, abs=0.02)
+    waiters.before, waiters.polls = 0, []
+    await waiters.pass_time(0.52, steps=1_040)
+    assert waiters.polls[1][2] - waiters.polls[0][2] < 0.002
+
+
+async def test_release_in_the_process_wakes_only_the_first_waiter_of_its_key(waiters):
+    for number, key in ((3, "released"), (2, "released"), (1, "held")):
+        await waiters.start(number, key)
+    waiters.take_polls()
+    await asyncio.to_thread(waiting.wake_polling_waiters, ["released", "unknown"])
+    await waiters.pass_time(0)
+    assert waiters.take_polls() == [(2, "acquire")]

@@ -167,7 +167,7 @@ def test_rerunning_some_benchmarks_updates_only_the_results_of_those_that_succee
     after = json.loads(report.PUBLISHED.read_text())
     assert {name for name in after if after[name] != before[name]} == {"once"}
     page = " ".join(report.PAGE.read_text().split())
-    assert "| 777 (100 + 200) | 0.78 (0.78 to 0.78) |" in page
+    assert "| 32 processes, 5 records on disk | 0.78 (0.78 to 0.78) |" in page
     assert "at commit `new`" in page
 
 
