@@ -89,7 +89,7 @@ class SpanRecorder:
     def trace_once(
         self, begin: Callable[[Callable[[str], object]], T], keys: tuple[str, ...]
     ) -> Iterator[T]:
-        """Run a block in the span of a `once` call. Yield `begin(set_outcome)`, where `set_outcome` records the span's outcome."""
+        """Run a block in the span of a `once` call. Yield what `begin` returns for a function that records the span's outcome."""
         with self._record_span("holdfast.once", keys) as span:
             yield begin(functools.partial(span.set_attribute, "holdfast.outcome"))
 

@@ -7,6 +7,7 @@ process alive. If a caller is cancelled, a running call finishes and a queued on
 from __future__ import annotations
 
 import asyncio
+import itertools
 import queue
 import threading
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
@@ -41,8 +42,7 @@ class StoreThreadPool:
         self._name = name
         self._count = count
         self._at_end = at_end
-        self._running = 0
-        self._counting = threading.Lock()
+        self._exits = itertools.count(1)
         self._has_greenlets = has_greenlets()
         standard = queue.Queue if self._has_greenlets else queue.SimpleQueue
         self._queue: WorkQueue[_Job | None] = new_work_queue(standard)
@@ -57,8 +57,7 @@ class StoreThreadPool:
         """Queue `work` and return its future. A closed pool raises `ClientClosed`."""
         if self._is_closed:
             raise ClientClosed("the client was closed")
-        has_idle_thread = self._is_on_demand and len(self._unfinished) < self._started
-        if not has_idle_thread:
+        if not self._is_on_demand or len(self._unfinished) >= self._started:
             self.add_thread()
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._unfinished.add(done)
@@ -69,8 +68,6 @@ class StoreThreadPool:
         """Start another thread, unless the pool has all of them."""
         if self._started < self._count:
             self._started += 1
-            with self._counting:
-                self._running += 1
             name = f"holdfast: {self._name} {self._started}"
             threading.Thread(target=self._run_worker, name=name, daemon=True).start()
 
@@ -103,10 +100,7 @@ class StoreThreadPool:
 
     def _run_worker(self) -> None:
         _process_queue(self._queue, self._unfinished)
-        with self._counting:
-            self._running -= 1
-            is_last = self._running == 0
-        if is_last:
+        if next(self._exits) == self._started:  # none starts after `close`
             self._at_end()
 
 

@@ -224,16 +224,3 @@ async def wait_for_grant(
         for key in request.keys:
             if (waiters := polled.get(key)) and waiters.pop(event, None) and not waiters:
                 polled.pop(key, None)
-
-
-async def wait_for_event(event: asyncio.Event, clock: Clock, instant: float) -> None:
-    """Wait until `event` is set or the clock reaches `instant`."""
-    if event.is_set():
-        return
-    waiting = asyncio.create_task(event.wait(), name="holdfast: wait")
-    timer = asyncio.create_task(clock.sleep_until(instant), name="holdfast: wait")
-    try:
-        await asyncio.wait({waiting, timer}, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        waiting.cancel()
-        timer.cancel()

@@ -93,6 +93,17 @@ async def test_a_server_that_may_evict_locks_is_refused(
     assert await client.acquire_lock("k")
 
 
+async def test_eviction_policy_is_checked_again_when_the_server_has_lost_the_session(
+    admin: redis.Redis, connect: Connect
+) -> None:
+    client = connect(ttl=3600.0)
+    assert await client.acquire_lock("warm")
+    admin.flushall()
+    admin.config_set("maxmemory-policy", "allkeys-lru")
+    with pytest.raises(holdfast.Unsuitable, match="allkeys-lru"):
+        await client.acquire_lock("k")
+
+
 @pytest.mark.parametrize(
     "policy", ["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"]
 )

@@ -19,7 +19,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
-from holdfast.stores.waiting import wait_for_event
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.limits.definitions import Limits, with_former_defaults
 from holdfast.table.machine import Machine
@@ -315,4 +314,12 @@ class ExpiryTimer:
         earlier = Wakeup()
         while self._waiter_count:
             earlier.clear()
-            await wait_for_event(earlier, self._node.clock, self._node.next_deadline(earlier))
+            sleep = self._node.clock.sleep_until(self._node.next_deadline(earlier))
+            ends = [
+                asyncio.create_task(each, name="holdfast: wait") for each in (earlier.wait(), sleep)
+            ]
+            try:
+                await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                for each in ends:
+                    each.cancel()

@@ -19,6 +19,8 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
 from holdfast.connection.transport import NotSent
+from holdfast.stores.base import Refusal
+from holdfast.wire import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -48,16 +50,12 @@ REJECTION_CAUSES: Final[Mapping[str, str]] = {
     "CROSSSLOT": "Redis does not map keys with the same hash tag to one slot",
 }
 """The explanation of each Redis error code that guarantees that a script had no effect."""
-AUTH_ERROR_CODES: Final = frozenset({"NOAUTH", "WRONGPASS"})
-PERMISSION_ERROR_CODE: Final = "NOPERM"
-GENERIC_ERROR_CODE: Final = "ERR"
-"""The code for any other Redis error at a script's first write."""
-
-_CODE: Final = re.compile(
-    r"\b("
-    + "|".join((*REJECTION_CAUSES, *sorted(AUTH_ERROR_CODES), PERMISSION_ERROR_CODE))
-    + r")\b"
-)
+_ACCESS_CODES: Final = {
+    "NOAUTH": Code.UNAUTHENTICATED,
+    "WRONGPASS": Code.UNAUTHENTICATED,
+    "NOPERM": Code.FORBIDDEN,
+}
+_CODE: Final = re.compile(rf"\b({'|'.join((*REJECTION_CAUSES, *_ACCESS_CODES))})\b")
 _PERMISSION_ERROR: Final = re.compile(r"\bACL\b|user executing the script")
 _CODES_BY_TYPE: Final[Mapping[type[exceptions.RedisError], str]] = {
     exceptions.ReadOnlyError: "READONLY",
@@ -82,7 +80,13 @@ class CommandRejected(Exception):
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)
         self.code = code
-        self.message = message
+
+    def to_refusal(self, shown: str) -> Refusal:
+        """Convert this rejection by the server at `shown` to a refusal that the client does not retry."""
+        if self.code in _ACCESS_CODES:
+            return Refusal(_ACCESS_CODES[self.code], f"{shown}: {self}")
+        cause = REJECTION_CAUSES.get(self.code, "Redis rejects writes")
+        return Refusal(Code.OVERLOADED, f"{cause} ({self})", lasting=True)
 
 
 def default_settings(url: str) -> dict[str, Any]:
@@ -175,10 +179,8 @@ def parse_first_write_error(message: str) -> CommandRejected:
     """Parse the error of a script's first write, which guarantees that the script had no effect."""
     found = _CODE.search(message)
     if found is None:
-        return CommandRejected(
-            PERMISSION_ERROR_CODE if _PERMISSION_ERROR.search(message) else GENERIC_ERROR_CODE,
-            message.strip(),
-        )
+        code = "NOPERM" if _PERMISSION_ERROR.search(message) else "ERR"
+        return CommandRejected(code, message.strip())
     # Drop the line number prefix.
     return CommandRejected(found[1], message[found.start() :].strip())
 

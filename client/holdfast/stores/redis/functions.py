@@ -24,32 +24,18 @@ PREFIX: Final = "{holdfast}:"
 EXPIRIES_PER_SCRIPT: Final = 16
 """The maximum number of expired sessions that one script cleans up, which spreads a mass expiry over many calls."""
 
-_FIRST_WRITE: Final = """
+FUNCTIONS: Final = f"""
 local P = KEYS[1]
 local call = redis.call
 local function refusal_of(...)
   local answer = redis.pcall(...)
   return type(answer) == 'table' and answer.err or nil
 end
-"""
-WRITE_PROBE: Final = (
-    _FIRST_WRITE
-    + """
-local refused = refusal_of('DEL', P .. 'nothing')
-if refused then return cjson.encode({refused = refused}) end
-"""
-)
-WRITE_AND_MEMORY_PROBE: Final = (
-    _FIRST_WRITE
-    + """
 -- When memory is full, only new sessions and requests are refused.
-local full = refusal_of('ZADD', P .. 'nothing', 'XX', '0', '')
-local refused = full and refusal_of('DEL', P .. 'nothing')
-if refused then return cjson.encode({refused = refused}) end
-"""
-)
+local full = NEEDS_MEMORY and refusal_of('ZADD', P .. 'nothing', 'XX', '0', '')
+local refused = (full or not NEEDS_MEMORY) and refusal_of('DEL', P .. 'nothing')
+if refused then return cjson.encode({{refused = refused}}) end
 
-FUNCTIONS: Final = f"""
 local time = call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local function text(number) return string.format('%.0f', number) end

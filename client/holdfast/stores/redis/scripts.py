@@ -31,19 +31,12 @@ from typing import Final
 
 from holdfast.stores import base
 from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
-from holdfast.stores.redis.functions import (
-    FUNCTIONS,
-    NEXT_FENCE,
-    WRITE_AND_MEMORY_PROBE,
-    WRITE_PROBE,
-)
+from holdfast.stores.redis.functions import FUNCTIONS, NEXT_FENCE
 from holdfast.stores.redis.functions import PREFIX as PREFIX
 
 CHANNEL: Final = f"{PREFIX}wake"
 
-_OPEN: Final = (
-    f"local FOLLOWS_CLOCK_FROM = {FOLLOWS_CLOCK_FROM}"
-    + """
+_OPEN: Final = """
 local sid, ttl, owner, looks = ARGV[1], ARGV[2], ARGV[3], ARGV[4] == '1'
 local left = left_of(sid)
 if left then
@@ -71,7 +64,6 @@ call('HSET', P .. 's:' .. sid, 'ttl', ttl, 'owner', owner, 'settled', '-1')
 call('ZADD', P .. 'deadlines', text(now + ttl), sid)
 return cjson.encode({left = tonumber(ttl), unseen = unseen, old_token = old_token})
 """
-)
 
 _RENEW: Final = """
 local sid = ARGV[1]
@@ -244,9 +236,7 @@ local function release(sid, token, outcome)
 end
 """
 
-_RELEASE: Final = (
-    _RELEASE_FUNCTION
-    + """
+_RELEASE: Final = """
 local sid, token = ARGV[1], ARGV[2]
 if not left_of(sid) then return gone(sid) end
 if not (release(sid, token, ARGV[3] or '') or call('ZSCORE', P .. 'sr:' .. sid, token)) then
@@ -254,11 +244,8 @@ if not (release(sid, token, ARGV[3] or '') or call('ZSCORE', P .. 'sr:' .. sid, 
 end
 return '{}'
 """
-)
 
-_CANCEL: Final = (
-    _RELEASE_FUNCTION
-    + """
+_CANCEL: Final = """
 local sid, rid = ARGV[1], ARGV[2]
 if not left_of(sid) then return gone(sid) end
 local request = request_of(sid, rid)
@@ -274,7 +261,6 @@ elseif request.state == 'granted' and release(sid, text(request.token), 'unused'
 end
 return '{}'
 """
-)
 
 _VIEW_FUNCTION: Final = f"""
 local function view(key)
@@ -289,11 +275,7 @@ local function view(key)
 end
 """
 
-_READ: Final = _VIEW_FUNCTION + "return cjson.encode(view(ARGV[1]))"
-
-_LIST: Final = (
-    _VIEW_FUNCTION
-    + """
+_LIST: Final = """
 local prefix, after, limit = ARGV[1], ARGV[2], tonumber(ARGV[3])
 local from = '[' .. prefix
 if after ~= '' and after >= prefix then from = '(' .. after end
@@ -311,16 +293,18 @@ while #found < limit do
 end
 return cjson.encode(found)
 """
-)
+
+_PRELUDE: Final = "local NEEDS_MEMORY = false" + FUNCTIONS
+_MEMORY_PRELUDE: Final = "local NEEDS_MEMORY = true" + FUNCTIONS
 
 SCRIPTS: Final = {
-    "open": WRITE_AND_MEMORY_PROBE + FUNCTIONS + _OPEN,
-    "renew": WRITE_PROBE + FUNCTIONS + _RENEW,
-    "close": WRITE_PROBE + FUNCTIONS + _CLOSE,
-    "acquire": WRITE_AND_MEMORY_PROBE + FUNCTIONS + NEXT_FENCE + _ACQUIRE,
-    "release": WRITE_PROBE + FUNCTIONS + _RELEASE,
-    "cancel": WRITE_PROBE + FUNCTIONS + _CANCEL,
-    "read": WRITE_PROBE + FUNCTIONS + _READ,
-    "list": WRITE_PROBE + FUNCTIONS + _LIST,
-    "time": WRITE_PROBE + FUNCTIONS + "return cjson.encode({now = now})",
+    "open": _MEMORY_PRELUDE + f"local FOLLOWS_CLOCK_FROM = {FOLLOWS_CLOCK_FROM}" + _OPEN,
+    "renew": _PRELUDE + _RENEW,
+    "close": _PRELUDE + _CLOSE,
+    "acquire": _MEMORY_PRELUDE + NEXT_FENCE + _ACQUIRE,
+    "release": _PRELUDE + _RELEASE_FUNCTION + _RELEASE,
+    "cancel": _PRELUDE + _RELEASE_FUNCTION + _CANCEL,
+    "read": _PRELUDE + _VIEW_FUNCTION + "return cjson.encode(view(ARGV[1]))",
+    "list": _PRELUDE + _VIEW_FUNCTION + _LIST,
+    "time": _PRELUDE + "return cjson.encode({now = now})",
 }

@@ -31,10 +31,7 @@ from holdfast.stores.direct_calls import DirectCalls
 from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
 from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.redis.connections import (
-    AUTH_ERROR_CODES,
     CONNECTIONS_MAX,
-    PERMISSION_ERROR_CODE,
-    REJECTION_CAUSES,
     RESPONSE_TIMEOUT_SECONDS,
     CommandRejected,
     classify_script_error,
@@ -276,8 +273,11 @@ class RedisStore:
             if error.code == "READONLY" and not is_repeat:
                 # After a failover the same address leads to another server, on a new connection. Nothing was done on the old one.
                 return await self._run_lua(script, *arguments, is_repeat=True)
-            raise self._refusal_from_rejection(error) from error
+            raise error.to_refusal(self._shown) from error
         if isinstance(found, dict) and "code" in found:
+            self._has_checked_server &= (
+                found["code"] != Code.NO_SUCH_SESSION
+            )  # it may be another server
             raise _parse_refusal(found)
         return found
 
@@ -287,7 +287,7 @@ class RedisStore:
                 raise ClientClosed("the client was closed")
             try:
                 connection = await get_connection(self._pool, self._direct.close_all)
-            except (RedisError, OSError, TimeoutError) as error:
+            except (RedisError, OSError) as error:
                 self._has_checked_server = False
                 raise unreachable_error(self._shown, error) from error
             try:
@@ -316,18 +316,10 @@ class RedisStore:
             except NoScriptError:  # nothing ran
                 await connection.send_command("EVAL", SCRIPTS[script], 1, PREFIX, *arguments)
                 return str(await connection.read_response())
-        except (RedisError, OSError, TimeoutError) as error:
+        except (RedisError, OSError) as error:
             if known := classify_script_error(error):
                 raise known from error
             raise NoResponse(f"{self._shown}: {type(error).__name__}: {error}") from error
-
-    def _refusal_from_rejection(self, error: CommandRejected) -> Refusal:
-        """Convert a Redis rejection to a refusal that the client does not retry."""
-        if error.code in AUTH_ERROR_CODES or error.code == PERMISSION_ERROR_CODE:
-            code = Code.FORBIDDEN if error.code == PERMISSION_ERROR_CODE else Code.UNAUTHENTICATED
-            return Refusal(code, f"{self._shown}: {error.message}")
-        cause = REJECTION_CAUSES.get(error.code, "Redis rejects writes")
-        return Refusal(Code.OVERLOADED, f"{cause} ({error.message})", lasting=True)
 
 
 class Subscriber(Listener):
