@@ -91,6 +91,9 @@ FOUNDER: Final = "holdfast found"
 Unlike a period that a person starts, it does not mean that anyone has accepted the loss of an earlier cluster's records.
 """
 
+PRECAUTION_PERIOD: Final = INTEGER_MAX
+"""The id of a verification period that a SQL store starts although a loss is unlikely. No attempt warns of such a period."""
+
 VerificationCause = Literal[
     "restore", "failover", "missing_tables", "import", "operator", "replaced"
 ]

@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import secrets
 
 import pytest
 
 import holdfast
+from holdfast.stores.address import parse_store_address
+from holdfast.stores.base import Refusal, StoreAcquireRequest
+from holdfast.stores.sql.calls import acquires, session_calls
+from holdfast.stores.sql.connections.database import Database
+from holdfast.stores.sql.rows.reserved_rows import read_marker
 
 from .payments import Provider
 
@@ -60,6 +66,22 @@ def lose(shop, url, back_up, harm, *, is_live):
         client.close()
     harm()
     return client if is_live else shop.connect(url)
+
+
+def find_pause(url):
+    """Let a new client ask once for a free key with a lease of an hour. Return from when its pause counts, or None."""
+    name = secrets.token_hex(16)
+    request = StoreAcquireRequest(name, 1, (name,), 0, -1, None, None)
+    with contextlib.closing(Database(parse_store_address(url))) as database:
+        database.transact(session_calls.open_session, name, 3_600_000, None)
+        try:
+            database.transact(acquires.acquire, request, True)
+        except Refusal as refusal:
+            if "holdfast verification end" not in refusal.detail:
+                raise
+            marker = database.transact(read_marker).marker
+            return "the loss" if marker.pause_start_ms < marker.loss_ms else "the detection"
+    return None
 
 
 EITHER_CLIENT = pytest.mark.parametrize("is_live", [True, False], ids=["live", "new"])

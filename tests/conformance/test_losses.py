@@ -21,11 +21,12 @@ from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.stores.sql.losses import detection
 from holdfast.stores.sql.schema import tables
 from holdfast_jepsen.servers.postgres import PostgresServer
+from kit.command import run as run_command
 from kit.pgbouncer import PgBouncer
 from kit.postgres import Standby
 from kit.waiting import block_until
 
-from .shop import EITHER_CLIENT, lose
+from .shop import EITHER_CLIENT, find_pause, lose
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -233,14 +234,14 @@ def test_clients_that_notice_a_loss_together_start_one_period(postgres_url, shop
 def test_grant_of_another_thread_during_a_check_starts_no_period(postgres_url, shop, monkeypatch):
     shop.assert_no_period(client := shop.connect(postgres_url))
     store = client._ensure_loop_thread().client._transport._store
-    database, inspect = store._database, detection._inspect
+    database, inspect = store._database, detection._Findings
 
     def inspect_then_grant(*arguments, **named):
         found = inspect(*arguments, **named)
         shop.pay(client)
         return found
 
-    monkeypatch.setattr(detection, "_inspect", inspect_then_grant)
+    monkeypatch.setattr(detection, "_Findings", inspect_then_grant)
     with database.engine.begin() as connection:
         database._prepare_database(connection)
     shop.assert_no_period(client)
@@ -365,8 +366,7 @@ def test_standby_that_is_promoted_under_open_pooler_connections_starts_one_perio
         shop.pay(client, "second")
         pooled = f"{on_server(url, bouncer)}?target_session_attrs=any"
         with holdfast.connect_sync(pooled, timeout=30.0) as early:
-            (failure,) = early.statuses().values()  # one attempt, without retries
-            assert isinstance(failure, holdfast.HoldfastError)
+            assert early.read_lock("first").closed.by == "done"
             standby.take_over()
             shop.assert_one_period(early, pooled, "failover")
         shop.close()
@@ -405,7 +405,9 @@ def test_logical_replica_starts_one_period_although_it_lacks_the_sequence(shop, 
         block_until(lambda: not looker.exec_driver_sql(copying).scalar())
     execute(replica, "DROP SUBSCRIPTION replica")
     shop.pay(client, "second")
-    shop.assert_one_period(shop.connect(replica), replica, "restore")
+    (reader := shop.connect(replica)).list_locks()
+    assert reader.read_records().floor > shop.fence
+    shop.assert_one_period(reader, replica, "restore")
 
 
 def test_clean_restart_starts_no_period_but_an_older_data_folder_does(shop, primary):
@@ -448,6 +450,92 @@ def test_recovery_at_the_same_address_starts_one_period(shop, primary, has_lost_
         shop.clear_log()
     shutil.rmtree(data.with_name("snapshot"))
     shop.assert_one_period(shop.connect(url), url, "failover")
+
+
+def test_crash_pauses_nothing_and_doctor_reports_it_but_only_one_run_of_once_warns(primary, caplog):
+    store = ("--endpoints", url := primary.new_database())
+    assert find_pause(url) is None
+    primary.crash()
+    primary.start()
+    assert "PostgreSQL has recovered at its start" in run_command("doctor", *store).stdout
+    assert find_pause(url) is None
+    caplog.clear()
+    ran = run_command("once", *store, "nightly/1", "--", "true")
+    assert (ran.exit_code, ran.stderr, caplog.text) == (0, "", "")
+    assert "PostgreSQL has recovered at its start" in run_command("doctor", *store).stdout
+    execute(url, "TRUNCATE holdfast_records")
+    assert find_pause(url) is None
+    primary.crash()
+    primary.start()
+    ran = run_command("once", *store, "nightly/2", "--", "true")
+    assert "may have lost the record" in ran.stderr, "a crash has hidden a real loss"
+
+
+POSTGRES_PAUSES = {
+    "VACUUM FULL": None,
+    "CLUSTER holdfast_records USING holdfast_records_pkey": None,
+    "TRUNCATE holdfast_records": None,
+    "DROP TABLE holdfast_records": None,
+    "TRUNCATE holdfast_records, holdfast_locks": "the detection",
+    "TRUNCATE holdfast_records, holdfast_sessions": "the detection",
+    "CREATE TABLE kept AS TABLE holdfast_locks; TRUNCATE holdfast_records, holdfast_locks;"
+    " INSERT INTO holdfast_locks TABLE kept": "the detection",
+}
+
+
+@pytest.mark.parametrize(("statement", "expected"), POSTGRES_PAUSES.items())
+def test_postgres_pauses_grants_only_if_locks_or_sessions_may_be_lost(
+    postgres_url, statement, expected
+):
+    assert find_pause(postgres_url) is None
+    execute(postgres_url, statement.replace("FULL", f"FULL {', '.join(TABLES)}"))
+    assert find_pause(postgres_url) == expected
+
+
+def test_pause_counts_from_the_start_of_a_base_backup_only_at_the_former_address(primary):
+    moved, replaced, promoted = (primary.new_database() for _ in range(3))
+    with Standby(primary, FAST) as standby:
+        assert [find_pause(each) for each in (moved, replaced, promoted)] == [None] * 3
+        standby.catch_up()
+        standby.take_over()
+        assert find_pause(on_server(promoted, standby)) == "the detection"
+    with BaseBackup(primary, FAST) as copy:
+        assert find_pause(on_server(moved, copy)) == "the detection"
+    data = primary._directory / "data"
+    backup = ("--pgdata", data.with_name("backup"), "--checkpoint=fast", "--no-sync")
+    run_as_server(primary, "pg_basebackup", "--dbname", moved.replace("+psycopg", ""), *backup)
+    stop_cleanly(primary)
+    shutil.rmtree(data)
+    data.with_name("backup").rename(data)
+    primary.start()
+    assert find_pause(replaced) == "the loss"
+
+
+def run_as_server(server, program, *arguments):
+    options = server._quiet | {"cwd": server._directory}
+    command = [server._binaries / program, *arguments]
+    subprocess.run(command, check=True, capture_output=True, **options)  # noqa: S603 - the server's own program
+
+
+def test_pg_upgrade_starts_a_period_without_a_pause(external_programs):
+    with PostgresServer(FAST) as old, PostgresServer(FAST) as new:
+        assert find_pause(old.url()) is None
+        stop_cleanly(old)
+        stop_cleanly(new)
+        folders = (
+            "-b",
+            old._binaries,
+            "-d",
+            old._directory / "data",
+            "-D",
+            new._directory / "data",
+        )
+        ports = ("-p", str(old.port), "-P", str(new.port))
+        run_as_server(new, "pg_upgrade", *folders, *ports, "--username=holdfast", "--no-sync")
+        new.start()
+        assert find_pause(new.url()) is None
+        with holdfast.connect_sync(new.url()) as client:
+            assert "pg_upgrade" in client.verification_periods()[0].reason
 
 
 def test_standby_that_is_restarted_as_a_primary_starts_one_period(shop, primary):

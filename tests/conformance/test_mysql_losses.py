@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -10,22 +12,29 @@ from sqlalchemy import make_url
 from holdfast.stores.sql.dialects import mysql
 from holdfast.stores.sql.schema import mysql_tables
 from holdfast_jepsen.servers.mysql import MariadbServer
+from kit.command import run
 from kit.mysql import EPHEMERAL, SERVERS
 from kit.waiting import block_until
 
-from .shop import EITHER_CLIENT, lose
+from .shop import EITHER_CLIENT, OPERATOR, Shop, find_pause, lose
 
 STORES = tuple(SERVERS)
 NAMES = [each.name for each in mysql_tables.TABLES]
 DROP_ALL = f"DROP TABLE {', '.join(NAMES)};"
 TRUNCATE_ALL = "".join(f"TRUNCATE {name};" for name in NAMES)
+ADD_ORIGIN = "CREATE PROCEDURE holdfast_origin() DO 0;"
+COPY_ALL = "".join(
+    f"CREATE TABLE copy_{name} LIKE {name}; INSERT INTO copy_{name} SELECT * FROM {name};"  # noqa: S608 - constants
+    for name in NAMES
+)
+SWAP_ALL = DROP_ALL + "".join(f"RENAME TABLE copy_{name} TO {name};" for name in NAMES)
 
 HARMS = {
     "restored": ([], "", "restore"),
     "only_records_restored": (["holdfast_records"], "", "restore"),
     "only_rows_restored": (["--no-create-info"], TRUNCATE_ALL, "restore"),
     "restored_without_rows": (["--no-data"], "", "missing_tables"),
-    "all_dropped": (None, DROP_ALL, "missing_tables"),
+    "all_dropped_beside_the_procedure": (None, ADD_ORIGIN + DROP_ALL, "missing_tables"),
     "all_truncated": (None, TRUNCATE_ALL, "missing_tables"),
     "records_deleted": (None, "DELETE FROM holdfast_records;", "missing_tables"),
     "locks_dropped": (None, "DROP TABLE holdfast_locks;", "missing_tables"),
@@ -41,7 +50,7 @@ def server(store, request, monkeypatch):
 
 
 def wait_for_next_second(server):
-    """Wait until a table would get another creation time than the existing ones."""
+    """Wait until a table would get later times than the existing ones."""
     ((now,),) = server.query("SELECT UNIX_TIMESTAMP()")
     margin = 0.02  # MariaDB takes the time from the file system, whose clock is coarse
     block_until(lambda: server.query("SELECT UNIX_TIMESTAMP(NOW(3))")[0][0] >= now + 1 + margin)
@@ -65,19 +74,80 @@ def test_store_starts_one_period_after_a_loss(server, address, shop, name, is_li
     shop.assert_one_period(lose(shop, address, back_up, harm, is_live=is_live), address, cause)
 
 
-def test_clients_that_start_together_start_no_period_and_those_that_notice_a_loss_together_start_one(
+def test_clients_that_start_together_warn_of_nothing_and_those_that_notice_a_loss_together_start_one_period(
     server, address, shop
 ):
     clients = [shop.connect(address) for _ in range(4)]
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda each: shop.provider.handler(each)("0"), clients))
-        shop.assert_no_period(clients[0])
         server.query(DROP_ALL, address)
         list(pool.map(lambda each: shop.provider.handler(each)("0"), clients))
     shop.assert_one_period(clients[0], address, "missing_tables")
 
 
-@pytest.mark.parametrize("dropped", ["holdfast_locks", ", ".join(NAMES)], ids=["one", "all"])
+def test_new_store_looks_first_without_a_warning_or_a_pause_so_dropped_tables_repeat_nothing(
+    server, address, caplog
+):
+    with Shop(caplog) as shop:
+        lose(shop, address, lambda: None, lambda: server.query(DROP_ALL, address), is_live=False)
+        assert find_pause(address) is None
+        shop.pay(client := shop.connect(address), "first", "second")
+        shop.provider.handler(client, verify=False)("unverified")
+    assert shop.provider.charges == ["first", "second", "unverified"]
+    assert "may have lost" not in caplog.text
+    assert server.query("SHOW PROCEDURE STATUS WHERE db = DATABASE()", address) == []
+    assert "PROCEDURE" not in mysql_tables.build_mysql_script(["worker"])
+
+
+def test_doctor_prints_the_statement_that_drops_the_procedure_which_is_no_loss(
+    server, address, shop
+):
+    server.run_script(address, (mysql_tables.build_mysql_script([]) + ADD_ORIGIN).encode())
+    (client := shop.connect(address)).end_verification(**OPERATOR)
+    advice = run("doctor", "--endpoints", address).stdout.partition("run: ")[2]
+    server.query(advice.splitlines()[0], address)
+    assert "holdfast_origin" not in run("doctor", "--endpoints", address).stdout
+    shop.assert_no_period(client)
+    shop.assert_no_period(shop.connect(address))
+
+
+def test_pause_after_maintenance_and_after_losses(server, store):
+    """One test has all cases, so that they wait together for the server's clock."""
+    optimize = f"OPTIMIZE TABLE {', '.join(NAMES)};"
+    dated = "the loss" if store == "mariadb" else "the detection"  # MySQL cannot date a RENAME
+    cases = {
+        "optimized": (optimize, None),
+        "rebuilt": ("ALTER TABLE holdfast_records FORCE", None),
+        "rebuilt_by_copying": ("ALTER TABLE holdfast_records ENGINE=InnoDB, ALGORITHM=COPY", None),
+        "exact_copy_swapped_in": (SWAP_ALL, dated),
+        "restored": ("{dump}", dated),
+        "restored_and_optimized": ("{dump}" + optimize, "the detection"),
+        "truncated": (TRUNCATE_ALL, "the detection"),
+        "restored_without_rows": (DROP_ALL + "{definitions}", "the detection"),
+    }
+    with contextlib.ExitStack() as stack:
+        urls = {name: server.new_database() for name in cases}
+        for url in urls.values():
+            stack.callback(server.drop_database, url)
+            assert find_pause(url) is None
+        wait_for_next_second(server)
+        server.run_script(urls["exact_copy_swapped_in"], COPY_ALL.encode())
+        for name, (script, _) in cases.items():
+            dump = server.dump(urls[name], "--hex-blob").decode() if "{" in script else ""
+            definitions = "".join(
+                re.findall(r"^CREATE TABLE .*?;$", dump, re.MULTILINE | re.DOTALL)
+            )
+            server.run_script(
+                urls[name], script.format(dump=dump, definitions=definitions).encode()
+            )
+        wait_for_next_second(server)
+        found = {name: find_pause(url) for name, url in urls.items()}
+        assert found == {name: expected for name, (_, expected) in cases.items()}
+        server.query(optimize, urls["truncated"])
+        assert find_pause(urls["truncated"]), "maintenance has ended the pause of an earlier loss"
+
+
+@pytest.mark.parametrize("dropped", ["holdfast_locks", ", ".join(NAMES[:-1])], ids=["one", "most"])
 def test_loss_is_noticed_although_the_client_that_made_the_tables_again_has_died(
     server, address, shop, dropped
 ):
@@ -143,6 +213,7 @@ def test_crash_starts_a_period_only_without_flushing_and_another_server_always_d
             server.start()
             shop.clear_log()
 
+        client.end_verification(**OPERATOR)
         shop.assert_no_period(client)
         assert client.acquire_lock("held")
         restart()

@@ -200,6 +200,7 @@ async def test_role_without_ddl_rights_lacks_only_new_idempotency_keys_before_th
                 await worker.resolve("doubt", token=doubt.token, **renew)
             async with holdfast.connect(url) as owner:
                 assert (await owner.closures("doubt")).closed == (doubt,)
+                assert await owner.acquire_lock("first write")
             assert await worker.resolve("doubt", token=doubt.token, **renew)
         execute(url, f'REVOKE ALL ON holdfast_generations FROM "{make_url(restricted).username}"')
         async with holdfast.connect(restricted) as worker:
@@ -208,7 +209,7 @@ async def test_role_without_ddl_rights_lacks_only_new_idempotency_keys_before_th
 
 
 @WITH_RECORDS
-async def test_results_and_doubts_of_an_earlier_release_are_kept_and_age_from_the_first_connection(
+async def test_results_and_doubts_of_an_earlier_release_are_kept_and_age_from_the_first_sweep(
     kept: Callable[[str], str],
 ) -> None:
     url = kept("store")
@@ -217,7 +218,9 @@ async def test_results_and_doubts_of_an_earlier_release_are_kept_and_age_from_th
     async with holdfast.connect(url) as client:
         await client.read_lock("often")
         assert sorted(execute(url, columns)) == before
-        assert not execute(url, "SELECT key FROM holdfast_records WHERE result IS NULL")
+        assert await client.acquire_lock("first write")
+        undated = "SELECT key FROM holdfast_records WHERE result IS NULL"
+        await until(lambda: not execute(url, undated))
         closed = (await client.closures(by="in_doubt")).closed
         assert [(each.key, each.ended, each.doubt is not None) for each in closed] == [
             ("crashed", "expired", True),
@@ -229,7 +232,7 @@ async def test_results_and_doubts_of_an_earlier_release_are_kept_and_age_from_th
 
 
 @WITH_RECORDS
-async def test_attempt_of_an_earlier_release_inherits_no_details_and_gets_an_age_when_listed(
+async def test_attempt_of_an_earlier_release_inherits_no_details_and_gets_an_age_from_a_reconciler(
     kept: Callable[[str], str],
 ) -> None:
     """The statement sets the columns as that release does."""
@@ -244,7 +247,7 @@ async def test_attempt_of_an_earlier_release_inherits_no_details_and_gets_an_age
         )
 
         async def has_aged() -> bool:
-            (closed,) = (await client.closures("payments/new")).closed
+            (closed,), _ = await client._read_due_keys("payments/new", "doubts", None, 10)
             assert closed.doubt is not None
             assert (closed.ended_at, closed.error, closed.doubt.arguments) == (None, None, None)
             return closed.doubt.age > 0

@@ -60,17 +60,11 @@ If the disk fills while the body runs, the key is left in doubt. |
 After a crash, the age counts from the end of the lease. |
 | `resolve` | There is no history. The client logs the operator, the reason, the key, \
 and its results before and after at level INFO. |
-| migration | The first client adds `holdfast_records` and `holdfast_generations`, and alters no other table. \
-On PostgreSQL they get the schema and the grants of `holdfast_locks`. |
 | a PostgreSQL role without DDL rights | Plain locks work. Without `holdfast_records`, `once` raises `Unsuitable`. \
 Without `holdfast_generations`, only `resolve(new_idempotency_key=True)` does. \
 The owner adds them with [`holdfast sql-schema`](../operations/postgresql.md#roles-and-grants). No restart is needed. |
-| doubts of earlier releases | They have no owner, error or arguments. \
-Their age counts from when a current client first finds them. |
-| workers of earlier releases | Their `once` keeps working, but raises `PayloadMismatch` for a pending key, \
-and ignores a new idempotency key. An attempt of theirs erases the details and kept arguments of its key. |
-| clients without access to the records | Releases without `once` on SQL, and roles without rights to the table, \
-share the locks and cannot damage a record. They are granted keys that are done or in doubt. |
+| roles without access to the records | They share the locks and cannot damage a record. \
+They are granted keys that are done or in doubt. |
 """
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
 import click
@@ -27,13 +27,16 @@ from holdfast.connection.credentials import (
 from holdfast.stores.address import mask_passwords, parse_store_address
 from holdfast.stores.capabilities import SQL_STORES
 
+if TYPE_CHECKING:
+    from holdfast.stores.sql.schema.presence import Presence
+
 ENDPOINTS_DEFAULT: Final = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603"
 """URLs of the default local cluster that `holdfast up` starts."""
 REQUEST_TIMEOUT_SECONDS: Final = 5.0
 """Timeout of a command's request: long enough for a leader election, short enough not to look hung."""
 
 _STORE_CREATING_COMMANDS: Final = ("lock", "once", "elect", "import", "start")
-"""The commands that may create a SQLite store. `records import` and `verification start` prepare one for its first workers."""
+"""The commands that may create a SQL store. `records import` and `verification start` prepare one for its first workers."""
 
 _CREDENTIALS_META_KEY: Final = "holdfast.cli.credentials"
 """The key under which the credential options are stored in click's `Context.meta`."""
@@ -88,12 +91,12 @@ def load_credentials() -> Credentials:
 
 
 def connect(endpoints: str, *, ttl: float = 10.0, owner: str | None = None) -> holdfast.AsyncClient:
-    """Create a client for `endpoints`, or exit if the address is invalid, an in-memory store, or a missing SQLite store."""
+    """Create a client for `endpoints`, or exit if the address is invalid, an in-memory store, or a missing SQL store."""
     return _create_client(holdfast.connect, endpoints, ttl=ttl, owner=owner)
 
 
 def connect_blocking(endpoints: str) -> holdfast.Client:
-    """Create a blocking client for `endpoints`, or exit if the address is invalid, in-memory, or a missing SQLite store."""
+    """Create a blocking client for `endpoints`, or exit if the address is invalid, in-memory, or a missing SQL store."""
     return _create_client(holdfast.connect_sync, endpoints)
 
 
@@ -103,8 +106,7 @@ def _create_client(create: Callable[..., Result], endpoints: str, **options: obj
             "--endpoints: in-memory locks are invisible to other processes; use a shared store such as sqlite:///locks.db",
             exit_codes.USAGE,
         )
-    is_sqlite = find_store_kind(endpoints) == "sqlite"
-    if is_sqlite and click.get_current_context().command.name not in _STORE_CREATING_COMMANDS:
+    if click.get_current_context().command.name not in _STORE_CREATING_COMMANDS:
         require_existing_store(endpoints)
     try:
         is_cluster = parse_store_address(endpoints) is None
@@ -153,13 +155,19 @@ def find_sqlite_file(endpoints: str) -> Path | None:
 
 
 def require_existing_store(endpoints: str) -> None:
-    """Exit with a usage error if `endpoints` names a SQL store that does not exist. Connecting would otherwise create the store."""
+    """Exit if `endpoints` names a SQL store that does not exist or lacks tables. Connecting would otherwise create them."""
     if (file := find_sqlite_file(endpoints)) is not None and not file.exists():
         fail(
             f"--endpoints: there is no file {file}; check the path (an absolute one has four slashes: sqlite:////var/locks.db)",
             exit_codes.USAGE,
         )
-    if _lacks_store(endpoints):
+    if (store := probe_store(endpoints)) and store.found and store.missing:
+        fail(
+            f"the store in {mask_passwords(endpoints)} lacks {', '.join(sorted(store.missing))}. Unless a restore is running, "
+            "records may be lost; the next lock, or `holdfast verification start`, creates empty tables",
+            exit_codes.FAILED,
+        )
+    if store and not store.found:
         fail(
             f"--endpoints: there is no store in {mask_passwords(endpoints)}; check the address, or create the store with "
             "`holdfast lock KEY true`",
@@ -171,24 +179,21 @@ def announce_new_store(endpoints: str) -> None:
     """Print a notice if `endpoints` names a SQL store that is about to be created, because the address may be mistyped."""
     if (file := find_sqlite_file(endpoints)) is not None and not file.exists():
         print_notice(f"there is no file {file} yet; creating a new store")
-    elif _lacks_store(endpoints):
+    elif (store := probe_store(endpoints)) and not store.found:
         print_notice(f"there is no store in {mask_passwords(endpoints)} yet; creating a new one")
 
 
-def _lacks_store(endpoints: str) -> bool:
-    """Return whether a SQL database certainly lacks Holdfast's tables; False if the database cannot be queried."""
-    kind = find_store_kind(endpoints)
-    address = parse_store_address(endpoints) if kind in SQL_STORES else None
+def probe_store(endpoints: str) -> Presence | None:
+    """Return which of Holdfast's objects a SQL database has, or None for another store or if it cannot be queried."""
+    address = parse_store_address(endpoints) if find_store_kind(endpoints) in SQL_STORES else None
     if address is None:
-        return False
+        return None
     try:
         from holdfast.stores.sql.schema import presence
 
-        file = find_sqlite_file(endpoints)
-        found = presence.probe_server(address) if file is None else presence.probe_sqlite(file)
+        return presence.probe_store(address, find_sqlite_file(endpoints))
     except (ModuleNotFoundError, ValueError):  # `connect` explains these
-        return False
-    return found is False
+        return None
 
 
 def connect_cluster(endpoints: str) -> holdfast.AsyncClient:

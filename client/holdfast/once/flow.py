@@ -200,7 +200,7 @@ class OnceCall:
                 report("recovered")
                 return (yield from self.store_result(result))
             self._raise_if_pending()
-        elif attempt.verification is not None:
+        elif attempt.verification and attempt.verification != wire.PRECAUTION_PERIOD:
             self.function.warn_of_unverified_attempt(self.keys[0], attempt.verification)
         if is_lookup:
             yield Mark("body")

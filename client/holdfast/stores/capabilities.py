@@ -181,8 +181,7 @@ SQLITE: Final = Capabilities(
     waiting=WaiterWakeupMethod.POLLING,
     calls=SupportedOperations.ONCE,
     notes={
-        "fencing": "Tokens follow the clock, so they rise even if the file is removed or replaced by an older copy. In a "
-        "file of an earlier release they continue by one; `fence_floor` raises them.",
+        "fencing": "Tokens follow the clock, so they rise even if the file is removed or replaced by an older copy.",
         "calls": _SQL_RECORDS + " They are lost with the file.",
         "durability": "Processes of one machine share the file. A file with several paths (mounted by itself, hard-linked, on a "
         "network drive) is refused. If the file is removed, holders learn it at the next renewal.",

@@ -148,7 +148,7 @@ def test_table_that_was_made_unsafe_is_refused(server, url, change, message):
         pay(url, "other")
 
 
-def test_account_without_ddl_is_told_to_run_the_script_and_then_works_without_a_period(server, url):
+def test_account_without_ddl_is_told_to_run_the_script_and_then_works_as_a_new_store(server, url):
     user = f"worker_{secrets.token_hex(4)}"
     server.query(f"CREATE USER {user}@'127.0.0.1' IDENTIFIED BY 'p@ss€'")
     server.query("CREATE TABLE orders (id integer)", url)
@@ -162,7 +162,8 @@ def test_account_without_ddl_is_told_to_run_the_script_and_then_works_without_a_
             url, run("sql-schema", "--mysql", "--role", f"{user}@127.0.0.1").stdout_bytes
         )
         assert pay(as_worker) == "p"
-    assert run_for_json("verification", "--endpoints", as_worker)["periods"] == []
+    (period,) = run_for_json("verification", "--endpoints", as_worker)["periods"]
+    assert period["reason"].startswith("the store is new")
     assert run("doctor", "--endpoints", as_worker).exit_code == 0
     with pytest.raises(holdfast.Unreachable, match="Access denied") as refused:
         pay(as_worker.replace("p@ss", "wr0ng"))

@@ -183,6 +183,7 @@ def test_idle_store_passes_over_its_lock_rows_only_after_a_grant_or_a_long_time(
 @only_sqlite
 def test_failing_pass_warns_once_per_interval_and_does_not_stop_the_others(connection, caplog):
     add_ended_holds(connection, range(1, 41))
+    connection.info.update(get_dialect(connection).read_access(connection))
     tables.generations.drop(connection)
     time = VirtualTime()
     sweeper = create_sweeper(connection, VirtualClock(time))

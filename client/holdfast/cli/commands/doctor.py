@@ -23,7 +23,7 @@ from holdfast.cli.connection import (
     endpoints_option,
     find_store_kind,
     load_credentials,
-    require_existing_store,
+    probe_store,
 )
 from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.options import json_option
@@ -98,7 +98,6 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
       1   a critical problem was found, the credential was refused, or TLS failed
       69  no node responded
     """
-    require_existing_store(endpoints)
     is_store = find_store_kind(endpoints) in SQL_STORES
     findings, unsettled, verified, reconciling = run_coroutine_or_exit(
         _diagnose_store(endpoints) if is_store else _poll_and_diagnose(endpoints, seconds)
@@ -142,6 +141,10 @@ async def _diagnose_store(endpoints: str) -> _Diagnosis:
         findings, verified = await periods.check_periods(client)
         of_reconcilers, reconciling = await reconcilers.check_store(client)
     findings.insert(0, Finding("answers", "ok", (), "the store responded"))
+    if (store := probe_store(endpoints)) and "holdfast_origin" in store.found:
+        seen = "the procedure holdfast_origin of release 0.3.0 can break `mysqldump --routines`, restores and DROP USER"
+        advice = "once no worker of that release is left, run: DROP PROCEDURE holdfast_origin"
+        findings.append(Finding("procedure", "warning", (), seen, advice))
     if unsettled is not None:
         findings.append(doubts.build_finding(unsettled))
     findings = diagnosis.sort_by_severity(findings + of_reconcilers)

@@ -13,7 +13,6 @@ from holdfast.cli.connection import (
     announce_new_store,
     call_client_or_exit,
     endpoints_option,
-    require_existing_store,
 )
 from holdfast.cli.options import json_option, operator_option, prefix_option, reason_option
 from holdfast.cli.output import print_json, print_line, print_notice
@@ -56,7 +55,6 @@ def verification() -> None:
 @json_option
 def show(prefix: str, endpoints: str, as_json: bool) -> None:
     """Show the running verification periods, and the prefixes that are exempt from them."""
-    require_existing_store(endpoints)
     _print_periods(call_client_or_exit(endpoints, _list_periods), prefix, as_json)
 
 
@@ -103,7 +101,6 @@ def shorten(
     prefix: str, seconds: float, reason: str, operator: str, endpoints: str, as_json: bool
 ) -> None:
     """Shorten verification periods to the time in which a duplicate from before the loss can still arrive. None is lengthened."""
-    require_existing_store(endpoints)
     _change_and_print(
         lambda client: client.end_verification(
             prefix, reason=reason, operator=operator, after=seconds
@@ -122,7 +119,6 @@ def shorten(
 @json_option
 def end(prefix: str, reason: str, operator: str, endpoints: str, as_json: bool) -> None:
     """End verification periods. Afterwards a duplicate whose record is missing RUNS THE WORK AGAIN."""
-    require_existing_store(endpoints)
     _change_and_print(
         lambda client: client.end_verification(prefix, reason=reason, operator=operator),
         prefix,

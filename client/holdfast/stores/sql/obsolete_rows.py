@@ -262,13 +262,6 @@ def _date_found_doubts(connection: Connection, _batch: Batch, keys: list[str]) -
     date_doubts(connection, keys)
 
 
-def date_first_doubts(connection: Connection) -> None:
-    """Timestamp the first batch of in-doubt keys that older versions stored without a time, so their age starts counting."""
-    batch = Batch(read_clock_ms(connection), 0, get_dialect(connection).rows_per_batch)
-    if keys := _find_undated_doubts(connection, batch, "").keys:
-        date_doubts(connection, keys)
-
-
 def date_doubts(connection: Connection, keys: list[str]) -> None:
     """Record the current time as the start of the in-doubt state, for any of `keys` that an older version stored without a time."""
     undated = select_unlocked(connection, records.c.key, keys, _IS_UNDATED)

@@ -32,6 +32,7 @@ from holdfast.stores.sql.calls import (
     session_calls,
 )
 from holdfast.stores.sql.connections.database import Database, DiskFull
+from holdfast.stores.sql.losses import detection
 from holdfast.stores.sql.rows import periods
 from holdfast.stores.threads import StoreThreadPool
 from holdfast.stores.transport import convert_acquire
@@ -190,8 +191,10 @@ class SqlStore:
     async def list_closed_keys(
         self, prefix: str, by: ClosedBy | Due | None, after: str | None, limit: int
     ) -> tuple[list[ClosedView], str | None]:
-        """List a page of closed keys, and its cursor. Also add the times and due marks that rows of earlier releases lack."""
+        """List a page of closed keys, and its cursor. A reconciler's listing of due keys also adds missing times and marks."""
         listing = await self._read_txn(listings.list_closed_keys, prefix, by, after, limit)
+        if by not in get_args(Due):
+            return listing.closed, listing.following
         ageless = [each for each in listing.closed if each.doubt and not each.doubt.age_ms]
         if undated := [each.key for each in ageless if not each.ended_wall_ms]:
             try:
@@ -202,7 +205,7 @@ class SqlStore:
             if self._marking is None or self._marking.done():
                 self._marking = self._work.submit(partial(self._update_marks, listing))
             await asyncio.wait([self._marking], timeout=MARKING_WAIT_SECONDS)
-        if listing.lacks_index and by in get_args(Due):
+        if listing.lacks_index:
             self._sweeper.start_index_build(self._database.add_due_index)
         return listing.closed, listing.following
 
@@ -218,7 +221,7 @@ class SqlStore:
 
     async def list_periods(self) -> PeriodsView:
         """Return the verification periods, which mark the key prefixes whose `once` records may have been lost."""
-        return await self._read_txn(periods.list_periods)
+        return await self._read_txn(detection.list_periods)
 
     async def set_verification(self, operation: SetVerification) -> None:
         """Start or shorten a verification period, which marks a key prefix whose `once` records may have been lost."""

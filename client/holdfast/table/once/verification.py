@@ -69,9 +69,19 @@ def start_period(periods: Periods, prefix: str, period: VerificationPeriod) -> P
 def start_after_loss(
     periods: Periods, number: int, now_ms: int, cause: wire.VerificationCause, reason: str | None
 ) -> Periods:
-    """Return `periods` with a verification period started for all keys, because the store may have lost records."""
+    """Return `periods` with a verification period started for all keys, because the store may have lost records.
+
+    A mere precaution lengthens the periods of real losses, but does not replace them, because their warnings would stop.
+    """
     period = VerificationPeriod(number, now_ms, now_ms + wire.RETAIN_MS_MAX, cause, reason)
-    return start_period(periods, "", period)
+    if number != wire.PRECAUTION_PERIOD:
+        return start_period(periods, "", period)
+    changed = {}
+    for name in ("", *periods):
+        running = find_period(periods, name, now_ms) or period
+        kept = period if running.number == number else running
+        changed[name] = replace(kept, deadline_ms=max(running.deadline_ms, period.deadline_ms))
+    return drop_needless_periods(changed, now_ms)
 
 
 def fill_gaps(periods: Periods, prefixes: tuple[str, ...], period: VerificationPeriod) -> Periods:

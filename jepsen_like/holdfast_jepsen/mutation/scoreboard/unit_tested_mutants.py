@@ -21,7 +21,8 @@ from holdfast.errors import NotAcquired
 from holdfast.lock import Lock
 from holdfast.stores.sql.calls import lost_leases
 from holdfast.stores.sql.dialects.mysql import MysqlDialect
-from holdfast.stores.sql.losses import detection
+from holdfast.stores.sql.losses import detection, mysql_signs
+from holdfast.stores.sql.losses.markers import Loss
 from holdfast_coordinator.node.forwarding import OperationForwarder
 from holdfast_coordinator.raft.core import message_filter, messages
 from holdfast_coordinator.raft.core import pysyncobj_adapter as library
@@ -343,14 +344,17 @@ UNIT_TESTED_MUTANTS = (
            ((Lock, "__aexit__", _leaves_anyway),)),
     UnitTestedMutant("drop-unnoticed", "once", "a SQL store takes its dropped tables for new ones",
            "tests/jepsen/workload/test_lost_records.py::test_dropped_tables_charge_nothing_twice_with_verify",
-           (detection, "_find_loss", lambda *_: None), ((detection, "_find_step_back", lambda *_: None),)),
+           (detection, "_find_loss", lambda *_, **__: None)),
     UnitTestedMutant("no-pause-after-loss", "once", "a SQL store grants a lost lock while its holder still works",
            "tests/conformance/test_lost_leases.py"
            "::test_lock_that_the_store_has_lost_is_granted_only_after_its_holder_has_lost_it[sqlite]",
            (lost_leases, "_find_pause_left", lambda *_: 0)),
+    UnitTestedMutant("copy-taken-for-rebuild", "once", "a MySQL store grants at once after older copies replaced its tables",
+           "tests/conformance/test_mysql_losses.py::test_pause_after_maintenance_and_after_losses[mariadb]",
+           (mysql_signs, "_describe_changed_table", lambda *_: Loss("restore", "rebuilt", True, 0))),
     UnitTestedMutant("restore-unnoticed", "once", "a MySQL store takes a restored dump for its current data",
            "tests/conformance/test_mysql_losses.py::test_store_starts_one_period_after_a_loss[mariadb-restored-new]",
-           (MysqlDialect, "find_loss_in_rewritten_records", lambda *_: None)),
+           (MysqlDialect, "list_losses", lambda *_: ())),
     *[UnitTestedMutant(each.name, "store", each.description, store_mutants.TEST, (each.owner, each.attribute, each.value))
       for each in store_mutants.TESTED],
 )  # fmt: skip

@@ -17,8 +17,13 @@ from holdfast.protocol.views import RecordPageView
 from holdfast.stores.sql.calls import attempts
 from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.losses import detection
 from holdfast.stores.sql.rows import generations, once_rows, periods
-from holdfast.stores.sql.rows.access import has_generations_table, require_records_table
+from holdfast.stores.sql.rows.access import (
+    has_generations_table,
+    has_records_table,
+    require_records_table,
+)
 from holdfast.stores.sql.rows.once_codec import DatabaseMoment, encode_closure
 from holdfast.stores.sql.rows.statements import NEVER_HELD, session_is_alive
 from holdfast.stores.sql.schema import tables
@@ -44,7 +49,6 @@ _BLANK: Final = dict.fromkeys(tables.records.c.keys())
 
 
 def _begin_transfer(connection: Connection) -> None:
-    require_records_table(connection)
     periods.require_checked_store(connection)  # or the tokens could be too low
     get_dialect(connection).tune_for_transfer(connection)
 
@@ -52,6 +56,9 @@ def _begin_transfer(connection: Connection) -> None:
 def export_records(connection: Connection, query: RecordsQuery) -> RecordPageView:
     """Return one page of `once` records for export. `query.limit` bounds the keys examined, so a page may have fewer records."""
     _begin_transfer(connection)
+    floor = 0 if query.after else detection.read_token_ceiling(connection)
+    if not has_records_table(connection):
+        return RecordPageView([], None, floor)
     renewed = []
     if has_generations_table(connection):
         renewed = _list_keys(connection, tables.generations, query)
@@ -67,7 +74,8 @@ def export_records(connection: Connection, query: RecordsQuery) -> RecordPageVie
         if exported := portable_records.export_record(moment, key, own, generation_by_key.get(key)):
             page.append(exported)
     following = keys[-1] if len(listed) > query.limit else None
-    return RecordPageView(page, following, get_dialect(connection).read_last_token(connection))
+    last_token = get_dialect(connection).read_last_token(connection)
+    return RecordPageView(page, following, max(floor, last_token))
 
 
 def _list_keys(connection: Connection, table: Table, query: RecordsQuery) -> list[str]:
@@ -80,6 +88,7 @@ def _list_keys(connection: Connection, table: Table, query: RecordsQuery) -> lis
 
 def import_records(connection: Connection, operation: ImportRecords) -> Imported:
     """Import `once` records from another store, raise the token counter above that store's, and start a verification period."""
+    require_records_table(connection)
     _begin_transfer(connection)
     floor = max([operation.floor, *[each.generation or 0 for each in operation.records]])
     if denied := get_dialect(connection).raise_token_floor(connection, floor):

@@ -16,7 +16,7 @@ from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.obsolete_rows import Found
 from holdfast.stores.sql.rows import due_rows, once_codec, once_rows
-from holdfast.stores.sql.rows.access import require_records_table
+from holdfast.stores.sql.rows.access import has_records_table
 from holdfast.stores.sql.schema.tables import records
 from holdfast.table.once.closed_views import build_closed_key_view
 from holdfast.table.once.open_keys import GROUPS_BY_FILTER, classify_open_key
@@ -60,8 +60,9 @@ def list_closed_keys(
     connection: Connection, prefix: str, by: ClosedBy | Due | None, after: str | None, limit: int
 ) -> Listing:
     """Return a page of up to `limit` closed keys, in key order. `by` selects one state; `done` includes declined keys."""
-    require_records_table(connection)
     listing = Listing()
+    if not has_records_table(connection):
+        return listing
     if by in GROUPS_BY_FILTER:
         _read_open_keys(connection, listing, GROUPS_BY_FILTER[by], prefix, after or "", limit + 1)
     elif by != "delay":

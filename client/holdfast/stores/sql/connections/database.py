@@ -7,6 +7,7 @@ Invariants:
 * The tables are checked whenever the store is at a new place: another file under the same path, a restarted server, or a server
   after a failover. A new file has lost data, and such a server may have (`detection.py`). The check also runs for a missing table,
   and after a connection to a server was lost.
+* A client that has only read changes nothing in existing tables, which may be a replica. Its first write runs that check.
 * No wait is unbounded: every round trip has a deadline (`deadlines.py`), and a check that hangs holds up others only briefly.
 * All statements of a read-only transaction see one snapshot, so a response never mixes the states before and after a commit.
 * On PostgreSQL, work gets a connection whose `schema_translate_map` names the schema of the tables (`namespaces.py`).
@@ -34,7 +35,6 @@ from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
 from holdfast.stores import base
 from holdfast.stores.base import Refusal
-from holdfast.stores.sql import obsolete_rows
 from holdfast.stores.sql.connections import (
     deadlines,
     driver_errors,
@@ -48,8 +48,7 @@ from holdfast.stores.sql.dialects.base import CONNECT_SECONDS, ROUND_TRIP_SECOND
 from holdfast.stores.sql.losses.detection import LossDetector
 from holdfast.stores.sql.losses.markers import LossSuspected
 from holdfast.stores.sql.rows.key_rows import CHANGED_KEYS
-from holdfast.stores.sql.rows.reserved_rows import read_marker
-from holdfast.stores.sql.schema import namespaces
+from holdfast.stores.sql.schema import namespaces, tables
 from holdfast.stores.waiting import WaiterWakeups, wake_polling_waiters
 from holdfast.wire import Code
 
@@ -87,6 +86,7 @@ class _Prepared:
     lost_connections: int
     placement: namespaces.Placement | None
     access: dict[str, bool | None]
+    is_for_writes: bool = True
 
 
 _Preparation: TypeAlias = "tuple[_Prepared, Callable[[], object]]"
@@ -121,6 +121,8 @@ class Database:
         )
         event.listen(self.engine, "invalidate", self._count_lost_connection)
         self._prepared: _Prepared | None = None
+        self._viewed: _Prepared | None = None
+        """What stands in for `_prepared` while this client has only read."""
         self._placement: namespaces.Placement | None = None
         """The latest choice of a schema, even if its preparation failed."""
         self._may_have_written = False
@@ -149,33 +151,56 @@ class Database:
         work sees one snapshot only if it uses `pipeline.send` alone.
         """
         for _ in range(TRANSACTION_TRIES_MAX):
-            prepared = self._prepared or self._prepare_once(None)
+            prepared = self._prepared or (read_only and self._view()) or self._prepare_once(None)
             try:
                 return self._run_transaction_once(
                     lambda c: work(c, *args), prepared, read_only=read_only, keeps=keeps_connection
                 )
             except (_TablesNotChecked, LossSuspected):
-                self._prepare_once(prepared)
+                self._viewed = None
+                if prepared.is_for_writes:
+                    self._prepare_once(prepared)
             except IntegrityError as error:
                 log.debug("retrying the transaction after a conflict: %s", error.orig)
         raise base.overloaded_refusal(
             f"the transaction conflicted with others {TRANSACTION_TRIES_MAX} times; retry"
         )
 
-    def has_store(self) -> bool:
-        """Return whether the database has Holdfast's lock tables, or objects left over from dropping them. This creates nothing."""
-        return self._run_transaction_once(
-            lambda c: self.dialect.has_store(c, self._address.schema), None
-        )
+    def list_objects(self) -> frozenset[str]:
+        """Return the names of the store's tables and other objects that exist. This creates nothing."""
+
+        def look(connection: Connection) -> frozenset[str]:
+            self._find_tables(connection)
+            return self.dialect.list_objects(connection)
+
+        return self._run_transaction_once(look, None, read_only=True)
 
     def add_due_index(self) -> str | None:
         """Add the index of due keys to tables of an earlier release. Return the remedy if an operator must do that."""
-        with self._connect(self._prepared, read_only=False) as connection:
+        with self._connect(
+            self._prepared or self._prepare_once(None), read_only=False
+        ) as connection:
             try:
                 return self.dialect.add_due_index(connection)
             finally:
                 if not connection.invalidated:
                     connection.detach()  # its settings may have changed
+
+    def _view(self) -> _Prepared | None:
+        """Find the tables for a read, without a check for lost data. Return None if they have to be created first."""
+
+        def look(connection: Connection) -> _Prepared | None:
+            found = self._find_tables(connection)
+            if not self.dialect.required_tables <= self.dialect.list_objects(connection):
+                return None
+            self.dialect.check_server(connection, self._address, is_new_place=True)
+            tables.read_version(connection)
+            if found.placement is not None:
+                found.placement.log_warning()
+            return replace(found, is_for_writes=False)
+
+        self._viewed = self._viewed or self._run_transaction_once(look, None, read_only=True)
+        return self._viewed
 
     def _prepare_once(self, outdated: _Prepared | None) -> _Prepared:
         """Check or create the tables and cache the result, unless another thread has already replaced the result `outdated`."""
@@ -209,47 +234,40 @@ class Database:
 
     def _confirm_database(self, connection: Connection) -> _Preparation | None:
         """Check the tables without locking or writing. Return None if `_prepare_database` must change anything."""
-        dialect = self.dialect
-        database_id, lost = dialect.identify_place(connection), self._lost_connections
-        placement = self._placement = dialect.find_placement(
-            connection, self._address.schema, self._get_earlier_placement()
-        )
-        if placement is not None:
-            if not placement.exists:
-                return None
-            namespaces.enter_schema(connection, placement)
+        found = self._find_tables(connection)
         if (
-            not dialect.are_tables_ready(connection)
+            not self.dialect.are_tables_ready(connection)
             or (report := self._losses.confirm(connection)) is None
         ):
             return None
-        if placement is not None:
-            placement.log_warning()
-        return _Prepared(database_id, lost, placement, dialect.read_access(connection)), report
+        if found.placement is not None:
+            found.placement.log_warning()
+        return found, report
 
-    def _get_earlier_placement(self) -> namespaces.Placement | None:
-        return None if self._prepared is None else self._prepared.placement
+    def _find_tables(self, connection: Connection) -> _Prepared:
+        """Choose the schema that has the tables or is to get them, and qualify further statements with it. This only reads."""
+        database_id, lost = self.dialect.identify_place(connection), self._lost_connections
+        earlier = None if self._prepared is None else self._prepared.placement
+        placement = self.dialect.find_placement(connection, self._address.schema, earlier)
+        self._placement = placement
+        if placement is not None:
+            connection.execution_options(schema_translate_map={None: placement.schema})
+        return _Prepared(database_id, lost, placement, self.dialect.read_access(connection))
 
     def _prepare_database(self, connection: Connection) -> _Preparation:
         """Create missing tables, check for lost data and adjust the fencing token counter, while other clients are locked out."""
-        dialect = self.dialect
-        database_id, lost = dialect.identify_place(connection), self._lost_connections
-        placement = self._placement = dialect.choose_placement(
-            connection, self._address.schema, self._get_earlier_placement()
-        )
-        if placement is not None:
+        self.dialect.lock_creation(connection)
+        found = self._find_tables(connection)
+        if (placement := found.placement) is not None:
+            placement.log_warning()
             namespaces.enter_schema(connection, placement)
-        is_new, created = dialect.prepare_tables(connection)
-        is_upgrade = not is_new and read_marker(connection) is None
+            found = replace(found, placement=replace(placement, exists=True))
+        is_new, created = self.dialect.prepare_tables(connection)
         is_displaced = placement is not None and placement.is_displaced
         report = self._losses.check(
             connection, is_new=is_new, created=created, is_displaced=is_displaced
         )
-        if is_upgrade:
-            obsolete_rows.date_first_doubts(connection)
-        if placement is not None:
-            placement = replace(placement, exists=True)
-        return _Prepared(database_id, lost, placement, dialect.read_access(connection)), report
+        return replace(found, access=self.dialect.read_access(connection)), report
 
     def _run_transaction_once(
         self,
@@ -373,7 +391,8 @@ class Database:
         # A table that was there at the check is taken for granted, so that its loss is an error and leads to the next check.
         if connection.info.get(_PREPARED) is not prepared:
             connection.info.update({**prepared.access, _PREPARED: prepared})
-        self._losses.watch(connection)
+        if prepared.is_for_writes:
+            self._losses.watch(connection)
 
     def _build_lasting_error(self, message: str) -> Exception:
         """Build the exception for a fault that retries cannot fix, because an operator must act.

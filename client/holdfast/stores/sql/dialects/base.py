@@ -10,17 +10,18 @@ import sqlalchemy as sa
 from holdfast.stores.sql.connections.pipeline import Rows, send
 from holdfast.stores.sql.losses import markers
 from holdfast.stores.sql.rows import statements
-from holdfast.stores.sql.schema.tables import locks, records
+from holdfast.stores.sql.schema import migration
+from holdfast.stores.sql.schema.tables import ADDED_TABLES, locks, metadata, records
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from sqlalchemy import Connection, Engine, Row
     from sqlalchemy.exc import DBAPIError
 
     from holdfast.runtime.clock import Clock
     from holdfast.stores.sql.connections.deadlines import Watchdog
-    from holdfast.stores.sql.losses.markers import Loss, Marker, Server, StoredMarker
+    from holdfast.stores.sql.losses.markers import Loss, Marker, StoredMarker
     from holdfast.stores.sql.losses.witnesses import Witnesses, WitnessFile
     from holdfast.stores.sql.schema.namespaces import Placement
     from holdfast.stores.store_address import StoreAddress
@@ -51,8 +52,10 @@ class Dialect(ABC):
     """Whether drawing a token leaves rows for `delete_token_rows`."""
     row_writer: ClassVar[sa.ColumnElement[Any]] = sa.null()
     """The SQL expression for the transaction that wrote a row, if the database tells."""
-    loss_of_records: ClassVar[Loss] = markers.RECORDS_LOST
-    """What it means that `holdfast_records` is no longer the table that the marker names."""
+    required_tables: ClassVar[frozenset[str]] = frozenset(metadata.tables)
+    """The tables without which nothing can be read."""
+    loss_of_new_store: ClassVar[Loss | None] = None
+    """The precaution for a new store, if it looks the same as one whose tables were dropped."""
 
     def __init__(self) -> None:
         self._built: dict[object, Any] = {}
@@ -217,21 +220,14 @@ class Dialect(ABC):
         """Return the schema of the tables without locking or writing, or None if the database has no schemas."""
         return None
 
-    def choose_placement(
-        self, connection: Connection, named: str | None, earlier: Placement | None
-    ) -> Placement | None:
-        """Return the schema for the tables, or None if there are no schemas, and lock out other clients that create tables."""
-        return None
+    def lock_creation(self, connection: Connection) -> None:
+        """Lock out other clients that choose a schema and create tables, until the transaction ends."""
 
     def lock_or_await_creator(self, connection: Connection) -> bool:
         """Return True if this client may go on to create tables, or wait for the client that does so and return False."""
         return True
 
-    def has_store(self, connection: Connection, named: str | None) -> bool:
-        """Return whether the database has the store's tables, or what is left after dropping them."""
-        return any(
-            each.startswith("holdfast_") for each in sa.inspect(connection).get_table_names()
-        )
+    list_objects = staticmethod(migration.list_objects)
 
     def are_tables_ready(self, connection: Connection) -> bool:
         """Return whether the tables are complete and current. If False, `prepare_tables` runs."""
@@ -251,7 +247,8 @@ class Dialect(ABC):
 
     def read_access(self, connection: Connection) -> dict[str, bool | None]:
         """Return, by name, whether the role may use `holdfast_records` and `holdfast_generations`; None means missing."""
-        return dict.fromkeys(statements.ADDED_TABLE_NAMES, True)
+        found = self.list_objects(connection)
+        return {each.name: each.name in found or None for each in ADDED_TABLES}
 
     def explain_lasting_error(self, error: DBAPIError, placement: Placement | None) -> str | None:
         """Return the message, with its remedy, if a statement has failed for a lack of privileges or the like."""
@@ -275,19 +272,11 @@ class Dialect(ABC):
     def identify_store(self, connection: Connection, marker: Marker) -> Marker:
         """Return `marker` with the present identities of the server, the database and `holdfast_records`."""
 
-    def is_restored_copy(self, connection: Connection, stored: StoredMarker, here: Marker) -> bool:
-        """Return whether the marker's row has come from a dump or a logical replica."""
-        return stored.is_copy
-
-    def find_loss_of_server(
-        self, connection: Connection, before: Server, now: Server
-    ) -> Loss | None:
-        """Return a `Loss` if the server `now` may lack what `before` has committed."""
-        return None
-
-    def find_loss_in_rewritten_records(self, connection: Connection) -> Loss | None:
-        """Return a `Loss` unless `holdfast_records`, whose storage has been replaced, has certainly kept its rows."""
-        return self.loss_of_records
+    @abstractmethod
+    def list_losses(
+        self, connection: Connection, stored: StoredMarker, here: Marker
+    ) -> Iterator[Loss]:
+        """Yield every sign of lost data in the difference between the `stored` marker and the store as it is `here`."""
 
     def were_tables_replaced(self, connection: Connection) -> bool:
         """Return whether the tables, which have no marker, stand in the place of earlier ones."""

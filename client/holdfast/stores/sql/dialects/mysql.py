@@ -35,7 +35,7 @@ from holdfast.stores.sql.dialects.base import (
     LOCK_SECONDS,
     Dialect,
 )
-from holdfast.stores.sql.losses import markers
+from holdfast.stores.sql.losses import markers, mysql_signs
 from holdfast.stores.sql.losses.markers import Loss, Server
 from holdfast.stores.sql.rows import statements
 from holdfast.stores.sql.schema import mysql_tables
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from sqlalchemy.exc import DBAPIError
 
     from holdfast.stores.sql.connections.deadlines import Watchdog
-    from holdfast.stores.sql.losses.markers import Marker, StoredMarker
+    from holdfast.stores.sql.losses.markers import Marker
     from holdfast.stores.sql.losses.witnesses import Witnesses
     from holdfast.stores.sql.schema.namespaces import Placement
     from holdfast.stores.store_address import StoreAddress
@@ -90,7 +90,10 @@ class MysqlDialect(Dialect):
     """The particulars of MySQL and MariaDB."""
 
     has_token_rows = True
-    loss_of_records = markers.TABLES_LOST
+    required_tables = frozenset(each.name for each in mysql_tables.TABLES)
+    loss_of_new_store = Loss(
+        "missing_tables", "the store is new, or all its tables were dropped", True, 0
+    )
 
     def open_engine(self, address: StoreAddress, watchdog: Watchdog, **pool_options: Any) -> Engine:
         from holdfast.stores.sql.connections.mysql import open_mysql, takes_batches
@@ -233,15 +236,9 @@ class MysqlDialect(Dialect):
             connection.execute(sa.delete(token_rows).where(token_rows.c.token < lowest[-1]))
         return len(lowest) > count
 
-    def has_store(self, connection: Connection, named: str | None) -> bool:
-        return mysql_tables.has_any_object(connection)
-
-    def are_tables_ready(self, connection: Connection) -> bool:
-        return mysql_tables.are_tables_ready(connection)
-
-    def prepare_tables(self, connection: Connection) -> tuple[bool, frozenset[str]]:
-        """Create what is missing. No name is returned, because the missing sentinel row tells every client of the loss."""
-        return mysql_tables.prepare_tables(connection), frozenset()
+    list_objects = staticmethod(mysql_tables.list_objects)
+    are_tables_ready = staticmethod(mysql_tables.are_tables_ready)
+    prepare_tables = staticmethod(mysql_tables.prepare_tables)
 
     def has_due_index(self, connection: Connection) -> bool:
         return connection.execute(_HAS_DUE_INDEX).first() is not None
@@ -277,20 +274,7 @@ class MysqlDialect(Dialect):
         server = Server(started_seconds * 1_000_000, timeline=name, is_durable=is_durable)
         return _identify_records(connection, replace(marker, server=server))
 
-    def is_restored_copy(self, connection: Connection, stored: StoredMarker, here: Marker) -> bool:
-        return here.records_path not in (None, stored.marker.records_path)
-
-    def find_loss_of_server(
-        self, connection: Connection, before: Server, now: Server
-    ) -> Loss | None:
-        if before.timeline != now.timeline:
-            return Loss("failover", "the tables are on another server than before")
-        if before.started_us != now.started_us and not before.is_durable:
-            return Loss("failover", "the server was restarted, and it does not flush each commit")
-        return None
-
-    def find_loss_in_rewritten_records(self, connection: Connection) -> Loss:
-        return Loss("restore", "holdfast_records was restored from a backup, or rebuilt")
+    list_losses = staticmethod(mysql_signs.list_losses)
 
     def seal_store(
         self, connection: Connection, marker: Marker, witnesses: Witnesses

@@ -7,7 +7,6 @@ import logging
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import sqlalchemy as sa
-from msgspec.structs import replace
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.exc import ArgumentError
 
@@ -27,9 +26,9 @@ from holdfast.stores.sql.dialects.base import (
     STATEMENT_SECONDS,
     Dialect,
 )
-from holdfast.stores.sql.losses import markers, origin, postgres_signs
+from holdfast.stores.sql.losses import markers, postgres_signs
 from holdfast.stores.sql.rows import statements
-from holdfast.stores.sql.schema import migration, namespaces, postgres_tables
+from holdfast.stores.sql.schema import namespaces, postgres_tables
 from holdfast.stores.sql.schema.namespaces import qualify_name
 from holdfast.stores.sql.schema.tables import TABLE_SET, locks, numbers, records, sessions, tokens
 
@@ -41,7 +40,7 @@ if TYPE_CHECKING:
 
     from holdfast.runtime.clock import Clock
     from holdfast.stores.sql.connections.deadlines import Watchdog
-    from holdfast.stores.sql.losses.markers import Loss, Marker, Server, StoredMarker
+    from holdfast.stores.sql.losses.markers import Marker
     from holdfast.stores.sql.schema.namespaces import Placement
     from holdfast.stores.store_address import StoreAddress
     from holdfast.stores.waiting import WaiterWakeups
@@ -245,31 +244,13 @@ class PostgresDialect(Dialect):
     ) -> Placement:
         return namespaces.find_placement(connection, TABLE_SET, named, earlier)
 
-    def choose_placement(
-        self, connection: Connection, named: str | None, earlier: Placement | None
-    ) -> Placement:
-        return namespaces.choose_schema(connection, TABLE_SET, named, earlier)
-
-    def lock_or_await_creator(self, connection: Connection) -> bool:
-        return namespaces.lock_or_await_creator(connection)
-
-    def has_store(self, connection: Connection, named: str | None) -> bool:
-        return namespaces.has_any_object(connection, TABLE_SET, named)
-
-    def are_tables_ready(self, connection: Connection) -> bool:
-        return postgres_tables.are_tables_ready(connection)
-
-    def prepare_tables(self, connection: Connection) -> tuple[bool, frozenset[str]]:
-        return migration.prepare_tables(connection, postgres_tables.complete_tables)
-
-    def has_due_index(self, connection: Connection) -> bool:
-        return postgres_tables.has_due_index(connection)
-
-    def add_due_index(self, connection: Connection) -> str | None:
-        return postgres_tables.add_due_index(connection)
-
-    def read_access(self, connection: Connection) -> dict[str, bool | None]:
-        return postgres_tables.read_access(connection)
+    lock_creation = staticmethod(namespaces.lock_creation)
+    lock_or_await_creator = staticmethod(namespaces.lock_or_await_creator)
+    are_tables_ready = staticmethod(postgres_tables.are_tables_ready)
+    prepare_tables = staticmethod(postgres_tables.prepare_tables)
+    has_due_index = staticmethod(postgres_tables.has_due_index)
+    add_due_index = staticmethod(postgres_tables.add_due_index)
+    read_access = staticmethod(postgres_tables.read_access)
 
     def explain_lasting_error(self, error: DBAPIError, placement: Placement | None) -> str | None:
         if placement is None or driver_errors.get_sqlstate(error) not in namespaces.DDL_DENIED:
@@ -279,39 +260,9 @@ class PostgresDialect(Dialect):
     def build_stamp(self, marker: Marker) -> str:
         return f"{marker.writer}/{marker.records_path or ''}"
 
-    def identify_store(self, connection: Connection, marker: Marker) -> Marker:
-        oid, file, path = postgres_signs.identify_records_table(connection)
-        server, started_us = marker.server, self.identify_place(connection)
-        if server is None or server.started_us != started_us:
-            server = postgres_signs.describe_server(connection, started_us)
-        database = postgres_signs.identify_database(connection)
-        return replace(
-            marker,
-            records=oid,
-            records_file=file,
-            records_path=path,
-            database=database,
-            server=server,
-        )
-
-    def is_restored_copy(self, connection: Connection, stored: StoredMarker, here: Marker) -> bool:
-        is_same_table = stored.marker.records == here.records
-        return stored.is_copy and not (
-            is_same_table and postgres_signs.was_marker_repacked(connection)
-        )
-
-    def find_loss_of_server(
-        self, connection: Connection, before: Server, now: Server
-    ) -> Loss | None:
-        return postgres_signs.find_loss_of_server(connection, before, now)
-
-    def find_loss_in_rewritten_records(self, connection: Connection) -> Loss | None:
-        return (
-            self.loss_of_records if postgres_signs.was_records_table_truncated(connection) else None
-        )
-
-    def were_tables_replaced(self, connection: Connection) -> bool:
-        return origin.were_tables_replaced(connection)
+    identify_store = staticmethod(postgres_signs.identify_store)
+    list_losses = staticmethod(postgres_signs.list_losses)
+    were_tables_replaced = staticmethod(postgres_signs.were_tables_replaced)
 
 
 def _build_arguments(url: sa.URL) -> dict[str, Any]:

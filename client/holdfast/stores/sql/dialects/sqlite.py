@@ -18,7 +18,7 @@ from holdfast.stores.sql.connections import borrowing, engines, pipeline, sqlite
 from holdfast.stores.sql.connections.pipeline import Rows, send
 from holdfast.stores.sql.connections.sqlite_pipeline import SqlitePipeline
 from holdfast.stores.sql.dialects.base import LOCK_SECONDS, Dialect
-from holdfast.stores.sql.losses import markers
+from holdfast.stores.sql.losses import inspection, markers
 from holdfast.stores.sql.losses.witnesses import WitnessFile
 from holdfast.stores.sql.rows.statements import NEVER_HELD, add_conflict_clause
 from holdfast.stores.sql.schema import migration
@@ -26,12 +26,12 @@ from holdfast.stores.sql.schema.tables import due_index, locks, now_ms, records,
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from sqlalchemy import Connection, Engine, Row
 
     from holdfast.stores.sql.connections.deadlines import Watchdog
-    from holdfast.stores.sql.losses.markers import Marker
+    from holdfast.stores.sql.losses.markers import Loss, Marker, StoredMarker
     from holdfast.stores.sql.losses.witnesses import Witnesses
     from holdfast.stores.store_address import StoreAddress
 
@@ -120,13 +120,12 @@ class SqliteDialect(Dialect):
         return int(next(iter(send(connection, _DRAW_NUMBER, {})))[0])
 
     def read_last_token(self, connection: Connection) -> int:
-        return int(connection.execute(sa.select(store.c.token)).scalar_one())
+        return int(connection.scalar(sa.select(store.c.token)) or 0)
 
     def raise_token_floor(self, connection: Connection, floor: int) -> None:
         connection.execute(sa.update(store).where(store.c.token < floor).values(token=floor))
 
-    def prepare_tables(self, connection: Connection) -> tuple[bool, frozenset[str]]:
-        return migration.prepare_tables(connection)
+    prepare_tables = staticmethod(migration.prepare_tables)
 
     def has_due_index(self, connection: Connection) -> bool:
         query = "SELECT 1 FROM sqlite_master WHERE name = ?"
@@ -166,14 +165,16 @@ class SqliteDialect(Dialect):
 
     def identify_store(self, connection: Connection, marker: Marker) -> Marker:
         has_tag = connection.exec_driver_sql(_HAS_TAG).scalar()
-        return replace(
-            marker,
-            records=has_tag,
-            records_file=None,
-            records_path=None,
-            server=None,
-            database=None,
-        )
+        of_servers = dict.fromkeys(("records_file", "records_path", "server", "database"))
+        return replace(marker, records=has_tag, **of_servers)
+
+    def list_losses(
+        self, connection: Connection, stored: StoredMarker, here: Marker
+    ) -> Iterator[Loss]:
+        if stored.is_copy:
+            yield markers.COPIED
+        if stored.marker.records != here.records:
+            yield inspection.describe_lost_records(connection)
 
     def seal_store(
         self, connection: Connection, marker: Marker, witnesses: Witnesses

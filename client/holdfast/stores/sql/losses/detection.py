@@ -8,6 +8,7 @@ Invariants:
 * Checks that write exclude each other, and one transaction writes the period and the new marker. So a loss starts one period,
   however many clients notice it.
 * A client whose check has not committed grants nothing.
+* A client that has only read records nothing. It reports what the next check will find.
 * Tokens skip ahead after every restart of a server, because it may have been started from an older copy of its disk.
 """
 
@@ -15,13 +16,14 @@ from __future__ import annotations
 
 import logging
 import secrets
-from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Final
 
 import sqlalchemy as sa
 from msgspec.structs import replace
 
 from holdfast.errors import Unsuitable
+from holdfast.protocol.record_calls import build_periods_view
 from holdfast.stores.fence_recovery import next_fence
 from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialects import get_dialect
@@ -41,11 +43,15 @@ from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.schema.tables import store
 from holdfast.table.once import verification
 from holdfast.table.outcomes import Granted, Imported
+from holdfast.wire import PRECAUTION_PERIOD, TTL_MS_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator
 
     from sqlalchemy import Connection
+
+    from holdfast.protocol.views import PeriodsView
+    from holdfast.table.once.verification import Periods
 
 log = logging.getLogger("holdfast")
 
@@ -55,14 +61,22 @@ FENCES_LOST_MAX: Final = 100_000
 _DISPLACED: Final = Loss("missing_tables", "the tables were dropped from another schema")
 
 
-class _Findings(NamedTuple):
+class _Findings:
     """The inputs of a check for lost data. `stored` is the database identity saved earlier, and `here` is the current identity."""
 
-    stored: StoredMarker | None
-    here: Marker
-    last_token: int
-    is_new: bool
-    created: frozenset[str]
+    def __init__(self, connection: Connection, witnesses: Witnesses) -> None:
+        self._connection = connection
+        self.dialect = get_dialect(connection)
+        self.file = witnesses.file = self.dialect.find_witness_file(connection)
+        self.witnesses = witnesses.read()  # first, because other threads may go on granting
+        self.stored = reserved_rows.read_marker(connection)
+        known = Marker(secrets.token_hex(8)) if self.stored is None else self.stored.marker
+        self.here = self.dialect.identify_store(connection, known)
+
+    @cached_property
+    def last_token(self) -> int:
+        """The highest token so far. It is read on demand, because a role that only reads may lack access to the counter."""
+        return self.dialect.read_last_token(self._connection)
 
 
 class LossDetector:
@@ -84,9 +98,7 @@ class LossDetector:
         checked = self._checked
         if checked is None:
             raise LossSuspected
-        connection.info[markers.CHECKED_LOSS_MS] = (
-            None if checked.is_loss_unlikely else checked.loss_ms
-        )
+        connection.info[markers.CHECKED_PAUSE_MS] = checked.pause_start_ms
         get_dialect(connection).watch(connection, checked, self._witnesses)
 
     def note_outcome(self, outcome: object) -> None:
@@ -102,12 +114,11 @@ class LossDetector:
 
         No lock is needed: if another client records a loss meanwhile, this client's next grant notices and checks again.
         """
-        witnesses = self._witnesses.read()
-        found = _inspect(connection, is_new=False, created=frozenset())
+        found = _Findings(connection, self._witnesses)
         if (
             found.stored != StoredMarker(found.here, is_copy=False)
             or found.last_token < self._fence_floor
-            or _find_step_back(found, witnesses)
+            or _find_step_back(found, is_new=False)
         ):
             return None
         return partial(self._accept, found.here, found.here.loss_token, None, None)
@@ -128,43 +139,23 @@ class LossDetector:
             created: The names of the tables that were missing.
             is_displaced: Whether the address may have led to tables in another schema, which were dropped.
         """
-        dialect = get_dialect(connection)
-        dialect.allow_scans(connection)
-        self._witnesses.file = dialect.find_witness_file(connection)
-        witnesses = self._witnesses.read()  # first, because other threads may go on granting
-        found = _inspect(connection, is_new=is_new, created=created)
-        loss = (
-            _find_loss(connection, found)
-            or _find_step_back(found, witnesses)
-            or self._find_missing_witness_file(found)
-            or (_DISPLACED if is_new and is_displaced else None)
-        )
-        if loss is not None and loss.is_unlikely:
-            loss = _find_step_back(found, witnesses) or loss
-        marker, warning = _raise_tokens(connection, found, witnesses, is_lost=loss is not None)
-        if denial := dialect.raise_token_floor(connection, self._fence_floor):
+        found = _Findings(connection, self._witnesses)
+        loss = _find_loss(connection, found, is_new=is_new, created=created)
+        if is_new and is_displaced:
+            loss = loss or _DISPLACED
+        marker, warning = _raise_tokens(connection, found, is_new=is_new, is_lost=loss is not None)
+        if denial := found.dialect.raise_token_floor(connection, self._fence_floor):
             raise Unsuitable(denial)
         if loss is not None:
-            start = partial(verification.start_after_loss, cause=loss.cause, reason=loss.reason)
-            token, now = periods.change_periods(connection, start), read_clock_ms(connection)
-            marker = replace(
-                marker,
-                loss_token=token,
-                loss_ms=now,
-                is_loss_unlikely=loss.is_unlikely,
-                skipped=(0, 0),
-            )
-        marker, proven = dialect.seal_store(connection, marker, self._witnesses)
+            token = periods.change_periods(connection, partial(_start_period, loss))
+            if loss == found.dialect.loss_of_new_store:
+                loss = None  # it needs no warning, and imported doubts keep their ages
+            else:
+                marker = _record_loss(marker, loss, token, read_clock_ms(connection))
+        marker, proven = found.dialect.seal_store(connection, marker, self._witnesses)
         if found.stored != StoredMarker(marker, is_copy=False):
             marker = reserved_rows.write_marker(connection, marker)
         return partial(self._accept, marker, proven, loss, warning)
-
-    def _find_missing_witness_file(self, found: _Findings) -> Loss | None:
-        file = self._witnesses.file
-        if file is None or not found.here.has_witness_file or file.path.exists():
-            return None
-        reason = f"the database may be a copy, because {file.path.name} is missing beside it"
-        return Loss("restore", reason)
 
     def _accept(self, marker: Marker, token: int, loss: Loss | None, warning: str | None) -> None:
         self._witnesses.note(Witness(marker.id, token))
@@ -180,86 +171,125 @@ class LossDetector:
             log.warning("%s may repeat fences: %s", self._shown, warning)
 
 
-def _inspect(connection: Connection, *, is_new: bool, created: frozenset[str]) -> _Findings:
-    dialect, stored = get_dialect(connection), reserved_rows.read_marker(connection)
-    here = dialect.identify_store(
-        connection, Marker(secrets.token_hex(8)) if stored is None else stored.marker
-    )
-    return _Findings(stored, here, dialect.read_last_token(connection), is_new, created)
+def list_periods(connection: Connection) -> PeriodsView:
+    """Return the verification periods. A client that has only read includes the period that the next check will start."""
+    loss = None if markers.CHECKED_PAUSE_MS in connection.info else _predict_loss(connection)[1]
+    running, now = periods.read_periods(connection)
+    return build_periods_view(_start_period(loss, running, 1, now) if loss else running, now)
 
 
-def _find_loss(connection: Connection, found: _Findings) -> Loss | None:
-    """Compare the database's saved identity with its current identity. Return a `Loss` if they suggest lost data, or else None."""
-    if found.stored is None:
-        return _find_loss_without_marker(connection, found)
-    dialect, before, here = get_dialect(connection), found.stored.marker, found.here
-    if dialect.is_restored_copy(connection, found.stored, here):
-        return Loss("restore", "the tables were restored from a dump, or are a logical replica")
-    if before.server and here.server and before.server != here.server:
-        loss = dialect.find_loss_of_server(connection, before.server, here.server)
-        if loss is not None:
-            return loss
-    if before.database not in (None, here.database):
-        return Loss("restore", "the database is a copy of another one")
-    if found.is_new:
-        return TABLES_LOST
-    if before.records is None:
+def read_token_ceiling(connection: Connection) -> int:
+    """Return a number that is at least every token issued so far, even if the counter has not yet skipped those that it lost."""
+    if markers.CHECKED_PAUSE_MS in connection.info:
+        return get_dialect(connection).read_last_token(connection)
+    found, loss = _predict_loss(connection)
+    if loss is None and (found.stored is None or found.stored.marker == found.here):
+        return found.last_token
+    last = _find_highest_token(connection, found)
+    return max(last + FENCES_LOST_MAX, next_fence(last, read_clock_ms(connection)))
+
+
+def _predict_loss(connection: Connection) -> tuple[_Findings, Loss | None]:
+    found = _Findings(connection, Witnesses())
+    is_new = tables.read_version(connection) is None
+    return found, _find_loss(connection, found, is_new=is_new, created=frozenset())
+
+
+def _start_period(loss: Loss, running: Periods, number: int, now_ms: int) -> Periods:
+    number = PRECAUTION_PERIOD if loss.is_unlikely else number
+    return verification.start_after_loss(running, number, now_ms, loss.cause, loss.reason)
+
+
+def _record_loss(marker: Marker, loss: Loss, token: int, now_ms: int) -> Marker:
+    """Return `marker` with a loss that was found at `now_ms`. The pause after an earlier loss goes on."""
+    start_ms = int(min(now_ms, max(loss.renewable_until_ms, marker.pause_start_ms or 0)))
+    has_pause = now_ms - start_ms < TTL_MS_MAX
+    pause_ms = start_ms if has_pause and start_ms < now_ms and marker.server else None
+    marker = replace(marker, loss_ms=now_ms, is_loss_unlikely=not has_pause, pause_ms=pause_ms)
+    # After an unlikely loss, another client's witness may still prove a real one.
+    return marker if loss.is_unlikely else replace(marker, loss_token=token, skipped=(0, 0))
+
+
+def _find_loss(
+    connection: Connection, found: _Findings, *, is_new: bool, created: frozenset[str]
+) -> Loss | None:
+    """Return the first likely sign of lost data, or else an unlikely one, with the longest pause that any sign calls for."""
+    found.dialect.allow_scans(connection)
+    signs = list(_list_losses(connection, found, is_new=is_new, created=created))
+    is_paused = any(each.renewable_until_ms for each in signs)
+    if not is_paused and (step_back := _find_step_back(found, is_new=is_new)):
+        signs.append(step_back)
+    if not signs:
         return None
-    if before.records != here.records:
-        return dialect.loss_of_records
-    if before.records_file != here.records_file and (
-        loss := dialect.find_loss_in_rewritten_records(connection)
-    ):
-        return loss
-    return TABLES_LOST if found.created & tables.metadata.tables.keys() else None
+    until_ms = max(each.renewable_until_ms for each in signs)
+    return min(signs, key=lambda each: each.is_unlikely)._replace(renewable_until_ms=until_ms)
 
 
-def _find_loss_without_marker(connection: Connection, found: _Findings) -> Loss | None:
-    """Return a `Loss` for a store whose identity row is missing, or None if the store is new or predates that row."""
-    created = found.created
+def _list_losses(
+    connection: Connection, found: _Findings, *, is_new: bool, created: frozenset[str]
+) -> Iterator[Loss]:
+    """Yield the signs of lost data in the database. It has no marker if it is new, was emptied, or is of an early release."""
+    lacked_tables = is_new or bool(created & tables.metadata.tables.keys())
+    if found.stored is not None:
+        yield from found.dialect.list_losses(connection, found.stored, found.here)
+        if lacked_tables:
+            yield TABLES_LOST
+        return
     has_keys = inspection.has_rows(connection, tables.locks)
     if found.here.server is not None:
-        row = connection.execute(sa.select(store.c.token, store.c.number)).one()
+        row = connection.execute(sa.select(store.c.token, store.c.number)).first()
+        token, number = row or (0, 0)
         # The sequence outlasts DROP TABLE and TRUNCATE.
-        if row.number or (found.last_token and not row.token and not has_keys):
-            return TABLES_LOST
-        if get_dialect(connection).were_tables_replaced(connection):
-            return Loss("missing_tables", "the tables were dropped, or restored without their rows")
-    if has_keys and (found.is_new or created & tables.metadata.tables.keys()):
-        return TABLES_LOST
+        if number or (not token and not has_keys and found.last_token):
+            yield TABLES_LOST
+        if found.dialect.were_tables_replaced(connection):
+            yield Loss("missing_tables", "the tables were dropped, or restored without their rows")
+    if has_keys and lacked_tables:
+        yield TABLES_LOST
     if tables.records.name in created and (
         tables.generations.name not in created or inspection.has_completed_key(connection)
     ):
-        return RECORDS_LOST
-    return None
+        yield RECORDS_LOST
+    if found.dialect.loss_of_new_store is not None:
+        yield found.dialect.loss_of_new_store
 
 
-def _find_step_back(found: _Findings, witnesses: Sequence[Witness]) -> Loss | None:
-    """Return a `Loss` if the database has gone back in time, judged by `witnesses`: copies of issued tokens kept outside it."""
+def _find_step_back(found: _Findings, *, is_new: bool) -> Loss | None:
+    """Return a `Loss` if the database has gone back in time, judged by the witnesses: copies of issued tokens kept outside it."""
     here = found.here
-    for name, token in witnesses:
-        if token < here.loss_token or token == 0:
+    for name, token in found.witnesses:
+        # A witness file gets its token 0 before the marker is committed.
+        if token < here.loss_token or (token == 0 and found.file is not None):
             continue
         if name != here.id:
-            if found.is_new:
+            if is_new:
                 return Loss("missing_tables", "the database or its tables were removed")
             return Loss("restore", "the database was replaced")
         if token > found.last_token or here.skipped[0] < token <= here.skipped[1]:
             return Loss("restore", f"the database lacks token {token}, which it had issued")
+    if found.file is not None and here.has_witness_file and not found.file.path.exists():
+        reason = f"the database may be a copy, because {found.file.path.name} is missing beside it"
+        return Loss("restore", reason)
     return None
 
 
+def _find_highest_token(connection: Connection, found: _Findings) -> int:
+    has_records = can_use_records_table(connection)
+    stored = inspection.read_highest_stored_token(connection, has_records=has_records)
+    return max(found.last_token, stored, *[each.token for each in found.witnesses])
+
+
 def _raise_tokens(
-    connection: Connection, found: _Findings, witnesses: Sequence[Witness], *, is_lost: bool
+    connection: Connection, found: _Findings, *, is_new: bool, is_lost: bool
 ) -> tuple[Marker, str | None]:
     """Advance the fencing token counter past any tokens that the database may have issued and then forgotten.
 
     Return the updated `Marker`, and a warning if the database role lacks the privilege to advance the counter far enough.
     """
-    dialect, here, last = get_dialect(connection), found.here, found.last_token
+    dialect, here, last = found.dialect, found.here, found.last_token
     before = None if found.stored is None else found.stored.marker.server
     is_new_run = here.server is not None and (before is None or before.run != here.server.run)
-    if not (is_lost or is_new_run or found.is_new):
+    if not (is_lost or is_new_run or is_new):
         return here, None
     may_lack_tokens = is_lost
     if here.server is not None:
@@ -268,13 +298,7 @@ def _raise_tokens(
         may_lack_tokens |= known not in (0, here.server.started_us)
         connection.execute(sa.update(store).values(token=here.server.started_us, number=1))
     if is_lost:
-        last = max(
-            last,
-            inspection.read_highest_stored_token(
-                connection, has_records=can_use_records_table(connection)
-            ),
-        )
-        last = max([last, *[each.token for each in witnesses]])
+        last = _find_highest_token(connection, found)
     is_skipping = may_lack_tokens and here.server is not None and last > 0
     least = last + FENCES_LOST_MAX * is_skipping
     by_clock = next_fence(last, read_clock_ms(connection)) - 1

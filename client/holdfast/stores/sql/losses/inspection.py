@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Final
 import sqlalchemy as sa
 
 from holdfast.stores.sql.connections.deadlines import DEADLINE_OPTION
+from holdfast.stores.sql.losses.markers import RECORDS_LOST, Loss
 from holdfast.stores.sql.rows.statements import FLAG_SEPARATOR
-from holdfast.stores.sql.schema.tables import locks, records
+from holdfast.stores.sql.schema.tables import locks, records, sessions
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
@@ -22,9 +23,15 @@ def has_completed_key(connection: Connection) -> bool:
 
 
 def has_rows(connection: Connection, table: sa.Table, *where: sa.ColumnElement[bool]) -> bool:
-    """Return whether a table of keys has a row that meets the conditions `where`."""
-    query = sa.select(table.c.key).where(*where).limit(1)
+    """Return whether `table` has a row that meets the conditions `where`."""
+    query = sa.select(*table.primary_key).where(*where).limit(1)
     return connection.execute(query, execution_options=_SCAN if where else {}).first() is not None
+
+
+def describe_lost_records(connection: Connection, *is_older: sa.ColumnElement[bool]) -> Loss:
+    """Return the `Loss` of `holdfast_records`. No lease is lost if the locks and the sessions have rows from before it."""
+    are_kept = all(has_rows(connection, each, *is_older) for each in (locks, sessions))
+    return RECORDS_LOST._replace(renewable_until_ms=0) if are_kept else RECORDS_LOST
 
 
 def read_highest_stored_token(connection: Connection, *, has_records: bool) -> int:

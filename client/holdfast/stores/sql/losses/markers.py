@@ -13,6 +13,7 @@ current stamp with the stamp that the client saw at its last check for lost data
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -33,8 +34,8 @@ MARKER_ROW: Final = 0
 PERIODS_ROW: Final = 1
 CHECKED_STAMP: Final = "holdfast_stamp"
 """The key in `Connection.info` of the marker's stamp that the client has last checked."""
-CHECKED_LOSS_MS: Final = "holdfast_loss_ms"
-"""The key in `Connection.info` of the `loss_ms` of the marker that the client has last checked, unless that loss is unlikely."""
+CHECKED_PAUSE_MS: Final = "holdfast_pause_ms"
+"""The key in `Connection.info` of the last checked marker's `pause_start_ms`. It is absent while a client has only read."""
 TOKENS_DRAWN_MAX: Final = 1_000_000
 """The most tokens that a role without the right to set the counter skips by drawing them, which takes less than a second."""
 
@@ -55,14 +56,17 @@ MYSQL_IS_DURABLE: Final = (
 class Loss(NamedTuple):
     """A sign that `once` records may have been lost. `cause` is a code such as `restore`, and `reason` explains it to operators.
 
-    `is_unlikely` marks a sign that an ordinary crash leaves too. It starts a verification period, but does not pause grants.
+    `is_unlikely` marks a sign that an ordinary crash or maintenance leaves too, so its verification period is only a precaution.
+    `renewable_until_ms` is the latest time at which a lost lease can have been renewed. It is 0 if no lease was lost.
     """
 
     cause: VerificationCause
     reason: str
     is_unlikely: bool = False
+    renewable_until_ms: float = math.inf
 
 
+COPIED: Final = Loss("restore", "the tables were restored from a dump, or are a logical replica")
 TABLES_LOST: Final = Loss("missing_tables", "the tables were dropped or emptied")
 RECORDS_LOST: Final = Loss("missing_tables", "holdfast_records was dropped or emptied")
 
@@ -97,7 +101,9 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
         id: A random name of the store.
         loss_token: The token that was drawn when a loss was last found, or 0.
         loss_ms: The time at which a loss was last found. The row's column `number` repeats it, for `LAST_LOSS_MS`.
-        is_loss_unlikely: Whether that loss was only a `Loss.is_unlikely` (PostgreSQL).
+        is_loss_unlikely: Whether grants need no pause after that loss.
+        pause_ms: The time from which the pause counts, if that is before `loss_ms`. Release 0.3.0 ignores and drops it, except
+            on SQLite, where it compares the marker's text. So it is never set there.
         records: The oid of `holdfast_records`, if that table exists. On SQLite and MySQL it is 1.
         records_file: The file number of `holdfast_records` (PostgreSQL), or its creation time (MySQL).
         records_path: The file path of `holdfast_records`, which contains the oid of the database (PostgreSQL), or
@@ -113,6 +119,7 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
     loss_token: int = 0
     loss_ms: int | None = None
     is_loss_unlikely: bool = False
+    pause_ms: int | None = None
     records: int | None = None
     records_file: int | None = None
     records_path: str | None = None
@@ -121,6 +128,11 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
     server: Server | None = None
     skipped: tuple[int, int] = (0, 0)
     has_witness_file: bool = False
+
+    @property
+    def pause_start_ms(self) -> int | None:
+        """The time after which no lost lease was renewed, or None if none was lost."""
+        return None if self.is_loss_unlikely else self.pause_ms or self.loss_ms
 
 
 class StoredMarker(NamedTuple):

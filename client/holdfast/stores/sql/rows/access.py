@@ -1,4 +1,4 @@
-"""Checks that the database role may use the tables that later releases added for `once`. Only on PostgreSQL can they fail."""
+"""Checks that the database role may use the tables that later releases added for `once`."""
 
 from __future__ import annotations
 
@@ -28,13 +28,19 @@ def require_records_table(connection: Connection) -> None:
         raise _build_access_error("once, complete, resolve and closures need", records)
 
 
+def has_records_table(connection: Connection) -> bool:
+    """Return whether `holdfast_records` exists. Raise `Unsuitable` if the role may not use it."""
+    if (access := _read_access(connection, records)) is False:
+        require_records_table(connection)
+    return access is not None
+
+
 def has_generations_table(connection: Connection) -> bool:
     """Return whether `holdfast_generations`, the table of idempotency key versions, exists.
 
     Raise `Unsuitable` if the role may not use it, because an attempt could then send an outdated idempotency key.
     """
-    access = _read_access(connection, generations)
-    if access is False:
+    if (access := _read_access(connection, generations)) is False:
         raise _build_access_error("once and resolve need", generations)
     return access is not None
 
@@ -47,10 +53,10 @@ def require_generations_table(connection: Connection) -> None:
 
 def _read_access(connection: Connection, table: Table) -> bool | None:
     """Return whether the database role may use `table`, or None if the table does not exist. Only True is cached."""
-    if not connection.info.get(table.name):
-        connection.info.update(get_dialect(connection).read_access(connection))
-    access: bool | None = connection.info[table.name]
-    return access
+    return (
+        connection.info.get(table.name)
+        or get_dialect(connection).read_access(connection)[table.name]
+    )
 
 
 def _build_access_error(need: str, table: Table) -> Unsuitable:

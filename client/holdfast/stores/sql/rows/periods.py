@@ -12,8 +12,6 @@ from typing import TYPE_CHECKING
 import msgspec
 from sqlalchemy import select
 
-from holdfast.protocol.record_calls import build_periods_view
-from holdfast.protocol.views import PeriodsView
 from holdfast.stores.base import convert_table_refusal
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.losses import markers
@@ -45,15 +43,15 @@ def _decode(periods: str) -> Periods:
     return msgspec.json.decode(periods, type=dict[str, VerificationPeriod])
 
 
-def list_periods(connection: Connection) -> PeriodsView:
-    """Return the current verification periods, which mark the key prefixes whose `once` records may have been lost."""
+def read_periods(connection: Connection) -> tuple[Periods, int]:
+    """Return the stored verification periods, and the database's time."""
     stored, now = connection.execute(select(STORED_PERIODS, now_ms())).one()
-    return build_periods_view(decode_periods(connection, stored), now)
+    return decode_periods(connection, stored), now
 
 
 def require_checked_store(connection: Connection) -> None:
     """Raise `LossSuspected` if the tables may have been restored or emptied since this client last checked for lost data."""
-    decode_periods(connection, connection.execute(select(STORED_PERIODS)).scalar_one())
+    read_periods(connection)
 
 
 def set_verification(connection: Connection, operation: SetVerification) -> None:

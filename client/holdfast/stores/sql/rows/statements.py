@@ -19,7 +19,6 @@ from sqlalchemy import (
 )
 
 from holdfast.stores.sql.schema.tables import (
-    ADDED_TABLES,
     generations,
     locks,
     now_ms,
@@ -40,7 +39,6 @@ NEVER_HELD: Final = "never"
 FLAG_SEPARATOR: Final = "!"
 """The separator before each flag of an ended hold in the `session` column. Session ids cannot contain it."""
 FAILED_FLAG: Final = f"{FLAG_SEPARATOR}failed"
-ADDED_TABLE_NAMES: Final = tuple(each.name for each in ADDED_TABLES)
 RECORD_VALUES: Final = tuple(each.name for each in records.c if not each.primary_key)
 
 

@@ -9,6 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from sqlalchemy import inspect, select
@@ -20,28 +21,22 @@ from holdfast.stores.sql.schema.namespaces import DDL_DENIED, get_schema
 from holdfast.stores.sql.schema.tables import ADDED_TABLES, TABLES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Iterator
 
     from sqlalchemy import Connection
 
 log = logging.getLogger("holdfast")
 
 
-def prepare_tables(
-    connection: Connection,
-    complete: Callable[[Connection, frozenset[str], frozenset[str]], None] | None = None,
-) -> tuple[bool, frozenset[str]]:
+def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
     """Create the missing tables and sequences. Return whether the store is new, and the names of the objects created.
 
-    `complete` is called with the names of the objects that existed and of those created. Empty tables that a database owner
-    created in advance with `holdfast sql-schema` are also returned as created.
+    Empty tables that a database owner created in advance with `holdfast sql-schema` are also returned as created.
     """
     before = list_objects(connection)
     is_new = tables.prepare_database(connection)
     create_records_table(connection)
     created = list_objects(connection) - before
-    if complete is not None:
-        complete(connection, before, created)
     if is_new and tables.store.name in before:
         others = (table for table in TABLES if table.name in before and table is not tables.store)
         if not any(connection.execute(select(table).limit(1)).first() for table in others):
@@ -52,15 +47,21 @@ def prepare_tables(
 def create_records_table(connection: Connection) -> None:
     """Create `holdfast_records` and `holdfast_generations`, if they are missing and the database role may create tables."""
     for table in ADDED_TABLES:
-        if inspect(connection).has_table(table.name, get_schema(connection)):
-            continue
-        try:
-            with connection.begin_nested():
+        if not inspect(connection).has_table(table.name, get_schema(connection)):
+            with tolerate_denial(connection, table.name, "the calls that need it fail"):
                 table.create(connection)
-        except DBAPIError as error:
-            if get_sqlstate(error) not in DDL_DENIED:
-                raise
-            log.info("cannot create %s, so the calls that need it fail: %s", table.name, error.orig)
+
+
+@contextmanager
+def tolerate_denial(connection: Connection, name: str, consequence: str) -> Iterator[None]:
+    """Run the block, which creates the object `name`, in a savepoint. If the role may not do that, only log the `consequence`."""
+    try:
+        with connection.begin_nested():
+            yield
+    except DBAPIError as error:
+        if get_sqlstate(error) not in DDL_DENIED:
+            raise
+        log.info("cannot create %s, so %s: %s", name, consequence, error.orig)
 
 
 def list_objects(connection: Connection) -> frozenset[str]:

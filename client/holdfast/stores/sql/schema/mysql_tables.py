@@ -5,8 +5,9 @@ kept in the database, by steps that any number of clients may run at once or rep
 
 * `holdfast_records` has a sentinel row under the empty key, which no user can have. The row is deleted before any other table is
   created, and is written again only by the transaction that checks for lost data.
-* The empty procedure `holdfast_origin` outlasts DROP TABLE, and is in no dump without `--routines`. It is created after the row of
-  `holdfast_store`. If that row has to be inserted while the procedure exists, its `number` says that there was a store before.
+* The row of `holdfast_store` is inserted before the last table, `holdfast_tokens`, is created. If that table exists first, or the
+  procedure `holdfast_origin` of release 0.3.0 does, the row's `number` says that there was a store before.
+* Without that procedure, dropping all tables leaves no trace. So every new store starts with a verification period.
 
 A restore drops and creates one table after the other, and aborts if a client has created one in between. So a client repairs a
 store only after it has stayed incomplete for a while.
@@ -14,16 +15,13 @@ store only after it has stayed incomplete for a while.
 
 from __future__ import annotations
 
-import logging
 import time
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
-from sqlalchemy.exc import DBAPIError
 
 from holdfast.errors import Unsuitable
 from holdfast.stores.base import overloaded_refusal
-from holdfast.stores.sql.connections.driver_errors import describe_driver_error
 from holdfast.stores.sql.losses.markers import MARKER_ROW, is_reserved_row
 from holdfast.stores.sql.schema import ddl, tables
 from holdfast.stores.sql.schema.mysql_types import TABLE_OPTIONS
@@ -32,9 +30,7 @@ from holdfast.stores.sql.schema.tables import ORIGIN, VERSION, records, requests
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from sqlalchemy import Connection
-
-log = logging.getLogger("holdfast")
+    from sqlalchemy import Connection, Row
 
 POLL_SECONDS: Final = 0.05
 POLLS_BEFORE_REPAIR: Final = 30
@@ -65,109 +61,100 @@ _ADDITIONS: Final = {
 _IS_OURS: Final = "table_schema = DATABASE() AND table_name IN ({})".format(
     ", ".join(f"'{each.name}'" for each in TABLES)
 )
-_HAS_ORIGIN: Final = (
-    "EXISTS (SELECT 1 FROM information_schema.routines"  # noqa: S608 - constants
-    f" WHERE routine_schema = DATABASE() AND routine_name = '{ORIGIN}')"
+_OBJECTS: Final = (
+    f"SELECT table_name AS name FROM information_schema.tables WHERE {_IS_OURS} UNION ALL SELECT routine_name"  # noqa: S608 - constants
+    f" FROM information_schema.routines WHERE routine_schema = DATABASE() AND routine_name = '{ORIGIN}'"
 )
-_ENGINES: Final = f"SELECT table_name, engine FROM information_schema.tables WHERE {_IS_OURS}"  # noqa: S608 - constants
+_TABLES: Final = (
+    "SELECT table_name AS name, engine AS engine, UNIX_TIMESTAMP(create_time) AS created,"  # noqa: S608 - constants
+    f" coalesce(UNIX_TIMESTAMP(update_time), 0) AS written FROM information_schema.tables WHERE {_IS_OURS}"
+    " AND engine IS NOT NULL"  # MariaDB lists a table that is just being dropped, without details
+)
 _COLUMNS: Final = f"SELECT table_name, column_name, data_type, column_key FROM information_schema.columns WHERE {_IS_OURS}"  # noqa: S608 - constants
 _DELETE_SENTINEL: Final = (
     f"DELETE FROM {records.name} WHERE `key` = ''"  # noqa: S608 - constants
     f" AND (SELECT count(*) FROM information_schema.tables WHERE {_IS_OURS}) < {len(TABLES)}"
 )
 _INSERT_STORE_ROW: Final = (
-    f"INSERT INTO {store.name} (id, version, token, number, swept_ms)"  # noqa: S608 - constants
-    f" VALUES (1, {VERSION}, 0, {_HAS_ORIGIN}, 0) ON DUPLICATE KEY UPDATE id = id"
+    f"INSERT INTO {store.name} (id, version, token, number, swept_ms) VALUES (1, {VERSION}, 0,"  # noqa: S608 - constants
+    f" EXISTS (SELECT 1 FROM ({_OBJECTS}) AS found WHERE name IN ('{token_rows.name}', '{ORIGIN}')), 0)"
+    " ON DUPLICATE KEY UPDATE id = id"
 )
-_CREATE_ORIGIN: Final = f"CREATE PROCEDURE {{}}{ORIGIN}() SQL SECURITY INVOKER DO 0"
 
 
 def _list_creation_steps(present: Collection[str]) -> list[str]:
     """Return the statements that create the tables that are not `present`, and the row of `holdfast_store`."""
     steps = []
     for table in TABLES:
+        if table is token_rows:
+            steps += [_INSERT_STORE_ROW, "COMMIT"]
         if table.name not in present:
             steps.append(ddl.build_mysql_table(table, *_ADDITIONS.get(table.name, ())))
         if table is records and len(present) < len(TABLES):
             steps.append(_DELETE_SENTINEL)
-    return [*steps, _INSERT_STORE_ROW, "COMMIT"]
+    return steps
 
 
 def build_mysql_script(accounts: Sequence[str]) -> str:
     """Return the SQL that creates the store's tables in the current database, and grants `accounts` their use."""
     privileges = {("TABLE", each.name): "SELECT, INSERT, UPDATE, DELETE" for each in TABLES}
-    privileges["PROCEDURE", ORIGIN] = "EXECUTE"  # or the account could not see that it exists
     grants = [each for account in accounts for each in ddl.build_mysql_grants(privileges, account)]
-    steps = [*_list_creation_steps(()), _CREATE_ORIGIN.format("IF NOT EXISTS "), *grants]
-    return "".join(f"{each};\n" for each in steps)
+    return "".join(f"{each};\n" for each in (*_list_creation_steps(()), *grants))
 
 
-def has_any_object(connection: Connection) -> bool:
-    """Return whether any of the tables exists, or the procedure that is left after dropping them."""
-    return bool(connection.exec_driver_sql(_ENGINES).first() or _has_origin(connection))
+def list_objects(connection: Connection) -> frozenset[str]:
+    """Return the names of the tables that exist, and that of the procedure `holdfast_origin` if the account can see it."""
+    return frozenset(connection.exec_driver_sql(_OBJECTS).scalars())
 
 
-def _has_origin(connection: Connection) -> bool:
-    return bool(connection.exec_driver_sql(f"SELECT {_HAS_ORIGIN}").scalar())
+def describe_tables(connection: Connection) -> dict[str, Row[Any]]:
+    """Return each table's `engine`, and `created` and `written` in Unix seconds. Without a write since it was opened, that is 0."""
+    connection.exec_driver_sql("/*!80000 SET information_schema_stats_expiry = 0 */")  # not MariaDB
+    return {each.name: each for each in connection.exec_driver_sql(_TABLES)}
 
 
 def are_tables_ready(connection: Connection) -> bool:
     """Return whether all tables exist with the current schema version. Raise `Unsuitable` if one is not safe to use."""
     present, version = _read_state(connection)
-    return len(present) == len(TABLES) and version == VERSION
+    return len(present) == len(TABLES) and version is not None
 
 
 def _read_state(connection: Connection) -> tuple[set[str], int | None]:
     """Return the names of the tables that exist, and the version in `holdfast_store` if it has its row."""
     present = _list_safe_tables(connection)
-    return present, connection.scalar(sa.select(store.c.version)) if store.name in present else None
+    return present, tables.read_version(connection) if store.name in present else None
 
 
-def prepare_tables(connection: Connection) -> bool:
-    """Create and commit what is missing. Then lock the row of `holdfast_store`, and return whether the store has no marker."""
+def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
+    """Create and commit what is missing. Then lock the row of `holdfast_store`, and return whether the store has no marker.
+
+    No created table is named, because the missing sentinel row tells every client of the loss.
+    """
     present, version = state = _read_state(connection)
-    if (len(present) < len(TABLES) or version is None) and (present or _has_origin(connection)):
-        for _ in range(POLLS_BEFORE_REPAIR):
+    if len(present) < len(TABLES) or version is None:
+        for _ in range(POLLS_BEFORE_REPAIR if list_objects(connection) else 0):
             # Otherwise the restore would wait to drop the table that was read.
             connection.exec_driver_sql("COMMIT")
             time.sleep(POLL_SECONDS)
             if _read_state(connection) != state:
                 raise overloaded_refusal("the lock tables are being created or restored")
-    for step in _list_creation_steps(present):
-        connection.exec_driver_sql(step)
-    if not _has_origin(connection):
-        _create_origin(connection)
-    tables.require_version(
-        connection.execute(sa.select(store.c.version).with_for_update()).scalar_one()
-    )
+        for step in _list_creation_steps(present):
+            connection.exec_driver_sql(step)
+    connection.execute(sa.select(store.c.id).with_for_update()).one()
     marker = sa.select(requests.c.request_id).where(is_reserved_row(requests, MARKER_ROW))
-    return connection.scalar(marker) is None
-
-
-def _create_origin(connection: Connection) -> None:
-    try:
-        connection.exec_driver_sql(_CREATE_ORIGIN.format(""))
-    except DBAPIError as error:
-        if error.connection_invalidated:
-            raise
-        # The account may lack the privilege, or another client was faster.
-        log.info(
-            "did not create %s, which shows a loss of all tables: %s",
-            ORIGIN,
-            describe_driver_error(error),
-        )
+    return connection.scalar(marker) is None, frozenset()
 
 
 def _list_safe_tables(connection: Connection) -> set[str]:
     """Return the names of the tables that exist. Raise `Unsuitable` if one lacks transactions or an exact primary key."""
-    engines = {row[0]: row[1] for row in connection.exec_driver_sql(_ENGINES)}
+    described = describe_tables(connection)
     keys: dict[str, dict[str, str]] = {}
     for name, column, kind, index in connection.exec_driver_sql(_COLUMNS):
         keys.setdefault(name, {}).update({column: kind} if index == "PRI" else {})
     # A table may be created or dropped between the two queries.
-    present = engines.keys() & keys.keys()
+    present = described.keys() & keys.keys()
     for table in (each for each in TABLES if each.name in present):
-        if (engine := engines[table.name]) != "InnoDB":
+        if (engine := described[table.name].engine) != "InnoDB":
             raise Unsuitable(
                 f"the table {table.name} uses the storage engine {engine}, but locks need InnoDB's transactions; run "
                 f"`ALTER TABLE {table.name} ENGINE=InnoDB`"

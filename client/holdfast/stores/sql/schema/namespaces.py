@@ -141,14 +141,17 @@ def qualify_name(connection: Connection, name: str) -> str:
     return name if schema is None else f"{quote(schema)}.{name}"
 
 
-def choose_schema(
-    connection: Connection, tables: TableSet, named: str | None, earlier: Placement | None = None
-) -> Placement:
+def choose_schema(connection: Connection, tables: TableSet, named: str | None) -> Placement:
     """Choose the schema of `tables`, and lock out other clients that may create them until the transaction ends."""
-    connection.execute(sa.select(sa.func.pg_advisory_xact_lock(CREATION_LOCK)))
-    placement = find_placement(connection, tables, named, earlier)
+    lock_creation(connection)
+    placement = find_placement(connection, tables, named, None)
     placement.log_warning()
     return placement
+
+
+def lock_creation(connection: Connection) -> None:
+    """Take the advisory lock for table creation."""
+    connection.execute(sa.select(sa.func.pg_advisory_xact_lock(CREATION_LOCK)))
 
 
 def lock_or_await_creator(connection: Connection) -> bool:
@@ -213,12 +216,6 @@ def find_schemas(connection: Connection, markers: Mapping[str, Collection[str]])
         if set(markers[table]) <= set(columns):
             found[schema] = found.get(schema, False) or is_usable
     return found
-
-
-def has_any_object(connection: Connection, tables: TableSet, named: str | None) -> bool:
-    """Return whether the tables, or sequences or domains left over from them, exist in the schema `named` (None: in any schema)."""
-    schemas = find_schemas(connection, tables.markers).keys() | _find_remains(connection, tables)
-    return bool(schemas) if named is None else named in schemas
 
 
 def _find_remains(connection: Connection, tables: TableSet) -> set[str]:

@@ -2,6 +2,10 @@
 
 Invariant: a table that is added, or made again after it was dropped, gets the grants of the tables beside it. Otherwise only the
 role that created it could go on working.
+
+The "origin" is a domain that stores the oid of the first `holdfast_store` table. It survives when tables and sequences are dropped,
+and is included in a schema-only dump. So it distinguishes recreated empty tables from a new store. No database object depends on
+the domain, it never changes, and every role can read it.
 """
 
 from __future__ import annotations
@@ -9,16 +13,17 @@ from __future__ import annotations
 import shlex
 from typing import TYPE_CHECKING, Final
 
-from sqlalchemy import select, text
+from sqlalchemy import text
 
 from holdfast.errors import Unsuitable
 from holdfast.stores.sql.connections import poolers
 from holdfast.stores.sql.connections.deadlines import DEADLINE_OPTION
-from holdfast.stores.sql.losses import origin
+from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION
 from holdfast.stores.sql.schema import ddl, migration, tables
 from holdfast.stores.sql.schema.namespaces import get_schema, qualify_name, quote
 from holdfast.stores.sql.schema.tables import (
     ADDED_TABLES,
+    ORIGIN,
     SEQUENCES,
     TABLES,
     due_index,
@@ -37,6 +42,7 @@ due_index.dialect_kwargs["postgresql_where"] = tables.IS_IN_DUE_INDEX
 INDEX_BUILD_SECONDS: Final = 3_600
 """The time limit for building an index, which includes waiting for the transactions that are older than the build."""
 
+_VERBATIM: Final = {"no_parameters": True}
 _IS_INDEX_VALID: Final = text(
     "SELECT indisvalid FROM pg_catalog.pg_index WHERE indexrelid = to_regclass(:name)"
 )
@@ -51,7 +57,7 @@ _GRANTS: Final = text(
 )
 _ACCESS: Final = text(
     "SELECT added, bool_and(has_table_privilege(to_regclass(:prefix || added), privilege))"
-    " FROM unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS privilege,"
+    " FROM unnest(CAST(:needed AS text[])) AS privilege,"
     " unnest(CAST(:added AS text[])) AS added GROUP BY added"
 ).bindparams(added=[table.name for table in ADDED_TABLES])
 _UNIQUE_KEYS: Final = text(
@@ -62,29 +68,30 @@ _UNIQUE_KEYS: Final = text(
 ).bindparams(names=[table.name for table in TABLES])
 
 
-def complete_tables(
-    connection: Connection, before: frozenset[str], created: frozenset[str]
-) -> None:
-    """Check the primary keys, create the origin, and give the objects just `created` the grants of those that existed `before`."""
+def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
+    """Run `migration.prepare_tables`, check the primary keys, create the origin, and give new objects the grants of the others."""
+    before = migration.list_objects(connection)
+    found = migration.prepare_tables(connection)
     if (where := get_schema(connection)) is not None:
         _require_primary_keys(connection, where)
-        origin.create(connection, where)
+        with migration.tolerate_denial(connection, ORIGIN, "a loss of all tables may go unnoticed"):
+            connection.exec_driver_sql(_build_origin(where), execution_options=_VERBATIM)
     if survivors := [table for table in TABLES if table.name in before]:
         model = locks if locks.name in before else survivors[0]
-        for name in sorted(created):
+        for name in sorted(migration.list_objects(connection) - before):
             _copy_grants(connection, model, name)
+    return found
 
 
 def are_tables_ready(connection: Connection) -> bool:
     """Return whether all PostgreSQL tables and sequences exist, with their primary keys and the current schema version."""
     if len(migration.list_objects(connection)) < len(tables.TABLE_SET.privileges):
         return False
-    is_current = connection.scalar(select(tables.store.c.version)) == tables.VERSION
-    return is_current and not _list_tables_without_key(connection)
+    return tables.read_version(connection) is not None and not _list_tables_without_key(connection)
 
 
 def _list_tables_without_key(connection: Connection) -> list[Table]:
-    rows = connection.execute(_UNIQUE_KEYS, {"prefix": _build_prefix(connection)})
+    rows = connection.execute(_UNIQUE_KEYS, {"prefix": qualify_name(connection, "")})
     keys: dict[str, list[set[str]]] = {}
     for name, columns in rows:
         keys.setdefault(name, []).append(set(columns))
@@ -115,7 +122,7 @@ def has_due_index(connection: Connection) -> bool:
 
 def add_due_index(connection: Connection) -> str | None:
     """Build `holdfast_records_due` while others write, in place of one whose build has failed. Return the remedy if not allowed."""
-    options = {DEADLINE_OPTION: INDEX_BUILD_SECONDS, "no_parameters": True}
+    options = {DEADLINE_OPTION: INDEX_BUILD_SECONDS, **_VERBATIM}
     connection.execution_options(isolation_level="AUTOCOMMIT", **options)
     table, columns = qualify_name(connection, records.name), ", ".join(due_index.columns.keys())
     dropping = f"DROP INDEX CONCURRENTLY IF EXISTS {qualify_name(connection, str(due_index.name))}"
@@ -134,30 +141,41 @@ def add_due_index(connection: Connection) -> str | None:
 
 def build_creation_script(where: str, roles: Sequence[str]) -> str:
     """Return the SQL that creates the store's tables in the PostgreSQL schema `where`, and grants `roles` their use."""
-    further = [origin.build_creation(where)]
+    further = [_build_origin(where)]
     return ddl.build_script(
         tables.TABLE_SET, where, roles, tables=TABLES, sequences=SEQUENCES, further=further
     )
 
 
+def _build_origin(schema: str) -> str:
+    """Return SQL that creates the domain `holdfast_origin` if missing. It gets the same owner as the tables, so restores work."""
+    table = f"{quote(schema)}.{tables.store.name}".replace("'", "''")
+    return f"""\
+        DO $holdfast$ DECLARE first record; BEGIN
+            SELECT oid, relnamespace, relowner INTO first FROM pg_catalog.pg_class WHERE oid = to_regclass('{table}');
+            IF NOT EXISTS (SELECT FROM pg_catalog.pg_type WHERE typnamespace = first.relnamespace AND typname = '{ORIGIN}')
+                AND pg_has_role(first.relowner, 'USAGE') AND has_schema_privilege(first.relnamespace, 'CREATE')
+                AND (has_schema_privilege(first.relowner, first.relnamespace, 'CREATE') OR current_setting('is_superuser') = 'on')
+            THEN
+                EXECUTE concat('CREATE DOMAIN ', first.relnamespace::regnamespace, '.{ORIGIN} AS bigint DEFAULT ', first.oid);
+                EXECUTE concat('ALTER DOMAIN ', first.relnamespace::regnamespace, '.{ORIGIN} OWNER TO ', first.relowner::regrole);
+            END IF;
+        END $holdfast$"""  # noqa: S608 - the name is escaped
+
+
 def _copy_grants(connection: Connection, model: Table, name: str) -> None:
     """Copy every role's privileges from the table `model` to the new table or sequence `name`, translating them for a sequence."""
-    prefix = _build_prefix(connection)
+    prefix = qualify_name(connection, "")
     is_sequence = any(name == each.name for each in SEQUENCES)
     counterparts = {"INSERT": "USAGE", "DELETE": "USAGE"} if is_sequence else {}
     for privilege, role in connection.execute(_GRANTS, {"model": prefix + model.name}).all():
-        connection.exec_driver_sql(
-            f"GRANT {counterparts.get(privilege, privilege)} ON {prefix}{name} TO {role}",
-            execution_options={"no_parameters": True},
-        )
-
-
-def _build_prefix(connection: Connection) -> str:
-    where = get_schema(connection)
-    return "" if where is None else f"{quote(where)}."
+        grant = f"GRANT {counterparts.get(privilege, privilege)} ON {prefix}{name} TO {role}"
+        connection.exec_driver_sql(grant, execution_options=_VERBATIM)
 
 
 def read_access(connection: Connection) -> dict[str, bool | None]:
     """Return, by table name, whether the role may use `holdfast_records` and `holdfast_generations`; None means missing."""
-    rows = connection.execute(_ACCESS, {"prefix": _build_prefix(connection)})
+    is_reading = connection.get_execution_options().get(READ_ONLY_OPTION)
+    needed = ["SELECT"] if is_reading else ["SELECT", "INSERT", "UPDATE", "DELETE"]
+    rows = connection.execute(_ACCESS, {"prefix": qualify_name(connection, ""), "needed": needed})
     return {row[0]: row[1] for row in rows}

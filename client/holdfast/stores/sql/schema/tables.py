@@ -173,7 +173,7 @@ ADDED_TABLES: Final = (records, generations)
 TABLES: Final = (*metadata.sorted_tables, *ADDED_TABLES)
 SEQUENCES: Final = (tokens, numbers)
 ORIGIN: Final = "holdfast_origin"
-"""The name of the domain that `origin.py` describes."""
+"""The name of the domain that `postgres_tables.py` describes, and of the procedure that `mysql_tables.py` does."""
 
 TABLE_SET: Final = TableSet(
     title="lock tables",
@@ -211,21 +211,20 @@ def _now_sqlite(element: object, compiler: object, **options: Any) -> str:
 def prepare_database(connection: Connection) -> bool:
     """Create missing tables, and return whether the store is new. Tables of another schema version raise `Refusal`."""
     metadata.create_all(connection)
-    found = connection.execute(sa.select(store.c.version)).first()
-    if found is None:
+    if is_new := read_version(connection) is None:
         row = {"id": 1, "version": VERSION, "token": 0, "number": 0, "swept_ms": 0}
         connection.execute(sa.insert(store).values(row))
-    else:
-        require_version(found.version)
-    return found is None
+    return is_new
 
 
-def require_version(version: int) -> None:
-    """Raise `Refusal` unless `version` is the schema version of this library."""
-    if version != VERSION:
+def read_version(connection: Connection) -> int | None:
+    """Return the schema version, or None if `holdfast_store` is empty. Raise `Refusal` for a version of another library."""
+    version: int | None = connection.scalar(sa.select(store.c.version))
+    if version not in (None, VERSION):
         raise Refusal(
             Code.CONFLICT,
             f"the store's tables have schema version {version}, but this library supports version {VERSION}; use "
             "a matching Holdfast release",
             field="version",
         )
+    return version
