@@ -158,6 +158,14 @@ async def detect_holdfast_version(url: str) -> str | None:
     return found[1] if found else None
 
 
+def pack_command(connection: Any, command: tuple[object, ...]) -> list[bytes]:
+    """Encode a command of strings and integers for `send_packed_command`, with far fewer calls than redis-py makes."""
+    encoding, errors = connection.encoder.encoding, connection.encoder.encoding_errors
+    parts = [str(each).encode(encoding, errors) for each in command]
+    body = b"".join([b"$%d\r\n%b\r\n" % (len(each), each) for each in parts])
+    return [b"*%d\r\n%b" % (len(parts), body)]
+
+
 def unreachable_error(shown: str, error: Exception) -> NotSent:
     """Build the `NotSent` error for a failed connection. A rejected certificate makes the error permanent."""
     causes: list[BaseException] = [error]

@@ -22,7 +22,7 @@ from redis.exceptions import NoScriptError, RedisError
 from holdfast.connection.transport import NotSent
 from holdfast.runtime.functions import package_of
 from holdfast.runtime.signals import is_from_signal_handler
-from holdfast.stores.redis.connections import classify_script_error, default_settings
+from holdfast.stores.redis.connections import classify_script_error, default_settings, pack_command
 
 if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
@@ -61,7 +61,7 @@ class DirectConnections:
             if now > used_at + IDLE_SECONDS_MAX or connection.can_read():
                 return NotSent("the connection is stale")
             is_sent = True
-            connection.send_packed_command([_pack(command, connection.encoder.encoding)], False)
+            connection.send_packed_command(pack_command(connection, command), False)
             response = connection.read_response()
         except (RedisError, OSError) as error:
             _raise_if_from_signal_handler(error)
@@ -113,12 +113,6 @@ class DirectConnections:
     def _close(self, connection: Any) -> None:
         self._open.discard(connection)
         connection.disconnect()
-
-
-def _pack(command: tuple[object, ...], encoding: str) -> bytes:
-    """Encode a command of strings and integers, three times as fast as redis-py does."""
-    parts = [str(each).encode(encoding) for each in command]
-    return b"*%d\r\n%b" % (len(parts), b"".join([b"$%d\r\n%b\r\n" % (len(x), x) for x in parts]))
 
 
 def _raise_if_from_signal_handler(error: BaseException) -> None:

@@ -38,6 +38,7 @@ from holdfast.stores.redis.connections import (
     create_pool,
     detect_holdfast_version,
     get_connection,
+    pack_command,
     parse_first_write_error,
     unreachable_error,
 )
@@ -311,7 +312,8 @@ class RedisStore:
     ) -> str:
         try:
             try:
-                await connection.send_command("EVALSHA", _SHA[script], 1, PREFIX, *arguments)
+                command = "EVALSHA", _SHA[script], 1, PREFIX, *arguments
+                await connection.send_packed_command(pack_command(connection, command))
                 return str(await connection.read_response())
             except NoScriptError:  # nothing ran
                 await connection.send_command("EVAL", SCRIPTS[script], 1, PREFIX, *arguments)
