@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 from urllib.parse import urlsplit
 
@@ -16,6 +17,7 @@ HOLD_SECONDS: Final = 0.001
 POLL_SECONDS: Final = 0.01
 WAIT_SECONDS: Final = 60
 TTL_SECONDS: Final = 10
+MYSQL_DEADLOCK: Final = 1213
 
 
 def build_cycle(
@@ -57,15 +59,22 @@ def connect_plain(url: str, *, is_hot: bool = False) -> Callable[[str], float]:
         return build_cycle(take, lambda key: held.pop(key).release(), is_hot)
     cursor, insert, delete = _connect_sql(url)
 
-    def insert_row(key: str) -> bool:
+    def repeat_until_done(statement: str, key: str) -> bool:
         for _ in range(int(WAIT_SECONDS / POLL_SECONDS)):
-            cursor.execute(insert, (key,))
+            try:
+                cursor.execute(statement, (key,))
+            except cursor.connection.OperationalError as error:
+                if error.args[0] != MYSQL_DEADLOCK:
+                    raise
+                continue
             if cursor.rowcount:
                 return True
             time.sleep(POLL_SECONDS)
         return False
 
-    return build_cycle(insert_row, lambda key: cursor.execute(delete, (key,)), is_hot)
+    return build_cycle(
+        partial(repeat_until_done, insert), partial(repeat_until_done, delete), is_hot
+    )
 
 
 def create_plain_table(url: str) -> None:
