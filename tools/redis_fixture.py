@@ -22,8 +22,7 @@ import redis
 
 from holdfast import wire
 from holdfast.runtime.clock import BootClock
-from holdfast.stores.redis.store import RedisStore
-from holdfast.stores.transport import StoreTransport
+from holdfast.stores.address import create_store_transport, parse_store_address
 from holdfast_jepsen.raw_calls import raw_call
 from holdfast_jepsen.servers.redis import RedisServer
 
@@ -34,8 +33,7 @@ KEEPER, WAITER, MORTAL, CLOSED = ("a" * 32, "b" * 32, "c" * 32, "d" * 32)
 
 async def written(url: str) -> dict[str, Any]:
     """Use the store in every way that leaves something behind, and return what it has answered."""
-    clock = BootClock()
-    transport = StoreTransport(RedisStore(url, url, clock, lambda: 0.5), clock)
+    transport = create_store_transport(parse_store_address(url), BootClock(), lambda: 0.5)
     told: dict[str, Any] = {}
 
     async def ask(path: str, note: str = "", **body: Any) -> dict[str, Any]:

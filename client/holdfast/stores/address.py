@@ -350,8 +350,7 @@ def create_store_transport(
     if store == "redis":
         from holdfast.stores.redis.store import RedisStore
 
-        redis = RedisStore(address.url, address.shown, clock, draw, fence_floor=address.fence_floor)
-        return StoreTransport(redis, clock)
+        return StoreTransport(RedisStore(address, clock, draw), clock)
     from holdfast.stores.sql.store import SqlStore
 
     return StoreTransport(SqlStore(address, clock, draw), clock)

@@ -1,4 +1,4 @@
-"""The interface of the SQL and Redis stores: calls, results and errors.
+"""The requests, results and errors of the SQL and Redis stores, whose calls `transport.Store` lists.
 
 Contract:
 * A call returns, or raises `Refusal` (rejected), `NotSent` (certainly had no effect) or `NoResponse` (may have taken effect).
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 from msgspec import UNSET
@@ -18,21 +18,13 @@ from msgspec import UNSET
 from holdfast.protocol.views import HolderView, QueuedView, build_closed_key_view
 from holdfast.table.outcomes import Granted
 from holdfast.table.rules import refusals
-from holdfast.wire import Code, Due
+from holdfast.wire import Code
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from holdfast.protocol.record_calls import RecordsQuery
-    from holdfast.protocol.views import LockState, PeriodsView, RecordPageView
     from holdfast.table.operations import (
         Attempt,
-        ImportRecords,
-        MarkAttempt,
-        ReleaseOutcome,
-        SetVerification,
     )
-    from holdfast.table.outcomes import ClosedBy, ClosedView, Ended, Imported, Previous, Refused
+    from holdfast.table.outcomes import Ended, Previous, Refused
 
 REQUESTS_REMEMBERED_MAX: Final = 10_000
 """The maximum number of unacknowledged outcomes per session. A client opens a new session long before reaching it."""
@@ -147,13 +139,6 @@ class DoneResult:
 
 
 @dataclass(frozen=True, slots=True)
-class Resolution:
-    """The outcome of an operator's successful `resolve` call. `result_before` is the key's previously stored result, if any."""
-
-    result_before: str | None
-
-
-@dataclass(frozen=True, slots=True)
 class StoreAcquireRequest:
     """An acquire request to a SQL or Redis store."""
 
@@ -201,111 +186,6 @@ def build_queued_view(session: str, owner: str | None, keys: list[str], left_ms:
     """Describe a waiting acquire for a response. SQL and Redis stores do not record the task name or the time of arrival."""
     reference, left_ms = session_ref(session), max(0, int(left_ms))
     return QueuedView(reference, owner, None, keys, "exclusive", None, UNSET, left_ms)
-
-
-class Store(Protocol):
-    """The session and lock operations that every SQL or Redis backend implements.
-
-    Each call takes effect at most once, and may raise `Refusal`, `NotSent` or `NoResponse`.
-    """
-
-    name: str
-
-    async def open_session(self, session: str, ttl_ms: int, owner: str | None) -> int:
-        """Open a session, idempotently, and return the milliseconds left of its lease.
-
-        Reusing an id with another TTL gives `conflict`; reusing an ended id gives `session_expired`.
-        """
-        ...
-
-    async def renew_session(self, session: str) -> int:
-        """Restart the lease of a session and return the milliseconds left."""
-        ...
-
-    async def close_session(self, session: str) -> list[int]:
-        """Close a session, idempotently, and return the tokens that were released."""
-        ...
-
-    async def acquire(self, request: StoreAcquireRequest) -> Granted:
-        """Acquire keys, waiting up to `wait_ms`. A retry takes over the wait or gets the original outcome."""
-        ...
-
-    async def release(
-        self,
-        session: str,
-        token: int,
-        outcome: ReleaseOutcome | None = None,
-        error: str | None = None,
-    ) -> None:
-        """Release a hold, idempotently, recording the outcome of its work and the class of its error if given."""
-        ...
-
-    async def cancel_acquire(self, session: str, request_id: int) -> int | None:
-        """Cancel an acquire, even one that has not yet arrived, and return the token if a hold was released."""
-        ...
-
-    async def read_lock(self, key: str) -> LockState:
-        """Return the holder and waiters of one key."""
-        ...
-
-    async def list_locks(self, prefix: str, after: str | None, limit: int) -> list[LockState]:
-        """Return up to `limit` keys that are held or waited for, sorted by key."""
-        ...
-
-    async def read_clock_ms(self) -> int:
-        """Return the store's clock in milliseconds. This also serves as a health check."""
-        ...
-
-    async def aclose(self) -> None:
-        """Close the store's connections and threads."""
-        ...
-
-
-@runtime_checkable
-class OnceResultStore(Protocol):
-    """The additional operations of a store that supports `once`, such as storing results and exporting or importing records."""
-
-    async def mark_attempt(self, operation: MarkAttempt) -> None:
-        """Record the progress of a running `once` attempt: `lookup`, `body`, `pending` or `not_done`. Idempotent."""
-        ...
-
-    async def complete_hold(
-        self, session: str, token: int, done: DoneResult, keys: Sequence[str] | None
-    ) -> int:
-        """End a hold and close `keys` (default: the attempt's key, or else all). Return the retention left. Idempotent."""
-        ...
-
-    async def resolve_closed_key(
-        self, key: str, token: int, done: DoneResult | None, new_idempotency_key: bool = False
-    ) -> Resolution | None:
-        """Reopen an in-doubt or done key, or store `done` as its result. Return None if `token` matches nothing to resolve."""
-        ...
-
-    async def list_closed_keys(
-        self, prefix: str, by: ClosedBy | Due | None, after: str | None, limit: int
-    ) -> tuple[list[ClosedView], str | None]:
-        """Return up to `limit` closed keys, sorted by key, and the cursor of the next page. A short page need not be the last."""
-        ...
-
-    async def read_session_ages(self, owner_prefix: str) -> dict[str, int]:
-        """Map each owner name that starts with `owner_prefix` to the milliseconds since that owner last renewed a live session."""
-        ...
-
-    async def list_periods(self) -> PeriodsView:
-        """Return the verification periods, which mark the key prefixes whose `once` records may have been lost."""
-        ...
-
-    async def set_verification(self, operation: SetVerification) -> None:
-        """Start or shorten a verification period, which marks a key prefix whose `once` records may have been lost. Idempotent."""
-        ...
-
-    async def read_records(self, query: RecordsQuery) -> RecordPageView:
-        """Return one page of `once` records, for export to another store."""
-        ...
-
-    async def import_records(self, operation: ImportRecords) -> Imported:
-        """Import one batch of `once` records from another store. Importing the same batch again changes no record."""
-        ...
 
 
 def session_ref(session: str) -> str:

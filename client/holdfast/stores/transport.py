@@ -1,39 +1,29 @@
-"""The transport for the SQL and Redis stores, which turns typed requests into calls of `base.Store`.
+"""The transport for the SQL and Redis stores, which turns typed requests into calls of a `Store`.
 
-`holdfast.protocol` validates requests and builds responses. Every store has exclusive locks; a `base.OnceResultStore` also has
+`holdfast.protocol` validates requests and builds responses. Every store has exclusive locks; a SQL store also has
 attempts and done records. Any other request raises `Unsuitable` before the store is contacted.
 """
 
 from __future__ import annotations
 
-import logging
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, cast
 
 import msgspec
 
 from holdfast import wire
 from holdfast.connection.transport import NoResponse, Response
 from holdfast.errors import ClientClosed, Unsuitable
-from holdfast.protocol import bodies, operations, record_calls
+from holdfast.protocol import bodies, operations
 from holdfast.protocol.calls import CALLS_BY_TYPE, WriteCallDefinition, check_field_types
 from holdfast.protocol.operations import is_attempt
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.requests import ListPeriodsBody, SessionAgesBody, StatusBody
-from holdfast.protocol.views import (
-    ClosedPage,
-    LockPage,
-    LockState,
-    SessionAgesView,
-    build_closed_key_view,
-)
+from holdfast.protocol.views import LockPage, LockState
 from holdfast.results.granted import GrantBody
-from holdfast.stores.base import (
-    DoneResult,
-    OnceResultStore,
-    Refusal,
-    Store,
-    StoreAcquireRequest,
-)
+from holdfast.stores.base import Refusal, StoreAcquireRequest
+from holdfast.stores.granted_holds import GrantedHolds
+from holdfast.stores.waiting import WaiterWakeups
 from holdfast.table import outcomes
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.operations import (
@@ -43,7 +33,6 @@ from holdfast.table.operations import (
     Checkpoint,
     CloseSession,
     Complete,
-    CompleteKeys,
     ImportRecords,
     MarkAttempt,
     OpenSession,
@@ -53,28 +42,35 @@ from holdfast.table.operations import (
     ReleaseWithOutcome,
     RenewSession,
     Resolve,
-    ResolveDone,
-    ResolveWithNewIdempotencyKey,
     SetVerification,
     Terms,
 )
-from holdfast.table.outcomes import Completed, Marked, Resolved, VerificationChanged
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from holdfast.protocol.requests import Request
     from holdfast.runtime.clock import Clock
-    from holdfast.stores.granted_holds import GrantedHolds
-
-log = logging.getLogger("holdfast")
+    from holdfast.stores.store_address import StoreAddress
+    from holdfast.table.operations import ReleaseOutcome
+    from holdfast.table.outcomes import Granted
 
 ResponseBody = msgspec.Struct | GrantBody | dict[str, Any]
 
 LIMITS: Final = Limits()
 
 STILL_HELD_MESSAGE: Final = "nothing was recorded, and the lock is still held"
-UNSUPPORTED_CALL_MESSAGE: Final = (
-    "has exclusive locks, but no history, explanations or forced release"
-)
+_RECORD_CALLS: Final[dict[Any, str]] = {
+    MarkAttempt | Complete: STILL_HELD_MESSAGE,
+    Resolve: "there is nothing to resolve",
+    bodies.ListClosedKeysBody: "it has no closed keys to list",
+    SessionAgesBody: "it has no reconcilers",
+    bodies.ReadRecordsBody
+    | ImportRecords
+    | ListPeriodsBody
+    | SetVerification: "it has no records to move or to verify",
+}
+"""The calls that need the records of `once`, and what a store without them reports."""
 RECORD_STORES_HINT: Final = (
     "Use SQLite, PostgreSQL, MySQL, a cluster or memory://; "
     "require='calls=once' checks this when connecting"
@@ -84,18 +80,83 @@ FULL_STORES_HINT: Final = (
 )
 
 
-class ClientStore(Store, Protocol):
-    """A store with the list of holds that its renewals verify. Its callers keep the list up to date."""
+class Store(ABC):
+    """The session and lock operations that every SQL or Redis backend implements.
 
-    granted: GrantedHolds
+    Each call takes effect at most once, and may raise `Refusal`, `NotSent` or `NoResponse`.
+    """
+
+    keeps_records: ClassVar[bool] = False
+    """Whether the store supports `once`, and so implements `run_record_call`."""
+
+    def __init__(self, address: StoreAddress, clock: Clock, draw: Callable[[], float]) -> None:
+        self.name: Final = address.capabilities.store
+        self.granted: Final = GrantedHolds()
+        """The holds that renewals verify. The store's callers keep the list up to date."""
+        self._shown = address.shown
+        self._clock = clock
+        self._draw = draw
+        self._wakes = WaiterWakeups()
+
+    @abstractmethod
+    async def open_session(self, session: str, ttl_ms: int, owner: str | None) -> int:
+        """Open a session, idempotently, and return the milliseconds left of its lease.
+
+        Reusing an id with another TTL gives `conflict`; reusing an ended id gives `session_expired`.
+        """
+
+    @abstractmethod
+    async def renew_session(self, session: str) -> int:
+        """Restart the lease of a session and return the milliseconds left."""
+
+    @abstractmethod
+    async def close_session(self, session: str) -> list[int]:
+        """Close a session, idempotently, and return the tokens that were released."""
+
+    @abstractmethod
+    async def acquire(self, request: StoreAcquireRequest) -> Granted:
+        """Acquire keys, waiting up to `wait_ms`. A retry takes over the wait or gets the original outcome."""
+
+    @abstractmethod
+    async def release(
+        self,
+        session: str,
+        token: int,
+        outcome: ReleaseOutcome | None = None,
+        error: str | None = None,
+    ) -> None:
+        """Release a hold, idempotently, recording the outcome of its work and the class of its error if given."""
+
+    @abstractmethod
+    async def cancel_acquire(self, session: str, request_id: int) -> int | None:
+        """Cancel an acquire, even one that has not yet arrived, and return the token if a hold was released."""
+
+    @abstractmethod
+    async def read_lock(self, key: str) -> LockState:
+        """Return the holder and waiters of one key."""
+
+    @abstractmethod
+    async def list_locks(self, prefix: str, after: str | None, limit: int) -> list[LockState]:
+        """Return up to `limit` keys that are held or waited for, sorted by key."""
+
+    @abstractmethod
+    async def read_clock_ms(self) -> int:
+        """Return the store's clock in milliseconds. This also serves as a health check."""
+
+    @abstractmethod
+    async def aclose(self) -> None:
+        """Close the store's connections and threads."""
+
+    async def run_record_call(self, call: Operation | Request) -> Any:
+        """Run an operation or a read that `_RECORD_CALLS` lists, and return its outcome or view."""
+        raise NotImplementedError
 
 
 class StoreTransport:
     """A transport that executes requests on a SQL or Redis store."""
 
-    def __init__(self, store: ClientStore, clock: Clock) -> None:
+    def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
-        self._records = store if isinstance(store, OnceResultStore) else None
         self.direct_calls = getattr(store, "direct_calls", None)
         self._clock = clock
         self._is_closed = False
@@ -130,19 +191,9 @@ class StoreTransport:
         match request:
             case bodies.ReadLocksBody():
                 return await self._read_locks(request)
-            case bodies.ListClosedKeysBody():
-                return await self._list_closed_keys(request)
-            case bodies.ReadRecordsBody():
-                query = record_calls.parse_records_request(request)
-                return await self._require_transfer_store().read_records(query)
-            case ListPeriodsBody():
-                return await self._require_transfer_store().list_periods()
-            case SessionAgesBody(owner_prefix):
-                store = self._require_result_store("it has no reconcilers")
-                return SessionAgesView(await store.read_session_ages(owner_prefix))
             case StatusBody():
                 return single_node_status(self._store.name, await self._store.read_clock_ms())
-        self._raise_unsupported(UNSUPPORTED_CALL_MESSAGE)
+        return cast("ResponseBody", await self._run_record_call(request))
 
     async def _run_operation(self, operation: Operation) -> outcomes.Outcome:
         store = self._store
@@ -161,59 +212,26 @@ class StoreTransport:
                 error = operation.error if isinstance(operation, ReleaseWithError) else None
                 await store.release(session, token, outcome, error and wire.to_error_label(error))
                 return outcomes.Released(token)
-            case MarkAttempt():
-                await self._require_result_store(STILL_HELD_MESSAGE).mark_attempt(operation)
-                return Marked(operation.token)
             case Cancel(session, int(request_id)):
                 return outcomes.Cancelled(await store.cancel_acquire(session, request_id))
             case Cancel():
                 raise _invalid_request_id_error()
-            case Complete():
-                return await self._complete_hold_with_result(operation)
-            case Resolve():
-                return await self._resolve_closed_key(operation)
-            case SetVerification():
-                await self._require_transfer_store().set_verification(operation)
-                return VerificationChanged()
-            case ImportRecords():
-                return await self._require_transfer_store().import_records(operation)
             case Checkpoint():
                 self._raise_unsupported(f"keeps no checkpoints: {STILL_HELD_MESSAGE}")
-        self._raise_unsupported(UNSUPPORTED_CALL_MESSAGE)
+        return cast("outcomes.Outcome", await self._run_record_call(operation))
 
-    async def _complete_hold_with_result(self, operation: Complete) -> Completed:
-        store = self._require_result_store(STILL_HELD_MESSAGE)
-        keys = operation.keys if isinstance(operation, CompleteKeys) else None
-        done = self._store.granted.build_result(operation)
-        remaining_ms = await store.complete_hold(operation.session, operation.token, done, keys)
-        return Completed(operation.token, remaining_ms)
-
-    async def _resolve_closed_key(self, operation: Resolve) -> Resolved:
-        store = self._require_result_store("there is nothing to resolve")
-        done = None
-        if isinstance(operation, ResolveDone):
-            done = DoneResult(operation.result, operation.retain_ms)
-        new_idempotency_key = isinstance(operation, ResolveWithNewIdempotencyKey)
-        change = await store.resolve_closed_key(
-            operation.key, operation.token, done, new_idempotency_key
+    async def _run_record_call(self, call: Operation | Request) -> object:
+        for kind, consequence in _RECORD_CALLS.items():
+            if isinstance(call, kind):
+                self._require_records(consequence)
+                return await self._store.run_record_call(call)
+        self._raise_unsupported(
+            "has exclusive locks, but no history, explanations or forced release"
         )
-        if change is not None:  # a store has no history that could keep this
-            reopened = "not done, with a new idempotency key" if new_idempotency_key else "not done"
-            log.info(
-                "%s resolved the hold with token %d as %s: %s (key %r, result before %r, after %r)",
-                operation.operator,
-                operation.token,
-                reopened if done is None else "done",
-                operation.reason,
-                operation.key,
-                change.result_before,
-                None if done is None else done.result,
-            )
-        return Resolved(change is not None)
 
     def _build_store_acquire_request(self, operation: Acquire) -> StoreAcquireRequest:
         if operation.terms.attempt is not None:
-            self._require_result_store("it cannot run `once`, and no attempt was started")
+            self._require_records("it cannot run `once`, and no attempt was started")
         return convert_acquire(operation) or self._raise_unsupported(
             "has exclusive locks, but no shared locks, semaphores, on_unclean or require_clean"
         )
@@ -226,23 +244,11 @@ class StoreTransport:
         page = found[: read.limit]
         return LockPage(page, page[-1].key if len(found) > read.limit else None)
 
-    async def _list_closed_keys(self, body: bodies.ListClosedKeysBody) -> ClosedPage:
-        store = self._require_result_store("it has no closed keys to list")
-        read = operations.parse_closed_keys_request(body, wire.LIST_LIMIT_MAX)
-        found, following = await store.list_closed_keys(
-            read.prefix, read.by, read.after, read.limit
-        )
-        return ClosedPage([build_closed_key_view(each) for each in found], following)
-
-    def _require_result_store(self, consequence: str) -> OnceResultStore:
-        if self._records is None:
+    def _require_records(self, consequence: str) -> None:
+        if not self._store.keeps_records:
             raise Unsuitable(
                 f"{self._store.name} keeps no results: {consequence}. {RECORD_STORES_HINT}."
             )
-        return self._records
-
-    def _require_transfer_store(self) -> OnceResultStore:
-        return self._require_result_store("it has no records to move or to verify")
 
     def _raise_unsupported(self, limitation: str) -> NoReturn:
         raise Unsuitable(f"{self._store.name} {limitation}. {FULL_STORES_HINT}.")

@@ -29,7 +29,6 @@ from holdfast.stores import base
 from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.stores.direct_calls import DirectCalls
 from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
-from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.redis.connections import (
     CONNECTIONS_MAX,
     RESPONSE_TIMEOUT_SECONDS,
@@ -45,7 +44,7 @@ from holdfast.stores.redis.connections import (
 from holdfast.stores.redis.direct_connections import DirectConnections
 from holdfast.stores.redis.functions import PREFIX
 from holdfast.stores.redis.scripts import CHANNEL, SCRIPTS
-from holdfast.stores.transport import convert_acquire
+from holdfast.stores.transport import Store, convert_acquire
 from holdfast.stores.waiting import Listener, QueuedAcquireState, WaiterWakeups, wait_for_grant
 from holdfast.table.operations import Acquire, Operation, Release
 from holdfast.table.outcomes import Granted, Previous
@@ -55,6 +54,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast.runtime.clock import Clock
+    from holdfast.stores.store_address import StoreAddress
 
 log = logging.getLogger("holdfast")
 
@@ -90,33 +90,20 @@ _SHA: Final = {
 }
 
 
-class RedisStore:
-    """The Redis implementation of `Store`, for one client on one event loop."""
+class RedisStore(Store):
+    """The store of one client on one event loop in Redis."""
 
-    def __init__(
-        self,
-        url: str,
-        shown: str,
-        clock: Clock,
-        draw: Callable[[], float],
-        *,
-        fence_floor: int = 0,
-    ) -> None:
-        """Create the store without connecting. All fencing tokens that it issues exceed `fence_floor`."""
-        self.name: str = "redis"
-        self._url = url
-        self._shown = shown
-        self._clock = clock
-        self._draw = draw
-        self._fence_floor = fence_floor
+    def __init__(self, address: StoreAddress, clock: Clock, draw: Callable[[], float]) -> None:
+        """Create the store without connecting."""
+        super().__init__(address, clock, draw)
+        self._url = url = address.url
+        self._fence_floor = address.fence_floor
         self._pool = create_pool(url)
         # One is reserved for pub/sub.
         self._connection_slots = asyncio.Semaphore(CONNECTIONS_MAX - 1)
         self._has_checked_server = False
-        self.granted = GrantedHolds()
         self._direct = DirectConnections(url, clock)
         self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)
-        self._wakes = WaiterWakeups()
         self._listener = Subscriber(self._pool, self._wakes, clock)
         self._is_closed = False
 
@@ -162,11 +149,9 @@ class RedisStore:
         return int(found["left"])
 
     async def close_session(self, session: str) -> list[int]:
-        """Close a session and return the tokens that were released."""
         return [int(each) for each in (await self._run_lua("close", session))["released"]]
 
     async def acquire(self, request: StoreAcquireRequest) -> Granted:
-        """Acquire keys, waiting up to `wait_ms` with pub/sub wake-ups and polling."""
         is_queued = (request.session, request.request_id) in self._wakes.by_request
         ends_at = self._clock.now() + request.wait_ms / MS_PER_SECOND
 
@@ -198,27 +183,22 @@ class RedisStore:
     async def release(
         self, session: str, token: int, outcome: str | None = None, error: str | None = None
     ) -> None:
-        """Release a hold, recording the outcome of its work if given."""
         await self._run_lua("release", session, token, outcome or "")
 
     async def cancel_acquire(self, session: str, request_id: int) -> int | None:
-        """Cancel an acquire, and return the token if a hold was released."""
         released = (await self._run_lua("cancel", session, request_id)).get("released")
         return None if released is None else int(released)
 
     async def read_lock(self, key: str) -> LockState:
-        """Return the holder and waiters of one key."""
         return _parse_lock_view(await self._run_lua("read", key))
 
     async def list_locks(self, prefix: str, after: str | None, limit: int) -> list[LockState]:
-        """Return up to `limit` keys that are held or waited for, sorted by key."""
         return [
             _parse_lock_view(each)
             for each in await self._run_lua("list", prefix, after or "", limit)
         ]
 
     async def read_clock_ms(self) -> int:
-        """Return the Redis server's clock in Unix milliseconds."""
         return int((await self._run_lua("time"))["now"])
 
     async def aclose(self) -> None:

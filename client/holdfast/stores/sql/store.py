@@ -18,10 +18,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple, get_args
 
 from holdfast.connection.transport import NotSent
+from holdfast.protocol import bodies, views
+from holdfast.protocol.operations import parse_closed_keys_request
+from holdfast.protocol.record_calls import parse_records_request
+from holdfast.protocol.requests import Request, SessionAgesBody
 from holdfast.stores import base
-from holdfast.stores.base import DoneResult, Refusal, Resolution, StoreAcquireRequest
+from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.direct_calls import DirectCalls
-from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.sql import obsolete_rows, sweeping
 from holdfast.stores.sql.calls import (
     acquires,
@@ -35,22 +38,33 @@ from holdfast.stores.sql.connections.database import Database, DiskFull
 from holdfast.stores.sql.losses import detection
 from holdfast.stores.sql.rows import periods
 from holdfast.stores.threads import StoreThreadPool
-from holdfast.stores.transport import convert_acquire
-from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
-from holdfast.table.operations import Acquire, Complete, MarkAttempt, Release
-from holdfast.wire import Code, Due
+from holdfast.stores.transport import Store, convert_acquire
+from holdfast.stores.waiting import QueuedAcquireState, wait_for_grant
+from holdfast.table import outcomes
+from holdfast.table.operations import (
+    Acquire,
+    Complete,
+    CompleteKeys,
+    ImportRecords,
+    MarkAttempt,
+    Release,
+    Resolve,
+    ResolveDone,
+    ResolveWithNewIdempotencyKey,
+    SetVerification,
+)
+from holdfast.wire import LIST_LIMIT_MAX, Code, Due
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
     from sqlalchemy import Connection
 
-    from holdfast.protocol.record_calls import RecordsQuery
-    from holdfast.protocol.views import LockState, PeriodsView, RecordPageView
+    from holdfast.protocol.views import LockState
     from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import StoreAddress
-    from holdfast.table.operations import ImportRecords, Operation, ReleaseOutcome, SetVerification
-    from holdfast.table.outcomes import ClosedBy, ClosedView, Granted, Imported
+    from holdfast.table.operations import Operation, ReleaseOutcome
+    from holdfast.table.outcomes import ClosedBy, ClosedView, Granted
 
 log = logging.getLogger("holdfast")
 
@@ -65,18 +79,17 @@ CLOSE_SECONDS: Final = 2.0
 """How long closing the store waits for running transactions. Hung threads are left to die with the process."""
 
 
-class SqlStore:
-    """The SQL implementation of `Store` and `OnceResultStore`, for one client."""
+class SqlStore(Store):
+    """The store of one client in a SQL database."""
+
+    keeps_records = True
 
     def __init__(self, address: StoreAddress, clock: Clock, draw: Callable[[], float]) -> None:
         """Create the store without connecting to the database."""
+        super().__init__(address, clock, draw)
         self._database = Database(address)
         self._engine = self._database.engine
         self._transact = self._database.transact
-        self.name: str = address.capabilities.store
-        self._shown = address.shown
-        self._clock = clock
-        self._draw = draw
         self._work = StoreThreadPool("store", self._database.dialect.threads, self._on_pool_closed)
         self._renewals = StoreThreadPool(
             "renew", RENEWAL_THREADS_MAX, self._on_pool_closed, is_on_demand=True
@@ -87,9 +100,7 @@ class SqlStore:
         self._pools = threading.Lock()
         self._notify_closed: Callable[[], object] = lambda: None
         self._marking: asyncio.Future[None] | None = None
-        self.granted = GrantedHolds()
         self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)
-        self._wakes = WaiterWakeups()
         self._listener = self._database.create_listener(self._wakes, clock)
 
     async def open_session(self, session: str, ttl_ms: int, owner: str | None) -> int:
@@ -128,12 +139,9 @@ class SqlStore:
         return left_ms
 
     async def close_session(self, session: str) -> list[int]:
-        """Close a session and return the tokens that were released."""
         return await self._work.run(partial(self._transact, session_calls.close_session, session))
 
     async def acquire(self, request: StoreAcquireRequest) -> Granted:
-        """Acquire keys, waiting up to `wait_ms` without keeping a transaction open."""
-
         def decide(first: bool, *, looks_first: bool) -> Granted | QueuedAcquireState | Refusal:
             waits = None
             if looks_first:
@@ -167,28 +175,58 @@ class SqlStore:
         outcome: ReleaseOutcome | None = None,
         error: str | None = None,
     ) -> None:
-        """Release a hold, recording the outcome of its work and the class of its error if given."""
         await self._write_txn(endings.release_hold, session, token, outcome, error)
 
-    async def mark_attempt(self, operation: MarkAttempt) -> None:
-        """Record the progress of a running `once` attempt: `lookup`, `body`, `pending` or `not_done`."""
-        await self._write_txn(endings.mark_attempt, operation)
+    async def run_record_call(self, call: Operation | Request) -> object:
+        match call:
+            case MarkAttempt(token=token):
+                await self._write_txn(endings.mark_attempt, call)
+                return outcomes.Marked(token)
+            case Complete(session, token):
+                keys = call.keys if isinstance(call, CompleteKeys) else None
+                ending = session, token, self.granted.build_result(call), keys
+                return outcomes.Completed(
+                    token, await self._write_txn(endings.complete_hold, *ending)
+                )
+            case Resolve():
+                return outcomes.Resolved(await self._resolve_closed_key(call))
+            case SetVerification():
+                await self._write_txn(periods.set_verification, call)
+                return outcomes.VerificationChanged()
+            case ImportRecords():
+                return await self._write_txn(export_import.import_records, call)
+            case bodies.ReadRecordsBody():
+                return await self._read_txn(
+                    export_import.export_records, parse_records_request(call)
+                )
+            case bodies.ListClosedKeysBody():
+                read = parse_closed_keys_request(call, LIST_LIMIT_MAX)
+                found, following = await self._list_closed_keys(
+                    read.prefix, read.by, read.after, read.limit
+                )
+                return views.ClosedPage(list(map(views.build_closed_key_view, found)), following)
+            case SessionAgesBody(owner_prefix):
+                return views.SessionAgesView(
+                    await self._read_txn(reads.read_session_ages, owner_prefix)
+                )
+        return await self._read_txn(detection.list_periods)
 
-    async def complete_hold(
-        self, session: str, token: int, done: DoneResult, keys: Sequence[str] | None
-    ) -> int:
-        """End a hold, store its result, and return the remaining retention in milliseconds."""
-        return await self._write_txn(endings.complete_hold, session, token, done, keys)
-
-    async def resolve_closed_key(
-        self, key: str, token: int, done: DoneResult | None, new_idempotency_key: bool = False
-    ) -> Resolution | None:
-        """Reopen an in-doubt or done key, or store `done` as its result. Return None if `token` matches nothing to resolve."""
-        return await self._write_txn(
-            endings.resolve_closed_key, key, token, done, new_idempotency_key
+    async def _resolve_closed_key(self, call: Resolve) -> bool:
+        done = DoneResult(call.result, call.retain_ms) if isinstance(call, ResolveDone) else None
+        is_renewed = isinstance(call, ResolveWithNewIdempotencyKey)
+        change = await self._write_txn(
+            endings.resolve_closed_key, call.key, call.token, done, is_renewed
         )
+        if change is not None:  # a store has no history that could keep this
+            reopened = "not done, with a new idempotency key" if is_renewed else "not done"
+            log.info(
+                "%s resolved the hold with token %d as %s: %s (key %r, result before %r, after %r)",
+                *(call.operator, call.token, "done" if done else reopened, call.reason),
+                *(call.key, change.result_before, done and done.result),
+            )
+        return change is not None
 
-    async def list_closed_keys(
+    async def _list_closed_keys(
         self, prefix: str, by: ClosedBy | Due | None, after: str | None, limit: int
     ) -> tuple[list[ClosedView], str | None]:
         """List a page of closed keys, and its cursor. A reconciler's listing of due keys also adds missing times and marks."""
@@ -215,37 +253,13 @@ class SqlStore:
         except sweeping.FAILURES as error:
             log.info("could not update the due marks of open keys: %s", error)
 
-    async def read_session_ages(self, owner_prefix: str) -> dict[str, int]:
-        """Map each owner name that starts with `owner_prefix` to the milliseconds since that owner last renewed a live session."""
-        return await self._read_txn(reads.read_session_ages, owner_prefix)
-
-    async def list_periods(self) -> PeriodsView:
-        """Return the verification periods, which mark the key prefixes whose `once` records may have been lost."""
-        return await self._read_txn(detection.list_periods)
-
-    async def set_verification(self, operation: SetVerification) -> None:
-        """Start or shorten a verification period, which marks a key prefix whose `once` records may have been lost."""
-        await self._write_txn(periods.set_verification, operation)
-
-    async def read_records(self, query: RecordsQuery) -> RecordPageView:
-        """Return one page of `once` records, for export to another store."""
-        return await self._read_txn(export_import.export_records, query)
-
-    async def import_records(self, operation: ImportRecords) -> Imported:
-        """Import one batch of `once` records from another store."""
-        return await self._write_txn(export_import.import_records, operation)
-
     async def cancel_acquire(self, session: str, request_id: int) -> int | None:
-        """Cancel an acquire, and return the token if a hold was released."""
         return await self._write_txn(acquires.cancel_acquire, session, request_id)
 
     async def read_lock(self, key: str) -> LockState:
-        """Return the holder, waiters and closure of one key."""
         return (await self._read_txn(reads.read_lock_views, [key]))[0]
 
     async def list_locks(self, prefix: str, after: str | None, limit: int) -> list[LockState]:
-        """Return up to `limit` keys that are held or waited for, sorted by key."""
-
         def read_page(connection: Connection) -> list[LockState]:
             keys = reads.keys_in_use(connection, prefix, after, limit)
             return reads.read_lock_views(connection, keys) if keys else []
@@ -253,7 +267,6 @@ class SqlStore:
         return await self._read_txn(read_page)
 
     async def read_clock_ms(self) -> int:
-        """Return the database's clock in Unix milliseconds."""
         return await self._read_txn(reads.read_clock_ms)
 
     async def aclose(self) -> None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
-from holdfast.stores.base import Refusal, Resolution, Work, convert_table_refusal, not_held_refusal
+from holdfast.stores.base import Refusal, Work, convert_table_refusal, not_held_refusal
 from holdfast.stores.sql.calls import attempts, reads
 from holdfast.stores.sql.calls.session_calls import (
     read_session,
@@ -42,6 +42,12 @@ if TYPE_CHECKING:
 
     from holdfast.stores.base import DoneResult
     from holdfast.table.operations import MarkAttempt, ReleaseOutcome
+
+
+class Resolution(NamedTuple):
+    """The outcome of an operator's successful `resolve` call. `result_before` is the key's previously stored result, if any."""
+
+    result_before: str | None
 
 
 class _LockedHold(NamedTuple):
