@@ -155,4 +155,4 @@ async def test_idle_connections_close_except_for_one(address, store, clients, ke
             assert looker.exec_driver_sql(listing).scalar() > 1
             monkeypatch.setattr(deadlines, "IDLE_SECONDS", 0.2)
             await until(lambda: looker.exec_driver_sql(listing).scalar() == 1)
-    assert await client.verification_periods() == []
+    assert all("is new" in each.reason for each in await client.verification_periods())

@@ -319,6 +319,8 @@ async def test_random_attempts_marks_and_crashes_give_the_responses_of_the_lock_
                 node.query_table(lambda _: None)
             update_clock()
 
+        if server in ("mysql", "mariadb"):  # only there does a new store verify
+            await client.end_verification(reason="a new store", operator="test")
         walk = kind(seed, Side(MemoryTransport(node, BootClock())), Side(transport), advance)
         for number in range(1, 250):
             await walk.step(number)
