@@ -207,7 +207,7 @@ POSTGRESQL: Final = Capabilities(
         "failover": "An asynchronous standby that is promoted may lack the last grants. "
         + _WAITS_OUT_LEASES,
         "fairness": "In the order of arrival. A waiter that died is skipped when its session expires.",
-        "waiting": "LISTEN/NOTIFY with the driver psycopg. Behind a pooler such as PgBouncer a waiter polls every 50 ms, "
+        "waiting": "LISTEN/NOTIFY with the driver psycopg. Behind a pooler such as PgBouncer a waiter polls, "
         "unless the address names the server itself: `?direct=host:port`. So does the asynchronous client on the default event "
         "loop of Windows.",
     },
@@ -225,7 +225,7 @@ MYSQL: Final = replace(
         "failover": "An asynchronous replica that is promoted may lack the last grants. "
         + _WAITS_OUT_LEASES,
         "fairness": POSTGRESQL.notes["fairness"],
-        "waiting": "The first waiter polls every 50 ms, and later ones less often.",
+        "waiting": "The first waiter polls at least every 50 ms, and later ones less often.",
     },
 )
 MARIADB: Final = replace(
