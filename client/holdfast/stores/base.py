@@ -138,8 +138,7 @@ class DoneResult:
     work: Work | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class StoreAcquireRequest:
+class StoreAcquireRequest(msgspec.Struct, frozen=True):
     """An acquire request to a SQL or Redis store."""
 
     session: str
@@ -158,9 +157,8 @@ class StoreAcquireRequest:
         if (attempt := self.attempt) is not None:
             fields += [attempt.digest, attempt.recover, attempt.lookup, attempt.any_digest]
             fields += [True] * attempt.verify + ["payment", attempt.reopen] * attempt.payment
-        body = msgspec.json.format(
-            msgspec.json.encode(fields), indent=0
-        )  # as `json.dumps` spaces it
+        # With the spaces of `json.dumps`, as in stored fingerprints.
+        body = msgspec.json.format(msgspec.json.encode(fields), indent=0)
         return hashlib.blake2b(body, digest_size=16).hexdigest()
 
 

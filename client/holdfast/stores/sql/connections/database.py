@@ -113,7 +113,8 @@ class Database:
         self._address = address
         self._shown = address.shown
         self.dialect: Final = DIALECTS[url.get_backend_name()]
-        self.watchdog: Final = deadlines.Watchdog(ROUND_TRIP_SECONDS)
+        self.watchdog: Final = deadlines.Watchdog(ROUND_TRIP_SECONDS, self._return_kept)
+        self._returning = threading.Lock()
         self._lost_connections = 0
         self._kept: list[tuple[Connection, _Prepared | None]] = []
         self.engine: Engine = self.dialect.open_engine(
@@ -315,9 +316,13 @@ class Database:
             _close(connection)
         return None
 
+    def _return_kept(self) -> None:
+        with self._returning:
+            self._take_kept_connection(None)
+
     def close(self) -> None:
         """Close all connections. No transaction may be running."""
-        self._take_kept_connection(None)
+        self._return_kept()
         self.engine.dispose()
 
     def _connect(self, prepared: _Prepared | None, *, read_only: bool) -> Connection:

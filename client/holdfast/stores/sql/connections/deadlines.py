@@ -20,6 +20,7 @@ import threading
 import time
 import weakref
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import event
@@ -83,12 +84,14 @@ class _Watched:
     """The connections of one engine in one process.
 
     Attributes:
+        on_second: The method that returns connections to the pool which are idle outside it.
         watches: The watch of each open driver connection, by the connection's `id`.
         idle: The tick at which each unused connection returned to the pool, oldest first.
         running: Held while the thread runs.
         closing: Held while an idle connection is closed or taken.
     """
 
+    on_second: weakref.WeakMethod[Callable[[], None]] | None
     watches: dict[int, SocketWatch] = field(default_factory=dict)
     idle: dict[weakref.ref[ConnectionPoolEntry], int] = field(default_factory=dict)
     ticks: int = 0
@@ -99,9 +102,9 @@ class _Watched:
 class Watchdog:
     """The enforcer of a deadline of `seconds` on each round trip of one engine. Its thread runs while a connection is open."""
 
-    def __init__(self, seconds: float) -> None:
+    def __init__(self, seconds: float, on_second: Callable[[], None] | None = None) -> None:
         self.seconds = seconds
-        self._own = ProcessLocal(_Watched)
+        self._own = ProcessLocal(partial(_Watched, on_second and weakref.WeakMethod(on_second)))
 
     def install(self, engine: Engine) -> None:
         """Watch the connections of `engine`, whose pool must hand out the most recently used connection first."""
@@ -222,6 +225,8 @@ def _run(own: _Watched) -> None:
 def _count_tick(own: _Watched) -> None:
     for watch in own.watches.copy().values():
         watch.count_tick()
+    if own.ticks % round(1 / TICK_SECONDS) == 0 and (method := own.on_second and own.on_second()):
+        method()
     oldest = own.ticks - IDLE_SECONDS / TICK_SECONDS
     _close_idle(own, [each for each, since in list(own.idle.copy().items())[:-1] if since < oldest])
 

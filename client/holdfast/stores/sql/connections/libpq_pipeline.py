@@ -49,9 +49,9 @@ def is_supported() -> bool:
     return psycopg.capabilities.has_pipeline() and hasattr(select, "poll")
 
 
-_BEGIN: Final = Compiled(b"BEGIN ISOLATION LEVEL READ COMMITTED", has_plan=False)
-_BEGIN_READ: Final = Compiled(b"BEGIN ISOLATION LEVEL REPEATABLE READ", has_plan=False)
-_COMMIT: Final = Compiled(b"COMMIT", has_plan=False)
+_BEGIN: Final = Compiled("BEGIN ISOLATION LEVEL READ COMMITTED", has_plan=False)
+_BEGIN_READ: Final = Compiled("BEGIN ISOLATION LEVEL REPEATABLE READ", has_plan=False)
+_COMMIT: Final = Compiled("COMMIT", has_plan=False)
 
 
 class LibpqPipeline:
@@ -63,12 +63,13 @@ class LibpqPipeline:
         self._deadline = deadline
         self._pgconn: PGconn = connection.pgconn
         self._transformer = Transformer(connection)
+        self._poller = select.poll()
         self._may_prepare = connection.prepare_threshold is not None  # not behind a pooler
         # Once psycopg has prepared a statement, it deallocates all of the connection's at each rollback.
         connection.prepare_threshold = None
-        self._names: dict[bytes, bytes] = {}
+        self._names: dict[str, bytes] = {}
         self._named = 0
-        self._row_makers: dict[bytes, Callable[[Sequence[Any]], Any]] = {}
+        self._row_makers: dict[str, Callable[[Sequence[Any]], Any]] = {}
         self._queue: list[QueuedStatement] = []
 
     def send(
@@ -94,8 +95,6 @@ class LibpqPipeline:
         self._queue = []
 
     def _load_rows(self, compiled: Compiled, result: PGresult) -> list[Any]:
-        if not result.ntuples:
-            return []
         if (make_row := self._row_makers.get(compiled.text)) is None:
             columns = tuple(((result.fname(at) or b"").decode(),) for at in range(result.nfields))
             make_row = self._row_makers[compiled.text] = find_row_maker(columns)
@@ -137,7 +136,7 @@ class LibpqPipeline:
                     return error
                 raise error from cause
             if name is None:
-                queued.rows = self._load_rows(queued.compiled, result)
+                queued.rows = self._load_rows(queued.compiled, result) if result.ntuples else ()
             else:
                 self._names[queued.compiled.text] = name
         return None
@@ -146,7 +145,7 @@ class LibpqPipeline:
         """Send the statements in `queue`. Return one (statement, name) pair per expected result; only a PREPARE step has a name."""
         pgconn, names = self._pgconn, self._names
         steps: list[tuple[QueuedStatement, bytes | None]] = []
-        new_names: dict[bytes, bytes] = {}
+        new_names: dict[str, bytes] = {}
         pgconn.enter_pipeline_mode()
         for queued in queue:
             text = queued.compiled.text
@@ -155,10 +154,10 @@ class LibpqPipeline:
             if name is None and may_prepare and len(names) < PREPARED_STATEMENTS_MAX:
                 self._named += 1
                 name = new_names[text] = b"holdfast_%d" % self._named
-                pgconn.send_prepare(name, text)
+                pgconn.send_prepare(name, text.encode())
                 steps.append((queued, name))
             if name is None:
-                pgconn.send_query_params(text, queued.values)
+                pgconn.send_query_params(text.encode(), queued.values)
             else:
                 pgconn.send_query_prepared(name, queued.values)
             steps.append((queued, None))
@@ -184,9 +183,8 @@ class LibpqPipeline:
                 results.append(result)
 
     def _wait(self, events: int) -> None:
-        poller = select.poll()
-        poller.register(self._pgconn.socket, events)
-        poller.poll()
+        self._poller.register(self._pgconn.socket, events)
+        self._poller.poll()
         self._pgconn.consume_input()
 
 

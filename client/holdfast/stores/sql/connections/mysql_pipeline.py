@@ -64,7 +64,7 @@ class MysqlPipeline:
         if not queue and not commits:
             return None
         cursor, answered = self._cursor, 0
-        texts = [each.compiled.text.decode() for each in queue] + (_COMMIT if commits else [])
+        texts = [each.compiled.text for each in queue] + (_COMMIT if commits else [])
         try:
             with self._deadline:
                 cursor.execute(";".join(texts), [value for each in queue for value in each.values])

@@ -19,7 +19,7 @@ COMPILED_STATEMENTS_MAX: Final = 1_024
 class Compiled(NamedTuple):
     """A compiled SQL statement. Each entry of `parameters` has a name, an index if the named value is a list, and a default."""
 
-    text: bytes
+    text: str
     parameters: tuple[tuple[str, int | None, object], ...] = ()
     has_plan: bool = True
 
@@ -93,7 +93,7 @@ def _compile(
     expanded = compiled.construct_expanded_state(required | items)
     values = zip(expanded.positiontup, expanded.positional_parameters, strict=True)
     return Compiled(
-        expanded.statement.encode(),
+        expanded.statement,
         tuple(
             (*value, None) if type(value) is tuple else (name, None, value)
             for name, value in values

@@ -12,12 +12,12 @@ from holdfast.stores.sql.dialects.base import LOCK_SECONDS
 
 if TYPE_CHECKING:
     import sqlite3
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
     from sqlalchemy import Connection, Executable
     from sqlalchemy.exc import DBAPIError
 
-BUSY_MS: Final = 8
+BUSY_MS: Final = 50
 """How long one try waits for the file. SQLite's pauses grow to 100 ms within a try, in which later writers would overtake it."""
 
 
@@ -27,6 +27,7 @@ class SqlitePipeline:
     def __init__(self, connection: sqlite3.Connection, _deadline: object) -> None:
         self._cursor = connection.cursor()
         self._cursor.execute(f"PRAGMA busy_timeout = {BUSY_MS}")
+        self._row_makers: dict[str, Callable[[Sequence[Any]], Any]] = {}
         self.is_idle = True
 
     def send(
@@ -37,12 +38,14 @@ class SqlitePipeline:
         self.is_idle = False
         for tries_left in range(LOCK_SECONDS * 1000 // BUSY_MS, -1, -1):
             try:
-                rows = self._cursor.execute(compiled.text.decode(), ordered).fetchall()
+                rows = self._cursor.execute(compiled.text, ordered).fetchall()
                 break
             except self._cursor.connection.Error as cause:
                 if not tries_left or "database is locked" not in str(cause):
                     raise wrap_error(connection, cause, is_disconnect=False) from cause
-        return rows and list(map(find_row_maker(self._cursor.description), rows))
+        if rows and compiled.text not in self._row_makers:
+            self._row_makers[compiled.text] = find_row_maker(self._cursor.description)
+        return rows and list(map(self._row_makers[compiled.text], rows))
 
     def run(self, connection: Connection, *, commits: bool = False) -> DBAPIError | None:
         """Commit if `commits`, and return the error if that fails."""

@@ -50,7 +50,7 @@ _USE: Final = "holdfast_use"
 _FORGET: Final = "holdfast_forget"
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class _Use:
     """A record that a thread is using a connection to `file`. It lasts from just before checkout until the connection's return."""
 

@@ -71,7 +71,9 @@ class WitnessFile:
     def _access(self, newer: Witness | None) -> Witness | None:
         """Return what the file has, and write `newer` unless that is later. Every transaction does this, so it avoids `open`."""
         try:
-            descriptor = os.open(self.path, os.O_RDONLY if newer is None else os.O_RDWR)
+            descriptor = os.open(
+                self._database + SUFFIX, os.O_RDONLY if newer is None else os.O_RDWR
+            )
             try:
                 found = _decode(os.read(descriptor, _LINE_BYTES))
                 if newer is not None and (found is None or found.id != newer.id or found < newer):
@@ -131,8 +133,8 @@ def _encode(witness: Witness) -> bytes:
 
 def _decode(line: bytes) -> Witness | None:
     try:
-        name, token, _ = line.split()
-        witness = Witness(name.decode(), int(token))
+        name, token, checksum = line.split()
+        is_whole = int(checksum) == zlib.crc32(name + b" " + token)
+        return Witness(name.decode(), int(token)) if is_whole else None
     except ValueError:
         return None
-    return witness if _encode(witness) == line else None
