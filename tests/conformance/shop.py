@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import secrets
 
 import pytest
@@ -25,6 +26,7 @@ class Shop(contextlib.ExitStack):
     def __init__(self, caplog):
         super().__init__()
         self.provider, self.fence, self._caplog = Provider(), 0, caplog
+        caplog.set_level(logging.INFO, "holdfast")  # the level of a period that is a precaution
 
     def clear_log(self):
         self._caplog.clear()

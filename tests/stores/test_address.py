@@ -138,3 +138,10 @@ def test_missing_driver_error_gives_the_command_that_installs_it(
         holdfast.connect("redis://host")
     with pytest.raises(ModuleNotFoundError, match=re.escape(install_command("sql"))):
         holdfast.connect("sqlite:///locks.db")
+
+
+@pytest.mark.parametrize("password", ["secret?x", "secret/x", "secret#x"])
+def test_redis_password_that_is_not_percent_encoded_is_refused_without_showing_it(password):
+    with pytest.raises(ValueError, match="percent-encode") as refused:
+        holdfast.connect_sync(f"redis://worker:{password}@127.0.0.1:1/0").acquire_lock("k")
+    assert "secret" not in str(refused.value)

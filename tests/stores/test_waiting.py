@@ -120,6 +120,17 @@ async def test_first_waiter_polls_fast_then_backs_off_and_starts_again_when_it_a
     assert waiters.polls[1][2] - waiters.polls[0][2] < 0.002
 
 
+async def test_waiter_in_a_long_moving_queue_polls_rarely_and_is_not_late_at_its_head(waiters):
+    waiters.before = 80
+    await waiters.start(1)
+    while waiters.before:
+        await waiters.pass_time(0.02, steps=10)
+        waiters.before -= 1
+    assert len(waiters.take_polls()) < 30
+    await waiters.pass_time(0.02, steps=10)
+    assert waiters.take_polls()
+
+
 async def test_release_in_the_process_wakes_only_the_first_waiter_of_its_key(waiters):
     for number, key in ((3, "released"), (2, "released"), (1, "held")):
         await waiters.start(number, key)

@@ -194,7 +194,7 @@ async def wait_for_grant(
             polled.setdefault(key, {})[event] = number, asyncio.get_running_loop()
         pause = POLL_FIRST_SECONDS
         while True:
-            before = outcome.before
+            before, slept_at = outcome.before, clock.now()
             longest = min(pause * (1 + 2 * (before or 0)), POLL_MAX_SECONDS)
             due = (POLL_FALLBACK_SECONDS if is_pushed else longest) * (0.5 + draw() / 2)
             for left_ms in (outcome.wait_left_ms, outcome.blocked_ms):
@@ -214,8 +214,7 @@ async def wait_for_grant(
                     outcome = await poll_unless_blocked()
             if isinstance(outcome, Granted):
                 return outcome
-            limit = POLL_MAX_SECONDS if before is None else POLL_HEAD_SECONDS_MAX
-            pause = min(pause * 1.5, limit) if outcome.before == before else POLL_FIRST_SECONDS
+            pause = _adapt_pause(pause, before, outcome.before, clock.now() - slept_at)
     finally:
         if wakes.by_request.get(name) is event:
             del wakes.by_request[name]
@@ -224,3 +223,14 @@ async def wait_for_grant(
         for key in request.keys:
             if (waiters := polled.get(key)) and waiters.pop(event, None) and not waiters:
                 polled.pop(key, None)
+
+
+def _adapt_pause(pause: float, before: int | None, after: int | None, seconds: float) -> float:
+    """Return the unit of the next polling interval, after the waiters ahead have gone from `before` to `after` in `seconds`."""
+    if before is None or after is None:
+        return min(pause * 1.5, POLL_MAX_SECONDS)
+    if after >= before:
+        return min(pause * 1.5, POLL_HEAD_SECONDS_MAX)
+    # At the pace of the queue, the waiter then polls again after about a fifth of its way to the head.
+    paced = seconds / (before - after) / 10 if after else 0.0
+    return min(max(paced, POLL_FIRST_SECONDS), POLL_HEAD_SECONDS_MAX)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 import ssl
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlsplit
 
 from redis import exceptions
 from redis.asyncio import ConnectionPool
@@ -100,6 +101,12 @@ def default_settings(url: str) -> dict[str, Any]:
 
 def create_pool(url: str) -> ConnectionPool:
     """Create a lazy Redis connection pool. An unknown option in the URL raises `ValueError`."""
+    try:
+        _ = urlsplit(url).port
+    except ValueError:  # its message could quote the start of the password
+        raise ValueError(
+            "the Redis address has an invalid port, or a password with ?, / or #; percent-encode the password"
+        ) from None
     pool: ConnectionPool = ConnectionPool.from_url(
         url,
         max_connections=CONNECTIONS_MAX,

@@ -161,7 +161,8 @@ class LossDetector:
         self._witnesses.note(Witness(marker.id, token))
         self._checked = marker
         if loss is not None:
-            log.warning(
+            log.log(
+                logging.INFO if loss.is_unlikely else logging.WARNING,
                 "%s may have lost records: %s. A verification period has started, in which functions with verify=True "
                 "look before their first attempt; see `holdfast verification`",
                 self._shown,
