@@ -452,16 +452,16 @@ def test_recovery_at_the_same_address_starts_one_period(shop, primary, has_lost_
     shop.assert_one_period(shop.connect(url), url, "failover")
 
 
-def test_crash_pauses_nothing_and_doctor_reports_it_but_only_one_run_of_once_warns(primary, caplog):
+def test_crash_pauses_nothing_and_doctor_reports_it_but_once_does_not_warn(primary, caplog):
     store = ("--endpoints", url := primary.new_database())
     assert find_pause(url) is None
     primary.crash()
     primary.start()
     assert "PostgreSQL has recovered at its start" in run_command("doctor", *store).stdout
-    assert find_pause(url) is None
     caplog.clear()
     ran = run_command("once", *store, "nightly/1", "--", "true")
     assert (ran.exit_code, ran.stderr, caplog.text) == (0, "", "")
+    assert find_pause(url) is None
     assert "PostgreSQL has recovered at its start" in run_command("doctor", *store).stdout
     execute(url, "TRUNCATE holdfast_records")
     assert find_pause(url) is None

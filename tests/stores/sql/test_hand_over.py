@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 import sqlalchemy as sa
 
 import holdfast
 from holdfast.stores import direct_calls, threads, waiting
+from holdfast.stores.address import parse_store_address
 from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.calls import acquires
 from holdfast.stores.sql.connections import sqlite_pool
@@ -118,7 +120,7 @@ async def test_release_whose_response_is_lost_does_not_free_the_next_hold(
                 assert grant.previous.ended == "released"
 
 
-def test_only_a_running_transaction_on_a_kept_sqlite_connection_delays_a_fork(
+def test_only_a_running_sqlite_transaction_delays_a_fork(
     tmp_path, monkeypatch
 ):
     path = os.path.realpath(tmp_path / "locks.db")
@@ -134,3 +136,6 @@ def test_only_a_running_transaction_on_a_kept_sqlite_connection_delays_a_fork(
         assert hf.acquire_lock("k")
         assert (uses, count_uses()) == ([1], 0)
         hf.release_lock("k")
+    with closing(Database(parse_store_address(f"sqlite:///{path}"))) as database:
+        assert database.add_due_index() is None  # it discards its connection
+        assert count_uses() == 0

@@ -110,6 +110,7 @@ def track_connections(engine: Engine, file: str | None) -> None:
     """Track the connections of `engine`, so that a forked child can close them. `file` is None for an in-memory database."""
     cast("SqlitePool", engine.pool).file = None if file is None else os.path.realpath(file)
 
+    @event.listens_for(engine, "detach")
     @event.listens_for(engine, "checkin")  # codespell:ignore checkin
     def on_checkin(_connection: object, entry: ConnectionPoolEntry) -> None:
         if entry.record_info and (use := entry.record_info.get(_USE)):
