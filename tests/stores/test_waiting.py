@@ -110,14 +110,14 @@ async def test_first_waiter_polls_fast_then_backs_off_and_starts_again_when_it_a
     await waiters.start(1)
     await waiters.pass_time(0.3, steps=600)
     gaps = [b[2] - a[2] for a, b in itertools.pairwise(waiters.polls)]
-    assert gaps[0] < 0.002
+    assert gaps[0] < 0.003
     assert gaps[-1] == pytest.approx(waiting.POLL_HEAD_SECONDS_MAX, abs=0.001)
     waiters.before = 100
     await waiters.pass_time(2, steps=200)
     assert waiters.polls[-1][2] - waiters.polls[-2][2] == pytest.approx(0.5, abs=0.02)
     waiters.before, waiters.polls = 0, []
     await waiters.pass_time(0.52, steps=1_040)
-    assert waiters.polls[1][2] - waiters.polls[0][2] < 0.002
+    assert waiters.polls[1][2] - waiters.polls[0][2] < 0.003
 
 
 async def test_waiter_in_a_long_moving_queue_polls_rarely_and_is_not_late_at_its_head(waiters):

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("holdfast")
 
-POLL_FIRST_SECONDS: Final = 0.001
+POLL_FIRST_SECONDS: Final = 0.002
 """The first polling interval of a waiter that has just reached the head of its queue. Many locks are held only briefly."""
 POLL_HEAD_SECONDS_MAX: Final = 0.05
 """The interval to which that waiter backs off. It bounds the delay of a hand-over without notifications."""
