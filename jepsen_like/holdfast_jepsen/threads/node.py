@@ -46,10 +46,10 @@ class ObservedNode(MemoryNode):
 
         return self.query_table(find)
 
-    def submit(self, operation: Operation) -> Any:
+    def submit(self, operation: Operation, *, waits: bool = True) -> Any:
         """Apply an operation to the lock table, report the holds that it ended, and return its outcome."""
         before = self.held_tokens()
-        outcome = super().submit(operation)
+        outcome = super().submit(operation, waits=waits)
         self._on_freed(before - self.held_tokens(), operation)
         return outcome
 

@@ -120,9 +120,7 @@ async def test_release_whose_response_is_lost_does_not_free_the_next_hold(
                 assert grant.previous.ended == "released"
 
 
-def test_only_a_running_sqlite_transaction_delays_a_fork(
-    tmp_path, monkeypatch
-):
+def test_only_a_running_sqlite_transaction_delays_a_fork(tmp_path, monkeypatch):
     path = os.path.realpath(tmp_path / "locks.db")
 
     def count_uses():

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from holdfast import wire
 from holdfast.table.formats import snapshot
 from holdfast.table.once import attempts, doubts, import_rules, portable_records
+from holdfast.table.once.attempts import check_mark_fits
 from holdfast.table.redis import redis_rules
 from holdfast.table.rules import holder_rules, lock_rules
 from holdfast_coordinator.redis.view import KeyspaceView
@@ -21,7 +22,6 @@ _add_later_attempt = doubts._add_later_attempt
 _begins_doubt = doubts.begins_doubt
 _find_doubt = doubts.find_doubt_after_attempt
 _may_take_over = attempts.may_take_over_in_doubt_key
-_check_mark_fits = holder_rules.check_mark_fits
 _decide_import = portable_records.decide_import
 _apply_write = redis_rules._apply_write
 _remaining_ms = KeyspaceView.remaining_ms
@@ -60,7 +60,7 @@ def _take_over_pending_key(closure: Any, terms: Any) -> bool:
 def _undo_body_mark(hold: Any, operation: Any) -> Any:
     if operation.mark == "lookup":
         hold.stage = None
-    return _check_mark_fits(hold, operation)
+    return check_mark_fits(hold, operation)
 
 
 def _overwrite_other_result(record: Any, present: Any, *rest: Any) -> Any:
