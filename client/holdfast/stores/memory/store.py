@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import threading
 import time
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING
 
 from holdfast.connection.transport import NotSent
@@ -47,7 +47,7 @@ class DirectMemoryTransport(MemoryTransport):
     signal handlers raise them in the main thread, and time limits such as Dramatiq's in any other.
     """
 
-    @cached_property
+    @property
     def direct_calls(self) -> DirectCalls:
         """The fast path of a blocking client."""
         with _tables_mutex.get():

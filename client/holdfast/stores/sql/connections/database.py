@@ -18,7 +18,6 @@ from __future__ import annotations
 import logging
 import threading
 from dataclasses import dataclass, replace
-from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, TypeVarTuple, cast
 
 from sqlalchemy import Connection, event
@@ -30,6 +29,7 @@ from sqlalchemy.exc import (
     SQLAlchemyError,
 )
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
+from sqlalchemy.util import memoized_property
 
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
@@ -100,7 +100,8 @@ class DiskFull(Refusal):
 class _Connection(Connection):
     """A connection that looks up its `info` only once. It is never used again after it has lost its driver connection."""
 
-    info = cached_property(lambda self: self.connection.info)
+    # Python 3.11's `cached_property` takes a lock, which a forked child could inherit while it is held.
+    info = memoized_property(lambda self: self.connection.info)
 
 
 class Database:

@@ -62,7 +62,8 @@ class NotificationListener(Listener):
         if self._given is not None:
             arguments = arguments | await asyncio.to_thread(read_connection_parameters, self._given)
         connection = await psycopg.AsyncConnection.connect(**arguments, autocommit=True)
-        connection.add_notify_handler(lambda message: self._wake(message.payload))  # during a test
+        # psycopg itself reads the notifications that arrive during a query.
+        connection.add_notify_handler(lambda message: self._wake(message.payload))
         deadline = self._watchdog.watch(connection, connection.fileno())
         try:
             with deadline:

@@ -16,11 +16,12 @@ from __future__ import annotations
 
 import logging
 import secrets
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import sqlalchemy as sa
 from msgspec.structs import replace
+from sqlalchemy.util import memoized_property
 
 from holdfast.errors import Unsuitable
 from holdfast.protocol.record_calls import build_periods_view
@@ -73,9 +74,9 @@ class _Findings:
         known = Marker(secrets.token_hex(8)) if self.stored is None else self.stored.marker
         self.here = self.dialect.identify_store(connection, known)
 
-    @cached_property
+    @memoized_property
     def last_token(self) -> int:
-        """The highest token so far. It is read on demand, because a role that only reads may lack access to the counter."""
+        """Read the highest token so far. This is done on demand, because a role that only reads may lack access to the counter."""
         return self.dialect.read_last_token(self._connection)
 
 
