@@ -16,8 +16,8 @@ ARGS ?=
 # itself, for a debugger and for `-s`.
 WORKERS ?= 3
 PYTEST = $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal
-# The client's tests for `make newest`, without those that only read the source or judge the checker's rules.
-NEWEST_TESTS := tests/client tests/interruption tests/testing \
+# The client's tests for `make newest`, without those that only read the source, judge the checker's rules or start MariaDB.
+NEWEST_TESTS := tests/client tests/interruption tests/testing -k "not mariadb_url" \
   --ignore tests/client/test_types.py --ignore tests/client/test_import_cycles.py --ignore tests/testing/test_checker_verdicts.py
 # The frameworks' tests, without those that start brokers, clusters, MySQL or web servers.
 NEWEST_CONTRIB_TESTS := tests/contrib -k "not mysql and not mariadb" \
