@@ -24,8 +24,6 @@ AsyncCycle = Callable[[str], Awaitable[object]]
 KEY: Final = "payments/{payment}/collect"
 TTL_SECONDS: Final = 10
 RETAIN_SECONDS: Final = 3_600
-ETCD_LEASE_SECONDS: Final = 3_600
-"""Longer than a run, so etcd's workers need not renew their leases."""
 REDIS_RELEASE_SCRIPT: Final = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end"
 
 
@@ -162,17 +160,10 @@ async def connect_redis_async(port: int) -> AsyncCycle:
 
 def connect_etcd(leader_port: int) -> Cycle:
     """Use gRPC directly, at the leader: put if absent under a lease, then delete if unchanged."""
-    import grpc
-    from peers.etcd_client import build_acquire, build_release, pb
+    from peers.etcd_client import build_acquire, build_release, open_blocking, pb
 
-    channel = grpc.insecure_channel(f"127.0.0.1:{leader_port}")
-
-    def bind(path: str, request: Any, response: Any) -> Any:
-        return channel.unary_unary(path, request.SerializeToString, response.FromString)
-
-    grant = bind("/etcdserverpb.Lease/LeaseGrant", pb.GrantRequest, pb.GrantResponse)
+    bind, lease = open_blocking(leader_port)
     txn = bind("/etcdserverpb.KV/Txn", pb.TxnRequest, pb.TxnResponse)
-    lease = grant(pb.GrantRequest(ttl=ETCD_LEASE_SECONDS)).id
 
     def cycle(payment: str) -> float:
         key = f"payments/{payment}/collect".encode()
@@ -185,10 +176,10 @@ def connect_etcd(leader_port: int) -> Cycle:
 
 
 async def connect_etcd_async(leader_port: int) -> AsyncCycle:
-    from peers.etcd_client import Client, own_key, pb
+    from peers.etcd_client import LEASE_SECONDS, Client, own_key, pb
 
     client = Client(leader_port)
-    lease = (await client.grant(pb.GrantRequest(ttl=ETCD_LEASE_SECONDS))).id
+    lease = (await client.grant(pb.GrantRequest(ttl=LEASE_SECONDS))).id
 
     async def cycle(payment: str) -> None:
         acquire, release = own_key(client, f"payments/{payment}/collect".encode(), lease)

@@ -111,18 +111,12 @@ def _connect_sql(url: str) -> tuple[Any, str, str]:
 
 def connect_etcd_lock(leader_port: int) -> Callable[[str], float]:
     """Use etcd's own lock service for the hot key. Like Holdfast, it grants in the order of arrival."""
-    import grpc
-    from peers.etcd_client import pb
+    from peers.etcd_client import open_blocking, pb
 
-    channel = grpc.insecure_channel(f"127.0.0.1:{leader_port}")
-
-    def bind(path: str, request: Any, response: Any) -> Any:
-        return channel.unary_unary(path, request.SerializeToString, response.FromString)
-
-    grant = bind("/etcdserverpb.Lease/LeaseGrant", pb.GrantRequest, pb.GrantResponse)
+    bind, lease = open_blocking(leader_port)
     lock = bind("/v3lockpb.Lock/Lock", pb.LockRequest, pb.LockResponse)
     unlock = bind("/v3lockpb.Lock/Unlock", pb.UnlockRequest, pb.UnlockResponse)
-    lease, held = grant(pb.GrantRequest(ttl=3_600)).id, {}
+    held: dict[str, bytes] = {}
     return build_cycle(
         lambda key: held.setdefault(key, lock(pb.LockRequest(name=key.encode(), lease=lease)).key),
         lambda key: unlock(pb.UnlockRequest(key=held.pop(key))),

@@ -8,12 +8,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any
+from typing import Any, Final
 
 import grpc
 
 Pair = tuple[Callable[[], Awaitable[None]], Callable[[], Awaitable[None]]]
 """The functions that acquire and release one lock."""
+
+LEASE_SECONDS: Final = 3_600
+"""Longer than a run, so etcd's workers need not renew their leases."""
 
 pb: Any = grpc.protos("peers/etcd.proto")  # found along sys.path
 
@@ -35,6 +38,17 @@ class Client:
 
     async def close(self) -> None:
         await self._channel.close()
+
+
+def open_blocking(port: int) -> tuple[Callable[[str, Any, Any], Any], int]:
+    """Return a function that binds a method of a new blocking channel, and a lease of `LEASE_SECONDS`."""
+    channel = grpc.insecure_channel(f"127.0.0.1:{port}")
+
+    def bind(path: str, request: Any, response: Any) -> Any:
+        return channel.unary_unary(path, request.SerializeToString, response.FromString)
+
+    grant = bind("/etcdserverpb.Lease/LeaseGrant", pb.GrantRequest, pb.GrantResponse)
+    return bind, grant(pb.GrantRequest(ttl=LEASE_SECONDS)).id
 
 
 @contextlib.asynccontextmanager

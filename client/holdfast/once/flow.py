@@ -200,8 +200,8 @@ class OnceCall:
                 report("recovered")
                 return (yield from self.store_result(result))
             self._raise_if_pending()
-        elif attempt.verification and attempt.verification != wire.PRECAUTION_PERIOD:
-            self.function.warn_of_unverified_attempt(self.keys[0], attempt.verification)
+        else:
+            self._warn_if_unverified()
         if is_lookup:
             yield Mark("body")
         report("executed")
@@ -261,6 +261,12 @@ class OnceCall:
         if not found:
             function.warn_of_empty_finding(self.keys[0], found)
         return found
+
+    def _warn_if_unverified(self) -> None:
+        """Warn of an attempt without a lookup during a verification period, unless that period is only a precaution."""
+        period = self.hold.response.attempt.verification
+        if period and period != wire.PRECAUTION_PERIOD:
+            self.function.warn_of_unverified_attempt(self.keys[0], period)
 
     def _raise_if_pending(self) -> None:
         """Raise `Pending` if an earlier attempt recorded that the provider accepted the work. Used if `recover` finds nothing."""

@@ -23,7 +23,7 @@ from holdfast.once.undecided import find_swallowed_undecided_error
 from holdfast.payments.outcomes import Declined, Outcome, Paid, Processing, take_handled_error
 from holdfast.payments.progress import Progress, decode_note, decode_result
 from holdfast.runtime.durations import to_seconds
-from holdfast.wire import MS_PER_SECOND, PRECAUTION_PERIOD
+from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -186,9 +186,7 @@ class PaymentCall(OnceCall):
     def _find(self) -> Flow:
         function = self.function
         if not function.can_find:
-            period = self.hold.response.attempt.verification
-            if period and period != PRECAUTION_PERIOD:
-                function.warn_of_unverified_attempt(self.keys[0], period)
+            self._warn_if_unverified()
             return None
         call = function.build_recover_call(self._body.args, self._body.kwargs)
         found = yield from self._call_user(call)

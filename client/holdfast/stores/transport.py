@@ -148,7 +148,7 @@ class Store(ABC):
         """Close the store's connections and threads."""
 
     async def run_record_call(self, call: Operation | Request) -> Any:
-        """Run an operation or a read that `_RECORD_CALLS` lists, and return its outcome or view."""
+        """Run a call that reads or changes the records of `once`. The transport calls this only if `keeps_records` is true."""
         raise NotImplementedError
 
 

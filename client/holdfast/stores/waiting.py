@@ -70,7 +70,7 @@ class WaiterWakeups:
     polls: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(POLLS_AT_ONCE_MAX))
     notified: deque[int] = field(default_factory=lambda: deque(maxlen=REMEMBERED_MAX))
     received: int = 0
-    """The number of notifications so far. A possible loss of notifications counts as more than `notified` keeps."""
+    """The count of notifications received. `wake_all` adds `REMEMBERED_MAX`, so that a starting waiter assumes it missed one."""
     queued: dict[tuple[str, int], tuple[QueuedAcquireState, int]] = field(default_factory=dict)
 
     def wake(self, number: int) -> None:

@@ -94,7 +94,7 @@ class ConnectionFactory:
 
 
 def read_parameters(connection: Any) -> dict[str, Any]:
-    """Return the parameters that open a connection equal to one of PyMySQL, and close that one."""
+    """Return the parameters with which PyMySQL opens another connection like `connection`, and close `connection`."""
     with connection, connection.cursor(pymysql.cursors.Cursor) as cursor:
         cursor.execute("SELECT DATABASE()")  # a hook may have chosen it
         parameters = {name: getattr(connection, name) for name in _COPIED.split()}

@@ -189,7 +189,10 @@ class Dialect(ABC):
         """Draw a fencing token. The one row has the token, and `markers.STORED_PERIODS`."""
 
     def send_early_token_draw(self, connection: Connection, keys: Sequence[str] | None) -> Rows:
-        """Draw a token if that saves a round trip and any `keys` are unused (`ARE_KEYS_UNUSED`). Otherwise return no row."""
+        """Draw a token before an acquire is decided, if that saves a round trip. With no row, the caller draws one later.
+
+        If `keys` are given, the token is drawn only if they have no holder, record, waiter or generation.
+        """
         return ()
 
     @abstractmethod

@@ -170,9 +170,8 @@ class PostgresDialect(Dialect):
     def release_and_commit(self, connection: Connection, session: str, token: int) -> list[str]:
         hold = {"a_session": session, "a_token": token}
         freed = send(connection, _RELEASE_UNLESS_ATTEMPT, hold)
-        send(
-            connection, notify.NOTIFY_FIRST_OF_HOLD, hold
-        )  # its snapshot must follow the row locks
+        # A statement of its own, so that it sees a waiter that was queued while the release waited for its rows.
+        send(connection, notify.NOTIFY_FIRST_OF_HOLD, hold)
         pipeline.commit_early(connection)
         if not (keys := [each.key for each in freed]) and pipeline.has_committed(connection):
             pipeline.begin_next_transaction(connection)

@@ -69,7 +69,10 @@ class WitnessFile:
         self._access(witness)
 
     def _access(self, newer: Witness | None) -> Witness | None:
-        """Return what the file has, and write `newer` unless that is later. Every transaction does this, so it avoids `open`."""
+        """Return the witness in the file, and overwrite it with `newer` unless it has a later token of the same store.
+
+        This uses `os.open`, because it runs in every transaction, and a file object costs more than the read.
+        """
         try:
             descriptor = os.open(
                 self._database + SUFFIX, os.O_RDONLY if newer is None else os.O_RDWR
