@@ -64,7 +64,15 @@ if TYPE_CHECKING:
     from holdfast.election import Election, Leader, Leadership
     from holdfast.lock import Lock
     from holdfast.once import DAY, NOT_DONE, NotDone
-    from holdfast.payments.outcomes import Declined, Outcome, Paid, Processing, Reversed
+    from holdfast.payments.outcomes import (
+        UNKNOWN,
+        Declined,
+        Outcome,
+        Paid,
+        Processing,
+        Reversed,
+        Unknown,
+    )
     from holdfast.portable import PortableRecord
     from holdfast.results.closed import Blocked, Checkpoint, ClosedPage, Closure, Doubt, Forced
     from holdfast.results.explanation import Blocker, Explanation
@@ -86,6 +94,7 @@ if TYPE_CHECKING:
 __all__ = [
     "DAY",
     "NOT_DONE",
+    "UNKNOWN",
     "AlreadyDone",
     "AsyncClient",
     "AsyncGrant",
@@ -153,6 +162,7 @@ __all__ = [
     "Reversed",
     "SessionLost",
     "SharedGrant",
+    "Unknown",
     "UnknownOutcome",
     "Unreachable",
     "Unsuitable",
@@ -184,7 +194,15 @@ _LAZY_NAMES = {
     "election": ("Election", "Leader", "Leadership"),
     "lock": ("Lock",),
     "once": ("DAY", "NOT_DONE", "NotDone"),
-    "payments.outcomes": ("Declined", "Outcome", "Paid", "Processing", "Reversed"),
+    "payments.outcomes": (
+        "UNKNOWN",
+        "Declined",
+        "Outcome",
+        "Paid",
+        "Processing",
+        "Reversed",
+        "Unknown",
+    ),
     "portable": ("PortableRecord",),
     "results.closed": ("Blocked", "Checkpoint", "ClosedPage", "Closure", "Doubt", "Forced"),
     "results.explanation": ("Blocker", "Explanation"),

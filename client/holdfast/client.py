@@ -72,7 +72,7 @@ if TYPE_CHECKING:
     from holdfast.once import NotDone, OnceFunction, OnceKeywords
     from holdfast.once.reconcile import ReconcileKeywords
     from holdfast.payments.function import PaymentKeywords
-    from holdfast.payments.outcomes import Outcome
+    from holdfast.payments.outcomes import Outcome, Unknown
     from holdfast.results.reconciliation import Reconciliation
     from holdfast.sessions.hold import AcquireRecord
 
@@ -402,7 +402,7 @@ class AsyncClient(ClusterCalls):
         self,
         key: str,
         *,
-        find: Callable[..., Awaitable[Outcome | None] | Outcome | None] | None,
+        find: Callable[..., Awaitable[Outcome | Unknown | None] | Outcome | Unknown | None] | None,
         book: Callable[..., Awaitable[None] | None],
         resend_for: Duration,
         **keywords: Unpack[PaymentKeywords],
@@ -415,12 +415,13 @@ class AsyncClient(ClusterCalls):
 
         Args:
             key: A template such as `"payments/{order.id}/collect"`, filled from the arguments.
-            find: Called with the same arguments before every send. It asks the provider, and returns the outcome, or None if
-                there is no trace of the payment. Pass None if the provider has no lookup; an operator then resolves in-doubt keys.
+            find: Called with the same arguments before every send. It returns the payment's outcome at the provider, None if
+                the payment has not been made, or `holdfast.UNKNOWN` if a request may have gone out and its fate cannot be told.
+                With `find=None`, nothing is resent, and an operator resolves in-doubt keys.
             book: Called under the lock with the same arguments and the outcome, at least once for each outcome but
                 `Processing`. It must be idempotent.
             resend_for: The window after the first send in which a payment that `find` misses is resent. It must fit the provider's
-                idempotency window, and 0 means never. Later the payment ends as `Declined("not_found")`.
+                idempotency window, and 0 means never. Later, a payment that was not made ends as `Declined("not_found")`.
             **keywords: `processing_max`, after which a processing payment is reported as in doubt; the default is 21 days.
                 Also `lock`, `payload`, `renamed` and `transaction` of `once`.
 

@@ -54,13 +54,64 @@ async def test_outcomes_advance_through_settle_and_never_go_back(site, define, s
     for count, (step, by) in enumerate(zip(steps, ("declined", "done", "declined"), strict=True)):
         shop.status = step
         assert await collect.settle("p", 5) == step
-        for lagging in (None, Processing(), *steps[:count]):
+        for lagging in (None, holdfast.UNKNOWN, *steps[:count], step):
             shop.status = lagging
             assert await collect.settle("p", 5) == step
         lookups = shop.lookups
         assert (await collect("p", 5), shop.lookups) == (step, lookups)
         assert (await site.closure(key + "/p")).by == by
     assert (shop.booked, len(shop.sent)) == (steps, 1)
+
+
+@pytest.mark.parametrize(
+    ("recorded", "news", "returned", "state"),
+    [
+        (Declined("no_funds"), Processing(), Processing(), "declined"),
+        (Reversed(), Processing(), Processing(), "declined"),
+        (Reversed(), PAID, Reversed(), "declined"),
+        (PAID, Processing(), PAID, "done"),
+        (PAID, Declined("failed"), PAID, "done"),
+    ],
+    ids=[
+        "declined-processing",
+        "reversed-processing",
+        "reversed-paid",
+        "paid-processing",
+        "paid-declined",
+    ],
+)
+async def test_answer_behind_the_record_keeps_the_key_open_until_the_record_returns(
+    site, define, shop, key, recorded, news, returned, state
+):
+    collect = define()
+    shop.responses = [recorded]
+    await collect("p", 5)
+    booked, shop.status = list(shop.booked), news
+    assert await collect.settle("p", 5) == returned
+    for shop.status in (None, holdfast.UNKNOWN, news):
+        assert type(await collect("p", 5)) is type(returned)
+    shop.fail("find")
+    assert await collect("p", 5) == returned
+    assert (await site.closure(key + "/p")).by == "pending"
+    shop.status = recorded
+    assert await collect("p", 5) == recorded
+    assert ((await site.closure(key + "/p")).by, shop.booked, len(shop.sent)) == (state, booked, 1)
+
+
+async def test_unknown_repeats_only_a_recorded_request(site, define, shop, key):
+    collect, shop.status = define(), holdfast.UNKNOWN
+    with pytest.raises(holdfast.InDoubt, match="commit a row before its request"):
+        await collect("p", 5)
+    assert await collect.settle("p", 5) is holdfast.NOT_DONE
+    assert ((await site.hf.read_lock(key + "/p")).closed, shop.sent) == (None, [])
+    shop.status = None
+    shop.fail("response")
+    with pytest.raises(TimeoutError):
+        await collect("p", 5)
+    shop.status = holdfast.UNKNOWN
+    assert await collect.settle("p", 5) is holdfast.NOT_DONE
+    assert await collect("p", 5) == PAID
+    assert (len(shop.sent), len(set(shop.sent)), shop.booked) == (2, 1, [PAID])
 
 
 async def test_outcome_whose_booking_failed_is_open_and_booked_without_the_provider(

@@ -72,6 +72,10 @@ def test_advance_that_settle_rolls_back_stays_open_until_it_is_booked(shop, prov
     provider.status = PAID
     with shop.database.begin():
         assert collect("o") == Reversed()
+    assert (read_rows(shop), shop.state()) == (["Paid", "Reversed"], "pending")
+    provider.status = Reversed()
+    with shop.database.begin():
+        assert collect("o") == Reversed()
     assert (read_rows(shop), shop.state()) == (["Paid", "Reversed"], "declined")
 
 

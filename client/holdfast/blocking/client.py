@@ -86,7 +86,7 @@ if TYPE_CHECKING:
     from holdfast.once import NotDone, OnceFunction, OnceKeywords
     from holdfast.once.reconcile import ReconcileKeywords
     from holdfast.payments.function import PaymentKeywords
-    from holdfast.payments.outcomes import Outcome
+    from holdfast.payments.outcomes import Outcome, Unknown
     from holdfast.results.reconciliation import Reconciliation
 
 log: logging.Logger = logging.getLogger("holdfast")
@@ -273,7 +273,7 @@ class Client(BlockingClusterCalls):
         self,
         key: str,
         *,
-        find: Callable[..., Outcome | None] | None,
+        find: Callable[..., Outcome | Unknown | None] | None,
         book: Callable[..., None],
         resend_for: Duration,
         **keywords: Unpack[PaymentKeywords],

@@ -279,7 +279,7 @@ def call_and_note_writes(call: CallState, step: Call) -> Flow:
 
 def complete_now_or_after_commit(call: CallState, text: str) -> Flow:
     """Store the encoded result `text`. If the caller is in a database transaction, keep the lock and store `text` at the commit."""
-    if not (awaited := _list_awaited(call)):
+    if not (awaited := list_awaited(call)):
         yield Complete(text, call.function.retain_ms)
         return
     # A lookup of an unused key would leave no doubt. A payment leaves one, because it has recorded its outcome.
@@ -292,11 +292,12 @@ def complete_now_or_after_commit(call: CallState, text: str) -> Flow:
 
 def keep_without_result(call: CallState, error: Exception) -> None:
     """Keep a failed call's keys locked until the caller's transactions end, because rows that the call wrote may still commit."""
-    if call.hold.remaining() > 0.0 and (awaited := _list_awaited(call)):
+    if call.hold.remaining() > 0.0 and (awaited := list_awaited(call)):
         _keep(call, awaited, None, type(error))
 
 
-def _list_awaited(call: CallState) -> list[Transaction]:
+def list_awaited(call: CallState) -> list[Transaction]:
+    """Return the caller's open transactions, which must commit before the writes of `call` count."""
     if call.client is None:
         return []
     return call.function.transaction.list_awaited(call.session, call.arguments, call.client)

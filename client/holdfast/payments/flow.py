@@ -6,6 +6,7 @@ The operations differ in whether they may send the payment.
 Invariants:
 * A payment is sent only after the attempt is durably recorded and `find` has found nothing. It is never sent for a pending key,
   and recording any outcome makes the key pending.
+* If `find` returns `UNKNOWN`, only a recorded request is repeated, because only its age is known. The payment is never declined.
 * An outcome is recorded before `book` gets it, and the key is done only after `book` has committed.
 """
 
@@ -13,17 +14,31 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 from holdfast.errors import AlreadyDone, InDoubt, Pending, Refused, Unsuitable
 from holdfast.locking.flows import Complete, Mark
 from holdfast.once import commits
 from holdfast.once.flow import NOT_DONE, OnceCall, OnceDefinition
 from holdfast.once.undecided import find_swallowed_undecided_error
-from holdfast.payments.outcomes import Declined, Outcome, Paid, Processing, take_handled_error
-from holdfast.payments.progress import Progress, decode_note, decode_result
+from holdfast.payments.outcomes import (
+    UNKNOWN,
+    Declined,
+    Outcome,
+    Paid,
+    Processing,
+    Unknown,
+    take_handled_error,
+)
+from holdfast.payments.progress import (
+    CONFIRM_AFTER_MS,
+    Contradiction,
+    Progress,
+    decode_note,
+    decode_result,
+)
 from holdfast.runtime.durations import to_seconds
-from holdfast.wire import MS_PER_SECOND
+from holdfast.wire import MS_PER_SECOND, NOTE_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -41,13 +56,23 @@ LATE_REQUEST_SECONDS: Final = 3600.0
 
 NOT_FOUND: Final = Declined("not_found")
 
+_Finding: TypeAlias = Outcome | Unknown | Exception | None
+"""What `find` has returned or raised."""
+
 _RESOLVE: Final = "check it at the provider, and decide with `holdfast resolve`"
+_UNRECORDED_REQUEST: Final = (
+    "find returned UNKNOWN, but Holdfast has no record of a request, so it cannot tell whether one is safe, and has sent nothing. "
+    "Let the handler commit a row before its request, keep the provider's ids and verified events in that row, and let find "
+    "return None while there is no row. If there is a row, Holdfast's record is lost: wait for the provider's event, or check "
+    "the payment at the provider and correct the row"
+)
 
 
 class PaymentDefinition(OnceDefinition, Protocol):
     """The members of `PaymentFunction` that `PaymentCall` uses."""
 
     can_find: bool
+    begins_with_lookup: bool
     resend_for: float
     processing_max: float
 
@@ -73,7 +98,7 @@ class PaymentCall(OnceCall):
     def attempt(self, report: Callable[[ResultSource], object]) -> Flow:
         """Return the payment's stored outcome, or else get the outcome from `find` or by sending the payment."""
         # A crash in the lookup of a key that is no lookup yet leaves a doubt. That saves a commit, and a resend heals it.
-        self.options = replace(self.options, lookup=self.function.resend_for == 0)
+        self.options = replace(self.options, lookup=self.function.begins_with_lookup)
         outcome = yield from self._run(report, may_send=True)
         if outcome is None:
             raise InDoubt(f"{self.keys[0]!r} is in doubt: {self._open_report[1]}", keys=self.keys)
@@ -132,12 +157,14 @@ class PaymentCall(OnceCall):
         return outcome
 
     def _confirm_uncommitted(self, progress: Progress) -> Flow:
-        """Ask the provider again about a payment booked in a still open transaction. Raise `InDoubt` if the outcome advanced."""
+        """Ask the provider again about a payment booked in a still open transaction. Raise `InDoubt` if it has news."""
         kept = yield from commits.enter_kept_attempt(self)
         found = yield from self._find()
-        if found is None or isinstance(found, Processing):
+        if not isinstance(found, Outcome):
             return
-        if progress.advance(found, has_whole_history=True) != progress:
+        advanced = progress.advance(found, has_whole_history=True)
+        is_lagging = isinstance(progress.outcome, Paid) and isinstance(found, Processing)
+        if advanced != progress and not is_lagging:
             kept.text = None
             raise InDoubt(
                 f"{self.keys[0]!r} has become {found!r} since this transaction booked {progress.outcome!r}; "
@@ -163,7 +190,7 @@ class PaymentCall(OnceCall):
         except Exception as error:
             if progress.outcome is None or hold.find_loss() is not None:
                 raise
-            outcome = yield from self._finish(progress)
+            outcome = yield from self._finish(progress, error)
             if not may_send:  # the provider must repeat its event
                 raise
             log.warning(
@@ -171,14 +198,14 @@ class PaymentCall(OnceCall):
             )
             return outcome
         is_pending = hold.response.attempt.doubt_check_after_ms is not None
-        if found is None and not is_pending:
-            found = yield from self._handle_unfound(may_send, has_all_arguments)
+        if not (is_pending or isinstance(found, Outcome)):
+            found = yield from self._handle_unfound(found is UNKNOWN, may_send, has_all_arguments)
             if found is None:
                 return None
-        if found is not None and not isinstance(found, Processing):
+        if isinstance(found, Outcome):
             progress = yield from self._record(progress, found)
         if progress.outcome is not None:
-            return (yield from self._finish(progress))
+            return (yield from self._finish(progress, found))
         return (yield from self._keep_processing(found))
 
     # -- the provider
@@ -192,24 +219,34 @@ class PaymentCall(OnceCall):
         found = yield from self._call_user(call)
         # A slow lookup may have outlived the lease, and another worker may have sent the payment since.
         self.hold.raise_if_lost()
-        if found is not None:
-            self._require_outcome(
-                found, "find", "or None if the provider has no trace of the payment"
+        if found is not None and found is not UNKNOWN:
+            otherwise = (
+                "None if the payment has not been made, or holdfast.UNKNOWN if it cannot tell"
             )
+            self._require_outcome(found, "find", otherwise)
         return found
 
-    def _handle_unfound(self, may_send: bool, has_all_arguments: bool) -> Flow:
+    def _handle_unfound(self, is_unknown: bool, may_send: bool, has_all_arguments: bool) -> Flow:
         """Handle a payment that `find` did not find: send it, or decline it as `not_found`. Return None if neither is safe."""
         function, attempt = self.function, self.hold.response.attempt
+        if attempt.recovering is None and is_unknown and may_send:
+            # Otherwise a crash in the `find` of a redelivery would leave a doubt, which looks like a recent request.
+            function.begins_with_lookup = True
+            return self._leave_open("review", _UNRECORDED_REQUEST, "FindReturnedUnknown")
         if attempt.recovering is None:
             return (yield from self._send()) if may_send else self._leave_unused()
         if not function.can_find:
             return self._leave_open("review", f"{function.name} has find=None; {_RESOLVE}")
+        age = self._measure_first_age()
+        may_resend = age is not None and age < function.resend_for
+        if is_unknown and not may_resend:
+            detail = "find cannot tell what became of its request, and resend_for forbids another; "
+            detail += f"wait for the provider's event, or {_RESOLVE}"
+            return self._leave_open("review", detail, "FindReturnedUnknown")
         if not has_all_arguments:
             detail = "not found, but an argument was not kept; deliver the message again"
             return self._leave_open("no_arguments", detail)
-        age = self._measure_first_age()
-        if age is not None and age < function.resend_for:
+        if may_resend:
             return (yield from self._send()) if may_send else self._leave_unused()
         # This age is from the grant, so it precedes the lookup.
         left = LATE_REQUEST_SECONDS - (attempt.doubt_age_ms or 0) / MS_PER_SECOND
@@ -240,7 +277,7 @@ class PaymentCall(OnceCall):
 
     def _require_outcome(self, value: object, source: str, otherwise: str) -> None:
         if not isinstance(value, Outcome):
-            is_plain = value is None or isinstance(value, bool | type)
+            is_plain = value is None or isinstance(value, bool | type | Unknown)
             shown = repr(value) if is_plain else f"a {type(value).__name__}"
             raise TypeError(
                 f"{source} returned {shown}, so {self.keys[0]!r} has no outcome; "
@@ -274,15 +311,23 @@ class PaymentCall(OnceCall):
                 keys=self.keys,
             ) from error
 
-    def _record(self, progress: Progress, found: Decision) -> Flow:
+    def _record(self, progress: Progress, found: Outcome) -> Flow:
         """Apply the provider's outcome to `progress`, store the new state if it differs, and return the new state."""
         attempt = self.hold.response.attempt
         is_first_send = self.has_run_body and attempt.recovering is None
         is_tracked = attempt.doubt_note is not None and attempt.verification is None
-        advanced = progress.advance(found, has_whole_history=is_first_send or is_tracked)
-        if advanced != progress:
-            yield Mark("pending", 0, advanced.encode_note())
-        elif isinstance(progress.outcome, Paid) and isinstance(found, Declined):
+        advanced = progress.advance(
+            found, has_whole_history=is_first_send or is_tracked, age_ms=attempt.doubt_age_ms or 0
+        )
+        if advanced == progress:
+            return progress
+        if len((note := advanced.encode_note()).encode()) > NOTE_BYTES_MAX:
+            raise InDoubt(
+                f"find reports {found!r} for {self.keys[0]!r}, whose stored result is too long to record that; {_RESOLVE}",
+                keys=self.keys,
+            )
+        yield Mark("pending", 0, note)
+        if isinstance(advanced.outcome, Paid) and isinstance(found, Declined):
             log.warning(
                 "%r stays %r, although find reports %r; if the money has come back, let find return Reversed",
                 self.keys[0],
@@ -291,9 +336,19 @@ class PaymentCall(OnceCall):
             )
         return advanced
 
-    def _finish(self, progress: Progress) -> Flow:
-        """Call `book` for each unbooked outcome, store the key's result, and return the payment's outcome."""
-        function, key = self.function, self.keys[0]
+    def _finish(self, progress: Progress, found: _Finding) -> Flow:
+        """Book the unbooked outcomes, store the key's result unless the key must stay open, and return the caller's outcome."""
+        yield from self._book(progress)
+        if progress.second_reference is not None or progress.contradiction is not None:
+            return (yield from self._keep_decided_open(progress, found))
+        if progress.unbooked:
+            yield from commits.complete_now_or_after_commit(self, progress.encode_result())
+        else:  # a reopened key without news, for which the caller's transaction has nothing to commit
+            yield Complete(progress.encode_result(), self.function.retain_ms)
+        return progress.outcome
+
+    def _book(self, progress: Progress) -> Flow:
+        function = self.function
         if progress.unbooked:
             self.hold.outcome = None
         for each in progress.unbooked:
@@ -304,23 +359,56 @@ class PaymentCall(OnceCall):
             if has_uncommitted():
                 raise TypeError(
                     f"book has left uncommitted changes in a SQLAlchemy session that {function.name} does not know, "
-                    f"so {key!r} stays open; commit them in book, or pass the session to payment as transaction="
+                    f"so {self.keys[0]!r} stays open; commit them in book, or pass the session to payment as transaction="
                 )
         self.hold.raise_if_lost()
+
+    # -- keys that stay open
+
+    def _keep_decided_open(self, progress: Progress, found: _Finding) -> Flow:
+        """Leave the key of a payment that was paid twice or is contradicted open, and return the caller's outcome."""
+        if progress.unbooked and not commits.list_awaited(self):
+            yield Mark("pending", 0, replace(progress, unbooked=()).encode_note())
+        seen = progress.contradiction or Contradiction()
+        processing = found if isinstance(found, Processing) else Processing()
         if progress.second_reference is not None:
             detail = f"it is {progress.outcome!r}, but the provider also reports {progress.second_reference!r} as paid; "
             detail += "refund one or correct your books, and close the key with `holdfast resolve`"
-            log.error("%r may have been paid twice: %s", key, detail)
+            log.error("%r may have been paid twice: %s", self.keys[0], detail)
             self._leave_open("review", detail, "SecondPayment")
-            if self.has_written:
-                commits.keep_without_result(self, commits.NotCommitted())
-        elif progress.unbooked:
-            yield from commits.complete_now_or_after_commit(self, progress.encode_result())
-        else:  # a reopened key without news, for which the caller's transaction has nothing to commit
-            yield Complete(progress.encode_result(), function.retain_ms)
-        return progress.outcome
+        elif isinstance(found, Exception):
+            self._leave_open("failed", f"{type(found).__name__}: {found}", type(found).__name__)
+        elif seen.reported is None:
+            processing = yield from self._keep_processing(found)
+        else:
+            yield from self._await_confirmation(progress, seen)
+        if self.has_written:
+            commits.keep_without_result(self, commits.NotCommitted())
+        # A caller that took the payment for failed might try a second card.
+        is_undecided = seen.is_processing and not isinstance(progress.outcome, Paid)
+        return processing if is_undecided else progress.outcome
 
-    def _keep_processing(self, found: Processing | None) -> Flow:
+    def _await_confirmation(self, progress: Progress, seen: Contradiction) -> Flow:
+        """Schedule the lookup that confirms or refutes `seen.reported`, or leave a confirmed answer to a person."""
+        detail = (
+            f"it is {progress.outcome!r}, but the provider has reported {seen.reported!r} since"
+        )
+        age_ms = self.hold.response.attempt.doubt_age_ms or 0
+        left_ms = CONFIRM_AFTER_MS - max(0, age_ms - seen.reported_at_ms)
+        if seen.is_confirmed:
+            detail += ", and has confirmed that; book it yourself, and then close the key with `holdfast resolve`"
+            log.error("%r needs a person: %s", self.keys[0], detail)
+            self._leave_open("review", detail, "Contradicted")
+        elif left_ms > 0:
+            yield Mark("pending", left_ms)
+            detail += f"; due in {left_ms / MS_PER_SECOND:.0f} s"
+            self._leave_open("pending", detail, Pending.__name__)
+        else:
+            self._leave_open(
+                "missing", f"{detail}, and now reports neither; {_RESOLVE}", "NotFound"
+            )
+
+    def _keep_processing(self, found: Outcome | Unknown | None) -> Flow:
         """Schedule the next provider check of a `Processing` payment, unless `found` is None or `processing_max` has passed."""
         function, key = self.function, self.keys[0]
         due_ms = self.hold.response.attempt.doubt_check_after_ms
@@ -335,6 +423,8 @@ class PaymentCall(OnceCall):
             else:
                 self._leave_open("review", f"{function.name} has find=None; {_RESOLVE}")
             return Processing((due_ms or 0) / MS_PER_SECOND)
+        if not isinstance(found, Processing):  # `UNKNOWN` is no news
+            found = Processing(due_ms / MS_PER_SECOND) if due_ms else Processing()
         if left > 0:
             seconds = min(to_seconds(found.check_after), left)
             yield Mark("pending", round(seconds * MS_PER_SECOND))

@@ -72,6 +72,8 @@ class PaymentFunction(OnceFunction):
         limit = options.pop("processing_max", PROCESSING_MAX_SECONDS)
         self.processing_max: float = _parse_duration("processing_max", limit)
         self.resend_for: float = _parse_duration("resend_for", resend_for)
+        self.begins_with_lookup: bool = self.resend_for == 0
+        """Whether a call takes a new key as a lookup, so that a crash in `find` leaves no doubt. That costs one more commit."""
         super().__init__(function, key, wrap_callback, keep=True, **options)
         if self.templates.prefix == key and keywords.get("payload") is not None:
             raise ValueError(
@@ -88,7 +90,7 @@ class PaymentFunction(OnceFunction):
         if self.can_find and self.resend_for > RESEND_FOR_PLAUSIBLE_MAX_SECONDS:
             log.warning(
                 "%s sends again for %g days, which charges twice unless the provider keeps idempotency keys for that long; "
-                "most keep them for a day, as in resend_for=timedelta(hours=23)",
+                "most keep them for a day or less, so write a time such as resend_for=timedelta(hours=5)",
                 self.name,
                 self.resend_for / DAY,
             )

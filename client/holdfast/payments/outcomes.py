@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import sys
 from dataclasses import dataclass
 from typing import Any, Final, NoReturn, TypeAlias, final
@@ -20,7 +21,8 @@ _CONTROLS_TO_SPACES: Final = dict.fromkeys(range(ord(" ")), " ")
 class _Guarded:
     """The base class of the outcomes. It makes `if outcome` and `outcome == Paid` raise `TypeError`."""
 
-    __slots__ = ("_handled_error",)
+    # These are no fields, so that whatever prints, compares or serializes a dataclass leaves them out.
+    __slots__ = ("_action", "_handled_error")
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, type) and issubclass(other, _Guarded):
@@ -86,12 +88,13 @@ class Declined(_Guarded):
 
 
 @final
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, slots=True, eq=False, init=False)
 class Processing(_Guarded):
     """The provider has accepted the payment, and will decide later. Holdfast does not send the payment again.
 
-    Attributes:
+    Args:
         check_after: How long `reconcile` waits before asking the provider again; one hour by default. Converted to seconds.
+        action: What the caller needs to continue the payment, such as a checkout URL or a client secret.
 
     Raises:
         TypeError: `check_after` is not a duration.
@@ -100,21 +103,28 @@ class Processing(_Guarded):
 
     check_after: Duration = CHECK_AFTER_SECONDS
 
-    def __post_init__(self) -> None:
-        seconds = to_seconds(self.check_after)
+    def __init__(self, check_after: Duration = CHECK_AFTER_SECONDS, *, action: Any = None) -> None:
+        seconds = to_seconds(check_after)
         if isinstance(seconds, bool) or not isinstance(seconds, int | float):
             raise TypeError(
-                f"Processing takes the time until the next lookup, not {seconds!r}; pass a timedelta, or nothing"
+                f"Processing takes the time until the next lookup, not a {type(seconds).__name__}; "
+                "pass a timedelta or nothing, and pass a checkout URL or client secret as action="
             )
         if not 0 <= seconds <= CHECK_AFTER_MS_MAX / MS_PER_SECOND:
-            raise ValueError(f"check_after must be 0 seconds to a year, not {self.check_after!r}")
+            raise ValueError(f"check_after must be 0 seconds to a year, not {check_after!r}")
         object.__setattr__(self, "check_after", seconds)
+        object.__setattr__(self, "_action", action)
+
+    @property
+    def action(self) -> Any:
+        """The `action` that the handler or `find` has given in this call, or None. It is never stored, printed or compared."""
+        return getattr(self, "_action", None)
 
 
 @final
 @dataclass(frozen=True, slots=True, eq=False)
 class Reversed(_Guarded):
-    """The money has moved and has been taken back, as when a debit bounces. This outcome is final.
+    """The money has moved and has been taken back, as when a debit bounces.
 
     Attributes:
         reason: The provider's code or message, as one line of at most 200 bytes.
@@ -130,7 +140,20 @@ class Reversed(_Guarded):
 
 
 Outcome: TypeAlias = Paid | Declined | Processing | Reversed
-"""What a provider says of a payment. Outcomes only advance: `Processing`, `Declined`, `Paid`, `Reversed`."""
+"""What a provider says of a payment. The usual order is `Processing`, `Declined`, `Paid`, `Reversed`."""
+
+
+class Unknown(enum.Enum):
+    """The type of `UNKNOWN`, for the return annotation of a `find` function."""
+
+    UNKNOWN = enum.auto()
+
+    def __repr__(self) -> str:
+        return "holdfast.UNKNOWN"
+
+
+UNKNOWN: Final = Unknown.UNKNOWN
+"""Returned by `find` if a request may have gone out, and `find` cannot tell what became of it."""
 
 
 def take_handled_error(outcome: Outcome) -> Exception | None:

@@ -1,9 +1,15 @@
 """The recorded state of one payment, its transitions, and its stored forms (docs/reference/once-protocol.md).
 
 Invariants:
-* The outcome only moves forward, so a stale answer from the provider cannot undo a newer one.
-* An outcome is in `unbooked` from before `book` gets it until the key is done. A failed `book` may have committed, so a later
-  outcome queues behind it and never replaces it.
+* An answer that is behind the recorded outcome may be stale, so it undoes nothing. But it is never dropped: the payment is
+  *contradicted*, and stays open until the provider agrees with the record again or confirms that answer:
+
+      time 0  a debit fails, and `Reversed` is recorded
+      time 1  `find` reports `Paid`: either a lagging replica, or the provider has retried the debit
+      time 2  an hour later, `find` reports `Reversed`, which closes the key, or `Paid` again, which confirms it
+
+* An outcome is in `unbooked` from before `book` gets it until its booking has committed. A failed `book` may have committed, so
+  a later outcome queues behind it and never replaces it.
 * Only a booked `Paid` is stored as a result. The other outcomes are stored as errors, which no client takes for success.
 """
 
@@ -15,10 +21,13 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, TypeAlias, cast
 
 from holdfast import wire
-from holdfast.payments.outcomes import Declined, Paid, Reversed
+from holdfast.payments.outcomes import Declined, Outcome, Paid, Processing, Reversed
 
 Decision: TypeAlias = Declined | Paid | Reversed
 """An outcome other than `Processing`."""
+
+CONFIRM_AFTER_MS: Final = 3_600_000
+"""An answer that contradicts the recorded outcome is confirmed if `find` repeats it after this time."""
 
 _IN_ORDER: Final = (Declined, Paid, Reversed)
 _BY_NAME: Final = {each.__name__: each for each in _IN_ORDER}
@@ -29,15 +38,35 @@ _NO_REFERENCE: Final = "unknown"
 
 
 @dataclass(frozen=True, slots=True)
+class Contradiction:
+    """What the provider has reported against a payment's recorded outcome.
+
+    Attributes:
+        is_processing: Whether the provider has reported the payment as processing again.
+        reported: `Paid` after `Reversed`, or `Declined` after `Paid`. None if the last answer was `Processing`.
+        reported_at_ms: The age of the key's doubt when `reported` was first reported.
+        is_confirmed: Whether a later lookup has confirmed `reported`. A person must then correct the books.
+    """
+
+    is_processing: bool = False
+    reported: Decision | None = None
+    reported_at_ms: int = 0
+    is_confirmed: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class Progress:
     """The recorded state of a payment.
 
     Attributes:
-        outcome: The most advanced outcome so far, or None while the payment is unknown or processing.
+        outcome: The recorded outcome, or None while the payment is unknown or processing.
         unbooked: The outcomes that must still be passed to `book`, in order.
         second_reference: The id of a second charge that the provider has reported. An operator must then resolve the key.
         reversed_reference: The reference under which a reversed payment was paid, if that was recorded.
         foreign_result: The result with which `once` or an operator has finished the key. It may not be a reference at all.
+        was_never_paid: Whether the outcome is `Reversed`, and `book` is known never to have got `Paid`.
+        contradiction: The provider's answer against `outcome`, which keeps the key open.
+        is_from_operator: Whether `outcome` is an operator's decision that has not been booked yet.
     """
 
     outcome: Decision | None = None
@@ -45,38 +74,82 @@ class Progress:
     second_reference: str | None = None
     reversed_reference: str | None = None
     foreign_result: str | None = None
+    was_never_paid: bool = False
+    contradiction: Contradiction | None = None
+    is_from_operator: bool = False
 
     @property
     def _reference(self) -> str | None:
         """The provider's reference of the payment, if it is known."""
-        is_own = isinstance(self.outcome, Paid) and self.foreign_result is None
-        return cast("Paid", self.outcome).reference if is_own else self.reversed_reference
+        if isinstance(self.outcome, Paid) and self.foreign_result is None:
+            return self.outcome.reference
+        reported = None if self.contradiction is None else self.contradiction.reported
+        return reported.reference if isinstance(reported, Paid) else self.reversed_reference
 
-    def advance(self, found: Decision, *, has_whole_history: bool) -> Progress:
-        """Return the state after the provider has reported `found`.
+    def advance(self, found: Outcome, *, has_whole_history: bool, age_ms: int = 0) -> Progress:
+        """Return the state after the provider has reported `found`, at the time when the key's doubt is `age_ms` old.
 
         `has_whole_history` is false if earlier state may be lost or expired. The payment may then have been booked already.
         """
         known = self.outcome
         if isinstance(found, Paid) and self._reference not in (None, found.reference):
             return replace(self, second_reference=self.second_reference or found.reference)
-        if known is not None and _IN_ORDER.index(type(found)) <= _IN_ORDER.index(type(known)):
+        if isinstance(found, Processing):
+            if known is None or self.is_from_operator:  # the operator has seen it processing
+                return self
+            return replace(self, contradiction=Contradiction(is_processing=True))
+        if known is None or _IN_ORDER.index(type(found)) > _IN_ORDER.index(type(known)):
+            was_never_paid = (
+                isinstance(found, Reversed) and has_whole_history and not isinstance(known, Paid)
+            )
+            return self._replace_outcome(found, was_never_paid=was_never_paid)
+        if isinstance(found, Paid) == isinstance(known, Paid):  # both agree on who has the money
+            return replace(self, contradiction=None)
+        if self.is_from_operator and isinstance(found, Declined):
             return self
-        booked_as = found
-        if isinstance(found, Reversed) and has_whole_history and not isinstance(known, Paid):
-            booked_as = Declined(found.reason)
-        return Progress(found, (*self.unbooked, booked_as), self.second_reference, self._reference)
+        return self._contradict(found, has_whole_history, age_ms)
+
+    def _replace_outcome(self, found: Decision, *, was_never_paid: bool = False) -> Progress:
+        is_reversed = isinstance(found, Reversed)
+        booked_as = Declined(cast("Reversed", found).reason) if was_never_paid else found
+        references = self.second_reference, self._reference if is_reversed else None
+        unbooked = (*self.unbooked, booked_as)
+        return Progress(found, unbooked, *references, was_never_paid=was_never_paid)
+
+    def _contradict(self, found: Decision, has_whole_history: bool, age_ms: int) -> Progress:
+        seen = self.contradiction or Contradiction()
+        if seen.is_confirmed:
+            return self
+        if seen.reported is None or age_ms < seen.reported_at_ms:  # a restore restarts the age
+            seen = replace(seen, reported=found, reported_at_ms=age_ms)
+        elif age_ms >= seen.reported_at_ms + CONFIRM_AFTER_MS:
+            # If `book` has ever got `Paid`, it would take another one for a repeat.
+            if self.was_never_paid and has_whole_history and self.second_reference is None:
+                return self._replace_outcome(found)
+            seen = replace(seen, is_confirmed=True)
+        return replace(self, contradiction=seen, is_from_operator=False)
 
     def encode_note(self) -> str:
         """Encode this state as the JSON note that is stored with a key until the payment is finished."""
+        seen = self.contradiction or Contradiction()
         content: dict[str, object] = {
-            "outcome": _to_pair(cast("Decision", self.outcome)),
+            # A client that knows no contradiction cannot read a note without `outcome`, so it leaves the key alone.
+            "contradicted" if self.contradiction else "outcome": _to_pair(
+                cast("Decision", self.outcome)
+            ),
             "unbooked": [_to_pair(each) for each in self.unbooked],
         }
-        if self.second_reference is not None:
-            content["second_reference"] = self.second_reference
-        if self.reversed_reference is not None:
-            content["reference"] = self.reversed_reference
+        optional = {
+            "second_reference": self.second_reference,
+            "reference": self.reversed_reference,
+            "result": self.foreign_result,
+            "never_paid": (self.was_never_paid and not self.unbooked) or None,
+            "processing": seen.is_processing or None,
+            "reported": None if seen.reported is None else _to_pair(seen.reported),
+            "reported_at_ms": None if seen.reported is None else seen.reported_at_ms,
+            "confirmed": seen.is_confirmed or None,
+        }
+        content |= {name: value for name, value in optional.items() if value is not None}
         return _to_json({_TAG: [_NOTE_TAG, content]})
 
     def encode_result(self) -> str:
@@ -86,9 +159,11 @@ class Progress:
         name, text = _to_pair(cast("Decision", self.outcome))
         if isinstance(self.outcome, Paid):
             return _to_json({_TAG: text})
-        details = {"message": text}
+        details: dict[str, object] = {"message": text}
         if self.reversed_reference is not None:
             details["reference"] = self.reversed_reference
+        if self.was_never_paid:
+            details["never_paid"] = True
         return _to_json({_TAG: ["$error", name, details]})
 
 
@@ -104,15 +179,34 @@ def decode_note(note: str | None) -> Progress:
         return _decode_finished(note)
     try:
         content = json.loads(note)[_TAG][1]
-        if isinstance(content, str):  # from an operator
-            return replace(_decode_finished(content), unbooked=(decode_result(content),))
-        outcome, *unbooked = (
-            _BY_NAME[name](text) for name, text in (content["outcome"], *content["unbooked"])
-        )
-        references = content.get("second_reference"), content.get("reference")
-        return Progress(outcome, tuple(unbooked), *references)
+        if isinstance(content, str):
+            unbooked = (decode_result(content),)
+            return replace(_decode_finished(content), unbooked=unbooked, is_from_operator=True)
+        return _decode_content(content)
     except (LookupError, TypeError) as error:
         raise ValueError(f"{type(error).__name__}: {error}") from error
+
+
+def _decode_content(content: dict[str, Any]) -> Progress:
+    is_contradicted = "contradicted" in content
+    outcome = _from_pair(content["contradicted" if is_contradicted else "outcome"])
+    unbooked = tuple(map(_from_pair, content["unbooked"]))
+    is_booked_as_decline = bool(unbooked) and type(unbooked[-1]) is Declined
+    contradiction = Contradiction(
+        content.get("processing", False),
+        _from_pair(content["reported"]) if "reported" in content else None,
+        content.get("reported_at_ms", 0),
+        content.get("confirmed", False),
+    )
+    return Progress(
+        outcome,
+        unbooked,
+        content.get("second_reference"),
+        content.get("reference"),
+        content.get("result"),
+        isinstance(outcome, Reversed) and content.get("never_paid", is_booked_as_decline),
+        contradiction if is_contradicted else None,
+    )
 
 
 def _decode_finished(result: str) -> Progress:
@@ -120,6 +214,8 @@ def _decode_finished(result: str) -> Progress:
     match _parse_result(result):
         case ["$error", "Reversed", {"reference": str(reference)}]:
             progress = replace(progress, reversed_reference=reference)
+        case ["$error", "Reversed", {"never_paid": True}]:
+            progress = replace(progress, was_never_paid=True)
     is_own = progress.encode_result() == result
     return progress if is_own else replace(progress, foreign_result=result)
 
@@ -144,6 +240,11 @@ def _parse_result(result: str) -> Any:
     except (ValueError, RecursionError):  # an operator may store any text
         return result
     return value[_TAG] if isinstance(value, dict) and value.keys() == {_TAG} else value
+
+
+def _from_pair(pair: list[str]) -> Decision:
+    name, text = pair
+    return _BY_NAME[name](text)
 
 
 def _to_pair(outcome: Decision) -> tuple[str, str]:

@@ -23,6 +23,7 @@ export type { TlsOptions } from "./connection/credentials.js";
 export type { Attempt, Grant, Lock } from "./grant.js";
 export { done, NOT_DONE } from "./once.js";
 export type { CallOptions, Done, OnceFunction, OnceOptions } from "./once.js";
+export { UNKNOWN } from "./payments/outcomes.js";
 export type {
   Decision,
   Declined,

@@ -144,7 +144,7 @@ for (const each of vectors.payment_outcomes) {
 for (const each of vectors.payment_notes) {
   test(`payment note: ${each.name}`, () => {
     const before = progress.decodeNote(each.before);
-    const after = progress.advance(before, toOutcome(each.found), each.whole_history);
+    const after = progress.advance(before, toOutcome(each.found), each.whole_history, each.age_ms);
     assert.equal(after === before ? null : progress.encodeNote(after), each.after);
   });
 }

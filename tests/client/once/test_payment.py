@@ -237,9 +237,11 @@ def test_reversal_is_a_decline_only_if_the_payment_was_certainly_never_booked(
     assert (site.settle(), site.shop.booked) == (Reversed("bounced"), booked)
 
 
-def test_new_payment_after_a_reversal_is_reported_and_a_lagging_one_is_not(site):
+def test_new_payment_after_a_reversal_is_reported_at_once_and_a_lagging_one_is_looked_up_again(
+    site,
+):
     site.call()
-    for status, state in ((Reversed(), "declined"), (PAID, "declined"), (Paid("ch_2"), "in_doubt")):
+    for status, state in ((Reversed(), "declined"), (PAID, "pending"), (Paid("ch_2"), "in_doubt")):
         site.shop.status = status
         assert (site.settle(), site.closed.by) == (Reversed(), state)
     assert (site.reconcile(older_than=0), site.shop.booked) == (["review"], [PAID, Reversed()])

@@ -18,7 +18,7 @@ from holdfast.once.serialization.digest import ArgumentHasher
 from holdfast.once.serialization.errors import FinalErrorCodec
 from holdfast.once.serialization.results import ResultCodec
 from holdfast.once.serialization.standard_types import FORMS_BY_NAME
-from holdfast.payments.progress import Progress, decode_note, decode_result
+from holdfast.payments.progress import decode_note, decode_result
 from holdfast.protocol.idempotency import derive_attempt_key
 
 PAGE = (Path(__file__).parents[3] / "docs" / "reference" / "once-protocol.md").read_text()
@@ -89,14 +89,14 @@ def test_idempotency_key_equals_the_vector_and_the_formula_of_the_page(vector):
 
 
 def build_outcome(pair):
-    return getattr(holdfast, pair[0])(pair[1])
+    return getattr(holdfast, pair[0])(*pair[1:])
 
 
 @each_vector("payment_outcomes")
 def test_outcome_is_written_and_read_as_in_the_vector(vector):
     outcome, text = build_outcome(vector["outcome"]), vector["text"]
     assert decode_result(text) == outcome
-    assert (Progress(outcome).encode_result() != text) == vector["foreign"]
+    assert (decode_note(text).foreign_result is not None) == vector["foreign"]
     assert decode_note(text).encode_result() == text
 
 
@@ -104,7 +104,9 @@ def test_outcome_is_written_and_read_as_in_the_vector(vector):
 def test_note_advances_as_in_the_vector(vector):
     before = decode_note(vector["before"])
     found = build_outcome(vector["found"])
-    after = before.advance(found, has_whole_history=vector["whole_history"])
+    after = before.advance(
+        found, has_whole_history=vector["whole_history"], age_ms=vector.get("age_ms", 0)
+    )
     assert (None if after == before else after.encode_note()) == vector["after"]
 
 

@@ -10,6 +10,11 @@ export interface Processing {
   status: "processing";
   /** How long `reconcile` waits before it asks the provider again. The default is an hour. */
   checkAfterMs?: number;
+  /**
+   * What the caller needs to continue the payment, such as a checkout URL or a client secret. In the outcome that a call
+   * returns, the property is not enumerable, so it is never stored, printed or compared.
+   */
+  action?: unknown;
 }
 
 /** The provider has refused the payment. It is not sent again, but may still become paid, say after authentication. */
@@ -26,7 +31,7 @@ export interface Paid {
   reference: string;
 }
 
-/** The money has moved and has been taken back, as when a debit bounces. This outcome is final. */
+/** The money has moved and has been taken back, as when a debit bounces. */
 export interface Reversed {
   status: "reversed";
   reason: string;
@@ -35,8 +40,11 @@ export interface Reversed {
 /** An outcome that `book` gets. */
 export type Decision = Declined | Paid | Reversed;
 
-/** What a provider says of a payment. Outcomes only advance: processing, declined, paid, reversed. */
+/** What a provider says of a payment. The usual order is processing, declined, paid, reversed. */
 export type Outcome = Processing | Decision;
+
+/** Returned by `find` if a request may have gone out, and `find` cannot tell what became of it. */
+export const UNKNOWN: unique symbol = Symbol.for("holdfast.UNKNOWN");
 
 const REFERENCE_BYTES_MAX = 255;
 const REASON_BYTES_MAX = 200;
@@ -50,11 +58,12 @@ const FIELDS = new Map([
 /** @internal Return a checked copy of an outcome. Further properties are refused, because a provider's own object has a `status` too. */
 export function checkOutcome(given: unknown): Outcome {
   const field = isPlainObject(given) && FIELDS.get(given.status as string);
-  if (!field || listProperties(given).some(([name]) => name !== "status" && name !== field)) {
+  const allowed = ["status", field, field === "checkAfterMs" && "action"];
+  if (!field || listProperties(given).some(([name]) => !allowed.includes(name))) {
     const shown = isPlainObject(given)
       ? `an object with ${inspect(Object.keys(given).slice(0, 5))} and the status ${inspect(given.status, { depth: 0 })}`
-      : given === null || typeof given === "boolean"
-        ? given
+      : given === null || given === UNKNOWN || typeof given === "boolean"
+        ? String(given)
         : describeType(given);
     throw new TypeError(
       `${shown} is no outcome; return { status: "paid", reference }, { status: "declined", reason }, { status: "processing" } or { status: "reversed", reason }`,
@@ -63,7 +72,9 @@ export function checkOutcome(given: unknown): Outcome {
   const { status, [field]: value } = given;
   if (status === "processing") {
     const checkAfterMs = (value ?? CHECK_AFTER_MS) as number;
-    return { status, checkAfterMs: checkRange(field, checkAfterMs, 0, CHECK_AFTER_MS_MAX) };
+    checkRange(field, checkAfterMs, 0, CHECK_AFTER_MS_MAX);
+    const processing: Processing = { status, checkAfterMs };
+    return Object.defineProperty(processing, "action", { value: given.action, writable: true });
   }
   if (typeof value !== "string")
     throw new TypeError(

@@ -4,7 +4,7 @@
 //
 // Invariants: a payment is sent only under a durable attempt, after `find` has found nothing, and never for a pending key.
 // Recording any outcome makes the key pending. An outcome is recorded before `book` gets it, and the key is done only after
-// `book` has returned.
+// `book` has returned. If `find` returns `UNKNOWN`, only a recorded request is repeated, and the payment is never declined.
 
 import { inspect, isDeepStrictEqual } from "node:util";
 import { now } from "../connection/clock.js";
@@ -24,8 +24,8 @@ import {
 import { checkNames, checkRange } from "../options.js";
 import type { Verdict } from "../reconcile/lookup.js";
 import { describesLostResponse } from "../undecided.js";
-import { DAY_MS, HOUR_MS, type OnceAttempt } from "../wire.js";
-import { checkOutcome, type Decision, type Outcome, type Processing } from "./outcomes.js";
+import { CHECK_AFTER_MS, DAY_MS, HOUR_MS, type OnceAttempt, TEXT_BYTES_MAX } from "../wire.js";
+import { checkOutcome, type Decision, type Outcome, type Processing, UNKNOWN } from "./outcomes.js";
 import * as record from "./progress.js";
 
 /** The time after which a request that has not reached the provider is assumed never to arrive. */
@@ -37,14 +37,24 @@ const RESEND_FOR_MS_PLAUSIBLE_MIN = 600_000;
 const RESEND_FOR_MS_PLAUSIBLE_MAX = 7 * DAY_MS;
 const NOT_FOUND: Decision = { status: "declined", reason: "not_found" };
 const RESOLVE = "check it at the provider, and decide with `holdfast resolve`";
+const UNRECORDED_REQUEST =
+  "find returned UNKNOWN, but Holdfast has no record of a request, so it cannot tell whether one is safe, and has sent nothing. Let the handler commit a row before its request, keep the provider's ids and verified events in that row, and let find return null while there is no row. If there is a row, Holdfast's record is lost: wait for the provider's event, or check the payment at the provider and correct the row";
+
+/** What `find` returns. */
+type Finding = Outcome | typeof UNKNOWN | null;
+/** What `find` has returned or thrown. */
+type LookupEnd = { found?: Finding; error?: unknown };
 
 export interface PaymentOptions<
   Args,
   Lock extends string = string,
   Path extends string = string,
 > extends KeyOptions<Args, Lock, Path> {
-  /** Looks the payment up before every request. Returns null only if the provider has no trace of it. Pass null if there is no lookup. */
-  find: ((args: Args, attempt: Attempt) => Outcome | null | Promise<Outcome | null>) | null;
+  /**
+   * Looks the payment up before every request. Returns null if the payment has not been made, and `UNKNOWN` if a request may have
+   * gone out and its fate cannot be told. With `find: null`, nothing is sent again, and a person settles each doubt.
+   */
+  find: ((args: Args, attempt: Attempt) => Finding | Promise<Finding>) | null;
   /** Commits an outcome to your books. It can get the same outcome again, so it must be idempotent. */
   book: (args: Args, outcome: Decision, attempt: Attempt) => unknown;
   /** How long after the first request a lost one is sent again. It must be shorter than the provider keeps idempotency keys; 0 if it has none. */
@@ -58,6 +68,8 @@ export type PaymentFunction<Args> = OnceFunction<Args, Outcome>;
 /** @internal A payment handler with its checked options. */
 export class PaymentDefinition extends Definition {
   readonly payment: PaymentOptions<Arguments> & { processingMaxMs: number };
+  /** Whether a call takes a new key as a lookup, so that a crash in `find` leaves no doubt. That costs one more commit. */
+  beginsWithLookup: boolean;
   #hasWarnedOfUnreadKey = false;
 
   constructor(key: string, send: Definition["body"], options: PaymentOptions<Arguments>) {
@@ -79,6 +91,7 @@ export class PaymentDefinition extends Definition {
     checkRange("processingMaxMs", processingMaxMs, 0, Number.MAX_SAFE_INTEGER);
     super(key, send, { ...shared, keep: true });
     this.payment = { ...options, processingMaxMs };
+    this.beginsWithLookup = resendForMs === 0;
     if (!find && resendForMs)
       warn(
         `'${key}' has find: null, so it never sends again, and a person settles each doubt; write resendForMs: 0`,
@@ -89,11 +102,11 @@ export class PaymentDefinition extends Definition {
       );
     if (resendForMs > 0 && resendForMs < RESEND_FOR_MS_PLAUSIBLE_MIN)
       warn(
-        `'${key}' sends again for only ${resendForMs} ms; for 23 hours, write resendForMs: 23 * 3_600_000`,
+        `'${key}' sends again for only ${resendForMs} ms; for five hours, write resendForMs: 5 * 3_600_000`,
       );
     if (resendForMs > RESEND_FOR_MS_PLAUSIBLE_MAX)
       warn(
-        `'${key}' sends again for ${Math.round(resendForMs / DAY_MS)} days, which charges twice unless the provider keeps idempotency keys for that long; most keep them for a day`,
+        `'${key}' sends again for ${Math.round(resendForMs / DAY_MS)} days, which charges twice unless the provider keeps idempotency keys for that long; most keep them for a day or less`,
       );
   }
 
@@ -141,7 +154,7 @@ export class PaymentCall extends OnceCall {
   /** Return the stored outcome, or else get one from `find` or by sending the payment. */
   override run(): Promise<unknown> {
     // A crash in `find` leaves a doubt unless the attempt is a lookup. That saves a commit, and a resend heals it.
-    this.request.lookup = this.definition.payment.resendForMs === 0;
+    this.request.lookup = this.definition.beginsWithLookup;
     return this.readOrRun(async () => {
       const outcome = await this.#advance(true);
       if (outcome) return outcome;
@@ -190,12 +203,12 @@ export class PaymentCall extends OnceCall {
   async #advance(maySend: boolean, isComplete = () => true): Promise<Outcome | undefined> {
     this.outcome = "no_effect"; // however the hold ends before a request or an outcome
     let progress = this.#readProgress();
-    let found: Outcome | undefined;
+    let found: Finding;
     try {
       found = await this.#find();
     } catch (error) {
       if (!progress.outcome || this.hold.remainingMs() === 0) throw error;
-      const outcome = await this.#finish(progress);
+      const outcome = await this.#finish(progress, { error });
       if (!maySend) throw error; // the provider must repeat its event
       warn(
         `'${this.key}' is ${outcome.status}, but its lookup has failed: ${error}`,
@@ -209,28 +222,27 @@ export class PaymentCall extends OnceCall {
         `find has no trace of '${this.key}', which is ${known.status}; unless the provider forgets such payments, find misses charges`,
         "no trace",
       );
-    if (!found && this.hold.response.doubt_check_after_ms === undefined) {
-      found = await this.#handleUnfound(maySend, isComplete());
+    if (!isOutcome(found) && this.hold.response.doubt_check_after_ms === undefined) {
+      found = (await this.#handleUnfound(found === UNKNOWN, maySend, isComplete())) ?? null;
       if (!found) return undefined;
     }
-    if (found && found.status !== "processing") progress = await this.#record(progress, found);
-    if (progress.outcome) return this.#finish(progress);
-    return this.#keepProcessing(found as Processing | undefined);
+    if (isOutcome(found)) progress = await this.#record(progress, found);
+    return progress.outcome ? this.#finish(progress, { found }) : this.#keepProcessing(found);
   }
 
-  async #find(): Promise<Outcome | undefined> {
+  async #find(): Promise<Finding> {
     const { find } = this.definition.payment;
     const { verification } = this.hold.response;
     if (!find) {
       if (verification !== undefined)
         this.definition.warnOfUnverifiedAttempt(this.key, verification, "write a find");
-      return undefined;
+      return null;
     }
     this.hold.throwIfLost();
-    const found = await this.#callUser(async () => {
+    const found = await this.#callUser(async (): Promise<Finding> => {
       const given = await untilAborted(find(this.args, this.attempt), this.patience);
-      const otherwise = "or null if the provider has no trace of the payment";
-      return given === null ? undefined : this.#check(given, "find", otherwise);
+      const otherwise = "null if the payment has not been made, or UNKNOWN if it cannot tell";
+      return given === null || given === UNKNOWN ? given : this.#check(given, "find", otherwise);
     });
     // A slow lookup may have outlived the lease, and another worker may have sent the payment since.
     this.hold.throwIfLost();
@@ -238,17 +250,28 @@ export class PaymentCall extends OnceCall {
   }
 
   /** Send a payment that `find` did not find, or decline it as `not_found`. Return undefined if neither is safe. */
-  async #handleUnfound(maySend: boolean, isComplete: boolean): Promise<Outcome | undefined> {
+  async #handleUnfound(
+    isUnknown: boolean,
+    maySend: boolean,
+    isComplete: boolean,
+  ): Promise<Outcome | undefined> {
     const { find, resendForMs } = this.definition.payment;
     const { recovering, doubt_age_ms: lastAgeMs = 0 } = this.hold.response;
     if (recovering !== undefined) {
       if (!find) return this.#leaveOpen("review", `its handler has find: null; ${RESOLVE}`);
+      const mayResend = (this.#measureFirstAge() ?? Infinity) < resendForMs;
+      if (isUnknown && !mayResend)
+        return this.#leaveOpen(
+          "review",
+          `find cannot tell what became of its request, and resendForMs forbids another; wait for the provider's event, or ${RESOLVE}`,
+          "FindReturnedUnknown",
+        );
       if (!isComplete)
         return this.#leaveOpen(
           "no_arguments",
           "not found, but an argument was not kept; deliver the message again",
         );
-      if ((this.#measureFirstAge() ?? Infinity) >= resendForMs) {
+      if (!mayResend) {
         // This age is from the grant, so it precedes the lookup.
         if (lastAgeMs >= LATE_REQUEST_MS) return { ...NOT_FOUND };
         return this.#leaveOpen(
@@ -256,6 +279,10 @@ export class PaymentCall extends OnceCall {
           `the provider does not know the payment, and resendForMs forbids another request; if none arrives in the next ${Math.ceil((LATE_REQUEST_MS - lastAgeMs) / 1000)} s, a later call or reconcile declines it`,
         );
       }
+    } else if (isUnknown && maySend) {
+      // Otherwise a crash in the `find` of a redelivery would leave a doubt, which looks like a recent request.
+      this.definition.beginsWithLookup = true;
+      return this.#leaveOpen("review", UNRECORDED_REQUEST, "FindReturnedUnknown");
     }
     if (maySend) return this.#send();
     this.outcome = "unused";
@@ -284,7 +311,7 @@ export class PaymentCall extends OnceCall {
     // the provider must confirm the decline.
     const found = await this.#find();
     const isSuspect = describesLostResponse(sent.reason);
-    if (found && (found.status !== "declined" || isSuspect)) return found;
+    if (isOutcome(found) && (found.status !== "declined" || isSuspect)) return found;
     if (!isSuspect) return sent;
     // This is the handler's failure, so it does not stop a reconciler as an error of the cluster would.
     throw (this.userError = new UnknownOutcome(
@@ -330,56 +357,95 @@ export class PaymentCall extends OnceCall {
   }
 
   /** Apply the provider's outcome to `progress`, store the new state if it differs, and return it. */
-  async #record(progress: record.Progress, found: Decision): Promise<record.Progress> {
-    const { recovering, doubt_note, verification } = this.hold.response;
+  async #record(progress: record.Progress, found: Outcome): Promise<record.Progress> {
+    const { recovering, doubt_note, doubt_age_ms, verification } = this.hold.response;
     const isFirstSend = this.#hasSent && recovering === undefined;
     const isTracked = doubt_note !== undefined && verification === undefined;
-    const advanced = record.advance(progress, found, isFirstSend || isTracked);
-    if (advanced !== progress) {
-      await this.report(this.hold.mark("pending", 0, record.encodeNote(advanced)));
-    } else if (progress.outcome?.status === "paid" && found.status === "declined") {
+    const advanced = record.advance(progress, found, isFirstSend || isTracked, doubt_age_ms);
+    if (advanced === progress) return progress;
+    const note = record.encodeNote(advanced);
+    if (Buffer.byteLength(note) > TEXT_BYTES_MAX)
+      throw this.#buildDoubt(
+        `find reports ${inspect(found)}, but its stored result is too long to record that; ${RESOLVE}`,
+      );
+    await this.report(this.hold.mark("pending", 0, note));
+    if (advanced.outcome?.status === "paid" && found.status === "declined")
       warn(
         `'${this.key}' stays paid, although find reports a decline; if the money has come back, let find return the status "reversed"`,
         "stays paid",
       );
-    }
     return advanced;
   }
 
-  /** Call `book` for each unbooked outcome, store the key's result, and return the payment's outcome. */
-  async #finish(progress: record.Progress): Promise<Decision> {
-    const { unbooked, secondReference } = progress;
+  /** Book the unbooked outcomes, store the key's result unless the key must stay open, and return the caller's outcome. */
+  async #finish(progress: record.Progress, lookup: LookupEnd): Promise<Outcome> {
     const { book } = this.definition.payment;
-    const outcome = progress.outcome as Decision;
-    if (unbooked.length > 0) this.outcome = "failed";
-    for (const each of unbooked) {
+    if (progress.unbooked.length > 0) this.outcome = "failed";
+    for (const each of progress.unbooked) {
       this.hold.throwIfLost();
       await this.#callUser(() => book(this.args, { ...each }, this.attempt));
     }
     this.hold.throwIfLost();
-    if (secondReference === undefined) {
+    if (progress.secondReference !== undefined || progress.contradiction)
+      return this.#keepDecidedOpen(progress, lookup);
+    await this.report(this.hold.complete(record.encodeResult(progress), this.definition.retainMs));
+    return progress.outcome as Decision;
+  }
+
+  /** Leave the key of a payment that was paid twice or is contradicted open, and return the caller's outcome. */
+  async #keepDecidedOpen(progress: record.Progress, lookup: LookupEnd): Promise<Outcome> {
+    const { unbooked, secondReference, contradiction: seen } = progress;
+    const outcome = progress.outcome as Decision;
+    if (unbooked.length > 0)
       await this.report(
-        this.hold.complete(record.encodeResult(progress), this.definition.retainMs),
+        this.hold.mark("pending", 0, record.encodeNote({ ...progress, unbooked: [] })),
       );
-      return outcome;
+    let processing = isProcessing(lookup.found) ? lookup.found : buildProcessing();
+    if (secondReference !== undefined) {
+      const detail = `it is ${inspect(outcome)}, but the provider also reports '${secondReference}' as paid; refund one or correct your books, and close the key with \`holdfast resolve\``;
+      warn(`'${this.key}' may have been paid twice: ${detail}`);
+      this.#leaveOpen("review", detail, "SecondPayment");
+    } else if (lookup.found === undefined) {
+      this.#leaveOpen("failed", String(lookup.error), this.errorName);
+    } else if (seen?.reported) {
+      await this.#awaitConfirmation(outcome, seen);
+    } else {
+      processing = await this.#keepProcessing(lookup.found);
     }
-    const detail = `it is ${inspect(outcome)}, but the provider also reports '${secondReference}' as paid; refund one or correct your books, and close the key with \`holdfast resolve\``;
-    warn(`'${this.key}' may have been paid twice: ${detail}`);
-    this.#leaveOpen("review", detail, "SecondPayment");
-    return outcome;
+    // A caller that took the payment for failed might try a second card.
+    return seen?.isProcessing && outcome.status !== "paid" ? processing : outcome;
+  }
+
+  /** Schedule the lookup that confirms or refutes `seen.reported`, or leave a confirmed answer to a person. */
+  async #awaitConfirmation(outcome: Decision, seen: record.Contradiction): Promise<void> {
+    const detail = `it is ${inspect(outcome)}, but the provider has reported ${inspect(seen.reported)} since`;
+    const { doubt_age_ms: ageMs = 0 } = this.hold.response;
+    const leftMs = record.CONFIRM_AFTER_MS - Math.max(0, ageMs - (seen.reportedAtMs ?? 0));
+    if (seen.isConfirmed) {
+      const advice = `${detail}, and has confirmed that; book it yourself, and then close the key with \`holdfast resolve\``;
+      warn(`'${this.key}' needs a person: ${advice}`);
+      this.#leaveOpen("review", advice, "Contradicted");
+    } else if (leftMs > 0) {
+      await this.report(this.hold.mark("pending", leftMs));
+      this.#leaveOpen("pending", `${detail}; due in ${leftMs} ms`, Pending.name);
+    } else {
+      this.#leaveOpen("missing", `${detail}, and now reports neither; ${RESOLVE}`, "NotFound");
+    }
   }
 
   /** Schedule the next lookup of a processing payment, unless it was not found or `processingMaxMs` has passed. */
-  async #keepProcessing(found: Processing | undefined): Promise<Processing> {
+  async #keepProcessing(finding: Finding): Promise<Processing> {
     const { find, processingMaxMs } = this.definition.payment;
     const { doubt_check_after_ms: dueMs, doubt_age_ms = 0 } = this.hold.response;
     const ageMs = this.#measureFirstAge() ?? doubt_age_ms;
-    if (!found) {
+    if (!finding) {
       const detail = `it was processing, but find no longer finds it; ${RESOLVE}`;
       if (find) this.#leaveOpen("missing", detail, "NotFound");
       else this.#leaveOpen("review", `its handler has find: null; ${RESOLVE}`);
-      return { status: "processing", checkAfterMs: dueMs ?? 0 };
+      return buildProcessing(dueMs ?? 0);
     }
+    // `UNKNOWN` is no news.
+    const found = isProcessing(finding) ? finding : buildProcessing(dueMs || undefined);
     if (ageMs < processingMaxMs) {
       const checkAfterMs = Math.round(Math.min(found.checkAfterMs ?? 0, processingMaxMs - ageMs));
       await this.report(this.hold.mark("pending", checkAfterMs));
@@ -403,4 +469,16 @@ export class PaymentCall extends OnceCall {
     const error = new InDoubt({ status: 409, code: "in_doubt", detail }, `'${this.key}'`);
     return Object.assign(error, { message: `'${this.key}' is in doubt: ${detail}` });
   }
+}
+
+function isOutcome(found: Finding | undefined): found is Outcome {
+  return typeof found === "object" && found !== null;
+}
+
+function isProcessing(found: Finding | undefined): found is Processing {
+  return isOutcome(found) && found.status === "processing";
+}
+
+function buildProcessing(checkAfterMs = CHECK_AFTER_MS): Processing {
+  return { status: "processing", checkAfterMs };
 }

@@ -1,19 +1,43 @@
 // The recorded state of one payment, its transitions, and its stored forms (docs/reference/once-protocol.md).
 //
-// Invariants: the outcome only moves forward, so a stale answer of the provider cannot undo a newer one. An outcome is in
-// `unbooked` from before `book` gets it until the key is done. Only a booked payment is stored as a result; the other
+// Invariants: an answer of the provider that is behind the recorded outcome may be stale, so it undoes nothing. But it is never
+// dropped: the payment is contradicted, and stays open until the provider agrees again or confirms that answer. An outcome is in
+// `unbooked` from before `book` gets it until `book` has returned. Only a booked payment is stored as a result; the other
 // outcomes are stored as errors, which no client takes for success.
 
+import { isDeepStrictEqual } from "node:util";
 import { readTagged, TAG } from "../encoding.js";
 import { isPlainObject } from "../values.js";
-import { checkOutcome, type Decision, isReference, shortenReason } from "./outcomes.js";
+import { HOUR_MS } from "../wire.js";
+import {
+  checkOutcome,
+  type Decision,
+  isReference,
+  type Outcome,
+  shortenReason,
+} from "./outcomes.js";
+
+/** An answer that contradicts the recorded outcome is confirmed if `find` repeats it after this time. */
+export const CONFIRM_AFTER_MS = HOUR_MS;
 
 /** The stored names of the decisions, in the order in which they advance. */
 const NAMES = { declined: "Declined", paid: "Paid", reversed: "Reversed" };
 const IN_ORDER = Object.keys(NAMES);
 
+/** What the provider has reported against a payment's recorded outcome. */
+export interface Contradiction {
+  /** Whether the provider has reported the payment as processing again. */
+  isProcessing?: true;
+  /** Paid after reversed, or declined after paid. There is none if the last answer was processing. */
+  reported?: Decision;
+  /** The age of the key's doubt when `reported` was first reported. */
+  reportedAtMs?: number;
+  /** Whether a later lookup has confirmed `reported`. A person must then correct the books. */
+  isConfirmed?: true;
+}
+
 export interface Progress {
-  /** The most advanced outcome so far. There is none while the payment is unknown or processing. */
+  /** The recorded outcome. There is none while the payment is unknown or processing. */
   outcome?: Decision;
   /** The outcomes that `book` must still get, in order. */
   unbooked: Decision[];
@@ -23,45 +47,98 @@ export interface Progress {
   reversedReference?: string;
   /** The result with which `once` or an operator has finished the key. It may be no reference at all. */
   foreignResult?: string;
+  /** Whether the outcome is reversed, and `book` is known never to have got a paid one. */
+  wasNeverPaid?: true;
+  /** The provider's answer against `outcome`, which keeps the key open. */
+  contradiction?: Contradiction;
+  /** Whether `outcome` is an operator's decision that has not been booked yet. */
+  isFromOperator?: true;
 }
 
 /**
  * Return the state after the provider has reported `found`. That is `progress` itself if nothing changes.
  *
  * @param hasWholeHistory False if earlier state may be lost or expired. The payment may then have been booked already.
+ * @param ageMs The age of the key's doubt.
  */
-export function advance(progress: Progress, found: Decision, hasWholeHistory: boolean): Progress {
-  const { outcome: known, unbooked, secondReference } = progress;
-  const isOwn = known?.status === "paid" && progress.foreignResult === undefined;
-  const reference = isOwn ? known.reference : progress.reversedReference;
-  if (found.status === "paid" && (reference ?? found.reference) !== found.reference)
+export function advance(
+  progress: Progress,
+  found: Outcome,
+  hasWholeHistory: boolean,
+  ageMs = 0,
+): Progress {
+  const { outcome: known, secondReference, contradiction, isFromOperator } = progress;
+  const isPaid = found.status === "paid";
+  if (isPaid && (findReference(progress) ?? found.reference) !== found.reference)
     return secondReference ? progress : { ...progress, secondReference: found.reference };
-  if (known && IN_ORDER.indexOf(found.status) <= IN_ORDER.indexOf(known.status)) return progress;
-  const wasNeverBooked = found.status === "reversed" && hasWholeHistory && known?.status !== "paid";
+  if (found.status === "processing") {
+    // An operator has seen the payment processing.
+    const isNews = known && !isFromOperator && (!contradiction || contradiction.reported);
+    return isNews ? { ...progress, contradiction: { isProcessing: true } } : progress;
+  }
+  if (!known || IN_ORDER.indexOf(found.status) > IN_ORDER.indexOf(known.status))
+    return replaceOutcome(progress, found, hasWholeHistory && known?.status !== "paid");
+  // Both agree on who has the money.
+  if (isPaid === (known.status === "paid"))
+    return contradiction ? { ...progress, contradiction: undefined } : progress;
+  if ((isFromOperator && !isPaid) || contradiction?.isConfirmed) return progress;
+  const seen = { ...contradiction };
+  // A restore restarts the age.
+  if (seen.reportedAtMs === undefined || ageMs < seen.reportedAtMs) {
+    [seen.reported, seen.reportedAtMs] = [found, ageMs];
+  } else if (ageMs >= seen.reportedAtMs + CONFIRM_AFTER_MS) {
+    // If `book` has ever got a paid outcome, it would take another one for a repeat.
+    if (progress.wasNeverPaid && hasWholeHistory && !secondReference)
+      return replaceOutcome(progress, found, false);
+    seen.isConfirmed = true;
+  }
+  if (isDeepStrictEqual(seen, contradiction)) return progress;
+  return { ...progress, contradiction: seen, isFromOperator: undefined };
+}
+
+function findReference({ outcome, foreignResult, contradiction, reversedReference }: Progress) {
+  if (outcome?.status === "paid" && foreignResult === undefined) return outcome.reference;
+  const reported = contradiction?.reported;
+  return reported?.status === "paid" ? reported.reference : reversedReference;
+}
+
+function replaceOutcome(progress: Progress, found: Decision, isUnpaid: boolean): Progress {
+  const isReversed = found.status === "reversed";
+  const wasNeverPaid = isReversed && isUnpaid;
   return {
     outcome: found,
-    unbooked: [...unbooked, wasNeverBooked ? { ...found, status: "declined" } : found],
-    secondReference,
-    reversedReference: reference,
+    unbooked: [...progress.unbooked, wasNeverPaid ? { ...found, status: "declined" } : found],
+    secondReference: progress.secondReference,
+    reversedReference: isReversed ? findReference(progress) : undefined,
+    wasNeverPaid: wasNeverPaid || undefined,
   };
 }
 
 /** Return the note that is stored with a key until its payment is finished. */
 export function encodeNote(progress: Progress): string {
+  const { contradiction: seen, unbooked } = progress;
   const content = {
-    outcome: toPair(progress.outcome as Decision),
-    unbooked: progress.unbooked.map(toPair),
+    // A client that knows no contradiction cannot read a note without `outcome`, so it leaves the key alone.
+    [seen ? "contradicted" : "outcome"]: toPair(progress.outcome as Decision),
+    unbooked: unbooked.map(toPair),
     second_reference: progress.secondReference,
     reference: progress.reversedReference,
+    result: progress.foreignResult,
+    never_paid: unbooked.length === 0 ? progress.wasNeverPaid : undefined,
+    processing: seen?.isProcessing,
+    reported: seen?.reported && toPair(seen.reported),
+    reported_at_ms: seen?.reportedAtMs,
+    confirmed: seen?.isConfirmed,
   };
   return JSON.stringify({ [TAG]: ["$payment", content] });
 }
 
 /** Return the result with which a key is finished. */
-export function encodeResult({ outcome, foreignResult, reversedReference }: Progress): string {
+export function encodeResult(progress: Progress): string {
+  const { outcome, foreignResult, reversedReference: reference, wasNeverPaid } = progress;
   if (foreignResult !== undefined) return foreignResult;
   const [name, text] = toPair(outcome as Decision);
-  const error = ["$error", name, { message: text, reference: reversedReference }];
+  const error = ["$error", name, { message: text, reference, never_paid: wasNeverPaid }];
   return JSON.stringify({ [TAG]: outcome?.status === "paid" ? text : error });
 }
 
@@ -72,12 +149,23 @@ export function decodeNote(note: string | undefined): Progress {
   const [form, content] = Array.isArray(tagged) ? tagged : [];
   if (form !== "$payment" && form !== "$resolved") return decodeFinished(note);
   if (typeof content === "string")
-    return { ...decodeFinished(content), unbooked: [decodeResult(content)] };
+    return { ...decodeFinished(content), unbooked: [decodeResult(content)], isFromOperator: true };
+  const outcome = fromPair(content.contradicted ?? content.outcome);
+  const unbooked: Decision[] = content.unbooked.map(fromPair);
+  const wasNeverPaid = content.never_paid ?? unbooked.at(-1)?.status === "declined";
   return {
-    outcome: fromPair(content.outcome),
-    unbooked: content.unbooked.map(fromPair),
+    outcome,
+    unbooked,
     secondReference: content.second_reference ?? undefined,
     reversedReference: content.reference ?? undefined,
+    foreignResult: content.result ?? undefined,
+    wasNeverPaid: (outcome.status === "reversed" && wasNeverPaid) || undefined,
+    contradiction: content.contradicted && {
+      isProcessing: content.processing,
+      reported: content.reported && fromPair(content.reported),
+      reportedAtMs: content.reported_at_ms,
+      isConfirmed: content.confirmed,
+    },
   };
 }
 
@@ -104,6 +192,7 @@ function decodeFinished(result: string): Progress {
     const [, , content] = readTagged(result) as unknown[];
     if (isPlainObject(content) && typeof content.reference === "string")
       progress.reversedReference = content.reference;
+    else if (isPlainObject(content) && content.never_paid === true) progress.wasNeverPaid = true;
   }
   return encodeResult(progress) === result ? progress : { ...progress, foreignResult: result };
 }
