@@ -6,10 +6,14 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
+import pytest
+
 import holdfast
 from holdfast import Paid
 
 PAID = Paid("ch_1")
+KEY = "payments/p"
+OPERATOR = {"operator": "on-call", "reason": "checked with the provider"}
 
 
 @dataclass
@@ -51,3 +55,40 @@ class Shop:
     @property
     def options(self) -> dict[str, Any]:
         return {"find": self.find, "book": self.book, "resend_for": timedelta(hours=23)}
+
+
+class Site:
+    """A shop whose client is replaced whenever time passes, so that no lease needs renewing."""
+
+    def __init__(self, cluster):
+        self.cluster, self.shop, self.options = cluster, Shop(), {}
+        self.hf = cluster.connect_sync()
+
+    @property
+    def handler(self):
+        return self.hf.payment("payments/{payment}", **self.shop.options | self.options)(
+            self.shop.send
+        )
+
+    def call(self):
+        return self.handler("p", 5)
+
+    def fail_call(self, step):
+        self.shop.fail(step)
+        with pytest.raises(TimeoutError):
+            self.call()
+
+    def settle(self):
+        return self.hf.settle(self.handler, "p", 5)
+
+    def reconcile(self, **options):
+        return [each.outcome for each in self.hf.reconcile(self.handler, **options).keys]
+
+    def advance(self, seconds):
+        self.hf.close()
+        self.cluster.advance_sync(seconds)
+        self.hf = self.cluster.connect_sync()
+
+    @property
+    def closed(self):
+        return self.hf.read_lock(KEY).closed

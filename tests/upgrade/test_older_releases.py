@@ -100,9 +100,11 @@ class Shop:
         self.collect = collect
 
 
-async def run_older_worker(source: Path, address: str, *orders: str) -> dict[str, Any]:
+async def run_older_worker(
+    source: Path, address: str, *orders: str, program: str = "older_worker.py"
+) -> dict[str, Any]:
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, Path(__file__).with_name("older_worker.py"), address, *orders),
+        *(sys.executable, Path(__file__).with_name(program), address, *orders),
         env=os.environ | {"PYTHONPATH": str(source / "client")},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -221,6 +223,37 @@ async def test_payment_neither_sends_nor_books_a_key_that_an_older_once_has_fini
     assert (shop.sent, shop.booked) == ([], [("timeout", Paid("ch-timeout"))])
     older = await run_older_worker(source, address, "old")
     assert (older["sent"], set(older["returned"]["old"])) == ([], {"once-old"})
+
+
+async def test_payment_of_0_3_neither_closes_nor_reads_nor_sends_a_contradicted_payment(
+    address: str, checkout: Callable[[str], Path]
+) -> None:
+    """It does read a finished reversal, and keeps the proof in it that `book` never got `Paid`."""
+    retried = holdfast.Processing(0)
+    answers = {
+        "declined": [Declined("no_funds"), retried],
+        "debit": [retried, Reversed(), retried],
+        "dispute": [Paid("ch-dispute"), Reversed(), Paid("ch-dispute")],
+        "paid": [Paid("ch-paid"), retried],
+        "finished": [retried, Reversed()],
+    }
+
+    async def read_states() -> dict[str, str | None]:
+        records = (await client.read_records("payments/")).records
+        return {each.key: each.result or each.doubt.note for each in records}
+
+    async with holdfast.connect(address, timeout=60.0) as client:
+        shop = Shop(client)
+        for order, each in answers.items():
+            for shop.provider[order] in each:
+                await client.settle(shop.collect, order, AMOUNT)
+        before = await read_states()
+        older = await run_older_worker(
+            checkout("0.3.0"), address, *answers, program="older_payment_worker.py"
+        )
+        assert older == {"effects": [], "returned": {"finished": ["Reversed"]}}
+        assert await read_states() == before
+        assert "never_paid" in before["payments/finished"]
 
 
 async def test_payment_is_refused_during_a_rolling_upgrade_from_0_2_and_works_afterwards(

@@ -3,7 +3,8 @@
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { after, test } from "node:test";
-import { InDoubt, LockLost, NOT_DONE, PayloadMismatch } from "../dist/index.mjs";
+import { inspect } from "node:util";
+import { InDoubt, LockLost, NOT_DONE, PayloadMismatch, UNKNOWN } from "../dist/index.mjs";
 import { connect, post } from "./cluster.mjs";
 import { watchWarnings } from "./kit.mjs";
 
@@ -93,6 +94,59 @@ test("settle never sends, and books each later outcome once", async (t) => {
   assert.match(warnings(), /stays paid/);
   assert.deepEqual([await settle(), await call()], [REVERSED, REVERSED]);
   assert.equal(takeSteps(), "find,book paid,find,find,find,book reversed");
+});
+
+test("UNKNOWN repeats only a recorded request, and keeps a processing payment pending", async () => {
+  const answers = [UNKNOWN, UNKNOWN, null, LOST, UNKNOWN, UNKNOWN, PROCESSING, UNKNOWN];
+  const { call, settle, state, takeSteps } = script(answers);
+  await assert.rejects(call(), /InDoubt.*commit a row before its request/);
+  assert.deepEqual([await settle(), await state(), takeSteps()], [NOT_DONE, "free", "find,find"]);
+  await assert.rejects(call(), /timeout/);
+  assert.deepEqual([await settle(), await call()], [NOT_DONE, PROCESSING]);
+  assert.deepEqual([(await call()).status, await state()], ["processing", "pending"]);
+  assert.equal(takeSteps(), "find,send,find,find,send,find");
+});
+
+test("past resendForMs, UNKNOWN waits for a webhook or a person", async () => {
+  const answers = [null, LOST, UNKNOWN, UNKNOWN, PAID];
+  const { call, settle, reconcile, takeSteps } = script(answers, { resendForMs: 0 });
+  await assert.rejects(call(), /timeout/);
+  await assert.rejects(call(), /InDoubt.*wait for the provider's event/);
+  assert.deepEqual([await reconcile(), await settle()], ["review", PAID]);
+  assert.equal(takeSteps(), "find,send,find,find,find,book paid");
+  assert.deepEqual(await script([null, DECLINED, UNKNOWN]).call(), DECLINED);
+});
+
+test("an action reaches the caller and a duplicate, but is not printed, stored or compared", async () => {
+  const waiting = { ...PROCESSING, action: "the-secret" };
+  const { call, key } = script([null, waiting, waiting]);
+  for (const outcome of [await call(), await call()]) {
+    assert.deepEqual([outcome, outcome.action], [PROCESSING, "the-secret"]);
+    const stored = await post("locks/read", { key });
+    assert.doesNotMatch(inspect(outcome) + JSON.stringify([outcome, stored]), /the-secret/);
+  }
+});
+
+test("an answer behind the record keeps the key open until the record returns", async (t) => {
+  watchWarnings(t);
+  const retried = { status: "processing", checkAfterMs: 60_000 };
+  for (const [recorded, news, status] of [
+    [DECLINED, retried, "processing"],
+    [REVERSED, retried, "processing"],
+    [REVERSED, PAID, "reversed"],
+    [PAID, retried, "paid"],
+    [PAID, DECLINED, "paid"],
+  ]) {
+    const answers = [recorded, news, news, null, UNKNOWN, LOST, recorded];
+    const { call, settle, state, takeSteps } = script(answers);
+    await call();
+    takeSteps();
+    for (const step of [settle, call, call, call, call])
+      assert.deepEqual([(await step()).status, await state()], [status, "pending"]);
+    assert.deepEqual(await call(), recorded);
+    assert.equal(await state(), recorded === PAID ? "done" : "declined");
+    assert.equal(takeSteps(), "find,find,find,find,find,find");
+  }
 });
 
 test("a lost response that the handler takes for a decline is not booked as one", async () => {
@@ -199,7 +253,16 @@ test("a payment is not sent again with arguments that once did not keep", async 
 
 test("anything but an outcome is refused, and nothing is booked", async () => {
   const intent = { id: "pi_1", status: "processing" };
-  const invalid = [undefined, true, [], "ch_1", NOT_DONE, intent, { status: "succeeded" }];
+  const invalid = [
+    undefined,
+    true,
+    [],
+    "ch_1",
+    NOT_DONE,
+    { ...PAID, action: 1 },
+    intent,
+    { status: "succeeded" },
+  ];
   invalid.push({ status: "paid" }, { status: "paid", reference: " " }, { status: "declined" });
   for (const value of invalid) {
     const { call, takeSteps } = script([value, null, value]);

@@ -16,54 +16,15 @@ import holdfast
 from holdfast import Declined, Paid, Processing, Reversed, wire
 from holdfast.payments.progress import Progress, decode_note, decode_result
 from holdfast.testing import Cluster
-from kit.payments import PAID, Shop
+from kit.payments import KEY, OPERATOR, PAID, Shop, Site
 
 HOUR, DAY = 3600, 86_400
-KEY = "payments/p"
-OPERATOR = {"operator": "on-call", "reason": "checked with the provider"}
 
 
 @dataclass
 class Order:
     id: str
     amount: int
-
-
-class Site:
-    """A shop whose client is replaced whenever time passes, so that no lease needs renewing."""
-
-    def __init__(self, cluster):
-        self.cluster, self.shop, self.options = cluster, Shop(), {}
-        self.hf = cluster.connect_sync()
-
-    @property
-    def handler(self):
-        return self.hf.payment("payments/{payment}", **self.shop.options | self.options)(
-            self.shop.send
-        )
-
-    def call(self):
-        return self.handler("p", 5)
-
-    def fail_call(self, step):
-        self.shop.fail(step)
-        with pytest.raises(TimeoutError):
-            self.call()
-
-    def settle(self):
-        return self.hf.settle(self.handler, "p", 5)
-
-    def reconcile(self, **options):
-        return [each.outcome for each in self.hf.reconcile(self.handler, **options).keys]
-
-    def advance(self, seconds):
-        self.hf.close()
-        self.cluster.advance_sync(seconds)
-        self.hf = self.cluster.connect_sync()
-
-    @property
-    def closed(self):
-        return self.hf.read_lock(KEY).closed
 
 
 @pytest.fixture

@@ -9,6 +9,7 @@ import uuid
 import pytest
 from celery import Celery
 from celery.contrib.testing.worker import start_worker
+from kombu.serialization import dumps
 
 import holdfast
 from holdfast import Declined, Processing, Reversed
@@ -54,6 +55,14 @@ def test_worker_retries_unknown_outcomes_and_the_backend_returns_each_outcome(co
             assert collect.backend.get_task_meta(result.id, cache=False)["result"] == outcome
     assert len(shop.sent) == len(outcomes)
     assert shop.booked == [PAID, Declined("no_funds"), Declined("reversed")]
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_result_of_a_task_leaves_out_the_action(collect, shop, serializer):
+    shop.responses = [Processing(60, action="the-secret")]
+    outcome = collect("p", 5)
+    assert outcome.action == "the-secret"
+    assert "the-secret" not in str(dumps(outcome, serializer))
 
 
 def test_settle_and_reconcile_take_the_task(hf, collect, shop):
