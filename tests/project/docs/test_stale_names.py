@@ -18,6 +18,7 @@ ALLOWED = {
     "other lock services": "ETCD_LOCK_REV NewMutex add_listener max_leases",
     "Redis clients": "DisableCache LockNotOwnedError PUB_SUB_LOCK",
     "Redisson": "RFairLock RFencedLock RReadWriteLock RSemaphore",
+    "payment providers": "api_request_key order_id reference_id PaypalServersdkClient",
     "placeholders": "CONTROL_FILE GATE_FD LINK_FD OLDER_CHECKOUT cli/commands/NAME.py pay.py",
 }
 """Names that belong to other software, or stand for a value of the reader's."""
