@@ -11,6 +11,7 @@ These rules rest on the record of the order, so they hold until the store may ha
 * Nothing is sent after `book` or a caller has got an outcome, or past `resend_for`.
 * An order is declined as not found only if the provider has no trace of it, and none of its requests can still appear.
 * `book` gets new outcomes in their order, and no caller gets an earlier outcome than one that was reported before its call.
+  But a caller gets `Processing` after a decline or a reversal if a lookup has found the order pending since.
 * A reversal is booked as `Reversed` if the payment was booked before, and otherwise as a decline. A payment made on the
   provider's own page is exempt, because the store may have no record of it.
 """
@@ -156,9 +157,19 @@ def _check_bookings(story: Story, events: Sequence[Event]) -> Iterator[str]:
 def _check_answers(events: Sequence[Event]) -> Iterator[str]:
     answers = [each for each in events if isinstance(each, Answered)]
     for each in answers:
-        earlier = [it.outcome for it in answers if it.at < each.began_at]
-        if rank(furthest := max(earlier, key=rank, default="")) > rank(each.outcome):
-            yield f"a caller got {each.outcome} after another had got {furthest}"
+        earlier = [it for it in answers if it.at < each.began_at]
+        further = [it for it in earlier if rank(it.outcome) > rank(each.outcome)]
+        if each.outcome == PENDING:
+            further = [it for it in further if not _may_be_processing_again(events, it, each.at)]
+        if further:
+            yield f"a caller got {each.outcome} after another had got {further[-1].outcome}"
+
+
+def _may_be_processing_again(events: Sequence[Event], answer: Answered, now: int) -> bool:
+    """Return whether the order has failed by `now`, and a lookup has found it pending since the call that got `answer` began."""
+    since = [each for each in events if answer.began_at <= each.at <= now]
+    found = {each.found for each in since if isinstance(each, Lookup)}
+    return PENDING in found and (rank(answer.outcome) != PAID_RANK or REVERSED in found)
 
 
 def _check_end(story: Story, closed: str | None, booked: int | None) -> Iterator[str]:

@@ -22,7 +22,7 @@ import holdfast
 from holdfast_jepsen.checker.payments import Audit
 from holdfast_jepsen.history.payments import PREFIX
 from holdfast_jepsen.workload.once.backend import Backend, Request
-from holdfast_jepsen.workload.once.worker import Worker, shorten_late_request_time
+from holdfast_jepsen.workload.once.worker import Worker, shorten_payment_waits
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -50,7 +50,7 @@ class LivePayments:
         messages = self.backend.stop_orders()
         try:
             async with asyncio.timeout(FINISH_SECONDS + FINISH_SECONDS_PER_ORDER * len(messages)):
-                with shorten_late_request_time(client.mix):
+                with shorten_payment_waits(client.mix):
                     await Worker(client, LiveProcess(self.address, self._directory)).finish(
                         messages
                     )

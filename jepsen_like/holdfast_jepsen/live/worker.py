@@ -21,7 +21,7 @@ from holdfast_jepsen.live.ledger import create_shop
 from holdfast_jepsen.live.payments import LiveProcess
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.workload import catalog as workloads
-from holdfast_jepsen.workload.once.worker import Worker, shorten_late_request_time
+from holdfast_jepsen.workload.once.worker import Worker, shorten_payment_waits
 
 if TYPE_CHECKING:
     from holdfast_jepsen.workload.parameters import WorkloadParameters
@@ -74,7 +74,7 @@ def live_workload_parameters(workload: str, seed: int, *, on_store: bool) -> Wor
 
 
 async def _run_payment_worker(client: LiveClient, backend: str, directory: Path) -> None:
-    with shorten_late_request_time(client.mix):
+    with shorten_payment_waits(client.mix):
         await Worker(client, LiveProcess(backend, directory)).run()
 
 

@@ -58,7 +58,7 @@ from holdfast_jepsen.sim.world import World
 from holdfast_jepsen.units import MILLISECOND, SECOND
 from holdfast_jepsen.workload import catalog as workloads
 from holdfast_jepsen.workload import once, redis_transactions
-from holdfast_jepsen.workload.once.worker import shorten_late_request_time
+from holdfast_jepsen.workload.once.worker import shorten_payment_waits
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -316,7 +316,7 @@ def _run_phases(
     warm_up = WARM_UP * pace
     plan = _draw_schedule(seed, run_options, begin=warm_up, end=warm_up + faults, pace=pace)
     cluster, settings = _build_cluster(seed, run_options, world, {fault.kind for fault in plan})
-    stack.enter_context(shorten_late_request_time(cluster.mix))
+    stack.enter_context(shorten_payment_waits(cluster.mix))
     if not is_outage and Rng(seed, "votes").chance(LATE_VOTE_RUN_SHARE):
         latest = int(2 * settings.election_s[1] * SECOND)
         world.at(warm_up, setattr, cluster.network, "votes_late_by", latest)

@@ -5,6 +5,7 @@ The audit of the provider's books must detect each, without help from the refere
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
@@ -13,7 +14,7 @@ import msgspec
 from holdfast.locking.flows import Complete, Mark
 from holdfast.payments import flow as payment_flow
 from holdfast.payments.flow import PaymentCall
-from holdfast.payments.outcomes import Paid
+from holdfast.payments.outcomes import Paid, Reversed
 from holdfast.payments.progress import Progress
 from holdfast.table import table
 from holdfast.table.once import attempts
@@ -24,13 +25,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast.locking.flows import Flow
+    from holdfast.payments.outcomes import Outcome
     from holdfast.payments.progress import Decision
 
 _DAY_MS: Final = 86_400_000
 
 _advance = Progress.advance
+_book = PaymentCall._book
 _find = PaymentCall._find
-_finish = PaymentCall._finish
 _handle_unfound = PaymentCall._handle_unfound
 _take_key = PaymentCall.take_key
 _inherit_closed_key = table.inherit_closed_key  # type: ignore[attr-defined]
@@ -62,18 +64,16 @@ def _give_up_at_once(call: PaymentCall, *args: Any) -> Flow:
     return _handle_unfound(call, *args)
 
 
-def _complete_and_then_book(call: PaymentCall, progress: Progress) -> Flow:
+def _complete_and_then_book(call: PaymentCall, progress: Progress, _: object) -> Flow:
     yield Complete(progress.encode_result(), call.function.retain_ms)
     for each in progress.unbooked:
         yield call.function.build_book_call(call._body.args, call._body.kwargs, each)
     return progress.outcome
 
 
-def _finish_despite_failure(call: PaymentCall, progress: Progress) -> Flow:
-    try:
-        return (yield from _finish(call, progress))
-    except HandlerError:
-        return (yield from _finish(call, replace(progress, unbooked=())))
+def _book_despite_failure(call: PaymentCall, progress: Progress) -> Flow:
+    with contextlib.suppress(HandlerError):
+        yield from _book(call, progress)
 
 
 def _take_key_unless_done(call: PaymentCall) -> Flow:
@@ -81,24 +81,22 @@ def _take_key_unless_done(call: PaymentCall) -> Flow:
     return _take_key(call)
 
 
-def _always_allow_sending(call: PaymentCall, may_send: bool, *args: Any) -> Flow:
-    return _handle_unfound(call, True, *args)
+def _always_allow_sending(call: PaymentCall, is_unknown: bool, _: bool, *args: Any) -> Flow:
+    return _handle_unfound(call, is_unknown, True, *args)
 
 
-def _follow_every_change(progress: Progress, found: Decision, **history: bool) -> Progress:
-    advanced = _advance(progress, found, **history)
-    is_ignored = advanced == progress and type(found) is not type(progress.outcome)
-    return Progress(found, (*progress.unbooked, found)) if is_ignored else advanced
+def _follow_every_change(progress: Progress, found: Decision, *_: object) -> Progress:
+    return Progress(found, (*progress.unbooked, found))
 
 
-def _advance_without_history(progress: Progress, found: Decision, **_: bool) -> Progress:
-    return _advance(progress, found, has_whole_history=False)
+def _advance_without_history(progress: Progress, found: Outcome, **known: Any) -> Progress:
+    return _advance(progress, found, **known | {"has_whole_history": False})
 
 
-def _forget_unfinished_booking(progress: Progress, found: Decision, **history: bool) -> Progress:
+def _forget_unfinished_booking(progress: Progress, found: Outcome, **known: Any) -> Progress:
     is_paid_unbooked = isinstance(progress.outcome, Paid) and progress.unbooked
-    is_news = _advance(progress, found, **history) != progress
-    return _advance(Progress() if is_paid_unbooked and is_news else progress, found, **history)
+    is_forgotten = is_paid_unbooked and isinstance(found, Reversed)
+    return _advance(Progress() if is_forgotten else progress, found, **known)
 
 
 def _reopen_as_plain_doubt(state: Any, hold: Any, attempt: Any, closure: Any) -> None:
@@ -123,9 +121,9 @@ PAYMENT_MUTANTS: Final = (
     AttributeMutant("done-before-book", "the key is done before book runs",
            PaymentCall, "_finish", _complete_and_then_book),
     AttributeMutant("failed-book-ignored", "the key is done although book has failed",
-           PaymentCall, "_finish", _finish_despite_failure),
+           PaymentCall, "_book", _book_despite_failure),
     AttributeMutant("outcome-goes-back", "a lagging lookup replaces a later outcome",
-           Progress, "advance", _follow_every_change),
+           Progress, "_contradict", _follow_every_change),
     AttributeMutant("reverses-unbooked", "the reversal of an unbooked payment is booked as a reversal",
            Progress, "advance", _advance_without_history),
     AttributeMutant("declines-booked", "a reversal is booked as a decline although book may have committed the payment",

@@ -18,7 +18,7 @@ from holdfast_jepsen.workload.once import PAYMENT
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.payments.progress import Decision
+    from holdfast.payments.outcomes import Outcome
 
 CHANGING_PAYMENTS: Final = "changing-payments"
 CLUSTER_FAULTS: Final = (
@@ -30,7 +30,7 @@ CLUSTER_FAULTS: Final = (
 
 
 def _probe_advance(
-    situation: str, applies: Callable[[Progress, Decision, Progress], object]
+    situation: str, applies: Callable[[Progress, Outcome, Progress], object]
 ) -> Probe:
     """Return a probe that counts the calls of `Progress.advance` for which `applies(old state, outcome, new state)` is true."""
     return Probe(
@@ -42,14 +42,14 @@ def _probe_advance(
 PROBES: Final[tuple[Probe, ...]] = (
     Probe("a payment is sent again", PaymentCall, "_send", before=lambda call: call.hold.response.attempt.recovering),
     Probe("settle finds no news of a finished payment", PaymentCall, "_finish",
-          before=lambda call, progress: call.options.reopen and not progress.unbooked),
+          before=lambda call, progress, _: call.options.reopen and not progress.unbooked and not progress.contradiction),
     _probe_advance("an unfound payment is declined", lambda old, found, new: found is NOT_FOUND),
     _probe_advance("the outcome of a finished payment advances",
-                   lambda old, found, new: new != old and old.outcome is not None and not old.unbooked),
+                   lambda old, found, new: new.unbooked and old.outcome is not None and not old.unbooked),
     _probe_advance("a reversal is booked as a decline",
-                   lambda old, found, new: new != old and isinstance(found, Reversed) and new.unbooked[-1] != found),
+                   lambda old, found, new: new.unbooked != old.unbooked and isinstance(found, Reversed) and new.was_never_paid),
     _probe_advance("an outcome queues behind an unfinished booking",
-                   lambda old, found, new: new != old and old.unbooked),
+                   lambda old, found, new: new.unbooked != old.unbooked and old.unbooked),
 )
 # fmt: on
 

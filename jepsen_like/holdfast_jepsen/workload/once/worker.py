@@ -16,8 +16,9 @@ import msgspec
 
 import holdfast
 from holdfast.payments import flow as payment_flow
+from holdfast.payments import progress as payment_progress
 from holdfast_jepsen.history.payments import DECLINED, IN_DOUBT, MISMATCH, NOT_DONE, PENDING, PREFIX
-from holdfast_jepsen.units import SECOND
+from holdfast_jepsen.units import MILLISECOND, SECOND
 from holdfast_jepsen.workload import recorder
 from holdfast_jepsen.workload.once import CONTROL, PAYMENT, RECONCILED, UNVERIFIED
 from holdfast_jepsen.workload.once.backend import (
@@ -37,7 +38,7 @@ from holdfast_jepsen.workload.once.orders import Message
 from holdfast_jepsen.workload.once.provider import LAG_LIFETIMES
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
+    from collections.abc import Coroutine, Iterator
 
     from holdfast.results.reconciliation import ReconciledKey
     from holdfast_jepsen.workload.client import Client
@@ -81,16 +82,26 @@ REOPEN_AFTER_LIFETIMES: Final = 1.05
 """The `reopen_after` of `reconcile`, in request lifetimes of the provider. The margin above 1 covers the drift of the clocks."""
 LATE_REQUEST_LIFETIMES: Final = REOPEN_AFTER_LIFETIMES * (1 + LAG_LIFETIMES)
 """The stand-in for the hour after which `payment` declines an unfound order. By then a request has arrived, and searches see it."""
+CONFIRM_AFTER_LIFETIMES: Final = 1.05 * LAG_LIFETIMES
+"""The stand-in for the hour after which `payment` believes an answer that contradicts its record. No search lags that long."""
 PROCESSING_LIFETIMES_MAX: Final = 1.5
 """The `processing_max` of the `payment` handler. Some pending payments exceed it."""
 PATIENCE_LIFETIMES: Final = 12
 """The time without a finished key after which the final reconciler gives up. A request may be queued, and then pending."""
 
 
-def shorten_late_request_time(mix: WorkloadParameters) -> contextlib.AbstractContextManager[object]:
-    """Return a context in which `payment` waits for a late request as long as the provider needs, instead of an hour."""
-    seconds = LATE_REQUEST_LIFETIMES * compute_request_lifetime_ns(mix) / SECOND
-    return mock.patch.object(payment_flow, "LATE_REQUEST_SECONDS", seconds)
+@contextlib.contextmanager
+def shorten_payment_waits(mix: WorkloadParameters) -> Iterator[None]:
+    """Let `payment` wait for a late request, and for a confirmation, as long as the provider needs instead of an hour."""
+    lifetime_ns = compute_request_lifetime_ns(mix)
+    seconds = LATE_REQUEST_LIFETIMES * lifetime_ns / SECOND
+    confirm_after_ms = round(CONFIRM_AFTER_LIFETIMES * lifetime_ns / MILLISECOND)
+    with (
+        mock.patch.object(payment_flow, "LATE_REQUEST_SECONDS", seconds),
+        mock.patch.object(payment_flow, "CONFIRM_AFTER_MS", confirm_after_ms),
+        mock.patch.object(payment_progress, "CONFIRM_AFTER_MS", confirm_after_ms),
+    ):
+        yield
 
 
 class Process(Protocol):
