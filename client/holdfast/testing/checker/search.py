@@ -13,6 +13,7 @@ import functools
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from holdfast.payments.outcomes import Unknown
 from holdfast.testing.checker.delivery import Fault
 from holdfast.testing.checker.story import (
     DAYS,
@@ -135,6 +136,8 @@ class _State(NamedTuple):
     bookings: int
     is_late: bool
     sends: frozenset[Point]
+    next_answer: tuple[type, ...]
+    """The type of the lookup's next answer, if there is one. It shows state that the handler keeps outside the books."""
     points: tuple[Point, ...]
     """The calls in the last move at which a fault can be injected."""
 
@@ -182,7 +185,9 @@ class _Search:
         for moves in second_faults if self._failure is None else ():
             await self._play(moves)
         await self._play_outages()
-        if self._shop.has_unwatched_lookup and not (self._shop.has_watched_lookup or self._failure):
+        # A `find` that returns `UNKNOWN` may well read only the provider's events in the user's database.
+        may_be_unwatched = self._shop.has_watched_lookup or Unknown in self._shop.answer_kinds
+        if self._shop.has_unwatched_lookup and not (may_be_unwatched or self._failure):
             raise ValueError(
                 f"{self._worker.lookup_name} finds the payment without a call of provider, so it cannot be made to fail; "
                 "let it call a method of the fake"
@@ -226,7 +231,7 @@ class _Search:
                         f"the handler reaches {move.fault.point} in one run, but not in an equal one; "
                         "reset must undo all of a run, and the fake must not act at random"
                     )
-            state, fault = _summarize(story), moves[-1].fault
+            state, fault, answers = _summarize(story), moves[-1].fault, len(story.answer_kinds)
             if fault and fault.error and not fault.outage and story.delivery.calls_after_fault:
                 self._outages += [
                     (*moves[:-1], moves[-1]._replace(fault=fault._replace(outage=error)))
@@ -240,7 +245,7 @@ class _Search:
                 self._failure = failure
             self._is_shortest |= story.move_count <= 2
             return None
-        return state
+        return state._replace(next_answer=tuple(story.answer_kinds[answers : answers + 1]))
 
     async def _play_outages(self) -> None:
         while self._outages and self._failure is None:
@@ -303,7 +308,7 @@ class _Search:
 def _summarize(story: Story) -> _State:
     counts = story.charge_count, len(story.charges), len(story.bookings)
     is_late, points = story.late_request is not None, tuple(story.delivery.points)
-    return _State(story.key_state, *counts, is_late, frozenset(story.sends), points)
+    return _State(story.key_state, *counts, is_late, frozenset(story.sends), (), points)
 
 
 def _explain_misuse(story: Story, *, is_repeat: bool) -> str:

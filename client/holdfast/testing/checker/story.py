@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn
 
 from holdfast.errors import PayloadMismatch, Pending, ResultNotReadable, ResultNotStorable
 from holdfast.once.flow import NOT_DONE
-from holdfast.payments.outcomes import Declined, Paid, Processing, Reversed
+from holdfast.payments.outcomes import UNKNOWN, Declined, Paid, Processing, Reversed
 from holdfast.testing.checker.delivery import Delivery, Fault, Killed, Point
 from holdfast.testing.checker.worker import BODY, BOOK, resolve
 
@@ -88,6 +88,8 @@ class Shop:
     """The settled states from which a story has been played to its end. Others that reach one stop there."""
     has_watched_lookup: bool = False
     has_unwatched_lookup: bool = False
+    answer_kinds: set[type] = field(default_factory=set)
+    """The types of all that the lookup has returned."""
 
     def read(self, name: str) -> list[object]:
         """Call the user's `charges` or `bookings` callback, as selected by `name`, and return the result as a list."""
@@ -109,6 +111,8 @@ class Story:
         self._key = ""
         self._misuse: str | None = None
         self._is_lost = False
+        self._has_had_loss = self._has_had_fault = self._was_reversed = False
+        self._found: object = None  # the lookup's latest answer
         self._was_unbooked = False
         self._is_unfound = False  # hours after the latest request
         self._problem: str | None = None  # seen during a move
@@ -119,6 +123,7 @@ class Story:
         self._error: Exception | None = None
         self.charges: list[object] = []
         self.bookings: list[object] = []
+        self.answer_kinds: list[type] = []
         self.charge_count: int = 0
         self.move_count: int = 0
         self.sends: list[Point] = []
@@ -129,8 +134,7 @@ class Story:
 
     async def begin(self) -> None:
         """Reset the simulated cluster, the fake provider and the user's bookings before the scenario starts."""
-        self._worker.lose_records()
-        self._worker.elapsed = 0.0
+        self._worker.restart()
         await resolve(self._shop.reset())
         for name in ("charges", "bookings"):
             if entries := self._shop.read(name):
@@ -160,7 +164,7 @@ class Story:
             self._tell_answer(answer)
         if move.action != "reconcile" and not self.delivery.has_injected:
             self._has_news &= move.action == "call"
-            self._is_lost = False
+            self._is_lost &= self._found is UNKNOWN
         self._judge(answer)
         if late is not None and late is self.late_request:
             await self._deliver_late_request()
@@ -185,6 +189,10 @@ class Story:
         is_waiting = isinstance(self._error or self._answer, Pending | Processing)
         is_finished = self._error is None and self.key_state == "done"
         is_stuck = self.charges and not (is_finished or (is_waiting and self.bookings))
+        if self._is_contradicted() or (
+            self._found is UNKNOWN and (self._has_had_fault or self._has_had_loss)
+        ):
+            is_stuck = False  # the key waits for a webhook or a person
         if self.delivery.failed_callback == BOOK or (self._worker.can_look and is_stuck):
             self.fail("never finishes the payment, although nothing fails any more")
 
@@ -192,6 +200,14 @@ class Story:
         """Return whether the key is done or declined, with no delayed request, provider update or record loss outstanding."""
         is_unsure = self._has_news or self._is_lost or self.late_request is not None
         return self.key_state in ("done", "declined") and not is_unsure
+
+    def _is_contradicted(self) -> bool:
+        """Return whether the provider has retried a reversed payment, so that the record and the books rightly lag behind."""
+        is_open = self.key_state in ("in_doubt", "pending")
+        if isinstance(self._found, Processing) and self.bookings and not self.charges:
+            return is_open and (bool(self._later) or Reversed in self._shop.answer_kinds)
+        is_repaid = self._was_reversed and isinstance(self._found, Paid) and bool(self.charges)
+        return is_repaid and (is_open or self._has_had_loss)
 
     # -- moves
 
@@ -203,14 +219,17 @@ class Story:
         if move.wait == DAYS and self.sends and self._later:
             before = self.charges
             await resolve(self._later.pop(0)())
-            self._read_charges()
+            self.charges = self._shop.read("charges")
+            self.charge_count = max(
+                self.charge_count, len(self.charges)
+            )  # a retried debit counts once
             self._has_news |= before != self.charges
             self._tell(f"`later` changes the provider, whose charges are then {self.charges}.")
             if self._shop.is_deciding and self._is_unfound and len(self.charges) > len(before):
                 self.fail("does not find a payment while it is processing")
         if move.loses_records:
             worker.lose_records()
-            self._is_lost = True
+            self._is_lost = self._has_had_loss = True
             self._tell("the store loses its records, as in a restore.")
         if move.loses_records and not worker.is_payment:  # `payment` must do without a period
             await worker.use_client(
@@ -266,7 +285,7 @@ class Story:
     def note_fault(self, fault: Fault, request: Callable[[], Any] | None) -> None:
         """Add `fault` to the scenario's steps. If the fault delays `request`, save the request for later delivery."""
         self.steps.append(str(fault))
-        self._booked_at_kill = self.bookings
+        self._booked_at_kill, self._has_had_fault = self.bookings, True
         if fault.when == "late":
             self.late_request = request
 
@@ -307,7 +326,11 @@ class Story:
         # The flow refuses such a decline only if it recognizes the error.
         if isinstance(result, Declined) and self.charges and self.delivery.has_injected:
             self._problem = "returns a decline, although money has moved"
+        self._was_reversed |= isinstance(result, Reversed)
         if point.name == self._worker.lookup_name:
+            self._found = result
+            self.answer_kinds.append(type(result))
+            self._shop.answer_kinds.add(type(result))
             is_found = result is not None and result is not NOT_DONE
             self._shop.has_unwatched_lookup |= is_found and self._was_unbooked
             self._is_unfound = not is_found and (self._is_unfound or self._move.wait >= HOURS)
@@ -346,7 +369,7 @@ class Story:
             self.fail("refuses a duplicate; leave what differs between deliveries out of payload")
         if self._problem is not None:
             self.fail(self._problem)
-        if self._has_news:
+        if self._has_news or self._is_contradicted():
             return
         if self._move.action != "reconcile" and answer is not NOT_DONE:
             self._judge_answer(answer)

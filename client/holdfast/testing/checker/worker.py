@@ -97,12 +97,14 @@ class Worker:
         self._leading = (inner.__self__,) if inspect.ismethod(inner) else ()
         self._own_client = getattr(inner, CLIENT_ATTRIBUTE)
         patches.callback(setattr, self._own_client, "__dict__", vars(self._own_client))
-        replacements = {
+        replacements: dict[str, object] = {
             "body": self._wrap(function.body, BODY),
             "build_recover_call": self._wrap_builder(function.build_recover_call, self.lookup_name),
         }
         if isinstance(function, PaymentFunction):
             replacements["build_book_call"] = self._wrap_builder(function.build_book_call, BOOK)
+            replacements["begins_with_lookup"] = function.begins_with_lookup  # a call may change it
+        self._replacements = replacements
         for name, value in replacements.items():
             patches.enter_context(mock.patch.object(function, name, value))
         self._patch_time(patches)
@@ -136,6 +138,12 @@ class Worker:
             await resolve(each)
 
     # -- the cluster
+
+    def restart(self) -> None:
+        """Forget all that earlier scenarios have left in the cluster, the clock and the handler."""
+        self.lose_records()
+        self.elapsed = 0.0
+        vars(self.function).update(self._replacements)
 
     def lose_records(self) -> None:
         """Replace the cluster with an empty one."""
