@@ -44,6 +44,7 @@ messages:
       Previous: PreviousHoldView
       CheckpointNote: CheckpointView
       Closure: ClosedKeyView
+      PaymentDescription: PaymentView
       ClosedPage: ClosedPage
       Blocked: DeadlockEdgeView
       Completed: CompletedView

@@ -380,6 +380,8 @@ class DoubtView(msgspec.Struct, frozen=True, gc=False):
     """Whether an attempt holds the key now."""
     note: Value | UnsetType = UNSET
     """What a payment has recorded. Absent if the key has no note."""
+    has_empty_note: OnlyTrue | UnsetType = UNSET
+    """Present if only payments have attempted the key, and have recorded no outcome. An operator's result is then booked."""
 
 
 class DoubtSummary(msgspec.Struct, frozen=True):

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from datetime import datetime
+from typing import Any
+
+import msgspec
 
 import holdfast
 from holdfast import wire
+from holdfast.payments.description import describe_payment, describe_result, summarize_payment
 
 
 def format_owner(owner: str | None, session_ref: str | None, context: str | None = None) -> str:
@@ -28,6 +32,9 @@ def format_lock(lock: holdfast.LockInfo) -> Iterator[str]:
     """Yield lines that describe a key's holders, waiters, checkpoint and previous holder."""
     if lock.closed is not None:
         yield f"{lock.key}: {format_closed_key_reason(lock.closed)}"
+        if (payment := describe_payment(lock.closed)) is not None:
+            yield f"  booked: {payment.booked}"
+            yield f"  next step: {payment.next_step}"
         yield from format_doubt_details(lock.closed)
     elif not lock.holders:
         yield f"{lock.key}: nobody holds it"
@@ -68,10 +75,16 @@ def format_resolve_command(key: str, token: int | None) -> str:
 
 def format_in_doubt_advice(closed: holdfast.Closure) -> Iterator[str]:
     """Yield instructions for resolving a key whose last holder may or may not have finished its work."""
+    command = format_resolve_command(closed.key, closed.token)
+    if (payment := describe_payment(closed)) is not None:
+        if not payment.is_automatic:
+            yield f"To resolve it as paid:  {command} --result REFERENCE"
+            yield f"To resolve it as declined:  {command} --declined REASON"
+            yield payment.loss or "`book` then gets that outcome."
+        return
     if closed.by == "pending":
         yield "Nothing is wrong yet: a webhook settles the key, or `holdfast reconcile MODULE` when it is due."
         return
-    command = format_resolve_command(closed.key, closed.token)
     yield "If the key belongs to a `once` function with `recover`, run `holdfast reconcile MODULE`, or redeliver the message."
     yield "Otherwise, check whether the work was done, and resolve the key:"
     yield f"  done, store its result:  {command} --result TEXT  (JSON for `once`)"
@@ -80,9 +93,17 @@ def format_in_doubt_advice(closed: holdfast.Closure) -> Iterator[str]:
 
 
 def describe_state(closed: holdfast.Closure) -> str:
-    """Return the key's state for display: `closed.by`, or `overdue` if a pending key is past its time for a provider lookup."""
+    """Return the key's state for display: `closed.by`, `reversed` for such a payment, or `overdue` if a pending key is due."""
+    if closed.by == "declined" and (payment := describe_payment(closed)) is not None:
+        return payment.outcome or closed.by
     was_pending = closed.doubt is not None and closed.doubt.check_after is not None
     return "overdue" if was_pending and closed.by == "in_doubt" else closed.by
+
+
+def add_payment_field(raw: Mapping[str, Any], closed: holdfast.Closure) -> Mapping[str, Any]:
+    """Return a closed key's JSON object with the field `payment`, which SQL stores and older nodes do not send."""
+    payment = None if "payment" in raw else describe_payment(closed)
+    return raw if payment is None else {**raw, "payment": msgspec.to_builtins(payment)}
 
 
 def format_count(count: int, noun: str) -> str:
@@ -91,7 +112,9 @@ def format_count(count: int, noun: str) -> str:
 
 
 def format_result(result: str) -> str:
-    """Return a stored result for display: unchanged, or as "declined with" and the class name if it encodes an error."""
+    """Return a stored result for display: a payment's outcome, "declined with" and the class of an error, or else unchanged."""
+    if (payment := describe_result(result)) is not None:
+        return summarize_payment(payment)
     error = wire.read_error_name(result)
     return result if error is None else f"declined with {error}"
 
@@ -99,19 +122,22 @@ def format_result(result: str) -> str:
 def format_closed_key_reason(closed: holdfast.Closure) -> str:
     """Describe why a key cannot be acquired: its work is done, declined, pending or in doubt, or a delay applies."""
     left = "" if closed.remaining is None else f" for another {closed.remaining:.1f} s"
+    payment = describe_payment(closed)
     if closed.result is not None:
+        if payment is not None:
+            return f"{summarize_payment(payment)} (token {closed.token}), remembered{left}"
         state = "done" if closed.error is None else format_result(closed.result)
         return f"{state} (token {closed.token}), remembered{left}: {closed.result}"
     since = ""
     if closed.ended_at is not None:
         since = f"; left by {format_holder(closed.owner, closed.context)} at {format_time(closed.ended_at)}"
-    if closed.doubt is not None and closed.doubt.note is not None:
-        return f"open with a recorded outcome (token {closed.token}), which a call or `holdfast reconcile` books{since}"
+    check_after = closed.doubt and closed.doubt.check_after
+    due = f"; due for a lookup in {check_after:.0f} s" if check_after else ""
+    if payment is not None:
+        return f"{summarize_payment(payment)} (token {closed.token}){since}{due}"
     if describe_state(closed) == "overdue":
         return f"in doubt: pending at the provider (token {closed.token}), and overdue{since}"
     if closed.by == "pending":
-        check_after = None if closed.doubt is None else closed.doubt.check_after
-        due = "" if check_after is None else f"; due for a lookup in {check_after:.0f} s"
         return f"pending at the provider (token {closed.token}){since}{due}"
     cause = f"its last hold (token {closed.token}) {describe_ending(closed)}{since}"
     if closed.by == "in_doubt":
@@ -129,8 +155,8 @@ def format_doubt_details(closed: holdfast.Closure) -> Iterator[str]:
         yield f"  later attempts: {format_later_attempts(doubt)}"
     if doubt.arguments is not None:
         yield f"  kept arguments: {doubt.arguments}"
-    if doubt.note is not None:
-        yield f"  recorded outcome: {doubt.note}"
+    if (payment := describe_payment(closed)) is not None and payment.state == "unreadable":
+        yield f"  record: {doubt.note}"
     if doubt.recovering:
         yield "  a call is recovering it now"
 
@@ -170,7 +196,8 @@ def format_last_hold(end: holdfast.Record) -> str:
 def _describe_ending_with_reason(end: holdfast.Record) -> str:
     """Describe how a held lock ended. For a `once` attempt, append its outcome, such as `declined: CardError`."""
     has_outcome = end.operator is None and end.reason is not None and not end.failed
-    return f"{describe_ending(end)} ({end.reason})" if has_outcome else describe_ending(end)
+    reason = "reversed" if end.reason == f"{wire.REASON_DECLINED}: Reversed" else end.reason
+    return f"{describe_ending(end)} ({reason})" if has_outcome else describe_ending(end)
 
 
 def is_import_event(record: holdfast.Record) -> bool:
@@ -189,8 +216,8 @@ def format_import(record: holdfast.Record) -> str:
 
 def _describe_resolution(record: holdfast.Record) -> str:
     if record.marked_done:
-        is_declined = wire.read_error_name(record.result_after or "") is not None
-        return "marked declined" if is_declined else "marked done"
+        error = wire.read_error_name(record.result_after or "")
+        return {None: "marked done", "Reversed": "marked reversed"}.get(error, "marked declined")
     new_idempotency_key = record.context == wire.CONTEXT_NEW_IDEMPOTENCY_KEY
     return "reopened with a new idempotency key" if new_idempotency_key else "reopened"
 

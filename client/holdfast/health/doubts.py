@@ -7,13 +7,15 @@ and stops after `LISTING_SECONDS_MAX`. A SQL store has no node reports, so its c
 from __future__ import annotations
 
 import asyncio
-from dataclasses import asdict, dataclass, replace
+from collections import Counter
+from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.errors import HoldfastError, NotAllowed, Unsuitable
 from holdfast.health.cluster_poll import has_leader
 from holdfast.health.finding import Finding
+from holdfast.payments.description import describe_payment
 from holdfast.results.records import ms_to_seconds
 from holdfast.runtime.durations import format_duration
 
@@ -49,12 +51,13 @@ class Doubts:
 
     Attributes:
         in_doubt: The number of keys in doubt, including overdue ones.
-        overdue: The number of pending keys whose provider lookup is due.
+        overdue: The number of pending keys whose provider lookup or booking is due.
         pending: The number of pending keys that are not yet due.
         oldest_age_seconds: The age of the oldest in-doubt key, or None if there is no such key or its age is unknown.
         oldest: The oldest keys among those that could be listed.
         complete: False if the counts are lower bounds.
         note: Why `oldest` may lack older keys.
+        payments: The number of listed payments in doubt for each description, such as `paid twice`.
     """
 
     in_doubt: int = 0
@@ -64,6 +67,7 @@ class Doubts:
     oldest: tuple[KeyInDoubt, ...] = ()
     complete: bool = True
     note: str | None = None
+    payments: dict[str, int] = field(default_factory=dict)
 
     def to_json(self) -> dict[str, Any]:
         """Return the `--json` representation."""
@@ -100,7 +104,9 @@ async def read_cluster_doubts(client: AsyncClient, poll: ClusterPoll) -> Doubts 
         note = f"{listed.in_doubt:,} of them could be listed"
     ages = (counted.oldest_age_seconds, listed.oldest_age_seconds)  # the listing is more recent
     age = max((each for each in ages if each is not None), default=None)
-    return replace(counted, oldest_age_seconds=age, oldest=listed.oldest, note=note)
+    return replace(
+        counted, oldest_age_seconds=age, oldest=listed.oldest, note=note, payments=listed.payments
+    )
 
 
 async def read_store_doubts(client: AsyncClient) -> Doubts | None:
@@ -115,11 +121,14 @@ async def read_store_doubts(client: AsyncClient) -> Doubts | None:
 
 async def _list_doubts(client: AsyncClient, *, with_pending: bool) -> Doubts:
     found: list[KeyInDoubt] = []
+    payments: Counter[str] = Counter()
     now, pending, is_complete = datetime.now(UTC), 0, True
     try:
         async with asyncio.timeout(LISTING_SECONDS_MAX):
             async for closed in client.all_closures(by="in_doubt"):
-                found.append(_describe_key(closed, now))  # noqa: PERF401 - a timeout must keep these
+                found.append(_describe_key(closed, now))
+                if (payment := describe_payment(closed)) is not None:
+                    payments[payment.label] += 1
             if with_pending:
                 async for _ in client.all_closures(by="pending"):
                     pending += 1
@@ -135,6 +144,7 @@ async def _list_doubts(client: AsyncClient, *, with_pending: bool) -> Doubts:
         tuple(found[:KEYS_NAMED_MAX]),
         is_complete,
         None if is_complete else f"the listing was stopped after {LISTING_SECONDS_MAX:g} s",
+        dict(payments.most_common()),
     )
 
 
@@ -163,6 +173,10 @@ def build_finding(doubts: Doubts) -> Finding:
         seen += ": " + ", ".join(map(_format_key, doubts.oldest))
         if more := max(0, doubts.in_doubt - len(doubts.oldest)):
             seen += f" and {more:,} more"
+    if doubts.payments:
+        seen += "; payments: " + ", ".join(
+            f"{label} ({count:,})" for label, count in doubts.payments.items()
+        )
     if doubts.note is not None:
         seen += f"; {doubts.note}"
     if doubts.in_doubt:
@@ -178,7 +192,7 @@ def format_counts(doubts: Doubts) -> str:
     # The pending keys are listed only after all keys in doubt.
     text = f"{'' if doubts.pending else bound}{_count_keys(doubts.in_doubt)} in doubt"
     if doubts.overdue:
-        text += f" ({doubts.overdue:,} pending and overdue)"
+        text += f" ({doubts.overdue:,} overdue for a lookup or a booking)"
     if doubts.oldest_age_seconds is not None:
         text += f", the oldest for {format_duration(doubts.oldest_age_seconds)}"
     return f"{bound}{_count_keys(doubts.pending)} pending; {text}" if doubts.pending else text

@@ -71,6 +71,26 @@ class CheckpointView(msgspec.Struct, frozen=True):
     value: wire.Value
 
 
+class PaymentView(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """What an operator needs to know about a payment. `label`, `next_step` and `loss` are display text that may change."""
+
+    state: str
+    """The name of the state, such as `unbooked`, `paid_twice` or `finished`. Later releases may add states."""
+    label: str
+    next_step: str
+    booked: Annotated[str, document(enum=("yes", "no", "partly", "unknown"))]
+    """`no`: no booking is known to have committed. `partly`: the outcome is booked, but not a second charge or a later outcome."""
+    outcome: str | None = None
+    """The recorded outcome: `paid`, `declined` or `reversed`."""
+    reference: str | None = None
+    second_reference: str | None = None
+    reason: str | None = None
+    loss: str | None = None
+    """What resolving the key would discard. Absent if it discards nothing, and `book` gets the operator's result."""
+    is_automatic: wire.OnlyTrue = False
+    """Only if the payment has an outcome and needs no person, so that the key should not be resolved."""
+
+
 class ClosedKeyView(msgspec.Struct, frozen=True, gc=False):
     """A key that cannot be acquired because it is done, in doubt, pending or delayed, and the holder that left it so."""
 
@@ -95,6 +115,8 @@ class ClosedKeyView(msgspec.Struct, frozen=True, gc=False):
     about a second each.
     """
     doubt: DoubtView | msgspec.UnsetType = msgspec.UNSET
+    payment: PaymentView | msgspec.UnsetType = msgspec.UNSET
+    """Present if the record shows that the key is a payment's. Absent in refusals, explanations and listings of due keys."""
 
 
 class DeadlockEdgeView(msgspec.Struct, frozen=True):

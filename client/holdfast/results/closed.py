@@ -27,6 +27,7 @@ class Doubt:
         later_error: The error class of the latest attempt or lookup, or `expired` or `forced`.
         recovering: Whether a call holds the key right now.
         note: What a payment has recorded of its outcome, as JSON.
+        has_empty_note: Whether only payments have attempted the key, and have recorded no outcome. False from an older node.
     """
 
     age: float
@@ -39,6 +40,7 @@ class Doubt:
     later_error: str | None = None
     recovering: bool = False
     note: str | None = None
+    has_empty_note: bool = False
 
 
 @dataclass(frozen=True, slots=True)

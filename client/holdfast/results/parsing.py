@@ -51,6 +51,7 @@ def _parse_doubt(view: wire.DoubtView) -> Doubt:
         later_error=view.later_error,
         recovering=view.recovering,
         note=_unset_to_none(view.note),
+        has_empty_note=view.has_empty_note is True,
     )
 
 

@@ -17,6 +17,18 @@ export interface ClosedKey {
   result: string | null;
   ended_wall_ms?: number;
   doubt?: Doubt;
+  payment?: {
+    state: string;
+    label: string;
+    next_step: string;
+    booked: string;
+    outcome?: string;
+    reference?: string;
+    second_reference?: string;
+    reason?: string;
+    loss?: string;
+    is_automatic?: boolean;
+  };
 }
 
 export interface Doubt {
@@ -29,6 +41,7 @@ export interface Doubt {
   later_error: string | null;
   recovering: boolean;
   note?: string;
+  has_empty_note?: boolean;
 }
 
 export interface OnceAttempt {

@@ -2065,6 +2065,23 @@ components:
             For a done key, explanations look it up in the history. For a key that was closed below format level 8, listings do so too, for
             about a second each.
         doubt: {$ref: '#/components/schemas/Doubt'}
+        payment: {$ref: '#/components/schemas/PaymentDescription', description: 'Present if the record shows that the key is a payment''s. Absent in refusals, explanations and listings of due keys.'}
+    PaymentDescription:
+      description: What an operator needs to know about a payment. `label`, `next_step` and `loss` are display text that may change.
+      type: object
+      additionalProperties: false
+      required: [state, label, next_step, booked]
+      properties:
+        state: {type: string, description: 'The name of the state, such as `unbooked`, `paid_twice` or `finished`. Later releases may add states.'}
+        label: {type: string}
+        next_step: {type: string}
+        booked: {type: string, enum: ['yes', 'no', partly, unknown], description: '`no`: no booking is known to have committed. `partly`: the outcome is booked, but not a second charge or a later outcome.'}
+        outcome: {type: string, description: 'The recorded outcome: `paid`, `declined` or `reversed`.'}
+        reference: {type: string}
+        second_reference: {type: string}
+        reason: {type: string}
+        loss: {type: string, description: 'What resolving the key would discard. Absent if it discards nothing, and `book` gets the operator''s result.'}
+        is_automatic: {type: boolean, const: true, description: 'Only if the payment has an outcome and needs no person, so that the key should not be resolved.'}
     ClosedPage:
       description: One page of a closed-key listing, with the cursor for the next page.
       type: object
@@ -2241,6 +2258,7 @@ components:
         later_error: {$ref: '#/components/schemas/ErrorClass', description: 'The `error` of the last of the later attempts, or `expired` or `forced`.'}
         recovering: {type: boolean, description: Whether an attempt holds the key now.}
         note: {$ref: '#/components/schemas/Value', description: What a payment has recorded. Absent if the key has no note.}
+        has_empty_note: {type: boolean, const: true, description: 'Present if only payments have attempted the key, and have recorded no outcome. An operator''s result is then booked.'}
     Grant:
       description: The response to a successful acquire.
       type: object

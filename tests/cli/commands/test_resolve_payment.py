@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+from unittest import mock
+
+import click
 import pytest
 from click.testing import CliRunner
 
 import holdfast
 from holdfast.cli.app import command
 from holdfast.cli.formatting import format_closed_key_reason
-from kit.payments import PAID, Shop
+from holdfast.payments.description import describe_payment
+from kit.payments import PAID, Payment, Shop
 
 KEY = "payments/p"
 
@@ -66,5 +71,72 @@ def test_second_resolve_without_a_terminal_drops_the_booking_only_with_yes(site)
 
     first, second = decide(), decide()
     assert (first.exit_code, second.exit_code, "--yes" in second.stderr) == (0, 1, True)
-    assert "`holdfast reconcile` books" in format_closed_key_reason(hf.read_lock(KEY).closed)
-    assert (decide("--yes").exit_code, hf.read_lock(KEY).closed.by) == (0, "done")
+    assert "but not booked" in format_closed_key_reason(hf.read_lock(KEY).closed)
+    third = decide("--yes")
+    assert (third.exit_code, hf.read_lock(KEY).closed.by) == (0, "done")
+    assert "its outstanding booking" in third.stderr
+
+
+@pytest.fixture
+def at_terminal(monkeypatch):
+    """Return a function that makes `resolve` ask, and gives each question to the next of its `answers`."""
+
+    def answer_with(*answers):
+        remaining = list(answers)
+        monkeypatch.setattr(click, "confirm", lambda *_, **__: remaining.pop(0)())
+        for module in ("commands.resolve", "closed_keys.resolve_file"):
+            monkeypatch.setattr(f"holdfast.cli.{module}.has_terminal", lambda: True)
+
+    return answer_with
+
+
+@pytest.mark.parametrize("is_from_file", [False, True])
+def test_outcome_that_is_recorded_while_the_question_is_open_is_not_discarded(
+    site, at_terminal, tmp_path, is_from_file
+):
+    hf, _, _, resolve = site
+    payment = Payment(hf, "late").call(holdfast.Processing())
+    token = payment.closed.token
+    (file := tmp_path / "list.csv").write_text(
+        f"key,token,state,decision\nlate,t{token},pending,reopen\n"
+    )
+    at_terminal(lambda: bool(payment.settle(PAID, fail="book")), lambda: False)
+    done = resolve(*(("--from", file) if is_from_file else ("late", "--token", token)), flags=())
+    assert (done.exit_code, payment.closed.token) == (1, token)
+    assert "paid but not booked: ch_1" in done.output
+    assert payment.call().shop.booked == [PAID]
+
+
+def test_question_says_that_a_finished_payment_loses_its_outcome(site, at_terminal):
+    hf, _, _, resolve = site
+    payment = Payment(hf, "finished").call()
+    at_terminal(lambda: True)
+    done = resolve("finished", "--token", payment.closed.token, "--declined", "Reversed", flags=())
+    assert "discards the recorded outcome, and does not run `book`" in done.stderr
+    assert done.stdout.startswith("finished is reversed")
+    assert describe_payment(payment.closed).booked == "unknown"
+
+
+def test_outcome_that_is_recorded_just_before_the_request_arrives_is_reported(site, monkeypatch):
+    hf, _, _, resolve = site
+    payment, send = Payment(hf, "race").call(fail="response"), holdfast.AsyncClient.resolve
+
+    async def send_late(*arguments, **options):
+        await asyncio.to_thread(payment.settle, PAID, fail="book")
+        return await send(*arguments, **options)
+
+    monkeypatch.setattr(holdfast.AsyncClient, "resolve", send_late)
+    done = resolve("race", "--token", payment.closed.token, "--result", "ch_1")
+    assert "check your books" in done.stderr
+
+
+def test_no_request_is_sent_while_a_call_that_may_record_an_outcome_holds_the_key(site):
+    hf, _, _, resolve = site
+    token, runs = Payment(hf, "held").call(fail="response").closed.token, []
+
+    def find(payment, amount):
+        with mock.patch.object(holdfast.AsyncClient, "resolve") as send:
+            runs.append((resolve("held", "--token", token).exit_code, send.called))
+
+    Payment(hf, "held", find=find).settle(None)
+    assert runs == [(1, False)]

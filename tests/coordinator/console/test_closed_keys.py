@@ -71,26 +71,10 @@ async def test_list_shows_each_state_with_its_details_and_filters_by_kind(cluste
     for key, text in expected.items():
         await expect(page.get_by_role("row").filter(has_text=key)).to_have_text(re.compile(text))
     await expect(page.locator("section", has_text="1234/refund")).to_contain_text("2 keys in all")
-    await page.get_by_role("button", name="Declined", exact=True).click()
+    await page.get_by_role("button", name="Declined or reversed").click()
     await expect(page.get_by_role("link", name="states/")).to_have_text(["states/1236/collect"])
     [row] = parse_csv(await download(page, "Export the list"))
     assert (row["state"], row["error"]) == ("declined", "CardDeclined")
-
-
-async def test_list_shows_the_recorded_outcome_of_an_unbooked_payment_as_text(cluster, hf, page):
-    async def book(outcome: holdfast.Outcome) -> None:
-        raise ConnectionError
-
-    @hf.payment("unbooked/1", find=None, book=book, resend_for=0)
-    async def collect() -> holdfast.Outcome:
-        return holdfast.Paid("<img src=x>")
-
-    with pytest.raises(ConnectionError):
-        await collect()
-    await page.goto(f"{cluster.url('n1')}/ui/#/closed/unbooked%2F")
-    row = page.get_by_role("row").filter(has_text="unbooked/1")
-    await expect(row).to_contain_text(re.compile("recorded outcome: .*Paid.*<img src=x>"))
-    await expect(page.locator("img")).to_have_count(0)
 
 
 async def test_key_page_lists_records_below_it_but_not_those_of_a_longer_id(

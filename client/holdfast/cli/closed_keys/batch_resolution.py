@@ -19,6 +19,7 @@ from holdfast.cli.closed_keys.decisions import REOPEN, REOPEN_NEW_KEY, Decision,
 from holdfast.cli.closed_keys.key_history import CONCURRENT_REQUESTS, KeyHistory
 from holdfast.cli.formatting import describe_state, format_result, is_import_event
 from holdfast.cli.output import Progress
+from holdfast.payments.description import describe_payment, summarize_payment
 
 RETRY_DELAYS_SECONDS: Final = (0.2, 0.5, 1.0, 2.0)
 """The pauses between rounds of retries that finish no row: long enough for a lookup at a provider, or an election."""
@@ -209,8 +210,10 @@ def _compare_with_same_token(
     if closed.result is not None and decision.result is not None:
         detail = f"it has another result ({format_result(closed.result)}); only `holdfast resolve KEY` replaces one"
         return Item(decision, Status.SKIPPED, detail, closed)
-    if closed.doubt is not None and closed.doubt.note is not None:
-        detail = "it has a recorded outcome, which `reconcile` books; only `holdfast resolve KEY` overrides one"
+    payment = describe_payment(closed)
+    if payment is not None and closed.doubt is not None and closed.doubt.note is not None:
+        detail = f"it has a recorded outcome ({summarize_payment(payment)}), which only `holdfast resolve KEY` discards. "
+        detail += payment.next_step
         return Item(decision, Status.SKIPPED, detail, closed)
     was_known = decision.state in ("pending", state)
     if state in _PENDING_STATES and not was_known:
@@ -252,9 +255,8 @@ def _describe_change(
 ) -> str:
     closed = lock.closed
     if closed is not None and closed.result is not None:
-        state = (
-            f"done with {closed.result}" if closed.error is None else format_result(closed.result)
-        )
+        state = format_result(closed.result)
+        state = f"done with {state}" if state == closed.result else state
         return f"it has changed, and is now {state}"
     if closed is not None:
         return f"it has changed, and is now {describe_state(closed)} with token t{closed.token}; export it again"

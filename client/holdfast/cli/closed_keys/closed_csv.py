@@ -12,11 +12,13 @@ from typing import Final
 
 import holdfast
 from holdfast.cli.formatting import describe_state
+from holdfast.payments.description import describe_payment
 from holdfast.reading.escaping import escape_keeping_newlines
 
 COLUMNS: Final = (
     *("key", "token", "state", "since", "owner", "context", "error"),
     *("later_attempts", "last_attempt", "last_error", "arguments", "stored_result"),
+    *("payment", "reference", "second_reference", "reason", "booked", "next_step"),
     *("decision", "result", "note"),
 )
 BYTE_ORDER_MARK: Final = "\ufeff"
@@ -59,6 +61,14 @@ def build_cells(closed: holdfast.Closure, protect: Callable[[str], str] | None =
         cells["later_attempts"] = str(doubt.later_attempts)
         cells["last_attempt"] = "" if doubt.later_at is None else _format_time(doubt.later_at)
         texts |= {"last_error": doubt.later_error, "arguments": doubt.arguments}
+    if (payment := describe_payment(closed)) is not None:
+        cells |= {
+            "payment": payment.label,
+            "booked": payment.booked,
+            "next_step": payment.next_step,
+        }
+        texts |= {"reference": payment.reference, "second_reference": payment.second_reference}
+        texts["reason"] = payment.reason
     for name, text in texts.items():
         cells[name] = protect(escape_keeping_newlines(text or ""))
     return [cells.get(name, "") for name in COLUMNS]

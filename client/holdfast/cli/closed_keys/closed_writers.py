@@ -19,6 +19,7 @@ from holdfast.cli.closed_keys.spreadsheet import UnreadableTable
 from holdfast.cli.errors import explain_missing_extras
 from holdfast.cli.output import fail, format_json
 from holdfast.cli.streams import stage_output
+from holdfast.payments.description import describe_payment, summarize_payment
 from holdfast.reading.escaping import escape_unprintable
 
 PADDED_WIDTH_MAX: Final = 60
@@ -26,6 +27,7 @@ PADDED_WIDTH_MAX: Final = 60
 
 _FIXED_TITLES: Final = ("KEY", "BY", "TOKEN", "ENDED", "LEFT", "RESULT")
 _DETAIL_TITLES: Final = ("HOLDER", "SINCE", "ERROR", "LATER ATTEMPTS", "ARGUMENTS")
+_PAYMENT_TITLES: Final = ("BOOKED", "NEXT STEP")
 
 
 class ListedKey(NamedTuple):
@@ -61,7 +63,9 @@ class TableWriter:
 
         table = [self._build_cells(each.closed) for each in rows]
         used = {*self._widths, *_FIXED_TITLES, *(title for cells in table for title in cells)}
-        titles = [each for each in (*_FIXED_TITLES, *_DETAIL_TITLES) if each in used]
+        titles = [
+            each for each in (*_FIXED_TITLES, *_DETAIL_TITLES, *_PAYMENT_TITLES) if each in used
+        ]
         if len(titles) > len(self._widths):
             table.insert(0, {title: title for title in titles})
         for title in titles:
@@ -92,6 +96,9 @@ class TableWriter:
             "ERROR": closed.error,
             "ARGUMENTS": None if doubt is None else doubt.arguments,
         }
+        if (payment := describe_payment(closed)) is not None:
+            cells["RESULT"] = summarize_payment(payment)
+            cells["BOOKED"], cells["NEXT STEP"] = payment.booked, payment.next_step
         if cells["BY"] in ("pending", "overdue"):
             cells["ENDED"] = None
         if closed.ended_at is not None:
@@ -112,7 +119,8 @@ class JsonWriter:
 
     def write(self, rows: Sequence[ListedKey]) -> None:
         """Print one page of listed keys."""
-        click.echo(self._separator + ", ".join(format_json(each.raw) for each in rows), nl=False)
+        objects = (formatting.add_payment_field(raw, closed) for closed, raw in rows)
+        click.echo(self._separator + ", ".join(map(format_json, objects)), nl=False)
         self._separator = ", "
 
     def finish(self, total: int, following: str | None) -> None:

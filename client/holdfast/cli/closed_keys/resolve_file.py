@@ -19,6 +19,7 @@ from holdfast.cli.connection import call_client_or_exit
 from holdfast.cli.formatting import describe_state, format_count, format_result
 from holdfast.cli.output import fail, has_terminal, print_json, print_notice
 from holdfast.cli.streams import open_input
+from holdfast.payments.description import describe_payment
 from holdfast.reading.escaping import escape_unprintable
 from holdfast.reading.small_files import read_stream_with_limit
 from holdfast.reading.text_encoding import NotText
@@ -149,20 +150,19 @@ class _Report:
         self._as_json = as_json
 
     def print_preview(self) -> None:
-        """Print the rows to apply, the skipped rows, the totals, and warnings about the keys that would be reopened."""
+        """Print the rows to apply, the skipped rows, the totals, and warnings about what the decisions discard or repeat."""
         skipped = [each for each in self.items if each.status is Status.SKIPPED]
         for item in (*self.open_items, *skipped):
             self._print(_format_item(item))
         actions = Counter(each.decision.action for each in self.open_items)
         parts = ", ".join(f"{count:,} {action}" for action, count in actions.items())
         self._print(f"preview: {self._format_counts(_LABELS)}" + (f" ({parts})" if parts else ""))
-        reopened = [each for each in self.open_items if each.decision.result is None]
         risks = Counter(
             risk
-            for each in reopened
+            for each in self.open_items
             if each.closed is not None
-            for risk in list_risks_of_reopening(
-                each.closed, each.decision.action == decisions.REOPEN_NEW_KEY
+            for risk in list_risks(
+                each.closed, each.decision.result, each.decision.action == decisions.REOPEN_NEW_KEY
             )
         )
         for risk, count in risks.items():
@@ -197,12 +197,19 @@ class _Report:
         click.echo(escape_unprintable(line), err=self._as_json)
 
 
-def list_risks_of_reopening(closed: holdfast.Closure, new_idempotency_key: bool) -> list[str]:
-    """Return the warnings to show an operator before a key is reopened, such as that its stored result will be deleted."""
-    risks = []
+def list_risks(
+    closed: holdfast.Closure, result: str | None, new_idempotency_key: bool
+) -> list[str]:
+    """Return the warnings to show an operator before a key gets `result`, or is reopened if that is None."""
+    if result is not None and result == closed.result:
+        return []
+    payment = describe_payment(closed)
+    risks = [payment.loss] if payment is not None and payment.loss else []
+    if result is not None:
+        return risks if closed.result is None else [*risks, "the stored result is replaced"]
     if closed.result is not None:
         risks.append("the stored result is deleted, and the work runs again")
-    if describe_state(closed) in ("pending", "overdue"):
+    if describe_state(closed) in ("pending", "overdue") and not (payment and payment.outcome):
         risks.append("the provider has accepted the work, and may still complete it")
     if new_idempotency_key and closed.result is None:
         risks.append(
@@ -218,7 +225,8 @@ def _format_item(item: Item) -> str:
         return f"{start}{item.status.upper()}: {item.detail}"
     before = "held" if closed is None else describe_state(closed)
     if closed is not None and closed.result is not None:
-        before = f"done {closed.result}" if closed.error is None else format_result(closed.result)
+        before = format_result(closed.result)
+        before = f"done {before}" if before == closed.result else before
     after = decision.action
     if decision.result is not None:
         after = (

@@ -61,7 +61,8 @@ class _Query:
 @click.option(
     "--by",
     type=click.Choice(["delay", "in_doubt", "pending", "done", "declined"]),
-    help="List only the keys that are closed for this reason. in_doubt includes overdue keys, and done includes declined ones.",
+    help="List only the keys that are closed for this reason. in_doubt includes overdue keys, and done includes declined ones, "
+    "and declined includes reversed payments.",
 )
 @click.option(
     "--since",
@@ -103,7 +104,8 @@ def closed(
     """List all keys under PREFIX that cannot be acquired: in doubt, pending, done, declined, or delayed after a holder died.
 
     A key stays in doubt until the `recover` of its `once` function settles it (see `holdfast reconcile`), or until `holdfast
-    resolve` reopens it or marks it done. Standard error gives the total.
+    resolve` reopens it or marks it done. For a payment, RESULT, BOOKED and NEXT STEP tell how far it has come. Standard error
+    gives the total.
 
     HOLDER and SINCE tell who closed a key, and when. For done keys they take a request each, and are looked up only with --csv,
     --xlsx, --since, --until or --by declined. A key whose time is unknown passes every time filter.

@@ -14,11 +14,12 @@ from holdfast.cli import exit_codes
 from holdfast.cli.arguments import INPUT_FILE, SecondsRange
 from holdfast.cli.closed_keys import decisions
 from holdfast.cli.closed_keys.batch_resolution import awaits_booking
-from holdfast.cli.closed_keys.resolve_file import FileRequest, list_risks_of_reopening, resolve_file
+from holdfast.cli.closed_keys.resolve_file import FileRequest, list_risks, resolve_file
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.formatting import format_closed_key_reason, format_result
 from holdfast.cli.options import json_option, operator_option, reason_option
 from holdfast.cli.output import fail, has_terminal, print_json, print_line, print_notice
+from holdfast.payments.description import describe_payment, summarize_payment
 from holdfast.table.operations import Resolve
 from holdfast.table.rules.validation import check_operator_request
 
@@ -128,6 +129,7 @@ def resolve(
 
     For a `payment`, the result is the provider's reference (with --from, pass --text), and the handler then books it. A key that
     already has a recorded outcome is closed without `book`, so correct your books first; this needs a confirmation or --yes.
+    `--declined Reversed` closes it as reversed.
 
     In the list of --from, the column `decision` is done, declined, reopen, reopen-new-key or empty. `result` has the result or the
     error class, and `note` is added to the reason. The command checks every row, shows a preview, and needs a confirmation or
@@ -163,20 +165,26 @@ def resolve(
     result = declined_result or result
     if retain is not None and result is None:
         raise click.UsageError("--retain needs --result or --declined; omit it to reopen the key")
-    if not yes and has_terminal():
-        lock = call_client_or_exit(endpoints, lambda client: client.read_lock(key))
-        if lock.closed is not None and lock.closed.token == token:
-            _confirm_or_exit(lock.closed, result, new_idempotency_key=new_idempotency_key)
-    elif not yes:
-        closed = call_client_or_exit(endpoints, lambda client: _read_if_allowed(client, key))
-        if closed and closed.token == token and closed.doubt and closed.doubt.note is not None:
+    must_ask = not yes and has_terminal()
+    closed, is_busy = call_client_or_exit(endpoints, lambda client: _read(client, key, token))
+    # The key can gain an outcome under the same token while the question is open.
+    while must_ask and closed is not None and _confirm_or_exit(closed, result, new_idempotency_key):
+        seen = closed.result, closed.doubt and closed.doubt.note
+        closed, is_busy = call_client_or_exit(endpoints, lambda client: _read(client, key, token))
+        if closed is None or seen == (closed.result, closed.doubt and closed.doubt.note):
+            break
+        print_notice("the key has changed in the meantime")
+    doubt, payment = closed and closed.doubt, closed and describe_payment(closed)
+    if payment is not None and payment.loss and not must_ask:
+        if not yes and doubt is not None and doubt.note is not None:
             fail(
-                f"{key!r} has a recorded outcome, which `holdfast reconcile` books; nothing was changed. "
-                "To drop the outcome without `book`, correct your books and pass --yes",
+                f"{key!r} has a recorded outcome ({summarize_payment(payment)}), so nothing was changed. {payment.next_step} "
+                f"{payment.loss} To resolve it, correct your books and pass --yes",
                 exit_codes.FAILED,
             )
+        print_notice(f"warning: {payment.loss}")
     renewal = {"new_idempotency_key": True} if new_idempotency_key else {}
-    resolved = call_client_or_exit(
+    resolved = not is_busy and call_client_or_exit(
         endpoints,
         lambda client: client.resolve(
             key,
@@ -207,18 +215,32 @@ def resolve(
             "`holdfast show`",
             exit_codes.FAILED,
         )
-    if result is not None and not (is_unbooked or decisions.is_json(result)):
+    if result is not None and doubt is not None and doubt.has_empty_note and not is_unbooked:
+        print_notice(
+            "the payment is not waiting for `book`: a worker has either just booked it, or had just recorded an outcome that is "
+            "now discarded; check your books"
+        )
+    elif result is not None and not (is_unbooked or decisions.is_json(result)):
         print_notice(
             "the result is not JSON: a `once` function can read it only if it returns str; "
             "to correct it, resolve the key again with its new token from `holdfast show`"
         )
 
 
-async def _read_if_allowed(client: holdfast.AsyncClient, key: str) -> holdfast.Closure | None:
+async def _read(
+    client: holdfast.AsyncClient, key: str, token: int
+) -> tuple[holdfast.Closure | None, bool]:
+    """Return the record that `key` has under `token`, and whether a running call may be about to leave such a record."""
     try:
-        return (await client.read_lock(key)).closed
-    except holdfast.NotAllowed:  # the right to resolve is checked separately
-        return None
+        lock = await client.read_lock(key)
+        closed = lock.closed
+        if closed is None and lock.holders:  # only a listing shows a key that is being recovered
+            closed = next(iter((await client.closures(key, limit=1)).closed), None)
+    except (holdfast.NotAllowed, holdfast.Unsuitable):  # the request is checked separately
+        return None, False
+    if closed is None or (closed.key, closed.token) != (key, token):
+        return None, any(each.token == token for each in lock.holders)
+    return (None, True) if lock.holders else (closed, False)
 
 
 async def _is_unbooked(client: holdfast.AsyncClient, key: str, result: str) -> bool:
@@ -261,27 +283,23 @@ def _check_file_options(options: decisions.ReadOptions, operator: str) -> None:
 
 
 def _confirm_or_exit(
-    closed: holdfast.Closure, result: str | None, *, new_idempotency_key: bool
-) -> None:
-    """Ask the operator to confirm a change that discards a stored result or may repeat accepted work. Exit if unconfirmed."""
-    risks = list_risks_of_reopening(closed, new_idempotency_key) if result is None else []
-    if result is not None and closed.result not in (None, result):
-        risks = ["the stored result is replaced"]
-    if closed.doubt is not None and closed.doubt.note is not None:
-        risks.append(
-            "its recorded outcome is dropped and `book` does not run; correct your books first"
-        )
-    if not risks:
-        return
+    closed: holdfast.Closure, result: str | None, new_idempotency_key: bool
+) -> bool:
+    """Ask before a change that discards an outcome or may repeat work, and return whether it has asked. Exit if unconfirmed."""
+    if not (risks := list_risks(closed, result, new_idempotency_key)):
+        return False
     after = _describe_outcome(result, new_idempotency_key=new_idempotency_key)
     if result is not None and wire.read_error_name(result) is None:
         after = f"done: {result}"
     print_notice(f"before: {format_closed_key_reason(closed)}")
     print_notice(f"after:  {after}")
+    if (payment := describe_payment(closed)) is not None:
+        print_notice(f"advice: {payment.next_step}")
     for risk in risks:
         print_notice(f"warning: {risk}")
     if not click.confirm("Resolve the key?", err=True):
         fail("nothing was changed", exit_codes.FAILED)
+    return True
 
 
 def _describe_outcome(result: str | None, *, new_idempotency_key: bool) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
-from holdfast.cli.formatting import format_lock
+from holdfast.cli.formatting import add_payment_field, format_lock
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line
 
@@ -15,10 +15,14 @@ from holdfast.cli.output import print_json, print_line
 @endpoints_option
 @json_option
 def show(key: str, endpoints: str, as_json: bool) -> None:
-    """Show the holders, wait queue and last checkpoint of KEY, or the reason it is closed."""
+    """Show the holders, wait queue and last checkpoint of KEY, or the reason it is closed.
+
+    For a payment, show its outcome and reference, whether it is booked, and the next step.
+    """
     lock = call_client_or_exit(endpoints, lambda client: client.read_lock(key))
     if as_json:
-        print_json(lock.raw)
+        closed = lock.closed and {"closed": add_payment_field(lock.raw["closed"], lock.closed)}
+        print_json({**lock.raw, **(closed or {})})
         return
     for line in format_lock(lock):
         print_line(line)

@@ -58,6 +58,7 @@ def build_doubt_view(state: Moment, key: str, details: DoubtDetails) -> DoubtVie
         details.later_error,
         key in state.recoveries,
         details.note or UNSET,
+        details.note == "" or UNSET,
     )
 
 

@@ -62,7 +62,7 @@ class ActionDialog extends Component {
     const firstText = fields.findIndex(({ type }) => type !== "checkbox");
     return form(
       { onSubmit: (event) => this.run(event) },
-      ul({ class: "will" }, will.map((sentence) => li({ key: sentence }, sentence))),
+      ul({ class: "will" }, will.map((sentence) => li(sentence))),
       ul({ class: "cannot" }, cannot.map((sentence) => li({ key: sentence }, sentence))),
       preview,
       fields.map(({ name, words, ...more }, place) => field(name, words, { autofocus: place === firstText, ...more })),

@@ -1,6 +1,6 @@
 // UI components shared by several screens.
 import { a, button, code, div, form, input, label, p, pre, section, span, h2 } from "./elements.js";
-import { STATES, getState, parseErrorResult } from "./closed_keys/closed_keys.js";
+import { describeState, parseErrorResult, parseJson } from "./closed_keys/closed_keys.js";
 import { assessLease } from "./leases.js";
 import { buildHash } from "./routes.js";
 import { duration, formatOwner } from "./format.js";
@@ -70,14 +70,24 @@ export const clientText = (words) => pre({ class: "theirs", dir: "auto", tabinde
 // Client-supplied text in a row. The style sheet cuts it after a few lines, and the title has all of it.
 export const excerpt = (words) => code({ class: "excerpt", dir: "auto", title: words }, words);
 
-// A stored result as it is, or the class and message of a stored error.
+// A stored result as it is, a tagged string without its tag, or the class and message of a stored error.
 export function describeResult(result) {
-  const error = parseErrorResult(result);
-  return error === null ? result : [error.name, error.message].filter(Boolean).join(": ");
+  const [error, tagged] = [parseErrorResult(result), parseJson(result)?.$holdfast];
+  return error ? [error.name, error.message].filter(Boolean).join(": ") : typeof tagged === "string" ? tagged : result;
 }
 
+// A sentence of the node or the console, in which backticks mark code.
+export const prose = (sentence) => sentence.split("`").map((part, place) => (place % 2 === 1 ? code(part) : part));
+
+// [name, value] for each thing that is known about a payment.
+export const listPaymentFacts = ({ reference, second_reference: second, reason, booked }) =>
+  [["Reference", reference], ["Second charge", second], ["Reason", reason], ["Booked", booked]].filter(([, value]) => value);
+
+export const paymentLine = (payment) =>
+  div({ class: "remark" }, listPaymentFacts(payment).map(([name, value]) => div(span({ class: "faint" }, `${name}: `), span({ dir: "auto" }, value))));
+
 export function stateBadge(closed) {
-  const [words, tone] = STATES[getState(closed)];
+  const [words, tone] = describeState(closed);
   return badge(tone, words);
 }
 

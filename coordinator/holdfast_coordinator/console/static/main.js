@@ -183,7 +183,7 @@ function inDoubtNotice() {
   const inDoubt = page.report?.locks.in_doubt ?? 0;
   if (inDoubt === 0 || route.screen !== "locks") return null;
   const found = strong(pluralize(inDoubt, "key is", "keys are"), " in doubt. ");
-  return notice("wait", p(found, `${inDoubt === 1 ? "Its" : "Their"} work may or may not have been done. `, a({ href: buildHash("closed") }, "Show")));
+  return notice("wait", p(found, `${inDoubt === 1 ? "Its" : "Their"} work may or may not have been done, or booked. `, a({ href: buildHash("closed") }, "Show")));
 }
 
 const describeStaleness = () =>

@@ -6,12 +6,14 @@ before.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
+from holdfast.payments.description import add_payment
 from holdfast.protocol import bodies, grants, operations, queries, views
 from holdfast.protocol.history.history_details import ClosedKeysSearch, HoldEndCache
 from holdfast.protocol.problems import Problem
@@ -52,6 +54,9 @@ if TYPE_CHECKING:
 
 HOLDERS_AND_WAITERS_PER_PAGE_MAX: Final = 3_000
 """Number of holders and waiters at which a page of locks is cut short; building that many takes about 10 ms."""
+
+DESCRIPTIONS_PER_SLICE: Final = 200
+"""Number of listed payments that are described in one time slice; that many unfinished ones take about 10 ms."""
 
 
 class LockHandlers:
@@ -183,9 +188,9 @@ class LockHandlers:
 
         def state(machine: Machine, key: str) -> views.LockState:
             lock = machine.lock(key, shown_max)
-            return redact_lock_state(
-                identity, views.build_lock_state_view(lock, node.session_ref, shown_max)
-            )
+            view = views.build_lock_state_view(lock, node.session_ref, shown_max)
+            closed = view.closed and add_payment(view.closed)
+            return redact_lock_state(identity, replace(view, closed=closed))
 
         if isinstance(read, operations.SingleLockQuery):
             key = read.key
@@ -239,11 +244,18 @@ class LockHandlers:
 
         scan = _scan_readable_keys(closed_key_filter(read.by), readable, read.after, read.limit)
         found = await context.scan_in_slices(scan, consistency, page)
+        for start in () if body.due else range(0, len(found.closed), DESCRIPTIONS_PER_SLICE):
+            part = slice(start, start + DESCRIPTIONS_PER_SLICE)
+            await context.run_in_time_slice(partial(_add_payments, found.closed, part))
         if all(each.ended_wall_ms is not msgspec.UNSET for each in found.closed):
             return build_response(request, found)  # the history has nothing to add
         search = ClosedKeysSearch(found.closed, self._hold_ends)
         await run_history_search(context, search)
         return build_response(request, search.complete_page(found))
+
+
+def _add_payments(closed: list[views.ClosedKeyView], part: slice, _: Machine) -> None:
+    closed[part] = map(add_payment, closed[part])
 
 
 def _scan_readable_keys(

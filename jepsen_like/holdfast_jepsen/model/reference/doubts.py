@@ -143,4 +143,5 @@ def build_doubt_view(closure: ModelClosure, now: int, *, recovering: bool) -> Do
         later_error=None if last is None else last.error or last.lost,
         recovering=recovering,
         note=closure.note or UNSET,
+        has_empty_note=closure.note == "" or UNSET,
     )

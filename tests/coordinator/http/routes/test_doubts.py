@@ -309,7 +309,7 @@ async def test_doctor_warns_of_a_pending_key_only_once_it_is_overdue(caller, nod
     assert "ok      doubts: 1 key is pending; no key" in (await run(caller, "doctor")).stdout
     pass_seconds(node, 15)
     assert (
-        "warning doubts: 1 key is in doubt (1 pending and overdue), the oldest for 5 s: "
+        "warning doubts: 1 key is in doubt (1 overdue for a lookup or a booking), the oldest for 5 s: "
         "pay/1 (overdue, checked 15 s ago)"
     ) in (await run(caller, "doctor")).stdout
 

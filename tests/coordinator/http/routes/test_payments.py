@@ -97,3 +97,19 @@ async def test_worker_with_only_the_right_to_acquire_resends_books_and_reopens(s
         find.return_value = holdfast.Reversed()
         assert await client.settle(collect) == holdfast.Reversed()
     assert book.call_count == 3
+
+
+async def test_every_slice_of_a_listing_is_described_unless_the_reconciler_asks(
+    caller, monkeypatch
+):
+    monkeypatch.setattr("holdfast_coordinator.http.routes.locks.DESCRIPTIONS_PER_SLICE", 2)
+    for key in "abc":
+        granted = (await caller.acquire(key, attempt=PAYMENT)).body
+        await caller.post(
+            "/v1/locks/release", {each: granted[each] for each in ("session", "token")}
+        )
+    page = (await caller.get("/v1/closed")).body
+    validator("ClosedPage").validate(page)
+    assert [each["payment"]["state"] for each in page["closed"]] == ["no_outcome"] * 3
+    due = (await caller.post("/v1/closed/read", {"due": "doubts"})).body["closed"]
+    assert ["payment" in each for each in due] == [False] * 3

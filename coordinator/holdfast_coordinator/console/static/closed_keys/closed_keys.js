@@ -14,21 +14,28 @@ export const STATES = {
   pending: ["pending", "wait"],
   delay: ["delayed", "wait"],
   declined: ["declined", "quiet"],
+  reversed: ["reversed", "quiet"],
   done: ["done", "good"],
 };
 
-// The node lists a pending key that is overdue as in doubt.
-export const getState = ({ by, doubt }) => (by === "in_doubt" && doubt?.check_after_ms === 0 ? "overdue" : by);
+// The node lists a pending key that is overdue as in doubt, and a reversed payment as declined.
+export const getState = ({ by, doubt, payment }) =>
+  by === "in_doubt" && doubt?.check_after_ms === 0 ? "overdue" : by === "declined" ? (payment?.outcome ?? by) : by;
+
+const getWords = (closed) => closed.payment?.label ?? STATES[getState(closed)][0];
+export const describeState = (closed) => [getWords(closed), STATES[getState(closed)][1]];
 
 export const hasResult = (closed) => typeof closed.result === "string";
 
-// Whether `now` is still the record that an operator saw. A lookup can make a key pending without changing its token.
-export const isSameRecord = (seen, now) => seen.token === now.token && getState(seen) === getState(now);
+// Whether `now` is still the record that an operator saw. Under the same token, a key can become pending or gain an outcome.
+export const isSameRecord = (seen, now) =>
+  seen.token === now.token && getState(seen) === getState(now) && seen.doubt?.note === now.doubt?.note && seen.payment?.loss === now.payment?.loss;
 
 // ["2 in doubt", "1 done"]
 export function countStates(keys) {
-  const counts = Object.entries(STATES).map(([state, [words]]) => [keys.filter((each) => getState(each) === state).length, words]);
-  return counts.filter(([number]) => number > 0).map(([number, words]) => `${count(number)} ${words}`);
+  const counts = new Map();
+  for (const state in STATES) for (const each of keys) if (getState(each) === state) counts.set(getWords(each), (counts.get(getWords(each)) ?? 0) + 1);
+  return [...counts].map(([words, number]) => `${count(number)} ${words}`);
 }
 
 export const buildErrorResult = (name) => `${ERROR_RESULT_PREFIX}${JSON.stringify(name)},{}]}`;

@@ -1,6 +1,6 @@
 // The table of closed keys, and the parts of a row that the page of a key also shows.
 import { getErrorClass, hasResult } from "./closed_keys.js";
-import { describeResult, excerpt, lockLink, person, stateBadge, task } from "../components.js";
+import { describeResult, excerpt, lockLink, paymentLine, person, prose, stateBadge, task } from "../components.js";
 import { div, span, table, tbody, td, th, thead, tr } from "../elements.js";
 import { duration, formatTime, pluralize } from "../format.js";
 
@@ -13,9 +13,9 @@ export function closedTable(keys, age, checkbox) {
     tr(
       { key: closed.key },
       checkbox ? td({ class: "pick" }, checkbox([closed], `Select ${closed.key}`)) : null,
-      td({ class: "main" }, lockLink(closed.key), closed.doubt?.arguments ? div(excerpt(closed.doubt.arguments)) : null, recordedOutcome(closed.doubt)),
-      td({ class: "brief" }, stateBadge(closed), remark(describeNextStep(closed, age))),
-      hasResult(closed) ? td({ colspan: hasDoubts ? 3 : 1 }, excerpt(describeResult(closed.result))) : doubtCells(closed),
+      td({ class: "main" }, lockLink(closed.key), closed.doubt?.arguments ? div(excerpt(closed.doubt.arguments)) : null, closed.payment && !hasResult(closed) ? paymentLine(closed.payment) : null),
+      td({ class: closed.payment ? "payment" : "brief" }, stateBadge(closed), remark(describeNextStep(closed, age)), closed.payment && !hasResult(closed) ? remark(prose(closed.payment.next_step)) : null),
+      hasResult(closed) ? td({ colspan: hasDoubts ? 3 : 1 }, closed.payment ? paymentLine(closed.payment) : excerpt(describeResult(closed.result))) : doubtCells(closed),
     );
   return table(
     { class: "rows closed" },
@@ -32,8 +32,6 @@ export function closedTable(keys, age, checkbox) {
 
 const remark = (words) => (words ? div({ class: "faint remark" }, words) : null);
 
-const recordedOutcome = (doubt) => (doubt?.note ? div(span({ class: "faint" }, "recorded outcome: "), excerpt(doubt.note)) : null);
-
 // The node omits the owner and the time of a key that was closed before an upgrade, if its history no longer has them.
 const doubtCells = (closed) => [
   td({ "data-label": "Since", class: "brief" }, closed.ended_wall_ms === undefined ? span({ class: "faint" }, "unknown") : [formatTime(closed.ended_wall_ms), remark(describeAge(closed.ended_wall_ms))]),
@@ -43,10 +41,10 @@ const doubtCells = (closed) => [
 
 export const describeAge = (unixMs) => `${duration(Date.now() - unixMs)} ago`;
 
-// The class of the first attempt's error, or how that attempt ended without one. holdfast.Pending is no failure.
+// The class of the first attempt's error, or how that attempt ended without one. Neither holdfast.Pending nor a reopened payment is a failure.
 export function describeError(closed) {
   const name = getErrorClass(closed);
-  if (name === "Pending") return span({ class: "faint" }, "none");
+  if (name === "Pending" || (name === "" && closed.payment?.outcome && closed.ended === "released")) return span({ class: "faint" }, "none");
   return name === "" ? span({ class: "faint" }, ENDINGS_WITHOUT_ERROR[closed.ended]) : span({ dir: "auto" }, name);
 }
 

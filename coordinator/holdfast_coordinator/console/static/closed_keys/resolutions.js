@@ -1,7 +1,7 @@
 // The actions that resolve one closed key, or a selection of them. `actions.js` describes the form of an action.
 import { ApiError, NoResponseError, callApi, isOutcomeUnknown } from "../api.js";
-import { STATES, buildErrorResult, countStates, getState, hasResult, isSameRecord, parseJson } from "./closed_keys.js";
-import { clientText, describeResult, excerpt, key, stateBadge } from "../components.js";
+import { buildErrorResult, countStates, describeState, getState, hasResult, isSameRecord, parseJson } from "./closed_keys.js";
+import { clientText, describeResult, excerpt, key, paymentLine, prose, stateBadge } from "../components.js";
 import { div, li, p, ul } from "../elements.js";
 import { count, list, pluralize } from "../format.js";
 
@@ -17,9 +17,11 @@ const REOPEN_EFFECTS = {
   done: "The result is deleted. The next request gets the lock and runs the work again.",
   declined: "The stored error is deleted. The next request gets the lock and runs the work again.",
 };
-const UNCHANGED = "The key was resolved or acquired in the meantime. Nothing was changed.";
+const WILL_BOOK = "A payment without an outcome stays open until the next delivery or `holdfast reconcile` has passed your decision to `book`.";
+const NOT_AWAITING = "a worker has either just booked it, or had just recorded an outcome that is now discarded; check your books";
 const NOT_JSON = "The result is not JSON: a once() function can read it only if it returns str. Otherwise, correct the result.";
 const DAYS_FIELD = { name: "days", words: "Days to keep it", type: "number", required: true, min: 1, max: RETAIN_DAYS_MAX, defaultValue: RETAIN_DAYS_MAX };
+const DISCARD_FIELD = { name: "discard", type: "checkbox" };
 const CODE_FIELD = { required: true, spellcheck: false, autocapitalize: "off" };
 
 // What an operator can decide. `will` and `fields` take the keys; `toBody` turns the fields' values into members of the request.
@@ -68,54 +70,114 @@ const DECLINED = {
   outcome: "The key is declined. Requests get the error instead of running the work.",
 };
 
-const describeDecision = ({ as, will, cannot, fields, example, verb }, keys) => ({
-  label: `Resolve as ${as}…`, will: will(keys), cannot, fields: fields(keys), example, verb,
+// The same decisions for payments. `toResult` turns the text of the optional `field` into the result.
+const decidePayment = (as, outcome, field, toResult) => ({
+  as,
+  will: (keys) => [`The payment counts as ${outcome}, and is not sent again.`, ...(field && keys.length > 1 ? [`Every key gets the same ${field.noun}. To give each its own, export the keys and use holdfast resolve --from.`] : [])],
+  cannot: ["It moves no money at the provider."],
+  fields: (keys) => (field ? [{ name: "result", defaultValue: outcome === "paid" && keys.length === 1 ? keys[0].payment.reference : "", words: `The provider's ${field.noun}`, hint: field.hint, maxlength: field.maxlength, pattern: ".*\\S.*", ...CODE_FIELD }] : []),
+  example: "checked at the provider",
+  verb: `Record as ${outcome}`,
+  toBody: ({ result }) => ({ result: toResult(result?.trim()), retain_ms: RETAIN_DAYS_MAX * DAY_MS }),
+  outcome: `The key is finished as ${outcome}, and book has not run.`,
 });
+const toJsonString = (text) => (typeof parseJson(text) === "string" ? text : JSON.stringify(text));
+const REVERSED = decidePayment("reversed", "reversed", null, () => buildErrorResult("Reversed"));
+const FOR_PAYMENTS = new Map([
+  [REOPEN, { ...REOPEN, will: () => ["The next delivery treats the payment as new, and charges the customer unless `find` finds a charge. Without a delivery, nothing is looked up or booked."] }],
+  [DONE, decidePayment("done (paid)", "paid", { noun: "reference", hint: "The id of the charge at the provider, such as ch_1.", maxlength: 255 }, toJsonString)],
+  [DECLINED, decidePayment("declined", "declined", { noun: "code for the decline", hint: "Such as insufficient_funds.", maxlength: 100 }, buildErrorResult)],
+]);
+
+const hasOutcome = (closed) => closed.payment !== undefined && (hasResult(closed) || closed.doubt.note !== undefined);
+const willBook = (closed) => closed.doubt?.has_empty_note;
+
+const describeDecision = ({ as, will, cannot, fields, example, verb }, keys) => ({
+  label: `Resolve as ${as}…`, cannot, fields: fields(keys), example, verb,
+  will: [...will(keys), ...(as !== REOPEN.as && keys.some(willBook) ? [WILL_BOOK] : [])].map(prose),
+});
+
+// What resolving would discard, once for each kind of payment among `keys`.
+const losses = (keys) => [...new Set(keys.map((each) => each.payment?.loss).filter(Boolean))].map((loss) => p({ class: "problem" }, prose(loss)));
 
 const warnAboutResult = ({ result }) => (result !== undefined && parseJson(result) === undefined ? [NOT_JSON] : []);
 
-const sendResolve = async ({ key: name, token }, body) => (await callApi("locks/resolve", { key: name, token, ...body })).resolved;
+// Resolve a key only if it is as the operator saw it, and return { kind, why }. `onSend` is called before the request that changes it.
+// The node compares only the token, so a whole call may still record an outcome between the read and that request.
+async function sendIfUnchanged(closed, body, onSend) {
+  const read = () => callApi("locks/read", { key: closed.key });
+  const lock = closed.by && (await read());
+  if (lock && (!lock.closed || !isSameRecord(closed, lock.closed))) return describeChange(closed, lock, body);
+  onSend?.();
+  const { resolved } = await callApi("locks/resolve", { key: closed.key, token: closed.token, ...body });
+  if (!resolved) return { kind: "changed", why: "it was resolved or acquired just now" };
+  if (body.result === undefined || !willBook(closed)) return { kind: "resolved" };
+  return hasDecision((await read()).closed, body.result) ? { kind: "resolved", awaitsBooking: true } : { kind: "finished", why: NOT_AWAITING };
+}
+
+const hasDecision = (closed, result) => closed?.payment?.state === "decided" && parseJson(closed.doubt.note).$holdfast[1] === result;
 
 // `closed`: a closure, or the key and token of the last hold of a free key.
 const resolveOne = (decision, closed) => ({
   ...describeDecision(decision, [closed]),
   heading: ["Resolve ", key(closed.key), ` as ${decision.as}`],
   ...(decision === DONE && closed.by === "done" ? { label: "Correct the result…", heading: ["Correct the result of ", key(closed.key)] } : {}),
-  preview: hasResult(closed) ? div(p(`This result is ${decision.loss}:`), clientText(closed.result)) : null,
+  preview: closed.payment
+    ? div(stateBadge(closed), paymentLine(closed.payment), losses([closed]))
+    : hasResult(closed) ? div(p(`This result is ${decision.loss}:`), clientText(closed.result)) : null,
+  ...(hasOutcome(closed) ? { fields: [...decision.fields([closed]), { ...DISCARD_FIELD, required: true, words: "Discard the recorded outcome without running book. I have corrected my books" }] } : {}),
   run: async (reason, operator, _, values) => {
     const body = { reason, operator, ...decision.toBody(values) };
-    return (await sendResolve(closed, body)) ? [decision.outcome, ...warnAboutResult(body)] : [UNCHANGED];
+    const { kind, why, awaitsBooking } = await sendIfUnchanged(closed, body);
+    if (kind === "changed") return [`The key has changed in the meantime: ${why}. Nothing was changed.`];
+    if (kind === "finished") return [`The payment is not waiting for book: ${why}.`];
+    if (kind === "already") return ["The key has this result already."];
+    return awaitsBooking ? ["Your decision is recorded.", prose(WILL_BOOK)] : [decision.outcome, ...warnAboutResult(body)];
   },
 });
 
 export const markDone = (hold) => resolveOne(DONE, hold);
 
 // The ways to resolve a closed key.
-export const resolutions = (closed) => (closed.by === "declined" ? [REOPEN, DONE] : [REOPEN, DONE, DECLINED]).map((decision) => resolveOne(decision, closed));
+export function resolutions(closed) {
+  const general = closed.by === "declined" ? [REOPEN, DONE] : [REOPEN, DONE, DECLINED];
+  const decisions = closed.payment ? [...FOR_PAYMENTS.values(), ...(hasOutcome(closed) ? [REVERSED] : [])] : general;
+  return decisions.map((decision) => resolveOne(decision, closed));
+}
 
 // The ways to resolve the keys of `selection`, a Map from key to closure. A key leaves it once its outcome is known.
 export const selectionResolutions = (selection) =>
   [REOPEN, DONE, DECLINED].map((decision) => ({ label: `Resolve as ${decision.as}…`, build: () => resolveSelection(decision, selection) }));
 
-function resolveSelection(decision, selection) {
+// A payment with a recorded outcome is left out, unless the operator ticks the box that says what it loses.
+function resolveSelection(chosen, selection) {
   const all = [...selection.values()];
-  const lost = all.filter(hasResult);
-  const keys = [...lost, ...all.filter((each) => !hasResult(each))];
+  const decision = all.every((each) => each.payment) ? { ...FOR_PAYMENTS.get(chosen), loss: chosen.loss } : chosen;
+  const [recorded, others] = [all.filter(hasOutcome), all.filter((each) => !hasOutcome(each))];
+  const lost = others.filter(hasResult);
+  const keys = [...recorded, ...lost, ...others.filter((each) => !hasResult(each))];
+  const discard = {
+    ...DISCARD_FIELD,
+    words: `Also resolve ${pluralize(recorded.length, "payment")} with a recorded outcome: discard that outcome and any outstanding booking, without running book`,
+    hint: "Without this, such payments stay as they are.",
+  };
   const described = describeDecision(decision, keys);
   const consent = { name: "consent", type: "checkbox", required: true, words: `I understand that ${pluralize(lost.length, "stored result is", "stored results are")} ${decision.loss}` };
   return {
     ...described,
     heading: `Resolve ${pluralize(keys.length, "key")} as ${decision.as}`,
-    fields: lost.length > 0 ? [...described.fields, consent] : described.fields,
+    fields: [...described.fields, ...(lost.length > 0 ? [consent] : []), ...(recorded.length > 0 ? [discard] : [])],
     preview: div(
       p(`Selected: ${list(countStates(keys))}. A key that has changed since you selected it is skipped.`),
-      keyList(keys.slice(0, PREVIEW_ROWS_MAX).map((each) => [each, [stateBadge(each), hasResult(each) ? excerpt(`${decision.loss}: ${describeResult(each.result)}`) : null]])),
+      keyList(keys.slice(0, PREVIEW_ROWS_MAX).map((each) => [each, [stateBadge(each), hasOutcome(each) ? paymentLine(each.payment) : hasResult(each) ? excerpt(`${decision.loss}: ${describeResult(each.result)}`) : null]])),
       keys.length > PREVIEW_ROWS_MAX ? p({ class: "faint" }, `and ${count(keys.length - PREVIEW_ROWS_MAX)} more; export the selection to see them all`) : null,
+      losses(others),
     ),
     canStop: true,
     run: async (reason, operator, report, values, signal) => {
       const body = { reason, operator, ...decision.toBody(values) };
-      const outcomes = await resolveAll(keys, body, report, signal);
+      const kept = values.discard ? [] : recorded.map((closed) => ({ closed, kind: "kept", why: closed.payment.label }));
+      const outcomes = [...kept, ...(await resolveAll(keys.slice(kept.length), body, report, signal))];
       for (const { closed, kind } of outcomes) if (kind !== "unknown" && kind !== "refused") selection.delete(closed.key);
       return [...describeOutcomes(outcomes, keys.length, decision), ...warnAboutResult(body)];
     },
@@ -143,10 +205,7 @@ async function resolveAll(keys, body, report, signal) {
 async function resolveIfUnchanged(closed, body) {
   let isSent = false;
   try {
-    const lock = await callApi("locks/read", { key: closed.key });
-    if (!lock.closed || !isSameRecord(closed, lock.closed)) return describeChange(closed, lock, body);
-    isSent = true;
-    return (await sendResolve(closed, body)) ? { kind: "resolved" } : { kind: "changed", why: "it was resolved or acquired just now" };
+    return await sendIfUnchanged(closed, body, () => (isSent = true));
   } catch (problem) {
     if (!(problem instanceof ApiError || problem instanceof NoResponseError)) throw problem;
     if (isSent && isOutcomeUnknown(problem)) return { kind: "unknown", why: problem.message, isFatal: true };
@@ -156,10 +215,11 @@ async function resolveIfUnchanged(closed, body) {
 
 function describeChange(seen, { closed, holders, previous }, { result }) {
   const isReopened = !closed && previous?.token === seen.token && previous.resolved;
-  if (result !== undefined && closed?.result === result) return { kind: "already" };
+  if (result !== undefined && (closed?.result === result || hasDecision(closed, result))) return { kind: "already" };
   if (holders.length > 0) return { kind: "changed", why: "a call holds it now" };
   if (!closed) return { kind: "changed", why: isReopened ? "it has been reopened already" : "it is open now" };
-  const [words] = STATES[getState(closed)];
+  const [words] = describeState(closed);
+  if (closed.payment) return { kind: "changed", why: `the payment's state is now "${words}"` };
   if (getState(closed) !== getState(seen)) return { kind: "changed", why: `it is ${words} now` };
   return { kind: "changed", why: hasResult(closed) ? "it has another result now" : `another attempt has run, and left it ${words}` };
 }
@@ -172,6 +232,9 @@ function describeOutcomes(outcomes, total, decision) {
   return [
     `${count(ofKind("resolved").length)} of ${pluralize(total, "key")} resolved as ${decision.as}.`,
     ...(already > 0 ? [`${pluralize(already, "key")} had this result already.`] : []),
+    ...(outcomes.some((each) => each.awaitsBooking) ? [prose(WILL_BOOK)] : []),
+    ...listed("kept", "left unchanged because of a recorded outcome"),
+    ...listed("finished", "resolved, but not waiting for book"),
     ...listed("changed", "skipped because of a change"),
     ...listed("refused", "not resolved, and still selected"),
     ...listed("unknown", "with an unknown outcome, still selected and safe to try again"),

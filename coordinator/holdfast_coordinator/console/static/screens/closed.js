@@ -15,11 +15,11 @@ const SELECTED_MAX = 100_000;
 const RECOUNT_MS = 30_000;
 // `countedMax` bounds the keys that are read for a total without being asked. Done keys are many, and each has a result.
 const KINDS = {
-  in_doubt: { heading: "In doubt", countedMax: 20_000, meaning: "Their work may or may not have been done. holdfast reconcile settles the keys of once() functions with recover. For the others, find out what happened and resolve them." },
+  in_doubt: { heading: "In doubt", countedMax: 20_000, meaning: "Their work may or may not have been done. holdfast reconcile settles the keys of once() functions with recover. For the others, find out what happened and resolve them. A payment's row has its own next step." },
   pending: { heading: "Pending", countedMax: 20_000, meaning: "The provider has accepted their work and will decide later. A key that is overdue moves to those in doubt." },
   delay: { heading: "Delayed", countedMax: 20_000, meaning: "These keys reopen automatically when their delay ends." },
-  done: { heading: "Done or declined", countedMax: 1000, meaning: "Requests for these get the result of the work, or its final error, instead of the lock." },
-  declined: { heading: "Declined", countedMax: 1000, meaning: "Requests for these get the final error instead of the lock." },
+  done: { heading: "Finished", countedMax: 1000, meaning: "Requests for these get the result of the work, or its final error, instead of the lock." },
+  declined: { heading: "Declined or reversed", countedMax: 1000, meaning: "Requests for these get the final error instead of the lock." },
 };
 const UNFILTERED_KINDS = ["in_doubt", "pending", "delay", "done"];
 

@@ -7,7 +7,7 @@ import { describeRecordsBelow, loadRecordsBelow, recordsBelow } from "../closed_
 import { markDone, resolutions } from "../closed_keys/resolutions.js";
 import { a, button, code, dd, details, div, dl, dt, form, h1, input, label, li, ol, p, span, strong, summary, table, tbody, td, th, thead, tr } from "../elements.js";
 import { loadHistory, loadPast, extractHolds } from "./lock_holds.js";
-import { badge, empty, isRecent, key, leaseBadge, lockLink, notice, person, titledSection, sessionLink, task, clientText, describeResult } from "../components.js";
+import { badge, empty, isRecent, key, leaseBadge, listPaymentFacts, lockLink, notice, person, titledSection, sessionLink, task, clientText, describeResult } from "../components.js";
 import { buildHash } from "../routes.js";
 import { ENDINGS, timeline } from "./lock_timeline.js";
 import { medianHoldMs, diagnoseLock, describeStaleLock } from "./lock_verdicts.js";
@@ -16,7 +16,7 @@ import { count, duration, formatDateTime, formatTime, formatOwner } from "../for
 const HOLDS_LISTED = 15;
 const TIMELINE_HOLDS_MIN = 3;
 const MINUTE_MS = 60_000;
-const TONES = { released: "quiet", completed: "good", failed: "wait", expired: "wait", forced: "bad", declined: "quiet", pending: "wait", no_effect: "quiet", lookup: "quiet" };
+const TONES = { released: "quiet", completed: "good", failed: "wait", expired: "wait", forced: "bad", declined: "quiet", reversed: "quiet", pending: "wait", no_effect: "quiet", lookup: "quiet" };
 
 export const name = (route) => route.name;
 export const everyMs = 2000;
@@ -53,7 +53,8 @@ export function view({ value, age, page }) {
     titledSection(lock.queue_length > 0 ? `Queue: ${count(lock.queue_length)} waiting` : "Queue", queue(lock, age)),
     lock.checkpoint ? titledSection("Last checkpoint", clientText(lock.checkpoint.value), p({ class: "faint" }, `written by the hold with token ${lock.checkpoint.token}`)) : null,
     lock.closed?.doubt?.arguments ? titledSection("Kept arguments", clientText(lock.closed.doubt.arguments)) : null,
-    lock.closed?.result ? resultSection(lock.closed) : null,
+    lock.closed?.payment?.state === "unreadable" ? titledSection("Record", clientText(lock.closed.doubt.note)) : null,
+    lock.closed?.result && !lock.closed.payment ? resultSection(lock.closed) : null,
     titledSection("What happened", historySection(value, holds, page)),
   );
 }
@@ -83,19 +84,22 @@ function verdictPanel(verdict, { lock, chain }, holds, age, page) {
     resolve: () => resolutions(lock.closed),
     markDone: () => [markDone({ key: lock.key, token: lock.previous.token })],
   };
+  const { payment } = lock.closed ?? {};
+  const buttons = div(
+    { class: "buttons" },
+    cause ? a({ class: "button strong", href: buildHash("lock", cause) }, "Go to ", key(cause)) : null,
+    action ? actions[action]().map((each) => button({ type: "button", class: tone === "good" ? "" : "danger", onClick: () => page.open(each) }, each.label)) : null,
+  );
   return div(
     { class: `verdict ${tone}` },
     p({ class: "headline" }, headline),
     // Screen readers announce this text, so it omits the ticking durations.
-    p({ class: "unseen", role: "status" }, lock.holders.length > 0 ? `Held by ${formatOwner(lock.holders[0])}` : headline.split(/[.:]/)[0]),
+    p({ class: "unseen", role: "status" }, lock.holders.length > 0 ? `Held by ${formatOwner(lock.holders[0])}` : (payment?.label ?? headline.split(/[.:]/)[0])),
+    payment ? dl({ class: "facts" }, listPaymentFacts(payment).map(([words, value]) => fact(words, strong({ dir: "auto" }, value)))) : null,
     lock.closed && !hasResult(lock.closed) ? closureFacts(lock.closed, holds, age) : null,
     lock.holders.length === 1 && tone !== "quiet" ? facts(lock, chain, holds, age) : null,
-    ...advice.map((sentence) => p({ key: sentence.slice(0, 9) }, sentence)),
-    div(
-      { class: "buttons" },
-      cause ? a({ class: "button strong", href: buildHash("lock", cause) }, "Go to ", key(cause)) : null,
-      action ? actions[action]().map((each) => button({ type: "button", class: tone === "good" ? "" : "danger", onClick: () => page.open(each) }, each.label)) : null,
-    ),
+    ...advice.map((sentence) => p(sentence)),
+    action && payment?.is_automatic ? details(summary({ class: "faint" }, "Override the recorded outcome"), buttons) : buttons,
   );
 }
 
@@ -258,7 +262,8 @@ const hold = (each, doubt) =>
 // A change by an operator, by reconcile or by an import, with the result before and after it.
 function resolution(record) {
   const { revision, wall_ms: at, token, context, result_before: before, result_after: after } = record;
-  const marked = parseErrorResult(after) ? "marked declined" : "marked done";
+  const error = parseErrorResult(after);
+  const marked = `marked ${!error ? "done" : error.name === "Reversed" ? "reversed" : "declined"}`;
   // An operator may give the same reason, but then the record has a result or no such context.
   const imported = context === "imported" ? "imported without a result" : context === "done" && record.reason === "imported" && after === undefined ? "result imported" : null;
   const what = context === "done" ? marked : context === "new_idempotency_key" ? "reopened with a new idempotency key" : "reopened";

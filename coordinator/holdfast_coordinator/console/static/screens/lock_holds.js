@@ -37,6 +37,7 @@ export function extractHolds({ records, late }) {
       const isByHolder = ["released", "completed"].includes(record.ended);
       const [, ended = record.ended, error] = (isByHolder && ATTEMPT_ENDING.exec(record.reason ?? "")) || [];
       Object.assign(hold, { end: at, ended, error, held: record.held_ms ?? 0, operator: record.operator, reason: record.reason });
+      if (ended === "declined" && error === "Reversed") Object.assign(hold, { ended: "reversed", error: undefined });
       hold.began ??= at - hold.held;
     }
     hold.owner ??= record.owner;

@@ -8,7 +8,7 @@ const NARROWEST = 3; // minimum bar width, so that short holds stay visible
 
 export const ENDINGS = {
   released: "released", completed: "completed", failed: "failed", expired: "expired", forced: "ended by force",
-  declined: "declined", pending: "left pending", no_effect: "had no effect", lookup: "looked up, no result",
+  declined: "declined", reversed: "reversed", pending: "left pending", no_effect: "had no effect", lookup: "looked up, no result",
 };
 
 // Current holds extend to `now`, in Unix milliseconds.

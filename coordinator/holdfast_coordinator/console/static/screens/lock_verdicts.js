@@ -1,5 +1,6 @@
 // Diagnoses a lock's state in plain language and suggests a safe action.
-import { getErrorClass, getState } from "../closed_keys/closed_keys.js";
+import { describeState, getErrorClass, getState } from "../closed_keys/closed_keys.js";
+import { prose } from "../components.js";
 import { getClosureCause } from "./lock_holds.js";
 import { assessLease } from "../leases.js";
 import { ENDINGS } from "./lock_timeline.js";
@@ -34,6 +35,11 @@ export function describeStaleLock({ holders: [holder] }) {
 
 function describeClosed(closed, lock, passed) {
   const left = closed.remaining_ms === null ? null : duration(closed.remaining_ms - passed);
+  if (closed.payment) {
+    const [words, tone] = describeState(closed);
+    const kept = left === null ? [] : [`Duplicates get this outcome for another ${left}.`];
+    return { tone, headline: `Payment: ${words}.`, advice: [prose(closed.payment.next_step), ...kept], action: "resolve" };
+  }
   if (closed.by === "pending")
     return {
       tone: "wait",
