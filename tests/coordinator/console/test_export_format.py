@@ -40,7 +40,9 @@ async def test_export_equals_that_of_the_command_and_its_reader_finds_every_key(
     for each in closed:
         assert "\r\n" + closed_csv.format_row(closed_csv.build_cells(each)) in data.decode()
 
-    filled = data.replace(b",,,\r\n", b",reopen,,\r\n")
+    column, rows = closed_csv.COLUMNS.index("decision"), [[*it.values()] for it in parse_csv(data)]
+    edited = (closed_csv.format_row([*it[:column], "reopen", *it[column + 1 :]]) for it in rows)
+    filled = (header + "".join(edited)).encode()
     found = decisions.read_decisions(filled, decisions.ReadOptions("checked"))
     assert (found.problems, len(found.decisions)) == ([], len(parse_csv(data)))
     assert [(each.key, each.token) for each in found.decisions if is_own(each.key)] == [

@@ -18,8 +18,8 @@ from holdfast.reading.escaping import escape_keeping_newlines
 COLUMNS: Final = (
     *("key", "token", "state", "since", "owner", "context", "error"),
     *("later_attempts", "last_attempt", "last_error", "arguments", "stored_result"),
-    *("payment", "reference", "second_reference", "reason", "booked", "next_step"),
     *("decision", "result", "note"),
+    *("payment", "reference", "second_reference", "reason", "booked", "next_step"),
 )
 BYTE_ORDER_MARK: Final = "\ufeff"
 """The first character of the CSV file, without which Excel reads it in the computer's code page instead of UTF-8."""

@@ -174,7 +174,7 @@ def resolve(
         if closed is None or seen == (closed.result, closed.doubt and closed.doubt.note):
             break
         print_notice("the key has changed in the meantime")
-    doubt, payment = closed and closed.doubt, closed and describe_payment(closed)
+    doubt, payment = (None, None) if closed is None else (closed.doubt, describe_payment(closed))
     if payment is not None and payment.loss and not must_ask:
         if not yes and doubt is not None and doubt.note is not None:
             fail(

@@ -1,7 +1,7 @@
 // The CSV of closed keys, as `holdfast closed --csv` writes it and `holdfast resolve --from` reads it.
 import { getErrorClass, getState } from "./closed_keys.js";
 
-const HEADER = "key,token,state,since,owner,context,error,later_attempts,last_attempt,last_error,arguments,stored_result,payment,reference,second_reference,reason,booked,next_step,decision,result,note";
+const HEADER = "key,token,state,since,owner,context,error,later_attempts,last_attempt,last_error,arguments,stored_result,decision,result,note,payment,reference,second_reference,reason,booked,next_step";
 // The start of a month's name in the larger European languages, which makes `March/12` a date.
 const MONTH = /^(jan|jän|ene|gen|f[eé]b|f[eé]v|m[aä]r|maa|a[pbv]r|ma[iyjg]|ju[nli]|giu|lug|aug|ago|ao[uû]|se[pt]|o[cktu]t|nov|d[eéi][cz])/i;
 const UNKNOWN = "unknown"; // a holder or time that the node no longer has
@@ -36,9 +36,8 @@ function formatRow(closed) {
     protect(closed.key), `t${closed.token}`, getState(closed), since || UNKNOWN,
     formatText(closed.owner || (since ? "" : UNKNOWN)), formatText(closed.context), formatText(getErrorClass(closed)),
     doubt ? String(doubt.later_attempts) : "", formatUtc(doubt?.later_wall_ms), formatText(doubt?.later_error),
-    formatText(doubt?.arguments), formatText(closed.result),
+    formatText(doubt?.arguments), formatText(closed.result), "", "", "",
     payment.label ?? "", ...[payment.reference, payment.second_reference, payment.reason].map(formatText), payment.booked ?? "", payment.next_step ?? "",
-    "", "", "",
   ];
   return `${cells.map(quote).join(",")}\r\n`;
 }
