@@ -55,7 +55,7 @@ def _export_closure(closure: ModelClosure, now: int) -> PortableRecord:
         fields |= {"owner": first.owner, "context": first.context, "ended_wall_ms": first.wall}
         fields["first_age_ms"] = None if first.began is None else now - first.began
         fields["note"] = closure.note
-        del fields["recovering"]
+        del fields["recovering"], fields["has_empty_note"]
     return PortableRecord(closure.key, closure.digest, doubt=PortableDoubt(**fields))
 
 
