@@ -154,13 +154,14 @@ def test_execute_wrapper_goes_with_the_transaction_and_spares_the_callers(shop, 
     def own(execute, *arguments):
         return execute(*arguments)
 
+    before = list(connection.execute_wrappers)
     with end(shop.database.begin()):
         with connection.execute_wrapper(own):
             shop.define()("o")
             shop.define()("p")
-        (left,) = connection.execute_wrappers
+        (left,) = {*connection.execute_wrappers} - {*before}
         assert left is not own
-    assert connection.execute_wrappers == []
+    assert connection.execute_wrappers == before
 
 
 @only_alchemy

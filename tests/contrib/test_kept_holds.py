@@ -474,12 +474,15 @@ def test_unflushed_object_counts_as_a_write_of_whoever_added_it(shop, writer, st
         ("SELECT 1; TRUNCATE t", True),
         ("SELECT * INTO t FROM u", True),
         ("CALL refund", True),
+        ("SELECT ROUND(a), DATE_FORMAT(b, '%Y'), JSON_EXTRACT(c, '$'), IF(d, 1, 2) FROM t", False),
+        ("SELECT shop.round(a) FROM t", True),
+        ("SELECT round_up_and_book(a) FROM t", True),
     ],
 )
-def test_statement_counts_as_a_write_unless_it_certainly_reads(statement, is_write):
-    watch = StatementWatch()
+def test_statement_on_mysql_counts_as_a_write_unless_it_certainly_reads(statement, is_write):
+    watch = StatementWatch("mysql")
     watch.note_statement(statement)
-    assert bool(watch.last_write) == is_write
+    assert watch.find_last_write(None, None).sql == (statement if is_write else "")
 
 
 # -- sessions

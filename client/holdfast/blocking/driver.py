@@ -28,6 +28,7 @@ from holdfast.connection.stream.stream_frames import (
 )
 from holdfast.connection.transport import UnansweredTry
 from holdfast.errors import ClientClosed
+from holdfast.locking import snapshots
 from holdfast.locking.acquiring import BlockingAcquire, check_replacements
 from holdfast.options import DEFAULTS
 from holdfast.results.granted import GrantResponse
@@ -123,6 +124,8 @@ class BlockingDriver:
                         if user is not MANUAL:
                             hold.record = record = add_record(self._holds.client)
                             record.hold = hold
+                    if snapshots.readers and not hold.is_attempt:
+                        snapshots.warn_of_old_snapshot(hold)
                     if not self._thread.is_stopped and hold.enter(user):
                         return hold
                     self.give_back(hold, user)

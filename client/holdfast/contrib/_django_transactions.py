@@ -1,4 +1,4 @@
-"""Lets `once` wait for Django transactions to commit. This module runs no SQL, and is imported only after `django.db`.
+"""Lets `once` wait for Django transactions to commit. This module is imported only after `django.db`.
 
 Detecting a `TestCase`, disabled autocommit or an `async_to_sync` caller relies on undocumented attributes. If such an
 attribute is missing, `once` falls back to waiting for the commit, or omits a warning.
@@ -17,18 +17,22 @@ import django
 from asgiref.sync import AsyncToSync, sync_to_async
 from django.conf import settings
 from django.db import connections, transaction
+from django.db.backends.signals import connection_created
 
 from holdfast.contrib._statement_watch import (
+    SnapshotWatch,
     StatementWatch,
+    WaitingObserver,
+    has_postgresql_written,
     has_survived_failure,
     is_aborted,
     reports_status,
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
-    from holdfast.contrib._statement_watch import TransactionObserver, WaitingObserver
+    from holdfast.contrib._statement_watch import TransactionObserver
 
 _failed: Final[weakref.WeakValueDictionary[int, Callable[[], None]]] = weakref.WeakValueDictionary()
 """A commit callback for each connection, by its `id`, whose transaction a failed statement may have rolled back during a call.
@@ -75,10 +79,10 @@ class DjangoTransaction:
         """Yield a function that tells whether the `with` block has written in the transaction."""
         wrapper = _WatchingWrapper(self.owner)
         try:
-            yield lambda: bool(wrapper.watch.last_write)
+            yield wrapper.has_written
         finally:
             wrapper.remove()
-            is_hidden = wrapper.watch.has_failed and not reports_status(self.owner.connection)
+            is_hidden = wrapper.watch.last_failure and not reports_status(self.owner.connection)
             if is_hidden and self.owner.in_atomic_block and id(self.owner) not in _failed:
                 _failed[id(self.owner)] = marker = lambda: None
                 transaction.on_commit(marker, self.owner.alias)
@@ -90,17 +94,27 @@ class _WatchingWrapper:
     def __init__(self, connection: Any) -> None:
         self._connection = connection
         self._thread = threading.get_ident()
-        self.watch = StatementWatch()
+        self.watch = StatementWatch(connection.vendor, connection.connection)
         self.observers: dict[weakref.ref[WaitingObserver], TransactionObserver] = {}
         # `execute_wrapper()` removes the last of the list, and a block of the caller may end before the transaction.
         connection.execute_wrappers.insert(0, self)
 
+    def has_written(self) -> bool:
+        driver_connection, errors = self._connection.connection, self._connection.Database.Error
+        ask = driver_connection and functools.partial(
+            has_postgresql_written, driver_connection, errors
+        )
+        return bool(
+            self.watch.last_write.position
+            or self.watch.find_last_write(driver_connection, ask).position
+        )
+
     def observe(self, observer: TransactionObserver) -> None:
-        waiting = self.watch.add(observer)
+        self.watch.add(waiting := WaitingObserver(observer))
         self.observers[weakref.ref(waiting, self._note_dropped_callback)] = observer
         if is_aborted(self._connection.connection) or id(self._connection) in _failed:
             self.watch.note_failure()
-        transaction.on_commit(functools.partial(self.watch.end, waiting), self._connection.alias)
+        transaction.on_commit(waiting.end, self._connection.alias)
 
     def _note_dropped_callback(self, reference: weakref.ref[WaitingObserver]) -> None:
         """Notify an observer of a rollback when its commit callback is garbage-collected. Django has no rollback hook."""
@@ -126,21 +140,81 @@ class _WatchingWrapper:
             if not has_survived_failure(driver_connection, error):
                 self.watch.note_failure()
             raise
-        if hasattr(sql, "as_string"):  # composed with psycopg
-            sql = sql.as_string(driver_connection)
-        self.watch.note_statement(sql.decode("latin-1") if isinstance(sql, bytes) else str(sql))
+        self.watch.note_statement(_read_text(sql, driver_connection))
         return result
+
+
+class _SnapshotWrapper:
+    """A Django execute wrapper that stays on its connection, because a snapshot is taken before Holdfast is called."""
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+        options = connection.settings_dict["OPTIONS"]
+        level = (
+            options.get("isolation_level", "read committed")
+            if connection.vendor == "mysql"
+            else None
+        )
+        self._watch = SnapshotWatch(connection.vendor, level, connection.Database.Error)
+
+    def __call__(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
+        if self._connection.in_atomic_block:
+            driver = self._connection.connection
+            self._watch.note_statement(
+                _read_text(sql, driver), None, driver, self._mark_transaction
+            )
+        return execute(sql, *arguments)
+
+    def _mark_transaction(self) -> _TransactionMarker:
+        marker, found = _TransactionMarker(self._connection), DjangoTransaction(self._connection)
+        if _is_in_transaction(self._connection) and found.obstacle is None:
+            self._connection.on_commit(marker)
+        return marker
+
+
+class _TransactionMarker:
+    """A commit callback that stands for a transaction. Only Django keeps it alive, and drops it when the transaction ends."""
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+
+    @property
+    def is_active(self) -> bool:
+        return bool(self._connection.in_atomic_block)
+
+    def __call__(self) -> None:
+        pass
+
+
+def _read_text(sql: Any, driver_connection: object) -> str:
+    if hasattr(sql, "as_string"):  # composed with psycopg
+        sql = sql.as_string(driver_connection)
+    return sql.decode("latin-1") if isinstance(sql, bytes) else str(sql)
+
+
+def watch_connections() -> None:
+    """Start watching for snapshots on this thread's connections to PostgreSQL and MySQL, and on all that open later."""
+    connection_created.connect(_wrap_connection)
+    for each in _list_connections():
+        _wrap_connection(each)
+
+
+def _wrap_connection(connection: Any, **_: object) -> None:
+    is_wrapped = any(isinstance(each, _SnapshotWrapper) for each in connection.execute_wrappers)
+    if connection.vendor in ("postgresql", "mysql") and not is_wrapped:
+        connection.execute_wrappers.insert(0, _SnapshotWrapper(connection))
+
+
+def _list_connections() -> Sequence[Any]:
+    if not settings.configured:
+        return []
+    # `once` does not require the `django` extra, so the program's version may be older than that allows.
+    return connections.all(initialized_only=True) if django.VERSION >= (4, 1) else connections.all()
 
 
 def find_transactions() -> list[DjangoTransaction]:
     """Return the calling thread's open transactions."""
-    if not settings.configured:
-        return []
-    # `once` does not require the `django` extra, so the program's version may be older than that allows.
-    opened = (
-        connections.all(initialized_only=True) if django.VERSION >= (4, 1) else connections.all()
-    )
-    return [DjangoTransaction(each) for each in opened if _is_in_transaction(each)]
+    return [DjangoTransaction(each) for each in _list_connections() if _is_in_transaction(each)]
 
 
 async def is_awaited_in_transaction() -> bool:

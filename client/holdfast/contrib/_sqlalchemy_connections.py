@@ -1,4 +1,7 @@
-"""Detects whether the connections of a SQLAlchemy session have really committed. The session's own events do not show this.
+"""Watches the statements of SQLAlchemy's connections, and detects whether the connections of a session have really committed.
+
+Statements are seen through the dialect's events. One listener for a `Connection` or an `Engine` would make SQLAlchemy dispatch all
+their events, so only a connection for whose commit a result waits gets such listeners.
 
 SQLAlchemy fires a connection's commit event before sending COMMIT. The commit counts as successful if no error follows before
 the connection begins another transaction or returns to its pool.
@@ -7,15 +10,20 @@ the connection begins another transaction or returns to its pool.
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
 import logging
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import event, exc, util
+from sqlalchemy import Engine, event, exc, util
 
 from holdfast.contrib._statement_watch import (
+    EARLIER_WRITE,
+    SnapshotWatch,
     StatementWatch,
+    WaitingObserver,
+    has_postgresql_written,
     has_survived_failure,
     is_aborted,
     is_uncommitted,
@@ -27,11 +35,14 @@ if TYPE_CHECKING:
     from sqlalchemy.engine import ExceptionContext
     from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
-    from holdfast.contrib._statement_watch import WaitingObserver
+    from holdfast.contrib._statement_watch import TransactionObserver, Write
 
 log: Final = logging.getLogger("holdfast")
 
 _INFO_KEY: Final = "holdfast_committing_watches"
+_UNREAD_STATEMENTS_MAX: Final = 32
+_SNAPSHOT_KEY: Final = "holdfast_snapshot_watch"
+_DATABASES: Final = {"postgresql": "postgresql", "mysql": "mysql", "mariadb": "mysql"}
 
 _await: Final = getattr(util, "await_", None) or util.await_only  # its name before SQLAlchemy 2.1
 
@@ -41,15 +52,96 @@ _listeners: Final[weakref.WeakKeyDictionary[Connection, weakref.ref[_Listeners]]
 """The listeners of each connection. The values are weak too, or their observers would keep an abandoned connection alive."""
 
 _dialects: Final[weakref.WeakSet[Dialect]] = weakref.WeakSet()
-"""The dialects whose engines already have this module's listeners. The copies of an engine share its dialect and pool."""
+"""The dialects whose engines already have this module's pool listener. The copies of an engine share its dialect and pool."""
+
+
+_statements: Final[weakref.WeakKeyDictionary[Connection, _TransactionWatch]] = (
+    weakref.WeakKeyDictionary()
+)
+"""The tracker of the latest transaction of each connection that a session has used."""
+
+
+class _TransactionWatch(StatementWatch):
+    """The tracker of one transaction. It reads statements only on demand, because most transactions never meet a Holdfast call."""
+
+    def __init__(self, connection: Connection) -> None:
+        name, transaction = connection.dialect.name, connection.get_transaction()
+        sqlite = find_driver_connection(connection) if name == "sqlite" else None
+        super().__init__(_DATABASES.get(name, name), sqlite)
+        self.transaction: Final = transaction and weakref.ref(transaction)
+        self.unread: Final[list[tuple[str, weakref.ref[object]]]] = []
+        """The statements and their execution contexts. A statement is added before it runs, and removed if it fails."""
+
+
+@functools.cache
+def watch_statements() -> None:
+    """Start watching the statements of all engines."""
+    for name in ("do_execute", "do_executemany", "do_execute_no_params"):
+        event.listen(Engine, name, _announce_statement)
+    event.listen(Engine, "handle_error", _note_error)
+
+
+def _announce_statement(_: object, statement: str, *details: Any) -> None:
+    if (context := details[-1]) is None:
+        return
+    connection = context.root_connection
+    if connection in _statements:
+        find_watch(connection, unread_max=_UNREAD_STATEMENTS_MAX).unread.append(
+            (statement, weakref.ref(context))
+        )
+    if (dialect := connection.dialect).name in _DATABASES and connection.get_transaction():
+        pooled = connection.connection
+        if (watch := pooled.info.get(_SNAPSHOT_KEY)) is None:
+            watch = pooled.info[_SNAPSHOT_KEY] = SnapshotWatch(
+                _DATABASES[dialect.name],
+                connection.default_isolation_level,
+                dialect.loaded_dbapi.Error,
+            )
+        level = connection.get_execution_options().get("isolation_level")
+        watch.note_statement(statement, level, pooled.dbapi_connection, connection.get_transaction)
+
+
+def find_watch(
+    connection: Connection, *, may_have_written: bool = True, unread_max: int = 0
+) -> _TransactionWatch:
+    """Return the tracker of the connection's transaction. `may_have_written` applies if the connection was not watched so far."""
+    watch = _statements.get(connection)
+    if (
+        watch is None
+        or (watch.transaction and watch.transaction()) is not connection.get_transaction()
+    ):
+        is_unknown = watch is None and may_have_written
+        watch = _statements[connection] = _TransactionWatch(connection)
+        if is_unknown:
+            watch.last_write = EARLIER_WRITE
+    elif watch.unread[unread_max:]:
+        while watch.unread:
+            watch.note_statement(watch.unread.pop(0)[0])
+    return watch
+
+
+def find_last_write(connection: Connection, *, may_await: bool = False) -> Write:
+    """Return the latest write in the connection's transaction. An asynchronous connection is asked only with `may_await`."""
+    can_ask = may_await or not connection.dialect.is_async
+    ask = functools.partial(ask_postgresql, connection) if can_ask else None
+    return find_watch(connection).find_last_write(find_driver_connection(connection), ask)
+
+
+def ask_postgresql(connection: Connection) -> bool:
+    """Ask PostgreSQL whether the connection's transaction has written. This also finds a `COPY` that bypassed SQLAlchemy."""
+    return find_driver_connection(connection) is None or has_postgresql_written(
+        connection.connection, connection.dialect.loaded_dbapi.Error
+    )
 
 
 class ConnectionWatch:
     """Tracks the commits of a SQLAlchemy session's connections. A caller-supplied connection may commit after the session."""
 
     def __init__(self) -> None:
-        self.statements: Final = StatementWatch(_await_if_needed)
-        self._open: weakref.WeakSet[Connection] = weakref.WeakSet()
+        self._open: weakref.WeakKeyDictionary[Connection, StatementWatch] = (
+            weakref.WeakKeyDictionary()
+        )
+        self._waiting: weakref.WeakSet[WaitingObserver] = weakref.WeakSet()
         self._commits_outstanding = 0
         self._ready: list[WaitingObserver] = []
         self._has_session_ended = False
@@ -59,8 +151,19 @@ class ConnectionWatch:
         if connection not in self._open:
             listeners = _find_listeners(connection) or _Listeners(connection)
             listeners.watches.append(self)
-            self._open.add(connection)
+            self._open[connection] = statements = find_watch(connection)
             self._commits_outstanding += 1
+            for waiting in self._waiting:
+                statements.add(waiting)
+
+    def add(self, observer: TransactionObserver) -> WaitingObserver:
+        """Let `observer` wait for all connections, also those attached later. The caller must keep the returned handle alive."""
+        self._waiting.add(waiting := WaitingObserver(observer, _await_if_needed))
+        for statements in self._open.values():
+            statements.add(waiting)
+            if statements.last_failure:
+                statements.note_failure()
+        return waiting
 
     def end_after_commits(self, waiting: list[WaitingObserver]) -> None:
         """Record the end of the session's transaction, and notify the `waiting` observers once all connections have committed."""
@@ -79,10 +182,10 @@ class ConnectionWatch:
         self._commits_outstanding -= 1
         return bool(self._ready)
 
-    def note_rollback(self) -> None:
+    def note_rollback(self, connection: Connection) -> None:
         """Record a connection's rollback, and discard the `once` results that were waiting for the commit."""
         self._commits_outstanding -= 1
-        self.statements.discard_after()
+        self._open[connection].discard_after()
         self.end_if_committed()
 
     def end_if_committed(self) -> None:
@@ -90,7 +193,7 @@ class ConnectionWatch:
         if not self._commits_outstanding:
             ready, self._ready = self._ready, []
             for waiting in ready:
-                self.statements.end(waiting)
+                waiting.end()
 
 
 def _await_if_needed(result: object) -> None:
@@ -107,34 +210,28 @@ class _Listeners:
     def __init__(self, connection: Connection) -> None:
         self.watches: list[ConnectionWatch] = []
         _listeners[connection] = weakref.ref(self)
-        event.listen(connection, "after_cursor_execute", self._note_statement)
+        event.listen(connection, "after_cursor_execute", lambda it, *_: find_watch(it))
         for suffix in ("", "_twophase"):
             event.listen(connection, f"begin{suffix}", _note_begin)
             event.listen(connection, f"commit{suffix}", self._note_commit)
             event.listen(connection, f"rollback{suffix}", self._note_rollback)
         if connection.dialect not in _dialects:
             _dialects.add(connection.dialect)
-            event.listen(connection.engine, "handle_error", _note_error)
             event.listen(connection.engine.pool, "reset", _note_return_to_pool)
 
-    def _note_statement(self, _: Connection, __: object, statement: str, *___: object) -> None:
-        for watch in self.watches:
-            watch.statements.note_statement(statement)
-
-    def _note_rollback(self, *_: object) -> None:
+    def _note_rollback(self, connection: Connection, *_: object) -> None:
         watches, self.watches = self.watches, []
         for watch in watches:
-            watch.note_rollback()
+            watch.note_rollback(connection)
 
     def _note_commit(self, connection: Connection, *details: object) -> None:
         watches, self.watches = self.watches, []
         if not watches or find_driver_connection(connection) is None:
             return
         # A transaction in two phases, whose event has details, has been prepared and admits no statement.
-        will_roll_back = not details and _will_roll_back(connection)
+        if not details and _will_roll_back(connection):
+            find_watch(connection).note_failure()
         for watch in watches:
-            if will_roll_back:
-                watch.statements.note_failure()
             if watch.note_commit():
                 connection.info.setdefault(_INFO_KEY, []).append(watch)
 
@@ -163,28 +260,20 @@ def _will_roll_back(connection: Connection) -> bool:
     return False
 
 
-def has_unseen_write(connection: Connection) -> bool:
-    """Ask PostgreSQL whether a blocking connection's transaction has written. This also finds a `COPY` that bypassed SQLAlchemy."""
-    if connection.dialect.name != "postgresql" or connection.dialect.is_async:
-        return False
-    try:
-        with contextlib.closing(connection.connection.cursor()) as cursor:
-            cursor.execute("SELECT txid_current_if_assigned()")
-            return any(each[0] is not None for each in cursor.fetchall())
-    except (connection.dialect.loaded_dbapi.Error, exc.SQLAlchemyError):
-        return True
-
-
 def _note_error(context: ExceptionContext) -> None:
-    connection = context.connection
-    if connection is None or (listeners := _find_listeners(connection)) is None:
+    """Forget a failed statement, and remember the failure if it may have rolled the transaction back."""
+    if (connection := context.connection) is None or connection not in _statements:
         return
-    driver_connection = find_driver_connection(connection)
+    unread, failed = _statements[connection].unread, context.statement and context.execution_context
+    if failed and unread and unread[-1][1]() is failed:
+        unread.pop()
+    driver_connection, listeners = find_driver_connection(connection), _find_listeners(connection)
     if driver_connection is not None:
         connection.info.pop(_INFO_KEY, None)  # the commit has failed
-    if not has_survived_failure(driver_connection, context.original_exception):
-        for watch in listeners.watches:
-            watch.statements.note_failure()
+    # A driver that reports the transaction's status can still do so at the commit.
+    is_needed = (listeners and listeners.watches) or not reports_status(driver_connection)
+    if is_needed and not has_survived_failure(driver_connection, context.original_exception):
+        find_watch(connection).note_failure()
 
 
 def _note_begin(connection: Connection, *_: object) -> None:

@@ -3,60 +3,57 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import operator
 import sys
-import threading
 import weakref
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransactionOrigin, sessionmaker
 
-from holdfast.blocking.calling_task import find_running_task
 from holdfast.contrib._sqlalchemy_connections import (
     ConnectionWatch,
-    find_driver_connection,
-    has_unseen_write,
+    ask_postgresql,
+    find_last_write,
+    find_watch,
+    watch_statements,
 )
-from holdfast.contrib._statement_watch import (
-    BEFORE_ALL,
-    StatementWatch,
-    has_survived_failure,
-    next_position,
-    reports_status,
-)
+from holdfast.contrib._statement_watch import NO_WRITE, next_position
+from holdfast.locking.snapshots import find_caller
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from sqlalchemy.engine import ExceptionContext
     from sqlalchemy.orm import SessionTransaction
 
-    from holdfast.contrib._statement_watch import TransactionObserver, WaitingObserver
+    from holdfast.contrib._statement_watch import TransactionObserver, WaitingObserver, Write
+    from holdfast.locking.flows import Call
+
+T = TypeVar("T")
+
+_References: TypeAlias = set[weakref.ref[T]]
+"""A set whose references remove themselves. Every session of the process adds to these sets, and a `WeakSet` is slower."""
 
 _INFO_KEY: Final = "holdfast_commit_callbacks"
+_QUOTED_CHARACTERS_MAX: Final = 300
 
-_connections: Final[weakref.WeakKeyDictionary[Session, weakref.WeakSet[Connection]]] = (
+_connections: Final[weakref.WeakKeyDictionary[Session, _References[Connection]]] = (
     weakref.WeakKeyDictionary()
 )
 """The connections that each session has used since `track_connections`. A session does not list them."""
 
-_tracked: Final[weakref.WeakSet[SessionTransaction]] = weakref.WeakSet()
+_tracked: Final[_References[SessionTransaction]] = set()
 """The outermost transactions that have begun since `track_connections`, whose connections are therefore all known."""
 
-_statements: Final[weakref.WeakKeyDictionary[Connection, StatementWatch]] = (
-    weakref.WeakKeyDictionary()
-)
-"""The statement tracker of the current transaction of each connection that a session has used."""
-
-_begun: Final[ContextVar[tuple[object, weakref.WeakSet[SessionTransaction]]]] = ContextVar(
+_begun: Final[ContextVar[tuple[object, _References[SessionTransaction]]]] = ContextVar(
     "holdfast_begun_transactions"
 )
 """A task or thread, and the outermost transactions that it has begun in this context. A pool's thread serves many contexts."""
 
-_reported: Final[weakref.WeakSet[SessionTransaction]] = weakref.WeakSet()
-"""The transactions in which `watch_other_sessions` has found changes.
+_reported: Final[weakref.WeakKeyDictionary[SessionTransaction, str]] = weakref.WeakKeyDictionary()
+"""The transactions in which `watch_other_sessions` has found changes, and the descriptions of these changes.
 
 They are remembered because a repeated `book` finds its own uncommitted rows, and makes no new change that could be detected.
 """
@@ -67,75 +64,81 @@ def track_connections() -> None:
     """Start recording the connections and writes of all SQLAlchemy sessions, as a transaction may begin before a `once` call."""
     event.listen(Session, "after_transaction_create", _note_transaction)
     event.listen(Session, "after_begin", _note_connection)
-    event.listen(Engine, "handle_error", _note_failure)
+    watch_statements()
 
 
 def _note_transaction(_: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
-        _tracked.add(transaction)
-        _find_own_transactions().add(transaction)
+        for each in (_tracked, _find_own_transactions()):
+            each.add(weakref.ref(transaction, each.discard))
 
 
-def _find_own_transactions() -> weakref.WeakSet[SessionTransaction]:
-    caller = weakref.ref(find_running_task() or threading.current_thread())
+def _list_alive(references: _References[T]) -> list[T]:
+    return [found for each in references.copy() if (found := each()) is not None]
+
+
+def _find_own_transactions() -> _References[SessionTransaction]:
+    caller = weakref.ref(find_caller())
     if (found := _begun.get(None)) is None or found[0] != caller:
-        _begun.set(found := (caller, weakref.WeakSet()))
+        _begun.set(found := (caller, set()))
     return found[1]
 
 
 def list_own_sessions() -> list[Session]:
     """Return the SQLAlchemy sessions with an open transaction that this task or thread began while tracking was enabled."""
     track_connections()
-    begun = _find_own_transactions()
+    begun = _list_alive(_find_own_transactions())
     return [each.session for each in begun if each.session.get_transaction() is each]
 
 
 def _note_connection(session: Session, _: SessionTransaction, connection: Connection) -> None:
-    _connections.setdefault(session, weakref.WeakSet()).add(connection)
-    _watch_statements(connection, is_given=connection in _list_binds(session))
-
-
-def _watch_statements(connection: Connection, *, is_given: bool) -> StatementWatch:
-    if connection not in _statements:
-        _statements[connection] = watch = StatementWatch()
-        watch.last_write = BEFORE_ALL if is_given else 0
-        event.listen(connection, "after_cursor_execute", _note_statement)
-        event.listen(connection, "begin", _forget_statements)
-    return _statements[connection]
-
-
-def _note_statement(connection: Connection, _: object, statement: str, *__: object) -> None:
-    _statements[connection].note_statement(statement)
-
-
-def _note_failure(context: ExceptionContext) -> None:
-    """Remember a failure that may have rolled the transaction back, unless the driver can still report that at the commit."""
-    if (connection := context.connection) is not None and connection in _statements:
-        driver_connection = find_driver_connection(connection)
-        if not (
-            reports_status(driver_connection)
-            or has_survived_failure(driver_connection, context.original_exception)
-        ):
-            _statements[connection].note_failure()
-
-
-def _forget_statements(connection: Connection) -> None:
-    _statements[connection] = StatementWatch()
+    used = _connections.setdefault(session, set())
+    used.add(weakref.ref(connection, used.discard))
+    find_watch(connection, may_have_written=connection in _list_binds(session))
 
 
 def _list_binds(session: Session) -> list[Any]:
     """Return the engines and connections to which a session is bound. `Session.binds` is public from SQLAlchemy 2.1 on."""
-    return [each for each in (session.bind, *getattr(session, "binds", {}).values()) if each]
+    return [*filter(None, (session.bind, *getattr(session, "binds", {}).values()))]
 
 
 def _list_open_connections(session: Session) -> list[Connection]:
-    known = {*_connections.get(session, ()), *_list_binds(session)}
+    known = {*_list_alive(_connections.get(session, set())), *_list_binds(session)}
     return [each for each in known if isinstance(each, Connection) and each.in_transaction()]
 
 
-def _find_last_write(session: Session) -> int:
-    watches = [_watch_statements(each, is_given=True) for each in _list_open_connections(session)]
-    return max((each.last_write for each in watches), default=0)
+def list_transactions(session: Session) -> list[Any]:
+    """Return the open transactions of the session's connections."""
+    return [each.get_transaction() for each in _list_open_connections(session)]
+
+
+def _find_last_write(session: Session, *, may_await: bool = False) -> Write:
+    writes = [
+        find_last_write(each, may_await=may_await) for each in _list_open_connections(session)
+    ]
+    return max(writes, default=NO_WRITE)
+
+
+async def call_and_ask_sessions(step: Call, named: Session | None) -> object:
+    """Run `step`, and then ask the database about the statements of the caller's asynchronous sessions that only may write."""
+    try:
+        result = step.function(*step.args, **step.kwargs)
+        if inspect.isawaitable(result):
+            result = await result
+    except Exception:  # a cancellation must not wait for the database
+        await _ask_sessions(named)
+        raise
+    await _ask_sessions(named)
+    return result
+
+
+async def _ask_sessions(named: Session | None) -> None:
+    # Not `list_own_sessions`, which would start tracking in a program whose handlers need none.
+    for each in filter(
+        None, {named, *(it.session for it in _list_alive(_find_own_transactions()))}
+    ):
+        if outer := sys.modules["sqlalchemy.ext.asyncio"].async_session(each):
+            await outer.run_sync(_find_last_write, may_await=True)
 
 
 def _list_unflushed(session: Session) -> list[object]:
@@ -144,39 +147,46 @@ def _list_unflushed(session: Session) -> list[object]:
     return [value for each in changed for value in (each, *vars(each).values())]
 
 
-def watch_writes(session: Session) -> Callable[[], bool]:
-    """Return a function that tells whether the session has made uncommitted changes since this call."""
+def _describe_changes(session: Session, position: int, unflushed: list[object]) -> str | None:
+    """Name a change that the session has made since it was at `position` and had `unflushed`. Return None if there is none."""
+    certain = [find_watch(each).last_write for each in _list_open_connections(session)]
+    write = next((it for it in certain if it.position > position), None) or _find_last_write(
+        session
+    )
+    if write.position > position:
+        return (
+            f"the statement {write.sql[:_QUOTED_CHARACTERS_MAX]!r}"
+            if write.sql
+            else "an earlier statement"
+        )
+    after = _list_unflushed(session)
+    is_same = len(after) == len(unflushed) and all(map(operator.is_, after, unflushed))
+    return "an object that is not flushed" if after and not is_same else None
+
+
+def watch_writes(session: Session) -> Callable[[], str | None]:
+    """Return a function that names an uncommitted change that the session has made since this call, or returns None."""
     _find_last_write(session)  # begins to watch the connections that the session was given
-    position, before = next_position(), _list_unflushed(session)
-
-    def has_written() -> bool:
-        after = _list_unflushed(session)
-        is_same = len(after) == len(before) and all(map(operator.is_, after, before))
-        return _find_last_write(session) > position or bool(after and not is_same)
-
-    return has_written
+    return functools.partial(_describe_changes, session, next_position(), _list_unflushed(session))
 
 
-def watch_other_sessions(named: Session | None) -> Callable[[], bool]:
-    """Return a function that checks the caller's SQLAlchemy sessions, except `named`, for uncommitted changes since this call."""
+def watch_other_sessions(named: Session | None) -> Callable[[], str | None]:
+    """Return a function like that of `watch_writes` for all the caller's SQLAlchemy sessions except `named`."""
     checks = {each: watch_writes(each) for each in list_own_sessions()}
 
-    def has_written(session: Session) -> bool:
-        # The connection of a test fixture keeps its writes after the session's commit.
-        if session is named or isinstance(session.bind, Connection):
-            return False
-        if session.get_transaction() in _reported:
-            return True
-        if session in checks:
-            return checks[session]()
-        return bool(_find_last_write(session) or _list_unflushed(session))
+    def describe_changes() -> str | None:
+        found = None
+        for each in list_own_sessions():
+            transaction = each.get_transaction()
+            # The connection of a test fixture keeps its writes after the session's commit.
+            if transaction is None or each is named or isinstance(each.bind, Connection):
+                continue
+            check = checks.get(each) or functools.partial(_describe_changes, each, 0, [])
+            if change := _reported.get(transaction) or check():
+                found = _reported[transaction] = change
+        return found
 
-    def has_any_written() -> bool:
-        found = [each.get_transaction() for each in list_own_sessions() if has_written(each)]
-        _reported.update(filter(None, found))
-        return bool(found)
-
-    return has_any_written
+    return describe_changes
 
 
 def is_free_to_commit(session: Session) -> bool:
@@ -246,11 +256,16 @@ class SessionCommit:
         session, outermost = self._session, self._session.get_transaction()
         return (
             outermost is not None
-            and outermost in _tracked
+            and weakref.ref(outermost) in _tracked
             and outermost.origin is SessionTransactionOrigin.AUTOBEGIN
             and not session.in_nested_transaction()
-            and not (_find_last_write(session) or _list_unflushed(session))
-            and not any(map(has_unseen_write, _list_open_connections(session)))
+            and not _describe_changes(session, 0, [])
+            and not any(
+                each.dialect.name == "postgresql"
+                and not each.dialect.is_async
+                and ask_postgresql(each)
+                for each in _list_open_connections(session)
+            )
         )
 
     @property
@@ -262,11 +277,9 @@ class SessionCommit:
     def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
         """Notify `observer` when the transaction ends. Return a function that polls for the end, in case no event is fired."""
         watch = self._watch or ConnectionWatch()
-        waiting = watch.statements.add(observer)
         for connection in _list_open_connections(self._session):
             watch.attach(connection)
-            if connection in _statements and _statements[connection].has_failed:
-                watch.statements.note_failure()
+        waiting = watch.add(observer)
         if self._session.get_transaction() is None:
             watch.end_after_commits([waiting])
         else:
@@ -282,7 +295,7 @@ class SessionCommit:
             self._watch.attach(connection)
 
     def _watch_untracked_connections(self, session: Session) -> None:
-        if self._watch and session.get_transaction() not in _tracked:
+        if self._watch and weakref.ref(session.get_transaction()) not in _tracked:
             for bind in _list_binds(session):
                 self._watch.attach(session.connection(bind_arguments={"bind": bind}))
 
@@ -293,8 +306,8 @@ class SessionCommit:
     def _end_discarded(self, _: Session) -> None:
         """Notify the observers whose writes a failed flush has rolled back, before the session's own transaction ends."""
         for each in [each for waiting in self._waiting.values() for each in waiting]:
-            if each.is_discarded and self._watch is not None:
-                self._watch.statements.end(each)
+            if each.is_discarded:
+                each.end()
 
     def _end_transaction(self, _: Session, ended: SessionTransaction) -> None:
         if (watch := self._watch) is None:
@@ -309,4 +322,4 @@ class SessionCommit:
         elif kept:
             self._waiting.setdefault(self._find_innermost(), []).extend(kept)
         for each in undone:
-            watch.statements.end(each)
+            each.end()

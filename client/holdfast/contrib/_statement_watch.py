@@ -11,12 +11,16 @@ its end. MySQL reports nothing, so a failure has to be remembered from the start
 
 from __future__ import annotations
 
+import bisect
+import contextlib
 import functools
 import itertools
 import logging
 import re
 import weakref
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+
+from holdfast.locking import snapshots
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -48,22 +52,72 @@ _CONTROL: Final = re.compile(
 )
 
 _QUOTED: Final = re.compile(r"""--[^\n]*|/\*.*?\*/|('[^']*'|"[^"]*"|`[^`]*`)""", re.DOTALL)
-_READ: Final = re.compile(r"[\s(]*(?:select|with|show|set|begin|savepoint|release|rollback)\b")
-_HIDDEN_WRITE: Final = re.compile(
-    r"""\b(?:insert|delete|merge|into|(?<!for\ )(?<!key\ )update)\b
-    |;\s*\S
-    |\b(?!(?:select|from|join|on|using|where|having|and|or|not|in|as|by|any|all|exists|union|distinct|over|filter|values
-        |when|then|else|cast|count|sum|min|max|avg|coalesce|lower|upper|now|varchar|numeric)\b)\w+\s*\(  # a function may write
-    """,
-    re.VERBOSE,
+_QUERY: Final = re.compile(
+    r"[\s(]*(?:(?:select|with|values|table|show|explain|describe|pragma|set|begin|savepoint|release|rollback)\b"
+    r"|(?P<procedure>call|do|execute)\b)"
 )
+_WRITING_CLAUSE: Final = re.compile(r"\b(?:insert|delete|merge|into|(?<!for )(?<!key )update)\b")
+_UNCOUNTED_WRITE: Final = re.compile(r"\bpg_notify\b|;\s*\S")
+"""Matches what may wait for the commit although the database reports no write: a notification, or any further statement."""
+_CALLED_NAME: Final = re.compile(r"(\.?\b\w+)\s*\(")
+
+_STANDARD_NAMES: Final = (
+    "select|from|join|lateral|on|using|where|having|and|or|not|in|as|by|any|all|exists|union|intersect|except|distinct|over|filter"
+    "|values|case|when|then|else|between|like|cast|char|varchar|numeric|decimal|count|sum|min|max|avg|coalesce|nullif|greatest|least"
+    "|abs|round|floor|ceil|ceiling|lower|upper|length|concat|substr|substring|trim|now|date|date_trunc|extract|rank|row_number"
+)
+_MYSQL_NAMES: Final = (
+    r"(?:json|st|regexp|uuid|utc|inet6?|bit|var|stddev|current|percentile)_\w+|date_(?:add|sub|format)|(?:from|to)_(?:days|base64)"
+    r"|(?:date|time|timestamp)diff|(?:add|sub|make|cur)(?:date|time)|day(?:name|of\w+)?|week(?:day|ofyear)?|month(?:name)?"
+    "|year|yearweek|quarter|hour|minute|second|microsecond|time|datetime|timestamp|timestampadd|sysdate|last_day|convert_tz"
+    "|from_unixtime|unix_timestamp|str_to_date|time_format|time_to_sec|sec_to_time|if|ifnull|isnull|interval|convert|binary|format"
+    "|concat_ws|group_concat|left|right|mid|[lr]pad|[lr]trim|[lu]case|replace|repeat|reverse|space|instr|locate|position|field|elt"
+    "|find_in_set|substring_index|(?:char|character|octet)_length|strcmp|ascii|quote|soundex|match|against|(?:un)?hex|conv|md5"
+    "|sha[12]?|crc32|uuid|bin_to_uuid|aes_(?:de|en)crypt|truncate|mod|div|sign|pow|power|sqrt|exp|ln|log|log2|log10|pi|rand"
+    "|a?(?:sin|cos|tan)|atan2|radians|degrees|std|stddev|variance|any_value|dense_rank|percent_rank|cume_dist|ntile|lag|lead"
+    "|(?:first|last|nth)_value|last_insert_id|found_rows|row_count|connection_id|database|version|user|index|partition|limit"
+)
+_READING_NAME: Final = re.compile(_STANDARD_NAMES)
+"""Matches a keyword or a built-in function that writes nothing. Any other name before a parenthesis may be a function that does."""
+_MYSQL_READING_NAME: Final = re.compile(f"{_STANDARD_NAMES}|{_MYSQL_NAMES}")
+"""The same for MySQL, which cannot be asked whether a transaction has written."""
 _CACHED_CHARACTERS_MAX: Final = 8192
 
-BEFORE_ALL: Final = 1
-"""The position of a write that may have happened before its connection was watched."""
+# A row lock also assigns a transaction id, but it takes only a RowShareLock on its table.
+_POSTGRESQL_WRITE_QUESTIONS: Final = (
+    "SELECT 1 WHERE txid_current_if_assigned() IS NOT NULL",
+    "SELECT 1 FROM pg_catalog.pg_locks WHERE pid = pg_backend_pid() AND locktype IN ('relation', 'object') "
+    "AND mode NOT IN ('AccessShareLock', 'RowShareLock', 'SIReadLock') LIMIT 1",
+)
 
-next_position: Final = itertools.count(BEFORE_ALL + 1).__next__
+_SET_LEVEL: Final = re.compile(
+    r"\s*set\s+(?:transaction\s[^;]*?level\s+(?P<level>\w+)|[^;]*?isolation)", re.IGNORECASE
+)
+"""Matches a statement that sets the isolation level. Without the group `level`, it may affect later transactions too."""
+_SNAPSHOT_LEVELS: Final = {"mysql": ("repeatable",), "postgresql": ("repeatable", "serializable")}
+"""The first words of the levels that keep one snapshot. At SERIALIZABLE, every read of MySQL locks the newest rows."""
+_TAKES_SNAPSHOT: Final = {
+    "mysql": re.compile(
+        r"[\s(]*(?:select|with)\b(?=.*\bfrom\b)(?!.*\b(?:for\s+(?:update|share)|share\s+mode)\b)",
+        re.DOTALL,
+    ),
+    "postgresql": re.compile(r"[\s(]*(?:select|with|insert|update|delete|merge|call|declare)\b"),
+}
+
+next_position: Final = itertools.count(2).__next__
 """Return a number that orders an event after all earlier ones of this process."""
+
+
+class Write(NamedTuple):
+    """A statement that has written or may have, and its position among the events of this process."""
+
+    position: int
+    sql: str
+
+
+NO_WRITE: Final = Write(0, "")
+EARLIER_WRITE: Final = Write(1, "")
+"""A write that may have happened before its connection was watched."""
 
 
 class TransactionObserver(Protocol):
@@ -79,10 +133,27 @@ class TransactionObserver(Protocol):
 class WaitingObserver:
     """An observer waiting for a commit. `position` is a sequence number that orders it against savepoints and failed statements."""
 
-    def __init__(self, observer: TransactionObserver) -> None:
+    def __init__(
+        self, observer: TransactionObserver, finish: Callable[[Any], object] = bool
+    ) -> None:
+        """Begin to wait. `finish` is called with the return value of the observer's `end`, which may need awaiting."""
         self.observer: Final = observer
         self.position: Final = next_position()
         self.is_discarded: bool = False
+        self.watches: Final[list[StatementWatch]] = []
+        self._finish = finish
+
+    def end(self) -> None:
+        """Tell the observer that the transaction has ended. Report a rollback if a statement failed after the wait began."""
+        if not self.is_discarded and any(
+            each.last_failure > self.position for each in self.watches
+        ):
+            log.warning(
+                "a key stays in doubt, because a statement failed in its transaction and the database may have rolled back "
+                "instead of committing; put a savepoint around a statement whose error you catch"
+            )
+            self.discard()
+        self._finish(self.observer.end())
 
     def discard(self) -> None:
         """Tell the observer that the database writes of its `once` call were rolled back."""
@@ -93,34 +164,57 @@ class WaitingObserver:
 class StatementWatch:
     """Tracks the writes, savepoints and failed statements of one transaction. Observers are held by weak reference."""
 
-    def __init__(self, finish: Callable[[Any], object] = bool) -> None:
-        """Start tracking. `finish` is called with the return value of each observer's `end`, which may need awaiting."""
-        self.last_write: int = 0
-        """The position of the latest statement that may have written and was not rolled back, or 0."""
-        self._finish = finish
-        self._waiting: list[weakref.ref[WaitingObserver]] = []
-        self._savepoints: list[tuple[str, int, int]] = []  # with `last_write` at that time
+    def __init__(self, database: str, driver_connection: object = None) -> None:
+        """Start tracking. `database` is "postgresql", "sqlite", "mysql", which includes MariaDB, or any other name."""
+        self.last_write: Write = NO_WRITE
+        """The latest statement that counts as a write and was not rolled back."""
+        self._last_guess = NO_WRITE  # a statement whose text only may write
+        self._database = database
+        self._changes = _count_changes(driver_connection) if database == "sqlite" else None
+        self._waiting: list[tuple[int, weakref.ref[WaitingObserver]]] = []
+        self._savepoints: list[tuple[str, int, Write, Write, int | None]] = []
         self._failures: list[int] = []
 
-    def add(self, observer: TransactionObserver) -> WaitingObserver:
-        """Register `observer` at the current point in the transaction. The caller must keep the returned handle alive."""
-        waiting = WaitingObserver(observer)
-        self._waiting.append(weakref.ref(waiting))
-        return waiting
+    def add(self, waiting: WaitingObserver) -> None:
+        """Let the rollbacks and failures of this transaction reach `waiting`. The caller must keep `waiting` alive."""
+        waiting.watches.append(self)
+        bisect.insort(self._waiting, (waiting.position, weakref.ref(waiting)))
+
+    def find_last_write(
+        self, driver_connection: Any, ask_postgresql: Callable[[], bool] | None
+    ) -> Write:
+        """Return the latest write that was not rolled back. If a later statement only may write, ask the database about it."""
+        changes = None if self._changes is None else _count_changes(driver_connection)
+        if self._last_guess > self.last_write:
+            if changes is not None:
+                has_written = changes != self._changes and driver_connection.in_transaction
+            elif self._database == "postgresql" and ask_postgresql is not None:
+                has_written = ask_postgresql()
+            else:
+                return self._last_guess
+            if has_written:
+                self.last_write = self._last_guess
+        self._last_guess, self._changes = NO_WRITE, changes
+        return self.last_write
 
     def note_statement(self, sql: str) -> None:
         """Update the tracked writes and savepoints after a SQL statement has succeeded."""
-        if not (_is_read if len(sql) <= _CACHED_CHARACTERS_MAX else _is_read.__wrapped__)(sql):
-            self.last_write = next_position()
+        judge = _judge_write if len(sql) <= _CACHED_CHARACTERS_MAX else _judge_write.__wrapped__
+        if (is_write := judge(sql, self._database)) is None:
+            self._last_guess = Write(next_position(), sql)
+        elif is_write:
+            self.last_write = Write(next_position(), sql)
         if not _KEYWORD.search(sql):
             return
         bare = _COMMENT_OR_STRING.sub(lambda it: f" {(it[1] or '').replace(';', '')} ", sql)
         for match in _CONTROL.finditer(bare.lower()):
             verb, name = match["verb"], (match["name"] or "").strip()
             if verb is None:
-                self._roll_back_to(0, 0)
+                self._roll_back_to()
             elif verb == "savepoint":
-                self._savepoints.append((name, next_position(), self.last_write))
+                self._savepoints.append(
+                    (name, next_position(), self.last_write, self._last_guess, self._changes)
+                )
             else:
                 # A savepoint that is not listed is older than every result.
                 while self._savepoints and self._savepoints[-1][0] != name:
@@ -128,25 +222,29 @@ class StatementWatch:
                 if verb == "release":
                     del self._savepoints[-1:]
                 else:
-                    self._roll_back_to(*(self._savepoints[-1][1:] if self._savepoints else (0, 0)))
+                    self._roll_back_to(*(self._savepoints[-1][1:] if self._savepoints else ()))
 
-    def _roll_back_to(self, position: int, last_write: int) -> None:
-        self.last_write = last_write
+    def _roll_back_to(
+        self,
+        position: int = 0,
+        write: Write = NO_WRITE,
+        guess: Write = NO_WRITE,
+        changes: int | None = None,
+    ) -> None:
+        self.last_write, self._last_guess = write, guess
+        self._changes = self._changes if changes is None else changes
         for waiting in self.discard_after(position):
-            self.end(waiting)
+            waiting.end()
 
     def discard_after(self, position: int = 0) -> list[WaitingObserver]:
         """Handle a rollback to `position`: forget later failures, and discard the observers added later. Return those observers."""
         while self._failures and self._failures[-1] > position:
             self._failures.pop()
         discarded = []
-        while self._waiting:
-            if (last := self._waiting[-1]()) is not None:
-                if last.position < position:
-                    break
+        while self._waiting and self._waiting[-1][0] > position:
+            if (last := self._waiting.pop()[1]()) is not None:
                 last.discard()
                 discarded.append(last)
-            self._waiting.pop()
         return discarded
 
     def note_failure(self) -> None:
@@ -154,28 +252,99 @@ class StatementWatch:
         self._failures.append(next_position())
 
     @property
-    def has_failed(self) -> bool:
-        """Whether a statement has failed, and no rollback to a savepoint has shown that the transaction survived."""
-        return bool(self._failures)
+    def last_failure(self) -> int:
+        """The position of the latest failed statement that no rollback to a savepoint has undone, or 0."""
+        return self._failures[-1] if self._failures else 0
 
-    def end(self, waiting: WaitingObserver) -> None:
-        """Tell an observer that the transaction has ended. Report a rollback if a statement failed after the observer was added."""
-        if not waiting.is_discarded and self._failures and self._failures[-1] > waiting.position:
-            log.warning(
-                "a key stays in doubt, because a statement failed in its transaction and the database may have rolled back "
-                "instead of committing; put a savepoint around a statement whose error you catch"
-            )
-            waiting.discard()
-        self._finish(waiting.observer.end())
+
+class SnapshotWatch:
+    """Follows the isolation level of one connection to PostgreSQL or MySQL, and reports its snapshots to `locking/snapshots.py`."""
+
+    def __init__(self, database: str, declared_level: str | None, errors: type[Exception]) -> None:
+        """Start following. Unless `declared_level` rules snapshots out, the database is asked at the first read."""
+        self._database, self._errors = database, errors
+        self._level = declared_level and declared_level.lower()
+        if self._level is not None and self._level.startswith(_SNAPSHOT_LEVELS[database]):
+            self._level = None
+        self._chooser: weakref.ref[snapshots.DatabaseTransaction] | None = None
+        self._chosen_level = ""  # by a statement of the transaction `_chooser`
+        self._reader: weakref.ref[snapshots.DatabaseTransaction] | None = None
+
+    def note_statement(
+        self, sql: str, level: str | None, connection: Any, find_transaction: Callable[[], Any]
+    ) -> None:
+        """Note a statement that is about to run on the DB-API `connection`. `level` overrides the connection's usual level."""
+        if match := _SET_LEVEL.match(sql):
+            if match["level"]:
+                self._chooser, self._chosen_level = weakref.ref(find_transaction()), match["level"]
+            else:
+                self._level = None
+            return
+        if self._chooser is not None and snapshots.is_active(self._chooser):
+            level = self._chosen_level
+        level, levels = level or self._level, _SNAPSHOT_LEVELS[self._database]
+        if (level and not level.lower().startswith(levels)) or snapshots.is_active(self._reader):
+            return
+        if _TAKES_SNAPSHOT[self._database].match(_strip_quotes(sql)):
+            if level is None:
+                self._level = level = self._ask_level(connection)
+            if level and level.lower().startswith(levels):
+                self._reader = weakref.ref(transaction := find_transaction())
+                snapshots.note_snapshot(transaction)
+
+    def _ask_level(self, connection: Any) -> str | None:
+        """Return the connection's level, "autocommit", or None if the connection fails. Neither question takes a snapshot."""
+        question = "SHOW transaction_isolation"
+        if self._database == "mysql":
+            question = "SHOW VARIABLES WHERE Variable_name IN ('autocommit', 'transaction_isolation', 'tx_isolation')"
+        try:
+            answer = str(_fetch(connection, question)).lower()
+        except self._errors:  # the application's own statement reports it
+            return None
+        if "'on'" in answer or getattr(connection, "autocommit", None) is True:
+            return "autocommit"
+        return next((each for each in _SNAPSHOT_LEVELS[self._database] if each in answer), "other")
+
+
+def _strip_quotes(sql: str) -> str:
+    """Return a statement in lower case, without its comments, and with an x for each string and quoted name."""
+    return _QUOTED.sub(lambda it: " x" if it[1] else " ", sql).lower()
 
 
 @functools.lru_cache(maxsize=512)
-def _is_read(sql: str) -> bool:
-    """Return whether a statement certainly changes no rows."""
+def _judge_write(sql: str, database: str) -> bool | None:
+    """Return whether a statement writes, or None if its text does not tell."""
     if sql[:6].lower() in ("insert", "update", "delete"):
-        return False
-    bare = _QUOTED.sub(lambda it: " x" if it[1] else " ", sql).lower()
-    return bool(_READ.match(bare)) and not _HIDDEN_WRITE.search(bare)
+        return True
+    bare = _strip_quotes(sql)
+    if not (query := _QUERY.match(bare)) or _UNCOUNTED_WRITE.search(bare):
+        return True
+    known = _MYSQL_READING_NAME if database == "mysql" else _READING_NAME
+    is_plain = not (query["procedure"] or _WRITING_CLAUSE.search(bare))
+    return False if is_plain and all(map(known.fullmatch, _CALLED_NAME.findall(bare))) else None
+
+
+def _count_changes(driver_connection: Any) -> int | None:
+    """Return the number of rows that a SQLite connection has changed, or None if it is closed or its driver does not tell."""
+    try:
+        return getattr(driver_connection, "total_changes", None)
+    except driver_connection.ProgrammingError:
+        return None
+
+
+def _fetch(connection: Any, question: str) -> list[object]:
+    """Run a query on a DB-API connection, unseen by the framework's listeners and counters, and return its rows."""
+    with contextlib.closing(connection.cursor()) as cursor:
+        cursor.execute(question)
+        return list(cursor.fetchall())
+
+
+def has_postgresql_written(connection: Any, errors: type[Exception]) -> bool:
+    """Ask PostgreSQL whether the transaction of a DB-API connection has written. Assume so if the driver raises one of `errors`."""
+    try:
+        return all(_fetch(connection, each) for each in _POSTGRESQL_WRITE_QUESTIONS)
+    except errors:
+        return True
 
 
 def reports_status(driver_connection: object) -> bool:

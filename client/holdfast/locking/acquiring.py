@@ -32,6 +32,7 @@ from holdfast.errors import (
 )
 from holdfast.grant import wrap_hold
 from holdfast.keys.key_validation import describe_keys, invalid_key_reason
+from holdfast.locking import snapshots
 from holdfast.locking.turn import AcquireTurn, rank_acquire
 from holdfast.options import DEFAULTS, AttemptOptions, SkippableOptions
 from holdfast.protocol.decoding import decode_problem
@@ -228,6 +229,8 @@ class Acquirer:
                     if isinstance(response, GrantResponse):
                         turn.note_answer(options.mode == "exclusive", True)
                         self.create_grant(hold, response, options)
+                        if snapshots.readers and blocking is None and not hold.is_attempt:
+                            snapshots.warn_of_old_snapshot(hold)
                         if session.accept_grant(hold, user) and not self._sessions.is_closed:
                             is_granted = (
                                 hold.enter(user, stop_body)

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from holdfast import wire
 from holdfast.errors import AlreadyDone, InDoubt, LossCode, PayloadMismatch
+from holdfast.locking import snapshots
 from holdfast.locking.flows import Acquire, Complete, Mark, Release
 from holdfast.sessions.hold import TransactionUse
 
@@ -265,6 +266,9 @@ def prepare_acquire(call: CallState) -> Flow:
 
 def call_and_note_writes(call: CallState, step: Call) -> Flow:
     """Run the user's function `step` and return its result. Set `call.has_written` if it wrote in an open database transaction."""
+    if snapshots.readers and not call.hold.has_worked:
+        call.function.transaction.warn_of_old_snapshot(call.hold, call.session)
+    step = call.function.transaction.ask_database_after(step, call.session)
     if not call.function.transaction.is_possible(call.session):
         return (yield step)
     with call.function.transaction.watch_writes(call.session) as has_written:

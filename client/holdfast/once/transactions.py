@@ -12,6 +12,9 @@ import os
 import sys
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from holdfast.locking import snapshots
+from holdfast.locking.core import watch_snapshots
+from holdfast.locking.flows import Call
 from holdfast.runtime.functions import function_name, signature_of
 
 if TYPE_CHECKING:
@@ -20,6 +23,7 @@ if TYPE_CHECKING:
 
     from holdfast.contrib._statement_watch import TransactionObserver
     from holdfast.locking.flows import Flow
+    from holdfast.sessions.hold import ClientHold
     from holdfast.settings import Settings
 
 log: Final = logging.getLogger("holdfast")
@@ -97,6 +101,7 @@ class TransactionOption:
             from holdfast.contrib._sqlalchemy_transactions import track_connections
 
             track_connections()
+        watch_snapshots()
 
     def find_session(self, arguments: Mapping[str, Any]) -> Any:
         """Return the SQLAlchemy session that `transaction=` selects for a call, or None. Raise `TypeError` if it is no session."""
@@ -132,7 +137,7 @@ class TransactionOption:
     @contextlib.contextmanager
     def watch_writes(self, session: Any) -> Iterator[Callable[[], bool]]:
         """Yield a function that tells whether the `with` block has written in a database transaction that is still open."""
-        checks = []
+        checks: list[Callable[[], object]] = []
         with contextlib.ExitStack() as stack:
             if "django.db" in sys.modules and self._given is not False:
                 from holdfast.contrib._django_transactions import find_transactions
@@ -144,13 +149,32 @@ class TransactionOption:
                 checks.append(watch_writes(session))
             yield lambda: any(each() for each in checks)
 
-    def watch_unnamed_sessions(self, session: Any) -> Callable[[], bool]:
-        """Return a function that tells whether a SQLAlchemy session other than `session` has gained uncommitted changes."""
+    def watch_unnamed_sessions(self, session: Any) -> Callable[[], str | None]:
+        """Return a function that names a new uncommitted change in a SQLAlchemy session other than `session`, or returns None."""
         if self._given is False or "sqlalchemy.orm" not in sys.modules:
-            return bool
+            return lambda: None
         from holdfast.contrib._sqlalchemy_transactions import watch_other_sessions
 
         return watch_other_sessions(session)
+
+    def ask_database_after(self, step: Call, session: Any) -> Call:
+        """Extend an `async def`'s `step` so that it asks the database what the checks for writes need to know but cannot await."""
+        if not (
+            self._is_async and self._given is not False and "sqlalchemy.ext.asyncio" in sys.modules
+        ):
+            return step
+        from holdfast.contrib._sqlalchemy_transactions import call_and_ask_sessions
+
+        return Call(call_and_ask_sessions, (step, session), {})
+
+    def warn_of_old_snapshot(self, hold: ClientHold, session: Any) -> None:
+        """Warn if the caller or its SQLAlchemy `session` has a snapshot. Call this before any code runs under `hold`."""
+        given = []
+        if session is not None:
+            from holdfast.contrib._sqlalchemy_transactions import list_transactions
+
+            given = list_transactions(session)
+        snapshots.warn_of_old_snapshot(hold, given)
 
     def list_open(self, session: Any) -> list[Transaction]:
         """Return the calling thread's open Django transactions, and the open transaction of the SQLAlchemy `session`."""

@@ -352,14 +352,15 @@ class PaymentCall(OnceCall):
         if progress.unbooked:
             self.hold.outcome = None
         for each in progress.unbooked:
-            has_uncommitted = function.transaction.watch_unnamed_sessions(self.session)
+            describe_changes = function.transaction.watch_unnamed_sessions(self.session)
             yield from self._call_user(
                 function.build_book_call(self._body.args, self._body.kwargs, each)
             )
-            if has_uncommitted():
+            if change := describe_changes():
                 raise TypeError(
                     f"book has left uncommitted changes in a SQLAlchemy session that {function.name} does not know, "
-                    f"so {self.keys[0]!r} stays open; commit them in book, or pass the session to payment as transaction="
+                    f"so {self.keys[0]!r} stays open; commit them in book, or pass the session to payment as transaction=. "
+                    f"What counts as a change is {change}"
                 )
         self.hold.raise_if_lost()
 

@@ -99,7 +99,7 @@ class AcquireRecord:
 
 
 class HoldSession(Protocol):
-    """The interface of `Session` for code that works with a held lock. The first eight members are thread-safe."""
+    """The interface of `Session` for code that works with a held lock. The first nine members are thread-safe."""
 
     is_open: bool
 
@@ -110,6 +110,10 @@ class HoldSession(Protocol):
     @property
     def warn(self) -> Callable[..., None]:
         """The function that logs a warning, or counts it if it is one of many (`WarningSummary.warn`)."""
+
+    @property
+    def warn_once(self) -> Callable[[str, str], None]:
+        """The function that logs a warning about a key once for each client (`HoldRegistry.warn_once`)."""
 
     def is_healthy(self) -> bool:
         """Return whether the session is open, and its lease has neither expired nor come close to expiring."""
@@ -176,7 +180,6 @@ class ClientHold(Handover):
         "__weakref__",
         "_clock",
         "_forks",
-        "_has_worked",
         "_loss",
         "caller",
         "checkpoint_number",
@@ -185,6 +188,7 @@ class ClientHold(Handover):
         "error_name",
         "error_type",
         "grant",
+        "has_worked",
         "holder",
         "hooks",
         "is_attempt",
@@ -252,7 +256,7 @@ class ClientHold(Handover):
         self.checkpoint_number: int = 0
         self.on_end: Callable[[ClientHold], None] | None = None
         """The function that ends the span of a traced hold."""
-        self._has_worked = False
+        self.has_worked: bool = False
         self._clock = clock
         self._forks = count_forks()
 
@@ -314,7 +318,7 @@ class ClientHold(Handover):
 
     def begin_work(self, user: object) -> None:
         """Record that work begins, or raise `LockLost` if the hold is lost. Call this immediately before the application's code."""
-        is_first, self._has_worked = not self._has_worked, True
+        is_first, self.has_worked = not self.has_worked, True
         if (loss := self.find_loss()) is not None:
             if is_first:
                 self._mark_unused(user)

@@ -106,6 +106,7 @@ class Session:
         self.ids: Final = RequestIdAllocator()
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.warn: Final = requester.warnings.warn
+        self.warn_once: Final = registry.warn_once
         self._requester = requester
         self._now = requester.clock.now
         self._request_timeout = request_timeout

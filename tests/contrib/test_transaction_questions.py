@@ -1,0 +1,370 @@
+"""What Holdfast asks the application's database: whether a transaction has written, and whether it keeps an old snapshot."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from contextlib import nullcontext, suppress
+
+import pytest
+import sqlalchemy
+from django.db import connections
+from sqlalchemy import orm, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+import holdfast
+from kit.mysql import to_sqlalchemy_url
+
+from .test_kept_holds import Refused, define_refusal
+from .test_transactions import (
+    CREATE,
+    INSERT,
+    KEY,
+    AlchemyDatabase,
+    both,
+    only_alchemy,
+    open_shop,
+    rolled_back,
+    warnings_in,
+)
+
+READ = "SELECT * FROM orders"
+PAID = holdfast.Paid("ch_1")
+MYSQL = [
+    pytest.param(each, marks=pytest.mark.needs(f"{each}_server")) for each in ("mariadb", "mysql")
+]
+POSTGRES = pytest.param("postgres", marks=pytest.mark.needs("postgres_server"))
+WRITING_FUNCTIONS = {
+    "postgres": "CREATE FUNCTION log(text) RETURNS int LANGUAGE sql AS 'INSERT INTO orders VALUES ($1); SELECT 1'",
+    "mariadb": "CREATE FUNCTION note(name text) RETURNS int BEGIN INSERT INTO orders VALUES (name); RETURN 1; END",
+}
+STATEMENTS = {
+    "sqlite": (
+        "SELECT printf('%s', id), julianday('now') FROM orders",
+        "WITH a AS (SELECT 'x') INSERT INTO orders SELECT * FROM a",
+    ),
+    "postgres": ("SELECT initcap(id) FROM orders FOR UPDATE", "SELECT log('x')"),
+    "mariadb": (
+        "SELECT ifnull(left(id, 1), year(curdate())) FROM orders FOR UPDATE",
+        "SELECT note('x')",
+    ),
+}
+"""For each database, a read that looks like a write, and a write that looks like a read."""
+
+ask_each = pytest.mark.parametrize("database", ["sqlite", POSTGRES, MYSQL[0]])
+
+
+@pytest.fixture
+def url(request, database):
+    if database == "sqlite":
+        return "sqlite:///:memory:"
+    found = request.getfixturevalue(f"{database}_url")
+    return found if database == "postgres" else to_sqlalchemy_url(found)
+
+
+@pytest.fixture
+def shop(kind, database, url, locks):
+    with open_shop(kind, url, locks.address) as made:
+        made.book("first")
+        if database in WRITING_FUNCTIONS:
+            made.database.execute(WRITING_FUNCTIONS[database])
+        yield made
+
+
+def define_payment(hf, book, find=lambda order: None, **options):
+    return hf.payment(KEY, find=find, book=lambda order, outcome: book(), resend_for=60, **options)(
+        lambda order: PAID
+    )
+
+
+# -- writes
+
+
+@only_alchemy
+@ask_each
+def test_book_may_read_after_its_commit_but_a_hidden_write_is_quoted(shop, database):
+    session, (read, write) = shop.database.session, STATEMENTS[database]
+
+    def run_after_commit(statement):
+        shop.book("booked")
+        if database == "sqlite":  # the driver begins no transaction before a WITH
+            session.execute(text("BEGIN"))
+        session.execute(text(statement))
+
+    assert define_payment(shop.hf, lambda: run_after_commit(read))("o") == PAID
+    session.remove()
+    with pytest.raises(TypeError, match="uncommitted changes") as raised:
+        define_payment(shop.hf, lambda: run_after_commit(write))("p")
+    assert repr(write) in str(raised.value)
+    assert (shop.state(), shop.state("p")) == ("done", "in_doubt")
+
+
+@only_alchemy
+@ask_each
+def test_failed_insert_in_book_is_no_uncommitted_change(shop):
+    def book():
+        with pytest.raises(sqlalchemy.exc.IntegrityError):
+            shop.database.session.execute(text("INSERT INTO orders VALUES ('first')"))
+
+    assert define_payment(shop.hf, book)("o") == PAID
+
+
+@only_alchemy
+@pytest.mark.parametrize("database", ["sqlite"])
+@pytest.mark.parametrize("reads", [0, 100])
+def test_write_in_book_is_noticed_after_further_reads_and_a_failure(shop, reads):
+    session, insert = shop.database.session, text("INSERT INTO orders VALUES (:id)")
+
+    def book():
+        session.execute(insert, {"id": "o"})
+        for _ in range(reads):
+            session.execute(text(STATEMENTS["sqlite"][0]))
+        with pytest.raises(sqlalchemy.exc.StatementError, match="value is required"):
+            session.execute(insert)
+
+    with pytest.raises(TypeError, match="INSERT INTO orders"):
+        define_payment(shop.hf, book)("o")
+
+
+@both
+@ask_each
+def test_final_error_waits_for_the_commit_only_after_a_real_write(shop, database):
+    for order, statement in zip("op", STATEMENTS[database], strict=True):
+        collect = define_refusal(shop, lambda _, it=statement: shop.database.execute(it))
+        with suppress(Refused), shop.database.begin():
+            if (
+                database == "sqlite"
+            ):  # the call is not blamed for this, which also begins the driver's transaction
+                shop.book(f"caller of {order}")
+            collect(order)
+    assert (shop.state(), shop.state("p")) == ("declined", "in_doubt")
+
+
+@only_alchemy
+@pytest.mark.parametrize(
+    ("database", "function"),
+    [("sqlite", "hex"), pytest.param("postgres", "md5", marks=POSTGRES.marks)],
+)
+def test_refresh_of_a_computed_column_after_the_commit_lets_the_key_become_done(shop, function):
+    class Base(orm.DeclarativeBase):
+        pass
+
+    class Order(Base):
+        __tablename__ = "orders"
+        id = orm.mapped_column(sqlalchemy.Text, primary_key=True)
+        code = orm.column_property(getattr(sqlalchemy.func, function)(id))
+
+    @shop.hf.once(KEY, **shop.database.options)
+    def collect(order: str) -> str:
+        shop.database.session.add(row := Order(id=order))
+        shop.database.session.commit()
+        return row.code
+
+    assert collect("o")
+    assert shop.state() == "done"
+
+
+async def test_async_session_is_asked_whether_it_has_written(locks, postgres_url):
+    engine, (read, write) = create_async_engine(postgres_url), STATEMENTS["postgres"]
+    async with holdfast.connect(locks.address) as hf, AsyncSession(engine) as session:
+        for each in (CREATE, INSERT.format("first"), WRITING_FUNCTIONS["postgres"]):
+            await session.execute(text(each))
+        await session.commit()
+
+        async def book(order: str, outcome: holdfast.Outcome) -> None:
+            await session.execute(text(read if order == "o" else write))
+
+        @hf.payment(KEY, find=lambda order: None, book=book, resend_for=60)
+        async def collect(order: str) -> holdfast.Outcome:
+            return PAID
+
+        assert await collect("o") == PAID
+        with pytest.raises(TypeError, match="SELECT log"):
+            await collect("p")
+    await engine.dispose()
+
+
+COUNT_CALLS = """
+import cProfile, pstats, holdfast
+from sqlalchemy import create_engine, text
+from sqlalchemy.orm import Session
+
+engine, query = create_engine("sqlite://"), text("SELECT 1")
+
+def count(begin):
+    for _ in range(2):
+        with cProfile.Profile() as profile:
+            for _ in range(20):
+                with begin() as it:
+                    it.execute(query).all()
+                    it.commit()
+    return pstats.Stats(profile).total_calls
+
+kinds = (lambda: Session(engine), engine.connect)
+before = [count(each) for each in kinds]
+with holdfast.connect_sync("memory://") as hf, Session(engine) as session:
+    options = {"find": None, "book": lambda _: session.execute(query), "resend_for": 0, "transaction": session}
+    with session.begin():
+        hf.payment("p", **options)(lambda: holdfast.Paid("p"))()
+print(*(count(each) / calls for each, calls in zip(kinds, before)))
+"""
+
+
+@pytest.mark.slow
+def test_handler_adds_few_calls_to_unrelated_transactions():
+    output = subprocess.check_output([sys.executable, "-c", COUNT_CALLS], text=True)  # noqa: S603 - this Python
+    of_session, of_connection = map(float, output.split())
+    assert (of_session < 1.25, of_connection < 1.1) == (True, True), output
+
+
+# -- snapshots
+
+
+def set_level(shop, level):
+    """Configure the isolation level as a program would, before its connection opens."""
+    database = shop.database
+    database.disconnect()
+    if isinstance(database, AlchemyDatabase):
+        database.engine.dispose()
+        database.engine = sqlalchemy.create_engine(database.engine.url, isolation_level=level)
+        database.session.configure(bind=database.engine)
+        return
+    del connections[database.alias]
+    settings = connections.settings[database.alias]
+    on_postgresql = {"READ COMMITTED": 2, "REPEATABLE READ": 3, "SERIALIZABLE": 4}
+    is_mysql = settings["ENGINE"].endswith("mysql")
+    settings["OPTIONS"] = {"isolation_level": level if is_mysql else on_postgresql[level]}
+
+
+def count_warnings(caplog):
+    found = sum("READ COMMITTED" in each for each in warnings_in(caplog))
+    caplog.clear()
+    return found
+
+
+def enter_lock(hf, _):
+    with hf.lock("k"):
+        pass
+
+
+WAYS = {
+    "lock": enter_lock,
+    "locked": lambda hf, _: hf.locked("k")(lambda: None)(),
+    "acquire_lock": lambda hf, _: hf.acquire_lock("k") and hf.release_lock("k"),
+    "once": lambda hf, options: hf.once("once", **options)(lambda: None)(),
+    "payment": lambda hf, options: define_payment(hf, bool, **options)("paid"),
+    "settle": lambda hf, options: hf.settle(define_payment(hf, bool, **options), "unknown"),
+    "reconcile": lambda hf, options: hf.reconcile(
+        define_payment(hf, bool, lambda order: PAID, **options), older_than=0
+    ),
+}
+
+
+@both
+@pytest.mark.parametrize("database", [POSTGRES, *MYSQL])
+def test_each_way_to_lock_warns_once_of_a_snapshot_from_before_the_grant(shop, locks, caplog):
+    set_level(shop, "REPEATABLE READ")
+    with pytest.raises(ZeroDivisionError):
+        define_payment(shop.hf, lambda: 1 / 0)("unbooked")
+    counts = {}
+    for name, way in WAYS.items():
+        with locks.client() as hf, shop.database.begin():
+            shop.database.execute(READ)
+            way(hf, shop.database.options)
+            counts[name] = [count_warnings(caplog)]
+            enter_lock(hf, None)
+            counts[name].append(count_warnings(caplog))
+    assert counts == {name: [1, 0] for name in WAYS}
+
+
+@both
+@pytest.mark.parametrize("database", [POSTGRES, MYSQL[0]])
+def test_no_warning_without_a_snapshot_from_before_the_grant(shop, caplog):
+    set_level(shop, "REPEATABLE READ")
+    hf, database = shop.hf, shop.database
+
+    def read(order=None):
+        database.execute(READ)
+
+    collect = define_payment(hf, read, read, **database.options)
+    for end in (lambda block: block, rolled_back):
+        with end(database.begin()), database.savepoint(), hf.lock("k", reentrant=True):
+            read()
+            with hf.lock("k", reentrant=True):
+                shop.in_other_thread(hf.locked("other")(lambda: None)).result(50)
+        enter_lock(hf, None)
+    with database.begin():
+        collect("o")  # `book` runs after the read of `find`
+    with database.begin():
+        read()
+        assert collect("o") == PAID  # a stored result
+    with database.begin():
+        database.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        read()
+        enter_lock(hf, None)
+    assert count_warnings(caplog) == 0
+    with database.begin():
+        read()
+        enter_lock(hf, None)
+    assert count_warnings(caplog) == 1
+
+
+@pytest.mark.parametrize("database", [POSTGRES, MYSQL[0]])
+@both
+def test_warning_depends_on_the_level_and_the_statements(shop, database, locks, caplog):
+    is_postgresql = int(database == "postgres")
+    cases = {
+        ("READ COMMITTED", READ): 0,
+        ("READ COMMITTED", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", READ): 1,
+        ("SERIALIZABLE", READ): is_postgresql,
+        ("REPEATABLE READ", f"{READ} FOR UPDATE", "SELECT 1", "DELETE FROM orders"): is_postgresql,
+    }
+    if isinstance(shop.database, AlchemyDatabase):
+        cases["AUTOCOMMIT", READ] = 0
+    counts = {}
+    for case in cases:
+        set_level(shop, case[0])
+        with locks.client() as hf, shop.database.begin():
+            for each in case[1:]:
+                shop.database.execute(each)
+            enter_lock(hf, None)
+        counts[case] = count_warnings(caplog)
+    assert counts == cases
+
+
+@only_alchemy
+@pytest.mark.parametrize("database", MYSQL[:1])
+@pytest.mark.parametrize(
+    "way", ["connection", "session of another thread", "level set by a listener"]
+)
+def test_default_level_of_mysql_warns_unless_the_connection_has_another(shop, way, caplog):
+    engine = shop.database.engine
+    if way == "level set by a listener":
+        statement = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
+        sqlalchemy.event.listen(engine, "connect", lambda it, _: it.query(statement))
+        engine.dispose()
+    collect = shop.hf.once(KEY, transaction="session")(lambda order, session: order)
+    with (
+        engine.connect() if way == "connection" else nullcontext() as connection,
+        orm.Session(engine) as session,
+    ):
+        if connection:
+            connection.execute(text(READ))
+        else:
+            shop.in_other_thread(lambda: session.execute(text(READ))).result(50)
+        collect("o", session)
+    assert count_warnings(caplog) == (way != "level set by a listener")
+
+
+async def test_async_lock_warns_only_the_task_that_has_the_snapshot(locks, postgres_url, caplog):
+    engine = create_async_engine(postgres_url, isolation_level="REPEATABLE READ")
+    async with holdfast.connect(locks.address) as hf, AsyncSession(engine) as session:
+
+        async def take_lock():
+            async with hf.lock("k"):
+                return count_warnings(caplog)
+
+        await session.execute(text("SELECT 1"))
+        assert (await asyncio.create_task(take_lock()), await take_lock()) == (0, 1)
+    await engine.dispose()
