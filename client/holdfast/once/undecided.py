@@ -29,13 +29,14 @@ LINKED_ERRORS_MAX: Final = 1000
 _CLASS_NAME: Final = re.compile(
     r"Time[dD]?[oO]ut|TimeLimit|DeadlineExceeded|Disconnect|BrokenPipe|BadGateway|Serv(?:ice|er)Unavailable|InternalServer"
     r"|Connect(?:ion|or)?(?:Error|Exception|Fail|Closed|Reset|Refused|Aborted|Lost)|Incomplete(?:Read|Response)"
-    r"|(?:Network|Protocol|Proxy|Socket|Server|SSL|TLS|Communication)(?:Error|Exception)"
+    r"|(?:Network|Protocol|Proxy|Socket|Server|SSL|TLS|Communication)(?:Error|Exception)|MalformedResponse"
 )
 _LIBRARY_CLASS: Final = re.compile(
     r"stripe\.APIError|socket\.(?:gaierror|herror)|http\.(?:BadStatusLine|LineTooLong)|urllib\.ContentTooShortError"
     r"|requests\.(?:ChunkedEncoding|ContentDecoding|JSONDecode|Retry)Error|urllib3\.(?:MaxRetry|Decode)Error"
     r"|httpx\d*\.DecodingError|aiohttp\.ClientPayloadError|botocore\.HTTPClientError|braintree\.UnexpectedError"
     r"|concurrent\.BrokenExecutor|anyio\.(?:BrokenResourceError|EndOfStream)"
+    r"|gocardless_pro\.GoCardlessInternalError|mollie\.(?:ResponseHandling|NoResponse)Error|razorpay\.GatewayError"
 )
 """Matches the package and class of errors with an unknown outcome whose class names mean something else in other libraries."""
 _UNSENT_CLASS: Final = re.compile(
@@ -43,11 +44,16 @@ _UNSENT_CLASS: Final = re.compile(
     r"|(?:http(?:x|core)\d*|requests|urllib3|botocore)\.(?:ConnectError|NewConnectionError|(?:Connect|Pool)Timeout(?:Error)?)"
 )
 """Matches the package and class of errors that are raised before a request is sent."""
+_RESPONSE_CLASS: Final = re.compile(r"square\.ApiError|mollie\.ClientError")
+"""Matches errors that have a 2xx status only if the response was unreadable. Other SDKs may report a decline with such a status."""
+_STATUS_IN_CODE_CLASS: Final = re.compile(r"gocardless_pro\.ApiError|.*\.\w*http\w*", re.IGNORECASE)
+"""Matches errors whose `code` is an HTTP status. Elsewhere it is the provider's own number: 530 may mean "do not honour"."""
 
 _NETWORK_ERRNOS: Final = (
     *(errno.ENETDOWN, errno.ENETUNREACH, errno.ENETRESET),
     *(errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENOTCONN),
 )
+_RPC_CLASS: Final = re.compile(r".*\.\w*rpc\w*", re.IGNORECASE)
 _RPC_CODES: Final = (
     *("CANCELLED", "UNKNOWN", "DEADLINE_EXCEEDED"),
     *("INTERNAL", "UNAVAILABLE", "DATA_LOSS"),
@@ -64,20 +70,21 @@ def is_undecided_class(kind: type[BaseException]) -> bool:
         return True
     if (status := _find_status(kind)) is not None and status >= HTTPStatus.BAD_REQUEST:
         return _is_undecided_status(status)
-    return any(
-        _CLASS_NAME.search(each.__name__) or _LIBRARY_CLASS.fullmatch(_name_with_package(each))
-        for each in kind.__mro__
-    )
+    is_named_so = any(_CLASS_NAME.search(each.__name__) for each in kind.__mro__)
+    return is_named_so or _has_base(kind, _LIBRARY_CLASS)
 
 
 def is_unsafe_to_list(kind: type[BaseException], option: str) -> bool:
     """Return whether `final` or `no_effect` would misjudge an exception class. A failure to connect does prove no effect."""
-    is_unsent = any(_UNSENT_CLASS.fullmatch(_name_with_package(each)) for each in kind.__mro__)
+    is_unsent = _has_base(kind, _UNSENT_CLASS)
     return is_undecided_class(kind) and not (is_unsent and option == "no_effect")
 
 
-def _name_with_package(kind: type) -> str:
-    return f"{str(kind.__module__).partition('.')[0]}.{kind.__name__}"
+def _has_base(error: BaseException | type[BaseException], pattern: re.Pattern[str]) -> bool:
+    """Return whether `pattern` matches "package.Class" for the class of `error` or one of its bases."""
+    kind = error if isinstance(error, type) else type(error)
+    names = (f"{str(each.__module__).partition('.')[0]}.{each.__name__}" for each in kind.__mro__)
+    return any(map(pattern.fullmatch, names))
 
 
 def find_undecided_error(
@@ -144,6 +151,8 @@ def _is_undecided(error: BaseException) -> bool:
         return isinstance(error, UNDECIDED_CLASSES)
     if (status := _find_status(error)) is not None and status >= HTTPStatus.BAD_REQUEST:
         return _is_undecided_status(status)
+    if status is not None and _has_base(error, _RESPONSE_CLASS):
+        return True
     if isinstance(error, OSError) and error.errno in _NETWORK_ERRNOS:
         return True
     return is_undecided_class(type(error)) or _find_rpc_code(error) in _RPC_CODES
@@ -160,10 +169,9 @@ def _find_status(error: BaseException | type[BaseException]) -> int | None:
         for name in (*_STATUS_ATTRIBUTES, "HTTPStatusCode"):
             if (status := _parse_status(_read(holder, name))) is not None:
                 return status
-    # Elsewhere, `code` is the provider's own number: 530 may mean "do not honour".
     if isinstance(code := inspect.getattr_static(error, "code", None), HTTPStatus):
         return code
-    return _parse_status(_read(error, "code")) if _has_in_class_name(error, "http") else None
+    return _parse_status(_read(error, "code")) if _has_base(error, _STATUS_IN_CODE_CLASS) else None
 
 
 def _parse_status(value: object) -> int | None:
@@ -175,15 +183,10 @@ def _parse_status(value: object) -> int | None:
 def _find_rpc_code(error: BaseException) -> object:
     """Return the gRPC status name of `error`, such as "UNAVAILABLE", or None if it is not a gRPC error."""
     has_method = inspect.isroutine(inspect.getattr_static(error, "code", None))
-    if not (has_method or _has_in_class_name(error, "rpc")):
+    if not (has_method or _has_base(error, _RPC_CLASS)):
         return None
     code = _read(error, "code", may_call=True)
     return _read(_read(error, "status") if code is None else code, "name")
-
-
-def _has_in_class_name(error: BaseException | type[BaseException], word: str) -> bool:
-    kind = error if isinstance(error, type) else type(error)
-    return any(word in each.__name__.casefold() for each in kind.__mro__)
 
 
 def _read(holder: object, name: str, *, may_call: bool = False) -> object:

@@ -9,17 +9,22 @@ import { HoldfastError, LockLost, UnknownOutcome, Unreachable } from "./errors.j
 const LINKED_ERRORS_MAX = 1000;
 
 const NAME =
-  /Timed?[oO]ut|DeadlineExceeded|Disconnect|BadGateway|Serv(ice|er)Unavailable|InternalServer|Connect(ion)?(Error|Exception|Fail|Closed|Reset|Refused|Aborted|Lost)|(Abort|Fetch|Network|Protocol|Proxy|Socket|Server|SSL|TLS|Communication)(Error|Exception)|^StripeAPIError$/;
+  /Timed?[oO]ut|DeadlineExceeded|Disconnect|BadGateway|Serv(ice|er)Unavailable|InternalServer|Connect(ion)?(Error|Exception|Fail|Closed|Reset|Refused|Aborted|Lost)|(Abort|Fetch|Network|Protocol|Proxy|Socket|Server|SSL|TLS|Communication)(Error|Exception)|MalformedResponse|^(StripeAPI|GoCardlessInternal)Error$/;
+/** The names of the errors of Square, Checkout.com and Braintree that have no HTTP status if no usable response has arrived. */
+const NAME_WITHOUT_STATUS = /^(SquareError|API Error|(server|serviceUnavailable|unexpected)Error)$/;
 /** The codes of Node.js, undici and axios. */
 const CODE =
-  /^(E(CONN[A-Z]+|(SOCKET)?TIMEDOUT|PIPE|PROTO|NOTFOUND|NOTCONN|AI_AGAIN|(NET|HOST)(DOWN|UNREACH|RESET))|ABORT_ERR|UND_ERR_\w+|HPE_\w+|ERR_(NETWORK|CANCELED|STREAM_PREMATURE_CLOSE|(SOCKET|SSL|TLS|HTTP2)_\w+))$/;
+  /^(E(CONN[A-Z]+|(SOCKET)?TIMEDOUT|PIPE|PROTO|NOTFOUND|NOTCONN|AI_AGAIN|(NET|HOST)(DOWN|UNREACH|RESET))|ABORT_ERR|UND_ERR_\w+|HPE_\w+|ERR_(NETWORK|BAD_RESPONSE|CANCELED|STREAM_PREMATURE_CLOSE|(SOCKET|SSL|TLS|HTTP2)_\w+))$/;
 const FETCH_FAILURE = /^(fetch failed|terminated|Failed to fetch)$/;
 /** CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE and DATA_LOSS of gRPC. */
 const RPC_CODES: unknown[] = [1, 2, 4, 13, 14, 15];
+/** The messages of a lost or unreadable response in the SDKs of Mollie, PayPal and Razorpay, whose errors have no other sign of it. */
+const BROKEN_RESPONSE =
+  /socket hang up|request to \S+ failed|Invalid response body|Received (unexpected response|an error without)|Could not parse body as JSON|undefined \(reading '(status|error)'\)/;
 /** The messages, codes and names that Node.js and common SDKs give to a lost response. No provider declines with them. */
 const LOST_RESPONSE =
-  /\bE(CONN[A-Z]+|TIMEDOUT|PIPE)\b|UND_ERR_|fetch failed|socket hang up|(Abort|Connection|StripeAPI|Timeout)Error|connection to Stripe|aborted due to timeout|timeout of \d+ms|status code 5\d\d/;
-const STATUSES = ["statusCode", "status", "httpStatus", "httpStatusCode"];
+  /\bE(CONN[A-Z]+|TIMEDOUT|PIPE)\b|UND_ERR_|fetch failed|(Abort|Connection|StripeAPI|Timeout)Error|connection to Stripe|aborted due to timeout|timeout of \d+ms|status code 5\d\d|(Status code|HTTP Exception|HTTP response): (408|50\d)|(Invalid|Malformed) JSON received|Unexpected (request|response) error|stream has been aborted|aborted pending request|(^|: )((API|Server|Service Unavailable) Error|Bad gateway|Request timed out|terminated)$/;
+const STATUSES = ["statusCode", "status", "httpStatus", "httpStatusCode", "http_code"];
 const LINKS = ["cause", "errors", "error", "suppressed", "originalError", "detail"];
 
 /** Return whether a class, or one of its bases, is named for a timeout, a connection error or a server fault. */
@@ -44,7 +49,7 @@ export function isUndecided(error: unknown, listed: ErrorClass): boolean {
 
 /** Return whether a text comes from an undecided error, as the reason of a decline does if a `catch` was too broad. */
 export function describesLostResponse(text: string): boolean {
-  return LOST_RESPONSE.test(text);
+  return LOST_RESPONSE.test(text) || BROKEN_RESPONSE.test(text);
 }
 
 function isUndecidedItself(error: unknown): boolean {
@@ -58,6 +63,8 @@ function isUndecidedItself(error: unknown): boolean {
   return (
     isUndecidedClass(read(error, "constructor")) ||
     ["name", "type"].some((name) => NAME.test(readText(error, name))) ||
+    NAME_WITHOUT_STATUS.test(readText(error, "name")) ||
+    BROKEN_RESPONSE.test(readText(error, "message")) ||
     CODE.test(readText(error, "code")) ||
     (readText(error, "name") === "TypeError" && FETCH_FAILURE.test(readText(error, "message"))) ||
     (RPC_CODES.includes(read(error, "code")) &&

@@ -74,6 +74,16 @@ for (const option of ["final", "noEffect"]) {
       { code: "ETIMEDOUT" },
       { type: "StripeAPIError" },
       { code: 14, details: "", metadata: {} },
+      { name: "MalformedResponseError", statusCode: 200 }, // GoCardless
+      { name: "API Error", http_code: 500 }, // Checkout.com
+      { name: "API Error", body: "terminated" },
+      { name: "SquareError", cause: "timeout" },
+      ...["serverError", "serviceUnavailableError", "unexpectedError"].map((name) => ({ name })), // Braintree
+      { message: "Received unexpected response from the server" }, // Mollie
+      { message: "request to https://127.0.0.1/payments failed, reason: read ECONNRESET" },
+      { code: "ERR_BAD_RESPONSE", status: 200 }, // PayPal
+      { cause: new Error("Could not parse body as JSON.") },
+      { cause: new TypeError("Cannot read properties of undefined (reading 'status')") }, // Razorpay
     ];
     for (const error of [new SdkConnectionError(), ...fields.map(sdkError)]) {
       const { call, steps } = script([error, "paid"], { [option]: [SdkError] });
@@ -86,7 +96,13 @@ for (const option of ["final", "noEffect"]) {
 test("a decline stays final, and a rate limit has no effect, through a base class", async () => {
   const cyclic = sdkError({ code: 530 });
   cyclic.cause = cyclic;
-  for (const error of [sdkError({ statusCode: 402 }), cyclic]) {
+  const refusals = [
+    { statusCode: 402 },
+    { name: "SquareError", statusCode: 402 },
+    { name: "API Error", http_code: 400 },
+    { message: "declined with status code 530" },
+  ];
+  for (const error of [...refusals.map(sdkError), cyclic]) {
     const { call, steps } = script([error], { final: [SdkError] });
     await assert.rejects(call(ARGS), SdkError);
     await assert.rejects(call(ARGS), SdkError);

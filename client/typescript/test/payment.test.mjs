@@ -158,7 +158,16 @@ test("a lost response that the handler takes for a decline is not booked as one"
 });
 
 test("a decline whose reason is a lost response is unknown, even without find", async () => {
-  for (const reason of ["fetch failed", "Error: read ECONNRESET", "StripeConnectionError"]) {
+  const reasons = [
+    "fetch failed",
+    "Error: read ECONNRESET",
+    "StripeConnectionError",
+    "Status code: 502",
+    "HTTP Exception: 500.",
+    "Malformed JSON received",
+    "Error: Request timed out",
+  ];
+  for (const reason of reasons) {
     const { call, state } = script([{ status: "declined", reason }], {
       find: null,
       resendForMs: 0,
@@ -166,8 +175,10 @@ test("a decline whose reason is a lost response is unknown, even without find", 
     await assert.rejects(call(), { name: "UnknownOutcome" });
     assert.equal(await state(), "in_doubt");
   }
-  const refusal = { status: "declined", reason: "issuer_timeout" };
-  assert.deepEqual(await script([null, refusal, null]).call(), refusal);
+  for (const reason of ["issuer_timeout", "Status code: 530", "The card was terminated"]) {
+    const refusal = { status: "declined", reason };
+    assert.deepEqual(await script([null, refusal, null]).call(), refusal);
+  }
 });
 
 test("a handler that ignores its idempotency key, and a find that misses a charge, warn", async (t) => {

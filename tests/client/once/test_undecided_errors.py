@@ -53,6 +53,17 @@ class Hostile(SdkError):
         raise RuntimeError("the response has not been set")
 
 
+def look_alike(path, base=SdkError):
+    """Return a class with the module and name of an SDK's error, so that the SDK need not be installed."""
+    module, _, name = path.rpartition(".")
+    return type(name, (base,), {"__module__": module})
+
+
+GoCardlessError = look_alike("gocardless_pro.errors.ApiError")
+SquareError = look_alike("square.core.api_error.ApiError")
+MollieError = look_alike("mollie.models.clienterror.ClientError")
+
+
 def requests_error(status):
     response = requests.Response()
     response.status_code = status
@@ -110,6 +121,8 @@ WITH_STATUS = [
     (SdkError, lambda status: SdkError(response={"ResponseMetadata": {"HTTPStatusCode": status}})),
     (SdkError, lambda status: SdkError(status_code=str(status))),
     (SdkError, lambda status: SdkError(code=HTTPStatus(status))),
+    (GoCardlessError, lambda status: GoCardlessError(code=status)),
+    (SquareError, lambda status: SquareError(status_code=status)),
 ]
 
 
@@ -137,6 +150,13 @@ UNDECIDED = [
     (urllib.error.URLError, urllib.error.URLError(socket.gaierror())),
     (EOFError, asyncio.IncompleteReadError(b"", 1)),
     (SdkError, GatewayTimeoutError()),
+    (SdkError, look_alike("gocardless_pro.errors.GoCardlessInternalError", GoCardlessError)()),
+    (SdkError, look_alike("gocardless_pro.errors.MalformedResponseError")(status_code=200)),
+    (SdkError, look_alike("mollie.api.error.ResponseHandlingError")()),
+    (SdkError, look_alike("mollie.models.no_response_error.NoResponseError")()),
+    (SdkError, look_alike("mollie.models.apierror.APIError", MollieError)(status_code=200)),
+    (SdkError, look_alike("razorpay.errors.GatewayError")()),
+    (SquareError, SquareError(status_code=200)),
     (SdkError, RpcError(RpcCode.DEADLINE_EXCEEDED)),
     (SdkError, SdkError(original=ssl.SSLEOFError())),
     (SdkError, SdkError(OSError(errno.EHOSTUNREACH, "no route"))),
@@ -165,6 +185,12 @@ def test_refusal_counts_through_a_base_class_without_a_warning(judge, caplog):
     for error in (Declined(code=530), RpcError(RpcCode.FAILED_PRECONDITION), Hostile(), cyclic):
         assert judge(error, final=SdkError) == "final", repr(error)
     assert caplog.messages == []
+
+
+def test_error_of_another_sdk_with_the_same_name_stays_final(judge):
+    for name in ("ApiError", "GatewayError"):
+        for fields in ({"code": 530}, {"status_code": 200}):
+            assert judge(look_alike(f"acquirer.{name}")(**fields), final=SdkError) == "final"
 
 
 def after_timeout(error, *, is_detached=False):
