@@ -3,7 +3,7 @@
 import sys
 from collections import Counter
 
-from handlers import api, hf, ledger, read_orders
+from handlers import api, hf, is_withdrawn, ledger, read_orders
 
 
 def compare() -> bool:
@@ -17,6 +17,8 @@ def compare() -> bool:
         paid[refund.id] = 0 if refund.status in ("failed", "canceled") else -refund.amount
         for order in read_orders(refund):
             refund_ids[f"{order.payment}/{order.refund_id}"] = refund.id
+    for dispute in api.disputes.list({"limit": 100}).auto_paging_iter():
+        paid[dispute.id] = -dispute.amount if is_withdrawn(dispute) else 0
     page = ledger.bookings()
     while page:
         for each in page:

@@ -1,4 +1,4 @@
-"""Charge, capture and refund on Stripe. Every request carries its order as metadata, for lookups and webhooks."""
+"""Charge, capture, refund and book disputes on Stripe. Every request carries its order as metadata, for lookups and webhooks."""
 
 from collections.abc import Callable
 from datetime import timedelta
@@ -6,7 +6,7 @@ from functools import partial
 from os import getenv
 
 import stripe
-from orders import Capture, Charge, Order, Refund, decode_order
+from orders import Capture, Charge, Dispute, Order, Refund, decode_order
 
 from holdfast import Declined, Outcome, Paid, Processing, Reversed, connect_sync, current_grant
 from holdfast_ledger import Ledger, Payment, RefundRefused
@@ -24,7 +24,14 @@ METADATA = {Charge: "charge_order", Capture: "capture_order", Refund: "refund_or
 REFUSALS = ("amount_too_large", "charge_disputed", "payment_intent_unexpected_state")
 
 
+class OtherAmount(Exception):
+    """Stripe has the order's transfer with another amount or currency."""
+
+
 def read_orders(found: stripe.StripeObject) -> list[Order]:
+    if isinstance(found, stripe.Dispute) and found.payment_intent:
+        orders = read_orders(api.payment_intents.retrieve(found.payment_intent))
+        return [Dispute(it.payment, it.customer, found.amount, found.id) for it in orders[:1]]
     metadata = found.to_dict().get("metadata") or {}
     return [decode_order(metadata[name]) for name in METADATA.values() if name in metadata]
 
@@ -44,6 +51,8 @@ def send(request: Callable, order: Order, **params: object) -> Outcome:
     try:
         return read_outcome(request(params, {"idempotency_key": current_grant().idempotency_key}))
     except stripe.StripeError as error:
+        if isinstance(error, stripe.CardError) and error.error.payment_intent:
+            return read_outcome(error.error.payment_intent)  # as `find` will read it
         if isinstance(error, stripe.CardError) or error.code in REFUSALS:
             return Declined(error.code or "card_error")
         raise  # unknown; even a 400 may only mean that the API key is wrong
@@ -57,12 +66,36 @@ def find_intent(order: Order) -> stripe.PaymentIntent | None:
     return None
 
 
+def require_amount(order: Order, found: stripe.StripeObject, amount: int) -> None:
+    if (amount, found.currency) != (order.amount, "eur"):
+        raise OtherAmount(f"{found.id} is for {amount} {found.currency}, not {order.amount} eur")
+
+
 def find(order: Order) -> Outcome | None:
     found = [intent] if (intent := find_intent(order)) else []
     if intent and isinstance(order, Refund):
         found = api.refunds.list({"payment_intent": intent.id}).auto_paging_iter()
-    own = (each for each in found if isinstance(order, Charge) or order in read_orders(each))
-    return next(map(read_outcome, own), None)
+    is_capture = isinstance(order, Capture)
+    for each in found:
+        if not any(it.transfer == order.transfer for it in read_orders(each)):
+            continue
+        if is_capture and each.status in ("requires_capture", "canceled"):
+            return None  # only the authorization has been made
+        require_amount(order, each, each.amount_received if is_capture else each.amount)
+        return read_outcome(each)
+    return None
+
+
+def is_withdrawn(found: stripe.Dispute) -> bool:
+    return sum(each.amount for each in found.balance_transactions) < 0
+
+
+def find_dispute(order: Dispute) -> Outcome | None:
+    found = api.disputes.retrieve(order.refund_id)
+    require_amount(order, found, found.amount)
+    if not found.balance_transactions:
+        return None  # an inquiry, which has withdrawn nothing
+    return Paid(found.id) if is_withdrawn(found) else Reversed("won")
 
 
 def post(entry: Callable, order: Order, **ids: str) -> Payment:
@@ -122,4 +155,14 @@ def refund(order: Refund) -> Outcome:
     return send(api.refunds.create, order, payment_intent=intent_id, amount=order.amount)
 
 
-HANDLERS = {Charge: charge, Capture: capture, Refund: refund}
+@hf.payment(
+    "payments/{order.payment}/disputes/{order.refund_id}",
+    find=find_dispute,
+    book=book_refund,
+    resend_for=0,
+)
+def dispute(order: Dispute) -> Outcome:
+    raise TypeError(f"only the bank starts a dispute; pass {order} to hf.settle")
+
+
+HANDLERS = {Charge: charge, Capture: capture, Refund: refund, Dispute: dispute}

@@ -50,15 +50,24 @@ class Account:
         self.mutex = threading.Lock()
         self.intents: dict[str, Json] = {}
         self.refunds: dict[str, Json] = {}
+        self.disputes: dict[str, Json] = {}
         self.replies: dict[str, tuple[object, str]] = {}
         self.events: list[bytes] = []
         self.faults: deque[str] = deque()
 
     def read(self, path: str, query: Json) -> Response:
-        """Return one page of a list, newest first."""
-        table = {"/v1/payment_intents": self.intents, "/v1/refunds": self.refunds}.get(path)
-        if table is None:
-            return error(404, "resource_missing", f"Unrecognized request URL (GET: {path}).")
+        """Return one object, or one page of a list, newest first."""
+        tables = {
+            "payment_intents": self.intents,
+            "refunds": self.refunds,
+            "disputes": self.disputes,
+        }
+        kind, _, name = path.removeprefix("/v1/").partition("/")
+        table = tables.get(kind)
+        if table is None or (name and name not in table):
+            return error(404, "resource_missing", f"No such resource (GET: {path}).")
+        if name:
+            return 200, table[name]
         rows = list(reversed(table.values()))
         if after := query.pop("starting_after", None):
             rows = rows[rows.index(table[after]) + 1 :]
@@ -143,6 +152,7 @@ class Account:
             "object": "refund",
             "payment_intent": intent["id"],
             "amount": int(form["amount"]),
+            "currency": intent["currency"],
             "metadata": read_metadata(form),
         }
         self.refunds[refund["id"]] = refund
@@ -167,6 +177,15 @@ class Account:
                 self._update(refund, "updated", status="succeeded")
             elif refund["status"] == "succeeded" and method == "pm_card_refundFail":
                 self._update(refund, "failed", status="failed")
+
+    def move_disputed_funds(self, intent: Json) -> None:
+        """Withdraw a payment's money for a dispute. A second call returns it, as when the shop wins."""
+        name, amount = intent["id"].replace("pi_", "dp_"), intent["amount_received"]
+        new = {"id": name, "object": "dispute", "payment_intent": intent["id"], "amount": amount}
+        dispute = self.disputes.setdefault(name, new | {"currency": intent["currency"]})
+        moves = dispute.setdefault("balance_transactions", [])
+        moves.append({"amount": amount if moves else -amount})
+        self._update(dispute, "funds_withdrawn" if len(moves) == 1 else "funds_reinstated")
 
     def _fail(self, intent: Json, reason: Json) -> None:
         intent |= {"payment_method": None, "last_payment_error": reason}

@@ -15,6 +15,11 @@ class Order(msgspec.Struct, tag_field="action", tag=str.lower, forbid_unknown_fi
     customer: Id
     amount: Cents
 
+    @property
+    def transfer(self) -> tuple[type, str | None]:
+        """What tells this order from the other orders of its payment."""
+        return type(self), getattr(self, "capture_id", None) or getattr(self, "refund_id", None)
+
     def to_json(self) -> str:
         """Return the order as a message."""
         return msgspec.json.encode(self).decode()
@@ -37,6 +42,10 @@ class Refund(Order):
     """Pay back all or part of a payment."""
 
     refund_id: Id
+
+
+class Dispute(Refund):
+    """Money that the customer's bank takes back. It is no message: the webhook builds it, with Stripe's id as `refund_id`."""
 
 
 decode_order = msgspec.json.Decoder(Charge | Capture | Refund).decode

@@ -4,7 +4,7 @@ import os
 import sys
 
 import msgspec
-from handlers import HANDLERS, hf, ledger
+from handlers import HANDLERS, OtherAmount, hf, ledger
 from orders import decode_order
 
 import holdfast
@@ -14,6 +14,7 @@ NEEDS_A_PERSON = (
     msgspec.DecodeError,
     UnicodeDecodeError,
     holdfast.PayloadMismatch,
+    OtherAmount,
     CaptureRefused,
     Duplicate,
     RefundRefused,

@@ -331,6 +331,23 @@ def test_intent_that_a_server_error_left_unconfirmed_is_pending_until_it_succeed
     assert shop.books_agree()
 
 
+def test_transfer_with_another_amount_or_currency_needs_a_person(shop, account):
+    orders = charge(manual=True), capture(70), refund(20)
+    assert shop.deliver(*orders) == ["done"] * 3
+    forget_records(shop)
+    assert shop.deliver(charge(101, manual=True), capture(71), refund(21)) == ["review"] * 3
+    for each in (account.intents["pi_1"], account.refunds["re_1"]):
+        each["currency"] = "usd"
+    assert shop.deliver(*orders) == ["review"] * 3
+    assert transfers(account) == [70, -20]
+
+
+def test_capture_that_has_left_only_its_metadata_is_sent(shop, account):
+    shop.deliver(charge(manual=True))
+    account.intents["pi_1"]["metadata"]["capture_order"] = capture(70)
+    assert (shop.deliver(capture(70)), transfers(account)) == (["done"], [70])
+
+
 def test_duplicates_move_no_money_after_the_records_are_lost(shop, account):
     orders = [charge(), refund(40), charge(manual=True, payment="q"), capture(70, payment="q")]
     shop.deliver(*orders)
@@ -423,6 +440,43 @@ def test_declined_charge_that_succeeds_after_authentication_is_booked(shop, acco
     assert shop.notify(*account.events[::step] * 2) == {200}
     assert (shop.deliver(message), transfers(account)) == (["done"], [100])
     assert shop.books_agree()
+
+
+def test_declined_charge_is_pending_only_while_the_customer_authenticates(shop, account):
+    message = charge(method="pm_card_authenticationRequired")
+    shop.deliver(message)
+    for status, state, answer in [
+        ("requires_payment_method", "declined", "declined"),
+        ("requires_action", "pending", "pending"),
+        ("requires_payment_method", "declined", "declined"),
+    ]:
+        account.intents["pi_1"]["status"] = status
+        assert shop.notify(*account.events) == {200}
+        assert (shop.states(), shop.deliver(message)) == ([state], [answer])
+    assert transfers(account) == [0]
+
+
+def test_card_error_whose_intent_still_waits_for_the_customer_is_pending(
+    shop, account, monkeypatch
+):
+    monkeypatch.setattr(account, "_fail", lambda intent, _: intent.update(status="requires_action"))
+    assert shop.deliver(charge(method="pm_card_authenticationRequired")) == ["pending"]
+
+
+@pytest.mark.parametrize("is_withdrawal_reported", [True, False])
+def test_dispute_is_booked_under_its_own_key_and_reversed_when_it_is_won(
+    shop, account, is_withdrawal_reported
+):
+    shop.deliver(charge())
+    account.move_disputed_funds(account.intents["pi_1"])
+    assert not shop.books_agree()
+    if is_withdrawal_reported:
+        assert shop.notify(*account.events * 2) == {200}
+        assert (shop.ledger.net_amount("p"), shop.books_agree()) == (0, True)
+    account.move_disputed_funds(account.intents["pi_1"])
+    assert shop.notify(*account.events[::-1]) == {200}
+    assert (shop.ledger.net_amount("p"), shop.books_agree()) == (100, True)
+    assert (shop.deliver(charge()), sorted(shop.states())) == (["done"], ["declined", "done"])
 
 
 @pytest.mark.parametrize("is_booking_repeated", [False, True])
