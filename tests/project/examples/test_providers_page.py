@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import socket
 import threading
 from contextlib import ExitStack, closing
@@ -233,6 +234,10 @@ def test_paypal_webhooks_in_any_order_settle_a_pending_capture(paypal, status, o
 
 @pytest.mark.parametrize("status", ["COMPLETED", "PENDING", "INSTRUMENT_DECLINED"])
 def test_paypal_handler_passes_the_checker(paypal, status):
+    from paypalserversdk.exceptions.error_exception import ErrorException
+
+    server_error = ErrorException("failed", SimpleNamespace(status_code=500, text="{}"))
+
     def reset():
         paypal.reset()
         paypal.account.capture_status = status
@@ -248,6 +253,7 @@ def test_paypal_handler_passes_the_checker(paypal, status):
         reset=reset,
         later=[lambda: paypal.account.decide("COMPLETED")] if status == "PENDING" else [],
         pays=status != "INSTRUMENT_DECLINED",
+        errors=[requests.ReadTimeout(), server_error],
     )
 
 
@@ -343,9 +349,7 @@ def test_adyen_handler_passes_the_checker(adyen, result):
             adyen.account.report("AUTHORISATION")
         adyen.account.replies.clear()
         for each in adyen.account.events:
-            adyen.page.db.execute(
-                "INSERT INTO events VALUES ('p-1', ?)", [adyen.page.json.dumps(each)]
-            )
+            adyen.page.db.execute("INSERT INTO events VALUES ('p-1', ?)", [json.dumps(each)])
 
     adyen.check(
         adyen.page.collect,
