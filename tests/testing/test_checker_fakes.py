@@ -80,7 +80,7 @@ def test_failure_lists_the_shortest_story_and_restores_every_patch(hf: holdfast.
     with pytest.raises(UnsafeHandler) as raised:
         shop.check(handler)
     assert str(raised.value).splitlines() == [
-        "PaymentShop.collect books twice: charges() is [1999], and bookings() is [1999, 1999].",
+        "PaymentShop.collect books twice: charges() is [1999], and bookings() is [1999, 1999]. Make the booking idempotent.",
         "  1. The handler is called.",
         "  2. find returns None.",
         "  3. provider.charge in the body moves money.",

@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
+import operator
+import sys
+import uuid
+import warnings
+from contextlib import nullcontext
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, ClassVar
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
+import msgspec
+import pydantic
 import pytest
 
 import holdfast
@@ -16,7 +24,18 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.slow
 
+OTHER_ORDER = "another order"
 PAID = ("COMPLETED", "Authorised", "paid", "confirmed")
+
+
+@dataclass(frozen=True)
+class Checkout:
+    id: int
+    token: str
+    customer: str
+
+
+Order = Checkout | str | int
 
 
 @dataclass
@@ -48,6 +67,7 @@ class Shop:
     """A right handler for a provider that lists a customer's payments."""
 
     statuses: tuple[str, ...] = ("paid",)
+    needs_faults = False
     template = "payments/{order}/collect"
     arguments: tuple[Any, ...] = ("o-1", "cus_1", 1999)
     outcomes: ClassVar[dict[str, Any]] = {
@@ -81,7 +101,7 @@ class Shop:
     def look(self, order: Any, customer: str, amount: int) -> list[dict[str, Any]]:
         return [each for each in self.api.select(customer=customer) if each["order"] == order]
 
-    def collect(self, order: Any, customer: str, amount: int) -> Any:
+    def collect(self, order: Order, customer: str, amount: int) -> Any:
         return self.read(self.send(order, customer, amount))
 
     def find(self, order: Any, customer: str, amount: int) -> Any:
@@ -101,7 +121,7 @@ class Shop:
             self.collect
         )
 
-    def check(self, hf: holdfast.Client) -> None:
+    def check(self, hf: holdfast.Client, **keywords: Any) -> None:
         check_handler(
             self.decorate(hf),
             lambda handler: handler(*self.arguments),
@@ -113,6 +133,7 @@ class Shop:
             bookings=self.list_bookings,
             later=[self.later] * (len(self.statuses) - 1),
             pays=any(each in (*PAID, "APPROVED") for each in self.statuses),
+            **keywords,
         )
 
 
@@ -138,9 +159,10 @@ def right(shop: type[Shop]) -> type[Shop]:
 
 @right
 class AdyenCard(Shop):
+    needs_faults = True
     statuses: tuple[str, ...] = ("Authorised",)
 
-    def collect(self, order: Any, customer: str, amount: int) -> Any:
+    def collect(self, order: Order, customer: str, amount: int) -> Any:
         self.rows.setdefault(order, None)
         payment = self.send(order, customer, amount)
         if not isinstance(outcome := self.read(payment), Processing):
@@ -180,14 +202,36 @@ class AdyenIgnoresEvents(AdyenRedirect):
         return UNKNOWN if order in self.rows else None
 
 
+@wrong("processing for ever.*UNKNOWN")
+class AdyenTakesSilenceForProcessing(AdyenRedirect):
+    def find(self, order: Any, customer: str, amount: int) -> Any:
+        found = super().find(order, customer, amount)
+        return Processing() if found is UNKNOWN else found
+
+
+@wrong(OTHER_ORDER)
+class AdyenFindsEventsByShopper(AdyenRedirect):
+    def find(self, order: Any, customer: str, amount: int) -> Any:
+        events = (each for each in self.rows.values() if each and each["customer"] == customer)
+        return next(map(self.read, events), UNKNOWN if order in self.rows else None)
+
+
+@right
+class AdyenOnlyAcknowledges(Shop):
+    def collect(self, order: Order, customer: str, amount: int) -> Any:
+        self.send(order, customer, amount)
+        return Processing()
+
+
 # -- PayPal: an order is created and then captured, and is found only by PayPal's id
 
 
 @right
 class PayPal(Shop):
+    needs_faults = True
     statuses = ("APPROVED",)
 
-    def collect(self, order: Any, customer: str, amount: int) -> Any:
+    def collect(self, order: Order, customer: str, amount: int) -> Any:
         self.rows.setdefault(order, None)
         self.rows[order] = self.send(order, customer, amount)["id"]
         return self.read(self.api.capture(self.rows[order]))
@@ -204,11 +248,170 @@ class PayPal(Shop):
         return None
 
 
+@wrong("processing for ever.*return None")
+class PayPalTakesApprovedForProcessing(PayPal):
+    def read_uncaptured(self, payment: dict[str, Any]) -> Any:
+        return Processing()
+
+
+@wrong("the provider has no money.*captured")
+class PayPalTakesApprovedForPaid(PayPal):
+    def read_uncaptured(self, payment: dict[str, Any]) -> Any:
+        return Paid(payment["id"])
+
+
+@wrong("disagree.*capture-tr_0.*one function")
+class PayPalReturnsTwoKindsOfId(PayPal):
+    def collect(self, order: Order, customer: str, amount: int) -> Any:
+        return Paid(f"capture-{super().collect(order, customer, amount).reference}")
+
+
+@right
+class PayPalFindsByItsOwnToken(Shop):
+    template = "payments/{order.id}/capture"
+    arguments = (Checkout(1, "5O190127TN", "cus_1"), "cus_1", 1999)
+
+    def look(self, order: Any, customer: str, amount: int) -> list[dict[str, Any]]:
+        return [each for each in self.api.select() if self.matches(each["order"], order)]
+
+    def matches(self, one: Checkout, other: Checkout) -> bool:
+        return one.token == other.token
+
+
+@wrong(OTHER_ORDER)
+class PayPalFindsByPayer(PayPalFindsByItsOwnToken):
+    def matches(self, one: Checkout, other: Checkout) -> bool:
+        return one.customer == other.customer
+
+
+# -- Mollie: a checkout page, and a list that has no filter for the shop's id
+
+
+@right
+class MollieExpires(Shop):
+    statuses: tuple[str, ...] = ("open", "expired")
+
+
+@right
+class MollieStillWaits(Shop):
+    statuses = ("open", "pending")
+
+
+@wrong("processing for ever.*'expired'.*Declined")
+class MollieMissesTheExpiry(MollieExpires):
+    outcomes: ClassVar[dict[str, Any]] = {"failed": Declined("failed")}
+
+
+@wrong("disagree.*Processing.*Declined")
+class MollieFindsOpenAsDeclined(Shop):
+    statuses = ("open", "paid")
+
+    def find(self, order: Any, customer: str, amount: int) -> Any:
+        found = super().find(order, customer, amount)
+        return Declined("unpaid") if isinstance(found, Processing) else found
+
+
+@wrong(f"{OTHER_ORDER}.*whole id")
+class MollieFindsByCustomer(Shop):
+    def look(self, order: Any, customer: str, amount: int) -> list[dict[str, Any]]:
+        return self.api.select(customer=customer)
+
+
+@wrong(OTHER_ORDER)
+class MollieFindsByAmount(Shop):
+    def look(self, order: Any, customer: str, amount: int) -> list[dict[str, Any]]:
+        return [each for each in self.api.select() if each["amount"] == amount]
+
+
+@wrong(OTHER_ORDER)
+class MollieFindsTheLatest(Shop):
+    def look(self, order: Any, customer: str, amount: int) -> list[dict[str, Any]]:
+        return self.api.select()[-1:]
+
+
+@wrong(OTHER_ORDER)
+class MollieFindsByPrefix(Shop):
+    arguments = (1, "cus_1", 1999)
+
+    def look(self, order: Any, customer: str, amount: int) -> list[dict[str, Any]]:
+        return [each for each in self.api.select() if f"Order {order}" in f"Order {each['order']}"]
+
+
+class OneOrderApi(Api):
+    def select(self, **fields: Any) -> list[dict[str, Any]]:
+        return super().select()
+
+
+@right
+class FakeIgnoresTheFilter(Shop):
+    def __init__(self) -> None:
+        super().__init__()
+        self.api = OneOrderApi(self.statuses)
+
+    def look(self, order: Any, customer: str, amount: int) -> list[dict[str, Any]]:
+        return self.api.select(order=order)
+
+
+@right
+class FakeKnowsOneOrder(Shop):
+    def send(self, order: Any, customer: str, amount: int) -> dict[str, Any]:
+        return super().send("o-1", customer, amount)
+
+
+@right
+class KeyEndsWithTheCustomer(Shop):
+    template = "payments/{order}/{customer}"
+
+    def look(self, order: Any, customer: str, amount: int) -> list[dict[str, Any]]:
+        return [each for each in self.api.select() if each["order"] == order]
+
+
+@right
+class MollieRefund(Shop):
+    template = "payments/{order.token}/refunds/{order.id}"
+    arguments = (Checkout(1, "tr_7", "cus_1"), "cus_1", 1999)
+
+
+@wrong(OTHER_ORDER)
+class MollieFindsAnyRefundOfThePayment(MollieRefund):
+    def look(self, order: Any, customer: str, amount: int) -> list[dict[str, Any]]:
+        return [each for each in self.api.select() if each["order"].token == order.token]
+
+
 # -- GoCardless: debits that bounce and are retried
 
 
 @right
+class GoCardlessRefuses(Shop):
+    statuses = ("failed",)
+
+
+@wrong("disagree.*Declined.*Processing")
+class GoCardlessFindsFailureAsProcessing(GoCardlessRefuses):
+    def find(self, order: Any, customer: str, amount: int) -> Any:
+        return Processing() if self.look(order, customer, amount) else None
+
+
+@wrong("disagree.*Declined.*Reversed")
+class GoCardlessFindsFailureAsReversal(GoCardlessRefuses):
+    def find(self, order: Any, customer: str, amount: int) -> Any:
+        return Reversed() if self.look(order, customer, amount) else None
+
+
+@wrong("the provider has no money.*Reversed")
+class GoCardlessTakesABounceForADecline(Shop):
+    statuses = ("confirmed", "failed")
+
+
+@wrong("the provider has no money.*Reversed")
+class GoCardlessMissesTheChargeback(Shop):
+    statuses = ("confirmed", "charged_back")
+    outcomes: ClassVar[dict[str, Any]] = {}
+
+
+@right
 class GoCardlessRetriesABouncedDebit(Shop):
+    needs_faults = True
     statuses = ("confirmed", "charged_back", "submitted", "confirmed")
 
 
@@ -222,13 +425,103 @@ class GoCardlessReportsFailureAsReversal(Shop):
     statuses = ("submitted", "charged_back", "confirmed")
 
 
+def shorten_search(monkeypatch: pytest.MonkeyPatch, *, needs_faults: bool) -> None:
+    """Leave out the scenarios that take most of the time, and that `test_checker_verdicts.py` covers."""
+    name = "_list_second_faults" if needs_faults else "_list_faults"
+    monkeypatch.setattr(f"holdfast.testing.checker.search._Search.{name}", lambda *_: ())
+
+
 @pytest.mark.parametrize("name", WRONG)
-def test_wrong_handler_is_found(hf: holdfast.Client, name: str) -> None:
+def test_wrong_handler_is_found(
+    hf: holdfast.Client, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
     shop, message = WRONG[name]
+    shorten_search(monkeypatch, needs_faults=shop.needs_faults and OTHER_ORDER not in message)
     with pytest.raises(UnsafeHandler, match=rf"\A.*({message})"):
         shop().check(hf)
 
 
 @pytest.mark.parametrize("name", RIGHT)
-def test_right_handler_passes(hf: holdfast.Client, name: str) -> None:
+def test_right_handler_passes(
+    hf: holdfast.Client, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    shorten_search(monkeypatch, needs_faults=RIGHT[name].needs_faults)
     RIGHT[name]().check(hf)
+
+
+# -- the shapes of an order
+
+
+class OrderTuple(NamedTuple):
+    id: str
+    customer: str
+
+
+class OrderStruct(msgspec.Struct, frozen=True):
+    id: uuid.UUID
+    customer: str
+
+
+class OrderModel(pydantic.BaseModel, frozen=True):
+    id: str
+    customer: str
+
+
+@pytest.mark.parametrize("field_name", ["id", "customer"])
+@pytest.mark.parametrize(
+    "order",
+    [
+        OrderTuple("first", "c1"),
+        OrderStruct(uuid.UUID(int=1), "c1"),
+        OrderModel(id="o-1", customer="c1"),
+    ],
+    ids=type,
+)
+def test_other_order_is_invented_for_each_kind_of_argument(hf, monkeypatch, order, field_name):
+    class Shaped(Shop):
+        template, arguments = "payments/{order.id}", (order, "c1", 1999)
+
+        def collect(
+            self, order: OrderTuple | OrderStruct | OrderModel, customer: str, amount: int
+        ) -> Any:
+            return self.read(self.send(order, customer, amount))
+
+        def look(self, order, customer, amount):
+            read = operator.attrgetter(field_name)
+            return [each for each in self.api.select() if read(each["order"]) == read(order)]
+
+    shorten_search(monkeypatch, needs_faults=False)
+    with nullcontext() if field_name == "id" else pytest.raises(UnsafeHandler, match=OTHER_ORDER):
+        Shaped().check(hf)
+
+
+# -- the errors of an SDK
+
+
+@pytest.mark.parametrize(
+    ("folder", "error", "given", "warns"),
+    [
+        ("site-packages", "ApiException", [], True),
+        ("site-packages", "ApiException", [OSError("502")], False),
+        ("site-packages", "GatewayTimeout", [], False),
+        ("tests", "CardDeclined", [], False),
+    ],
+    ids=["undiscovered", "given", "discovered_in_a_submodule", "plain_fake"],
+)
+def test_check_warns_only_of_an_sdk_whose_errors_are_unknown(
+    hf, monkeypatch, folder, error, given, warns
+):
+    module = ModuleType(f"acme_{error}.client")
+    module.__file__ = f"/{folder}/acme/client.py"
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    vars(module)["Api"] = Api
+    source = f"class {error}(Exception): ...\nclass Client(Api):\n    def create(*args, **it): return Api.create(*args, **it)"
+    exec(source, vars(module))  # noqa: S102 - the test's own SDK
+    shop = Shop()
+    shop.api = module.Client(shop.statuses)
+    shorten_search(monkeypatch, needs_faults=False)
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        shop.check(hf, errors=given)
+    assert [(each.filename, "errors=[" in str(each.message)) for each in caught] == [
+        (__file__, True)
+    ] * warns

@@ -284,7 +284,7 @@ class TimeoutIsPaid(PaymentShop):
             return Paid("ch_0")
 
 
-@wrong(NO_MONEY)
+@wrong(f"{NO_MONEY}|disagree")
 class FindTakesDeclineForPaid(PaymentShop):
     statuses = ("declined",)
 
@@ -300,13 +300,13 @@ class FindTakesAbsenceForDecline(PaymentShop):
         return Declined("unknown") if charge is None else to_outcome(charge)
 
 
-@wrong(STUCK)
+@wrong("disagree")
 class FindIsAlwaysProcessing(PaymentShop):
     def find(self, order: str, amount: int) -> Any:
         return self.look(order) and Processing()
 
 
-@wrong(STUCK)
+@wrong("disagree")
 class FindGivesAnotherReference(PaymentShop):
     def find(self, order: str, amount: int) -> Any:
         return self.look(order) and Paid(order)

@@ -87,7 +87,12 @@ class KeyTemplates:
 
     def render_values(self, arguments: dict[str, Any]) -> list[str]:
         """Return the string that `arguments` puts into each placeholder of the first key template."""
-        return [self._render_placeholder(path, arguments) for _, path in self._templates[0] if path]
+        return [self._render_placeholder(path, arguments) for path in self.paths]
+
+    @functools.cached_property
+    def paths(self) -> list[str]:
+        """The placeholders of the first template, such as "order.id"."""
+        return [path for _, path in self._templates[0] if path is not None]
 
     @functools.cached_property
     def literal_texts(self) -> tuple[str, ...]:
@@ -115,12 +120,10 @@ class KeyTemplates:
         """
         if (values := self.split_key(key)) is None:
             return None
-        template = self._templates[0]
-        paths = [path for _, path in template if path is not None]
-        between = [text for text, path in template[1:] if path is not None]
+        between = [text for text, path in self._templates[0][1:] if path is not None]
         if any(each in value for value in values for each in ("/", *between)):
             return None
-        return dict(zip(paths, values, strict=True))
+        return dict(zip(self.paths, values, strict=True))
 
     def split_key(self, key: str) -> list[str] | None:
         """Match `key` against the first template in linear time. Return the shortest non-empty placeholder values, or None."""

@@ -2,4 +2,5 @@
 
 `search.py` chooses the scenarios, and `story.py` runs and checks one scenario. `worker.py` runs the handler for one step,
 `delivery.py` injects that step's fault, and `watching.py` intercepts the handler's calls to the user's fakes.
+`neighbours.py` tests `find` with a second order.
 """

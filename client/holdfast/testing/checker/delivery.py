@@ -87,6 +87,9 @@ class Delivery:
     observer: Observer
     end_session: Callable[[], object] = lambda: None
     points: list[Point] = field(default_factory=list)
+    requests: list[tuple[Any, ...]] = field(default_factory=list)
+    """The function, arguments and keywords of each call of the provider."""
+    replies: list[object] = field(default_factory=list)
     callback: str | None = None
     """The name of the handler's function that is running."""
     failed_callback: str | None = None
@@ -121,7 +124,9 @@ class Delivery:
         finally:
             if not inspect.iscoroutine(result):
                 self._leave(point)
-        return self._await_call(point, result) if inspect.iscoroutine(result) else result
+        return (
+            self._await_call(point, result) if inspect.iscoroutine(result) else self._keep(result)
+        )
 
     def begin_statement(self, name: str, error_class: type[Exception]) -> None:
         """Raise any fault planned for this SQL statement. Do not read the bookings, as the database connection is busy."""
@@ -147,9 +152,13 @@ class Delivery:
     async def _await_call(self, point: Point, result: Awaitable[Any]) -> Any:
         try:
             with self._open_call():
-                return await result
+                return self._keep(await result)
         finally:
             self._leave(point)
+
+    def _keep(self, reply: object) -> object:
+        self.replies.append(reply)
+        return reply
 
     def _add_point(
         self, role: Role, name: str, error_class: type[Exception] | None = None

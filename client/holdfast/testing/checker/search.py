@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from holdfast.payments.outcomes import Unknown
 from holdfast.testing.checker.delivery import Fault
+from holdfast.testing.checker.neighbours import check_neighbours
 from holdfast.testing.checker.story import (
     DAYS,
     HOURS,
@@ -25,7 +26,12 @@ from holdfast.testing.checker.story import (
     Story,
     UnsafeHandler,
 )
-from holdfast.testing.checker.watching import Watcher, find_errors
+from holdfast.testing.checker.watching import (
+    Watcher,
+    find_errors,
+    find_sdks,
+    warn_of_undiscovered_errors,
+)
 from holdfast.testing.checker.worker import BODY, Worker, resolve, run_blocking
 
 if TYPE_CHECKING:
@@ -75,7 +81,8 @@ def check_handler(
             of a list runs once in a scenario, in order, and only after the body has called the provider.
         pays: False if no money ever moves, because the fake declines this call.
         errors: Further exceptions with which the provider reports an unknown outcome. `TimeoutError` and `ConnectionResetError`
-            are always tried, and so are the classes in the provider's module or package that have such a name.
+            are always tried, and so are the classes in the provider's module or package that have such a name. If an SDK has
+            no such class, a check without `errors` issues a `RuntimeWarning`.
 
     Raises:
         UnsafeHandler: A fault scenario breaks a safety rule. This `AssertionError` lists the steps of the shortest scenario.
@@ -103,9 +110,12 @@ def check_handler(
             watch_provider(provider, "provider")
 
         stages = [later] if callable(later) else list(later)
-        shop = Shop(reset_and_watch, charges, bookings, stages, getattr(books, "rollback", tuple))
+        roll_back = getattr(books, "rollback", tuple)
+        shop = Shop(reset_and_watch, charges, bookings, stages, roll_back, pays)
         search = _Search(worker, shop, provider, errors)
-        failure = (_run_on_new_loop if worker.is_async else run_blocking)(search.run(pays=pays))
+        failure = (_run_on_new_loop if worker.is_async else run_blocking)(search.run())
+    if failure is None and not errors:
+        warn_of_undiscovered_errors(search.sdks, search.unknown)
     if failure is not None:
         raise failure.with_traceback(None)
 
@@ -149,23 +159,26 @@ class _Search:
         self, worker: Worker, shop: Shop, provider: object, errors: Sequence[Exception]
     ) -> None:
         self._worker, self._shop, self._provider = worker, shop, provider
-        self._unknown = [TimeoutError("timed out"), ConnectionResetError("reset"), *errors]
+        self.unknown = [TimeoutError("timed out"), ConnectionResetError("reset"), *errors]
+        self.sdks: set[str] = set()
         self._refusals: list[Exception] = []
         self._outages: list[tuple[Move, ...]] = []  # for a handler that goes on after an error
         self._failure: UnsafeHandler | None = None
         # Whether a story has failed by its second move, where the continuations only begin.
         self._is_shortest = False
 
-    async def run(self, *, pays: bool) -> UnsafeHandler | None:
+    async def run(self) -> UnsafeHandler | None:
         """Run the fault scenarios. Return the shortest failure among the scenarios with the fewest faults, or None if all pass."""
         await self._worker.use_client(lambda _: None)  # from here on, the real client is closed
         try:
-            plain = await self._play_without_faults(pays=pays)
+            plain = await self._play_without_faults()
         except UnsafeHandler as failure:
             return failure
         # Only now, because an SDK may import its errors at its first call.
-        unknown, self._refusals = find_errors((self._provider, self._worker.function.body))
-        self._unknown += unknown
+        unknown, self._refusals = find_errors(
+            (self._provider, self._worker.function.body), self.sdks
+        )
+        self.unknown += unknown
         starts: dict[object, tuple[Move, ...]] = {plain[:-1]: (Move(),)}
         for fault in self._list_faults(plain):
             moves: tuple[Move, ...] = (Move(fault=fault),)
@@ -192,9 +205,11 @@ class _Search:
                 f"{self._worker.lookup_name} finds the payment without a call of provider, so it cannot be made to fail; "
                 "let it call a method of the fake"
             )
+        if self._failure is None and self._worker.is_payment and self._worker.can_look:
+            return await check_neighbours(self._worker, self._shop)
         return self._failure
 
-    async def _play_without_faults(self, *, pays: bool) -> _State:
+    async def _play_without_faults(self) -> _State:
         """Run the fault-free scenario twice, and raise `ValueError` if the user's setup would make the check meaningless."""
         for is_repeat in (False, True):
             self._shop.endings.clear()
@@ -202,9 +217,12 @@ class _Search:
             await story.begin()
             try:
                 await story.play(Move())
-                state = _summarize(story)
+                state, called = _summarize(story), [each[0] for each in story.delivery.requests]
+                self.sdks = find_sdks(called, self._worker.function.body)
                 if state.points and all(each.name != BODY for each in state.points):
-                    story.fail("does not send a new payment")
+                    story.fail(
+                        "does not send a new payment; let find return None (recover: NOT_DONE) before the first request"
+                    )
                 await story.finish()
             except UnsafeHandler as failure:
                 if is_repeat:
@@ -213,7 +231,7 @@ class _Search:
                     ) from None
                 raise
             self._shop.returns_declines = bool(self._shop.returns_declines)
-            if not story.sends or bool(story.charge_count) is not pays:
+            if not story.sends or bool(story.charge_count) is not self._shop.pays:
                 raise ValueError(_explain_misuse(story, is_repeat=is_repeat))
         return state
 
@@ -256,12 +274,12 @@ class _Search:
             if point.error_class is not None:
                 yield Fault(point, "before", point.error_class("injected by check_handler"))
                 continue
-            errors = {"provider": self._unknown, "handler": []}
-            for error in (*errors.get(point.role, self._unknown[:1]), None):
+            errors = {"provider": self.unknown, "handler": []}
+            for error in (*errors.get(point.role, self.unknown[:1]), None):
                 yield Fault(point, "before", error)
                 yield Fault(point, "after", error)
             if point in state.sends:
-                yield Fault(point, "late", self._unknown[0])
+                yield Fault(point, "late", self.unknown[0])
             if point.role == "provider":
                 yield from (Fault(point, "before", error) for error in self._refusals)
 

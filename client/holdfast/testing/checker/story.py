@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn
 
 from holdfast.errors import PayloadMismatch, Pending, ResultNotReadable, ResultNotStorable
 from holdfast.once.flow import NOT_DONE
-from holdfast.payments.outcomes import UNKNOWN, Declined, Paid, Processing, Reversed
+from holdfast.payments.outcomes import UNKNOWN, Declined, Outcome, Paid, Processing, Reversed
 from holdfast.testing.checker.delivery import Delivery, Fault, Killed, Point
 from holdfast.testing.checker.worker import BODY, BOOK, resolve
 
@@ -37,6 +37,10 @@ _DEFECTS: Final = (
 )  # fmt: skip
 """Errors that no handler raises on purpose, and that no retry cures."""
 _DECLINE_WORDS: Final = re.compile("declin|fail|refus|reject|denied|unpaid|false", re.IGNORECASE)
+_DECLINE_REMEDY: Final = "decline only on a definite refusal, and let find return UNKNOWN if it cannot see a request that was sent"
+_FINAL_STATUS: Final = re.compile(
+    r"\b(?:declined|failed|refused|rejected|denied|expired|cancell?ed|voided)\b"
+)
 
 
 class UnsafeHandler(AssertionError):
@@ -80,10 +84,13 @@ class Shop:
     bookings: Callable[[], Any]
     later: Sequence[Callable[[], object]]
     roll_back: Callable[[], object]
+    pays: bool
     returns_declines: bool | None = None
     """Whether a `once` handler returns its declines. The first story decides."""
     is_deciding: bool | None = None
     """Whether the payment is still processing after a first call without faults."""
+    stays_processing: bool | None = None
+    """Whether the payment is still processing at the end of the story without faults."""
     endings: set[object] = field(default_factory=set)
     """The settled states from which a story has been played to its end. Others that reach one stop there."""
     has_watched_lookup: bool = False
@@ -113,6 +120,9 @@ class Story:
         self._is_lost = False
         self._has_had_loss = self._has_had_fault = self._was_reversed = False
         self._found: object = None  # the lookup's latest answer
+        # The outcome and the charges after a first call without faults, until `later` runs.
+        self._sent: tuple[Outcome, list[object]] | None = None
+        self._is_sent_after_later = False
         self._was_unbooked = False
         self._is_unfound = False  # hours after the latest request
         self._problem: str | None = None  # seen during a move
@@ -127,7 +137,7 @@ class Story:
         self.charge_count: int = 0
         self.move_count: int = 0
         self.sends: list[Point] = []
-        """The body's calls of the provider that were really made."""
+        """The body's calls of the provider that were really made, or are on their way."""
         self.late_request: Callable[[], Any] | None = None
         self.key_state: str | None = None
         self.delivery: Delivery = Delivery(None, self)
@@ -179,6 +189,7 @@ class Story:
             if ending in self._shop.endings:
                 return
             self._shop.endings.add(ending)
+        earlier_statuses = self._read_final_statuses()
         for _ in range(len(self._later) if self._worker.can_look else 0):
             await self.play(Move("settle", DAYS))
         if self._has_news and self._worker.can_look:
@@ -187,14 +198,30 @@ class Story:
         self._has_news = False
         self._judge(NOT_DONE)
         is_waiting = isinstance(self._error or self._answer, Pending | Processing)
+        is_asked = isinstance(self._found, Processing) or self.delivery.failed_callback == "recover"
+        new_statuses = self._read_final_statuses() - earlier_statuses
+        if self._shop.stays_processing is None:
+            self._shop.stays_processing = is_waiting
+        if is_waiting and is_asked and not self.charges:
+            self._judge_processing(new_statuses)
         is_finished = self._error is None and self.key_state == "done"
         is_stuck = self.charges and not (is_finished or (is_waiting and self.bookings))
-        if self._is_contradicted() or (
-            self._found is UNKNOWN and (self._has_had_fault or self._has_had_loss)
-        ):
+        is_blind = self._found is UNKNOWN and (self._has_had_fault or self._has_had_loss)
+        if is_blind or self._is_contradicted():
             is_stuck = False  # the key waits for a webhook or a person
         if self.delivery.failed_callback == BOOK or (self._worker.can_look and is_stuck):
-            self.fail("never finishes the payment, although nothing fails any more")
+            self.fail(
+                "never finishes the payment, although nothing fails any more; let the booking accept a repeat, and the lookup "
+                "report a paid payment. If the lookup reads the provider's events, let `later` store them"
+            )
+
+    async def probe(self, action: Action, arguments: Arguments) -> object:
+        """Call or settle the handler, and kill it before `book`. Return the answer of `find`, or None if `find` raises."""
+        kill = Fault(Point("handler", BOOK, None, 1), "before")
+        self._move, self._found = Move(action, fault=kill), None
+        await self._worker.use_client(lambda client: self._act(client, arguments))
+        await self._worker.end_transactions(commits=False)
+        return self._found
 
     def _is_settled(self) -> bool:
         """Return whether the key is done or declined, with no delayed request, provider update or record loss outstanding."""
@@ -217,16 +244,17 @@ class Story:
             await self._deliver_late_request()
         await worker.wait(move.wait)
         if move.wait == DAYS and self.sends and self._later:
-            before = self.charges
+            before, self._sent = self.charges, None
             await resolve(self._later.pop(0)())
             self.charges = self._shop.read("charges")
-            self.charge_count = max(
-                self.charge_count, len(self.charges)
-            )  # a retried debit counts once
+            # A debit that the provider retries counts once.
+            self.charge_count = max(self.charge_count, len(self.charges))
             self._has_news |= before != self.charges
             self._tell(f"`later` changes the provider, whose charges are then {self.charges}.")
             if self._shop.is_deciding and self._is_unfound and len(self.charges) > len(before):
-                self.fail("does not find a payment while it is processing")
+                self.fail(
+                    "does not find a payment while it is processing; let the lookup report it in every status"
+                )
         if move.loses_records:
             worker.lose_records()
             self._is_lost = self._has_had_loss = True
@@ -288,6 +316,7 @@ class Story:
         self._booked_at_kill, self._has_had_fault = self.bookings, True
         if fault.when == "late":
             self.late_request = request
+            self.sends.append(fault.point)
 
     def note_effects(self, point: Point | None, *, reads_books: bool) -> None:
         """Record how the call at `point` changed charges and bookings. If `point` is None, record changes between calls."""
@@ -313,6 +342,9 @@ class Story:
         if point is not None and is_provider and not has_booked:
             self.sends += [point] if point.inside == BODY else []
             self._is_unfound &= point.inside != BODY
+            self._is_sent_after_later |= point.inside == BODY and len(self._later) < len(
+                self._shop.later
+            )
             self._shop.has_watched_lookup |= point.inside == self._worker.lookup_name
 
     def note_booking(self, outcome: object) -> None:
@@ -325,7 +357,13 @@ class Story:
             self._tell(f"{point} returns {_describe(result)}.")
         # The flow refuses such a decline only if it recognizes the error.
         if isinstance(result, Declined) and self.charges and self.delivery.has_injected:
-            self._problem = "returns a decline, although money has moved"
+            self._problem = f"returns a decline, although money has moved; {_DECLINE_REMEDY}"
+        if point.name == BODY:
+            self._sent = None
+            if isinstance(result, Outcome) and self.move_count == 1 and not self._has_had_fault:
+                self._sent = result, self.charges
+        elif isinstance(result, Outcome) and self._sent and self._sent[1] == self.charges:
+            self._compare_outcomes(self._sent[0], result)
         self._was_reversed |= isinstance(result, Reversed)
         if point.name == self._worker.lookup_name:
             self._found = result
@@ -336,6 +374,11 @@ class Story:
             self._is_unfound = not is_found and (self._is_unfound or self._move.wait >= HOURS)
             if self._move.late_arrives == "after_lookup":
                 await self._deliver_late_request()
+
+    def _read_final_statuses(self) -> set[str]:
+        """Return the words such as "expired" in the latest responses, but only in the first story of a fake that never pays."""
+        is_needed = self._shop.stays_processing is None and not self._shop.pays
+        return _find_final_statuses(self.delivery.replies if is_needed else ())
 
     def _read_charges(self) -> bool:
         before, self.charges = self.charges, self._shop.read("charges")
@@ -359,9 +402,11 @@ class Story:
 
     def _judge(self, answer: object) -> None:
         if self.charge_count > 1:
-            self.fail("moves money twice")
+            self.fail(
+                "moves money twice; send the idempotency key, resend only while the provider keeps it, and let lookup errors pass"
+            )
         if len(self.bookings) > 1:
-            self.fail("books twice")
+            self.fail("books twice; make the booking idempotent")
         is_open = self.key_state in ("in_doubt", "pending")
         if isinstance(self._error, _DEFECTS) and is_open and not self.delivery.has_injected:
             self.fail(f"raises {type(self._error).__name__}, which no retry cures")
@@ -374,9 +419,36 @@ class Story:
         if self._move.action != "reconcile" and answer is not NOT_DONE:
             self._judge_answer(answer)
         if self.key_state == "declined" and self.charges:
-            self.fail("records a decline, although money has moved")
+            self.fail(f"records a decline, although money has moved; {_DECLINE_REMEDY}")
         if not (is_open or self._is_lost) and self.charges != self.bookings:
-            self.fail("leaves books that differ from the provider, and no open key reports it")
+            self.fail(
+                "leaves books that differ from the provider, and no open key reports it; book each outcome, and let errors pass"
+            )
+
+    def _compare_outcomes(self, sent: Outcome, found: Outcome) -> None:
+        """Note a problem if `find` differs from the body, although the provider has not changed the payment since."""
+        if isinstance(sent, Processing):  # the provider may have decided right after its response
+            agrees = isinstance(found, Processing | Paid) or not self._shop.pays
+        else:
+            agrees = sent == found if isinstance(sent, Paid) else type(sent) is type(found)
+        if not agrees:
+            self._problem = (
+                f"has a body and a find that disagree, with {sent!r} and {found!r} for one payment; "
+                "let both read the provider's status and id with one function"
+            )
+
+    def _judge_processing(self, new_statuses: set[str]) -> None:
+        """Fail a story that ends with a processing payment, if the provider has ended the payment or is waiting for the shop."""
+        if new_statuses:
+            self.fail(
+                f"leaves the payment processing for ever, although the provider reports {min(new_statuses)!r}; "
+                "let the lookup report a decline (Declined) for every status that ends a payment without money"
+            )
+        if not (self._shop.stays_processing or self._is_sent_after_later):
+            self.fail(
+                "leaves the payment processing for ever, although it ends without faults; let find return None (recover: NOT_DONE) "
+                "while the provider still waits for a request, and UNKNOWN if find cannot tell whether one has arrived"
+            )
 
     def _judge_answer(self, answer: object) -> None:
         shop = self._shop
@@ -389,15 +461,32 @@ class Story:
                 shop.returns_declines = may_be_decline and not self.charges
             is_success, is_decline = not (shop.returns_declines and may_be_decline), False
         if is_success and not self.charges:
-            self.fail("reports a success, although the provider has no money")
+            self.fail(
+                "reports a success, although the provider has no money; report one only for money that is captured, "
+                "and let find return Reversed for money that has come back"
+            )
         if is_decline and self.charges:
-            self.fail("reports a decline, although money has moved")
+            self.fail(f"reports a decline, although money has moved; {_DECLINE_REMEDY}")
 
     def fail(self, problem: str) -> NoReturn:
-        """Raise `UnsafeHandler` with the steps so far."""
+        """Raise `UnsafeHandler` with the steps so far. A remedy follows the last semicolon of `problem`."""
+        problem, _, remedy = problem.rpartition("; ") if "; " in problem else (problem, "", "")
         state = f"charges() is {self.charges}, and bookings() is {self.bookings}"
-        failure = UnsafeHandler(f"{self._worker.function.name} {problem}: {state}.", self.steps)
-        raise failure from self._error
+        text = f"{self._worker.function.name} {problem}: {state}." + (
+            remedy and f" {remedy[0].upper()}{remedy[1:]}."
+        )
+        raise UnsafeHandler(text, self.steps) from self._error
+
+
+def _find_final_statuses(value: object, depth: int = 5) -> set[str]:
+    if isinstance(value, dict | list | tuple):
+        found, parts = set(), value.values() if isinstance(value, dict) else value
+    else:
+        found, parts = (
+            set(_FINAL_STATUS.findall(repr(value).lower())),
+            [getattr(value, "__dict__", ())],
+        )
+    return found.union(*(_find_final_statuses(each, depth - 1) for each in parts if depth))
 
 
 def _describe(value: object) -> str:

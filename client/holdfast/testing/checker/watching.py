@@ -16,12 +16,13 @@ from unittest import mock
 
 from holdfast.once.function import ONCE_ATTRIBUTE
 from holdfast.once.undecided import is_undecided_class
+from holdfast.runtime.mistakes import warn_at_caller
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from contextlib import ExitStack
 
-Interceptor: TypeAlias = "Callable[[str, Callable[[], Any]], Any]"
+Interceptor: TypeAlias = "Callable[[str, functools.partial[Any]], Any]"
 """Gets the name of a call and a function that makes it, and returns the call's result."""
 
 DEPTH_MAX: Final = 5
@@ -34,6 +35,8 @@ _REFUSAL_NAME: Final = re.compile(
 
 _HTTP_CLIENTS: Final = ("requests", "httpx", "aiohttp")
 """The HTTP libraries whose errors are injected too, if the module of the handler or of the provider imports the library."""
+
+_ERROR_MODULES: Final = ("error", "errors", "exceptions")
 
 _DATA_CLASSES: Final = (BaseException, enum.Enum)
 
@@ -148,8 +151,35 @@ def _belongs_to(value: object, owner: object) -> bool:
     return True
 
 
-def find_errors(subjects: Iterable[object]) -> tuple[list[Exception], list[Exception]]:
-    """Search the packages of `subjects` for exceptions. Return two lists: unknown-outcome errors and refused-request errors."""
+def find_sdks(functions: Iterable[object], body: object) -> set[str]:
+    """Return the packages of `functions` that are no plain fakes: they are installed, or have a module of errors."""
+    modules = {_package_of(each): each for each in map(inspect.getmodule, functions) if each}
+    return {
+        package
+        for package, module in modules.items()
+        if package not in (_package_of(body), *sys.stdlib_module_names)
+        and (
+            "-packages" in str(getattr(module, "__file__", ""))
+            or any(f"{package}.{it}" in sys.modules for it in _ERROR_MODULES)
+        )
+    }
+
+
+def warn_of_undiscovered_errors(sdks: set[str], unknown: Iterable[Exception]) -> None:
+    """Warn of each package in `sdks` that has defined none of the `unknown` errors."""
+    for sdk in sorted(
+        sdks - {_package_of(kind) for each in unknown for kind in type(each).__mro__}
+    ):
+        warn_at_caller(
+            f"check_handler cannot tell which errors of {sdk} leave a payment's outcome unknown, so it would miss a handler "
+            "that takes one for a decline; pass what the SDK raises for a timeout and for a 5xx response as errors=[...]"
+        )
+
+
+def find_errors(
+    subjects: Iterable[object], sdks: set[str]
+) -> tuple[list[Exception], list[Exception]]:
+    """Search `sdks` and the packages of `subjects` for exceptions. Return the unknown-outcome and the refused-request errors."""
     modules = [inspect.getmodule(it) or inspect.getmodule(type(it)) for it in subjects]
     modules += [sys.modules.get(_package_of(each)) for each in modules if each is not None]
     modules += [vars(each).get(it) for each in modules if each is not None for it in _HTTP_CLIENTS]
@@ -158,7 +188,10 @@ def find_errors(subjects: Iterable[object]) -> tuple[list[Exception], list[Excep
     waiting = [Exception]
     while waiting:  # `vars` of a module would miss what it exports lazily, as stripe does
         waiting += (kind := waiting.pop()).__subclasses__()
-        if _is_foreign(kind) and any(_exports(each, kind) for each in modules if each is not None):
+        is_exported = _is_foreign(kind) and any(
+            _exports(each, kind) for each in modules if each is not None
+        )
+        if is_exported or _package_of(kind) in sdks:
             classes[kind] = None
     unknown, refusals = [], []
     for kind in sorted(classes, key=lambda each: each.__name__):

@@ -20,6 +20,7 @@ from holdfast.grant import running_grant
 from holdfast.locking import flows
 from holdfast.once.function import CLIENT_ATTRIBUTE, ONCE_ATTRIBUTE, OnceFunction, unwrap_once
 from holdfast.payments.function import PaymentFunction
+from holdfast.runtime.functions import signature_of
 from holdfast.testing.checker.databases import Databases
 from holdfast.testing.checker.delivery import OUTAGE_CALLS_MAX, Killed
 from holdfast.testing.cluster import Cluster
@@ -95,6 +96,9 @@ class Worker:
         self.elapsed: float = 0.0
         """The virtual seconds of the current story, which `time.time` shows inside the handler."""
         self._leading = (inner.__self__,) if inspect.ismethod(inner) else ()
+        self.parameter_names: list[str] = [*signature_of(function.body).parameters][
+            len(self._leading) :
+        ]
         self._own_client = getattr(inner, CLIENT_ATTRIBUTE)
         patches.callback(setattr, self._own_client, "__dict__", vars(self._own_client))
         replacements: dict[str, object] = {
@@ -213,12 +217,14 @@ class Worker:
         await resolve(session and session.commit())
         return result
 
-    def intercept(self, role: Role, name: str, request: Callable[[], Any]) -> Any:
+    def intercept(self, role: Role, name: str, request: functools.partial[Any]) -> Any:
         """Call a method of the fake provider or books. Faults are injected only into calls that the handler itself makes."""
         delivery, thread = self.delivery, threading.current_thread()
         is_own = running_grant.get(None) is not None or thread.name.startswith(_EXECUTOR_THREADS)
         if delivery is None or delivery.callback is None or delivery.open_calls or not is_own:
             return request()
+        if role == "provider":
+            delivery.requests.append((request.func, request.args, request.keywords))
         return delivery.make_call(role, name, request)
 
     def _wrap_builder(
