@@ -300,7 +300,7 @@ class FindTakesAbsenceForDecline(PaymentShop):
         return Declined("unknown") if charge is None else to_outcome(charge)
 
 
-@wrong("disagree")
+@wrong(STUCK)
 class FindIsAlwaysProcessing(PaymentShop):
     def find(self, order: str, amount: int) -> Any:
         return self.look(order) and Processing()

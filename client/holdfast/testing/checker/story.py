@@ -120,7 +120,7 @@ class Story:
         self._is_lost = False
         self._has_had_loss = self._has_had_fault = self._was_reversed = False
         self._found: object = None  # the lookup's latest answer
-        # The outcome and the charges after a first call without faults, until `later` runs.
+        # The outcome and the charges after a first call without faults.
         self._sent: tuple[Outcome, list[object]] | None = None
         self._is_sent_after_later = False
         self._was_unbooked = False
@@ -244,7 +244,7 @@ class Story:
             await self._deliver_late_request()
         await worker.wait(move.wait)
         if move.wait == DAYS and self.sends and self._later:
-            before, self._sent = self.charges, None
+            before = self.charges
             await resolve(self._later.pop(0)())
             self.charges = self._shop.read("charges")
             # A debit that the provider retries counts once.
@@ -427,10 +427,14 @@ class Story:
 
     def _compare_outcomes(self, sent: Outcome, found: Outcome) -> None:
         """Note a problem if `find` differs from the body, although the provider has not changed the payment since."""
-        if isinstance(sent, Processing):  # the provider may have decided right after its response
+        if isinstance(sent, Paid) and isinstance(found, Paid):
+            agrees = sent == found or self._was_reversed
+        elif len(self._later) < len(self._shop.later):
+            return
+        elif isinstance(sent, Processing):  # the provider may have decided right after its response
             agrees = isinstance(found, Processing | Paid) or not self._shop.pays
         else:
-            agrees = sent == found if isinstance(sent, Paid) else type(sent) is type(found)
+            agrees = type(sent) is type(found)
         if not agrees:
             self._problem = (
                 f"has a body and a find that disagree, with {sent!r} and {found!r} for one payment; "
