@@ -94,7 +94,7 @@ def _replace_fields(value: Any, read: Callable[[str], object]) -> Any:
     kind = type(value)
     if isinstance(value, msgspec.Struct):
         return msgspec.structs.replace(value, **{it: read(it) for it in value.__struct_fields__})
-    names = getattr(kind, "model_fields", None) or getattr(kind, "__match_args__", ())
+    names: Any = getattr(kind, "model_fields", None) or getattr(kind, "__match_args__", ())
     if dataclasses.is_dataclass(kind):
         names = [each.name for each in dataclasses.fields(kind) if hasattr(value, each.name)]
     if names and isinstance(value, tuple):
