@@ -1,12 +1,14 @@
 """The SQL tables as a release makes them, kept for the tests of all later versions: tests/fixtures/sql/NAME.
 
     python tools/sql_fixtures.py NAME [--out tests/fixtures/sql]
+    python tools/sql_fixtures.py NAME --ledger-only --out tests/fixtures/ledger
 
 Run it with the release whose tables are to be kept, once, and never change what it made. (`first` was made by commit b3ce5fc,
 `second` by 4c5322a and `third` by cc0b7a0, each with its `client/` in PYTHONPATH.)
 
 It makes the store of locks and the payment ledger, each as a SQLite file (`*.db.gz`) and as the text
 that pg_dump writes (`*.sql`). The locks are held by a session that lasts for ever, so that a test can ask for them in any year.
+`--ledger-only` leaves out the store, and also dumps the ledger on MySQL and MariaDB. (`0.3.0` was made so by commit 24f6d67d.)
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ from holdfast.stores.sql.calls import acquires, endings, session_calls
 from holdfast.stores.sql.schema import migration, tables
 from holdfast.stores.waiting import QueuedAcquireState
 from holdfast.table.operations import Attempt
+from holdfast_jepsen.servers.mysql import MariadbServer, MysqlServer
 from holdfast_jepsen.servers.postgres import PostgresServer
 from holdfast_ledger import Ledger
 
@@ -124,11 +127,21 @@ def fill_ledger(url: str) -> None:
         ledger.raise_floor("k/2", 2**41)
 
 
-def write(directory: Path) -> None:
-    """Both stores, both databases."""
+def write(directory: Path, *, is_ledger_only: bool) -> None:
+    """Write the store and the ledger on SQLite and PostgreSQL, or only the ledger, on all databases."""
     directory.mkdir(parents=True)
+    fills = {"ledger": fill_ledger}
+    if is_ledger_only:
+        for kind in (MysqlServer, MariadbServer):
+            with kind() as mysql:
+                fill_ledger(url := mysql.new_database())
+                own = ["--set-gtid-purged=OFF"] if kind is MysqlServer else []
+                dump = mysql.dump(url, "--skip-comments", "--hex-blob", *own)
+                (directory / f"ledger.{kind.scheme}.sql").write_bytes(dump.strip() + b"\n")
+    else:
+        fills["store"] = fill_store
     with tempfile.TemporaryDirectory() as name, PostgresServer() as server:
-        for what, fill in (("store", fill_store), ("ledger", fill_ledger)):
+        for what, fill in fills.items():
             file = Path(name) / f"{what}.db"
             fill(f"sqlite:///{file}")
             (directory / f"{what}.db.gz").write_bytes(gzip.compress(file.read_bytes(), mtime=0))
@@ -153,8 +166,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("name")
     parser.add_argument("--out", type=Path, default=OUT)
+    parser.add_argument("--ledger-only", action="store_true")
     options = parser.parse_args()
-    write(options.out / options.name)
+    write(options.out / options.name, is_ledger_only=options.ledger_only)
     return 0
 
 

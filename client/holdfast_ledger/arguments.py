@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import unicodedata
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 from uuid import UUID
 
@@ -74,6 +75,16 @@ def validate_limit(limit: int) -> int:
     if limit < 1:
         raise ValueError(f"limit: at least 1 is needed, not {limit}")
     return limit
+
+
+def validate_since(since: datetime) -> datetime:
+    """Return `since` in UTC if it is an aware datetime. A date or a naive datetime would mean another moment on each machine."""
+    example = "such as datetime(2026, 1, 31, tzinfo=UTC)"
+    if not isinstance(since, datetime):
+        raise TypeError(f"since: a datetime with a time zone is needed, {example}, not {since!r}")
+    if since.utcoffset() is None:
+        raise ValueError(f"since: {since} has no time zone; pass a datetime with one, {example}")
+    return since.astimezone(UTC)
 
 
 def validate_amount(amount: int) -> int:

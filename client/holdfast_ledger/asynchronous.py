@@ -19,7 +19,7 @@ from holdfast_ledger.schema import CAPTURE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from datetime import timedelta
+    from datetime import datetime, timedelta
     from uuid import UUID
 
     from holdfast.fencing import Stale
@@ -205,11 +205,11 @@ class AsyncLedger:
         return await asyncio.to_thread(lambda: self._get_or_open_ledger().net_amount(payment))
 
     async def bookings(
-        self, *, after: Payment | None = None, limit: int = PAGE_SIZE
+        self, *, since: datetime | None = None, after: Payment | None = None, limit: int = PAGE_SIZE
     ) -> tuple[Payment, ...]:
-        """List one page of all captures and refunds, as `Ledger.bookings` does."""
+        """List one page of the captures and refunds, as `Ledger.bookings` does."""
         return await asyncio.to_thread(
-            lambda: self._get_or_open_ledger().bookings(after=after, limit=limit)
+            lambda: self._get_or_open_ledger().bookings(since=since, after=after, limit=limit)
         )
 
     async def orders(self) -> frozenset[tuple[str, str]]:

@@ -6,9 +6,9 @@ import socket
 from abc import ABC, abstractmethod
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
-from sqlalchemy import URL, event, func, insert, select, text
+from sqlalchemy import URL, event, func, insert, select, text, tuple_
 from sqlalchemy.engine import make_url
 
 from holdfast.fencing.sql import insert_into
@@ -21,9 +21,9 @@ from holdfast_ledger.schema import fences, payment_locks
 from holdfast_ledger.triggers import LOCK_CLASS
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
-    from sqlalchemy import Connection, Dialect, Engine, Table
+    from sqlalchemy import Column, Connection, Dialect, Engine, Select, Table
     from sqlalchemy.engine import ExceptionContext
 
     from holdfast.stores.sql.schema.namespaces import Placement
@@ -33,6 +33,7 @@ POOL_SIZE: Final = 4
 
 _APPLY_SETTINGS: Final = text(
     "SELECT set_config('lock_timeout', :wait, true), "
+    "set_config('DateStyle', 'ISO', true), "  # psycopg reads times in no other style
     "set_config('idle_in_transaction_session_timeout', :wait, true), "
     + poolers.build_synchronous_commit(is_local=True)
 )
@@ -51,6 +52,8 @@ class Backend(ABC):
     """One kind of database. Its constructor creates `engine`, which connects like the application's engine `given`, if any."""
 
     engine: Engine
+    SET_LOCK_WAIT: ClassVar[str]
+    """The statement that sets how long a connection waits for a lock, in `ms` or whole `seconds`."""
 
     @abstractmethod
     def __init__(self, address: str | Path, given: Engine | None, timeouts: Timeouts) -> None: ...
@@ -71,6 +74,16 @@ class Backend(ABC):
         return None
 
     @staticmethod
+    def seek(
+        connection: Connection,
+        ordered: Select[Any],
+        index: Sequence[Column[Any]],
+        position: Sequence[object],
+    ) -> Select[Any]:
+        """Restrict a statement that is ordered by the columns of `index` to the rows after `position`, without reading others."""
+        return ordered.where(tuple_(*index) > tuple(position))
+
+    @staticmethod
     @abstractmethod
     def lock_payment(connection: Connection, payment: str) -> None:
         """Block other writers of `payment` until the transaction ends. `triggers.py` shows why fences are not enough."""
@@ -84,6 +97,8 @@ class Backend(ABC):
 
 class SqliteBackend(Backend):
     """A ledger in a SQLite file."""
+
+    SET_LOCK_WAIT = "PRAGMA busy_timeout = {ms}"
 
     def __init__(self, address: str | Path, given: Engine | None, timeouts: Timeouts) -> None:
         url = (
@@ -113,6 +128,8 @@ class SqliteBackend(Backend):
 
 class PostgresBackend(Backend):
     """A ledger in one schema of a PostgreSQL database."""
+
+    SET_LOCK_WAIT = "SET LOCAL lock_timeout = {ms}"
 
     def __init__(self, address: str | Path, given: Engine | None, timeouts: Timeouts) -> None:
         address, self._named_schema = split_postgres_url(str(address))
@@ -161,6 +178,19 @@ class PostgresBackend(Backend):
         return None if self._placement is None else self._placement.explain_denial(message)
 
     @staticmethod
+    def seek(
+        connection: Connection,
+        ordered: Select[Any],
+        index: Sequence[Column[Any]],
+        position: Sequence[object],
+    ) -> Select[Any]:
+        """Also insist on the indexes. Statistics lag behind the newest rows, so the planner would sort them all for each page."""
+        connection.exec_driver_sql(
+            "SELECT set_config('enable_sort', 'off', true), set_config('enable_seqscan', 'off', true)"
+        )
+        return Backend.seek(connection, ordered, index, position)
+
+    @staticmethod
     def lock_payment(connection: Connection, payment: str) -> None:
         """Take an advisory lock. A row lock would need the UPDATE privilege, which the role of an append-only ledger may lack."""
         connection.execute(select(func.pg_advisory_xact_lock(LOCK_CLASS, func.hashtext(payment))))
@@ -168,6 +198,8 @@ class PostgresBackend(Backend):
 
 class MysqlBackend(Backend):
     """A ledger in a MySQL or MariaDB database."""
+
+    SET_LOCK_WAIT = "SET innodb_lock_wait_timeout = {seconds}, lock_wait_timeout = {seconds}"
 
     def __init__(self, address: str | Path, given: Engine | None, timeouts: Timeouts) -> None:
         url = make_url(check_mysql_url(str(address), given))
@@ -196,6 +228,19 @@ class MysqlBackend(Backend):
             f"this account may not create or use the ledger's tables ({message}); have an administrator run the script of "
             "`holdfast sql-schema --mysql --ledger --role ACCOUNT` in this database"
         )
+
+    @staticmethod
+    def seek(
+        connection: Connection,
+        ordered: Select[Any],
+        index: Sequence[Column[Any]],
+        position: Sequence[object],
+    ) -> Select[Any]:
+        """Compare column by column, because these servers use no index for a comparison of tuples."""
+        follows = index[-1] > position[-1]
+        for column, value in zip(index[-2::-1], position[-2::-1], strict=True):
+            follows = (column > value) | ((column == value) & follows)
+        return ordered.where(follows)
 
     @staticmethod
     def lock_payment(connection: Connection, payment: str) -> None:

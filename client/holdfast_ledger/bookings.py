@@ -1,4 +1,4 @@
-"""SQL that books, reverses and reads captures and refunds in the caller's transaction. Rows are never updated or deleted."""
+"""SQL that books, reverses and reads captures and refunds in the caller's transaction. It never updates or deletes a row."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import insert, select, tuple_
+from sqlalchemy import func, insert, select, true
 
 from holdfast_ledger.backends import BACKENDS
+from holdfast_ledger.database import HAS_TIMES_OPTION
 from holdfast_ledger.errors import Duplicate, NotBooked
 from holdfast_ledger.rules import (
     check_capture,
@@ -33,14 +34,30 @@ from holdfast_ledger.schema import (
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from datetime import datetime
 
-    from sqlalchemy import Connection, Select
+    from sqlalchemy import Column, Connection, Label, Select
 
 log: Final = logging.getLogger("holdfast")
 
-_BOOKINGS: Final = select(
-    payments, references.c.reference, reversals.c.fence.label("reversal_fence")
-).select_from(payments.outerjoin(references).outerjoin(reversals))
+
+def _look_up(column: Column[Any]) -> Label[Any]:
+    """Select a column of a booking's reference or reversal. With a join, the servers would read whole tables for one page."""
+    other = column.table.alias()
+    is_same = (other.c[each.key] == each for each in payments.primary_key)
+    return select(other.c[column.key]).where(*is_same).label(f"its_{column.key}")
+
+
+_UNTIMED_BOOKINGS: Final = select(
+    *(each for each in payments.c if each.key not in ("booked_at", "lock_keys")),
+    _look_up(references.c.reference),
+    _look_up(reversals.c.fence),
+)
+_BOOKINGS: Final = _UNTIMED_BOOKINGS.add_columns(
+    payments.c.booked_at, _look_up(reversals.c.reversed_at)
+)
+_START: Final = ("", "", NO_BOOKING_ID)
+"""A primary key before all others."""
 
 
 def post_booking(
@@ -64,7 +81,7 @@ def post_booking(
     (check_capture if row.action == CAPTURE else check_refund)(booked, row)
     _insert_debit_and_credit(connection, row)
     _warn_if_only_the_id_is_new(booked, row)
-    return row
+    return _read_again(connection, row)
 
 
 def post_reversal(
@@ -94,29 +111,84 @@ def post_reversal(
         found = replace(found, reversed=True)
         connection.execute(insert(reversals), _identify(found) | {"fence": fence})
         _insert_debit_and_credit(connection, found)
-    return found
+    return _read_again(connection, found)
 
 
 def read_bookings(connection: Connection, payment: str) -> tuple[Payment, ...]:
     """Return the captures and refunds of `payment`, ordered by fence."""
-    statement = _BOOKINGS.where(payments.c.payment == payment)
+    statement = _select_bookings(connection).where(payments.c.payment == payment)
     return _read(connection, statement.order_by(payments.c.fence, payments.c.booking_id))
 
 
 def read_page(connection: Connection, after: Payment | None, limit: int) -> tuple[Payment, ...]:
     """Return up to `limit` bookings that follow `after` in the order of the primary key."""
-    statement = _BOOKINGS.order_by(*payments.primary_key).limit(limit)
-    if after is not None:
-        position = tuple(_identify(after).values())
-        # MySQL finds the start in the index only by the comparison of a single column.
-        statement = statement.where(
-            payments.c.payment >= after.payment, tuple_(*payments.primary_key) > position
+    position = _START if after is None else tuple(_identify(after).values())
+    return _read_after(
+        connection, _select_bookings(connection), tuple(payments.primary_key), position, limit
+    )
+
+
+def read_page_since(
+    connection: Connection, since: datetime, after: Payment | None, limit: int
+) -> tuple[Payment, ...]:
+    """Return up to `limit` bookings that follow `after`: first those made since `since`, then the older ones reversed since.
+
+    A reversal does not move a booking in this order, so no booking is listed twice. The second part skips the reversals of
+    the first part's bookings; those are the only rows that a page reads in vain.
+    """
+
+    def read(
+        statement: Select[Any], time: Column[Any], position: Sequence[object], count: int
+    ) -> tuple[Payment, ...]:
+        index = (time, *time.table.primary_key)
+        return _read_after(connection, statement.where(time.is_not(None)), index, position, count)
+
+    page: tuple[Payment, ...] = ()
+    start: Sequence[object] = (since, *_START)
+    if after is None or (after.booked_at and after.booked_at >= since):
+        position = start if after is None else (after.booked_at, *_identify(after).values())
+        page = read(_BOOKINGS, payments.c.booked_at, position, limit)
+    elif after.reversed_at and after.reversed_at >= since:
+        start = (after.reversed_at, *_identify(after).values())
+    else:
+        raise ValueError(
+            f"after: this booking was neither made nor reversed since {since}; pass the same `since` for every page"
         )
-    return _read(connection, statement)
+    if len(page) < limit:
+        # The outer join makes every database begin with the reversals.
+        older = _BOOKINGS.select_from(reversals.outerjoin(payments)).where(
+            func.coalesce(payments.c.booked_at < since, true())
+        )
+        page += read(older, reversals.c.reversed_at, start, limit - len(page))
+    return page
+
+
+def _read_after(
+    connection: Connection,
+    statement: Select[Any],
+    index: Sequence[Column[Any]],
+    position: Sequence[object],
+    limit: int,
+) -> tuple[Payment, ...]:
+    ordered = statement.order_by(*index).limit(limit)
+    return _read(
+        connection, BACKENDS[connection.dialect.name].seek(connection, ordered, index, position)
+    )
+
+
+def _select_bookings(connection: Connection) -> Select[Any]:
+    return _BOOKINGS if connection.get_execution_options()[HAS_TIMES_OPTION] else _UNTIMED_BOOKINGS
+
+
+def _read_again(connection: Connection, row: Payment) -> Payment:
+    """Return the booking `row` as it is stored, with the times that the database has set."""
+    is_row = (payments.c[name] == value for name, value in _identify(row).items())
+    return _read(connection, _select_bookings(connection).where(*is_row))[0]
 
 
 def _read_by_reference(connection: Connection, action: str, reference: str) -> Payment | None:
-    statement = _BOOKINGS.where(references.c.action == action, references.c.reference == reference)
+    statement = _select_bookings(connection).select_from(payments.join(references))
+    statement = statement.where(references.c.action == action, references.c.reference == reference)
     return next(iter(_read(connection, statement)), None)
 
 
@@ -131,8 +203,10 @@ def _read(connection: Connection, statement: Select[Any]) -> tuple[Payment, ...]
             row.fence,
             refund_id=None if row.action == CAPTURE else row.booking_id or None,
             capture_id=row.booking_id or None if row.action == CAPTURE else None,
-            reference=row.reference,
-            reversed=row.reversal_fence is not None,
+            reference=row.its_reference,
+            reversed=row.its_fence is not None,
+            booked_at=getattr(row, "booked_at", None),
+            reversed_at=getattr(row, "its_reversed_at", None),
         )
         for row in connection.execute(statement)
     )

@@ -18,6 +18,7 @@ Every round trip to a server has a deadline, after which the connection counts a
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -44,6 +45,9 @@ LOCK_WAIT_MS: Final = 10_000
 A server also aborts a transaction that is idle for this long, so that a frozen worker cannot block other writers.
 """
 
+BRIEF_WAIT_MS: Final = 1000
+"""The timeout for a lock that may never come, or for which other writers queue. MySQL has no shorter one."""
+
 RESPONSE_MARGIN_SECONDS: Final = 5.0
 """How much longer than the timeout for a lock the ledger waits for a response, before it takes the server for hung."""
 
@@ -64,6 +68,11 @@ CONNECT_TIMEOUT_SECONDS: Final = 10
 
 TCP_TIMEOUT_MS: Final = 15_000
 """Timeout for unacknowledged TCP data; without it a dead connection is noticed only after hours."""
+
+HAS_TIMES_OPTION: Final = "holdfast_has_times"
+"""The name of the execution option that tells a transaction whether the tables have the columns for times."""
+
+OWN_LOCK_REMEDY: Final = "call the ledger before that transaction begins, or after its commit"
 
 Result = TypeVar("Result")
 
@@ -102,6 +111,8 @@ class Database:
             raise NotImplementedError(
                 f"the ledger runs on {', '.join(BACKENDS)}, not on {self.dialect}"
             )
+        self.lock_wait_ms: Final = lock_wait_ms
+        self.has_times = False
         response_seconds = lock_wait_ms / 1000 + RESPONSE_MARGIN_SECONDS
         self._retry_seconds = response_seconds + RESPONSE_MARGIN_SECONDS
         timeouts = Timeouts(lock_wait_ms, response_seconds, CONNECT_TIMEOUT_SECONDS, TCP_TIMEOUT_MS)
@@ -157,6 +168,24 @@ class Database:
         options = {deadlines.DEADLINE_OPTION: SCAN_SECONDS}
         return self.read_txn(lambda connection: work(connection.execution_options(**options)))
 
+    def brief_txn(self, work: Callable[[Connection], object]) -> None:
+        """Run `work` like `write_txn`, but wait at most `BRIEF_WAIT_MS` for each lock."""
+
+        def build(ms: int) -> str:
+            return self._backend.SET_LOCK_WAIT.format(ms=ms, seconds=max(math.ceil(ms / 1000), 1))
+
+        def hurry(connection: Connection) -> None:
+            connection.exec_driver_sql(build(min(BRIEF_WAIT_MS, self.lock_wait_ms)))
+            try:
+                work(connection)
+            finally:
+                # PostgreSQL's setting ends with the transaction.
+                if self.dialect != "postgresql" and not connection.invalidated:
+                    connection.exec_driver_sql(build(self.lock_wait_ms))
+
+        # On SQLite, a transaction that begins as a writer would wait before the timeout is set.
+        self._run_with_retries(hurry, is_read_only=self.dialect == "sqlite")
+
     def _run_with_retries(
         self, work: Callable[[Connection], Result], *, is_read_only: bool
     ) -> Result:
@@ -175,6 +204,10 @@ class Database:
                         error.add_detail(denial)
                     elif driver_errors.is_invalid_option(error):
                         error.add_detail("the address takes schema= and libpq's parameters")
+                    elif is_lock_timeout(error):
+                        error.add_detail(
+                            f"if the caller's own transaction has the lock, as after a fence guard: {OWN_LOCK_REMEDY}"
+                        )
                     raise
                 if (
                     disconnects == ATTEMPTS_MAX
@@ -187,6 +220,7 @@ class Database:
         self, work: Callable[[Connection], Result], *, is_read_only: bool
     ) -> Result:
         options = self._backend.build_options(is_read_only=is_read_only)
+        options[HAS_TIMES_OPTION] = self.has_times
         with self.engine.connect() as bare:
             connection = bare.execution_options(**options)
             transaction = connection.begin()
@@ -197,6 +231,11 @@ class Database:
                 raise
             _commit_or_raise_unknown(transaction)
             return result
+
+
+def is_lock_timeout(error: DBAPIError) -> bool:
+    """Return whether a statement has waited in vain for a lock."""
+    return driver_errors.get_sqlstate(error) == "55P03" or "database is locked" in str(error.orig)
 
 
 def _commit_or_raise_unknown(transaction: RootTransaction) -> None:

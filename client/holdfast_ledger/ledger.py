@@ -4,17 +4,21 @@ A booking is one transaction that (1) checks and records the fence of each key, 
 under its unique id, or raises `Duplicate`; (3) posts entries that sum to zero. The fence comes first, so a worker that has
 lost its lock always learns so.
 
-The ledger needs no connection to the cluster and stores no timestamps.
+The ledger needs no connection to the cluster. The database sets the time of each booking, and no decision depends on it.
 """
 
 from __future__ import annotations
 
-from datetime import timedelta
+import logging
+from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Final, Self
 
 from sqlalchemy import func, select
+from sqlalchemy.exc import DBAPIError
 
+from holdfast.errors import Unsuitable
+from holdfast.fencing.open_guards import raised_floors
 from holdfast.fencing.sql import SqlGuard
 from holdfast_ledger.arguments import (
     id_text,
@@ -24,12 +28,26 @@ from holdfast_ledger.arguments import (
     validate_id,
     validate_limit,
     validate_optional_id,
+    validate_since,
 )
 from holdfast_ledger.audit import check_books
-from holdfast_ledger.bookings import post_booking, post_reversal, read_bookings, read_page
-from holdfast_ledger.database import LOCK_WAIT_MS, Database, Target
+from holdfast_ledger.bookings import (
+    post_booking,
+    post_reversal,
+    read_bookings,
+    read_page,
+    read_page_since,
+)
+from holdfast_ledger.database import (
+    LOCK_WAIT_MS,
+    OWN_LOCK_REMEDY,
+    Database,
+    Target,
+    is_lock_timeout,
+)
 from holdfast_ledger.rules import find_booking, refundable_amount
 from holdfast_ledger.schema import CAPTURE, REFUND, Books, Payment, entries, payments
+from holdfast_ledger.times import add_times
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -39,15 +57,29 @@ if TYPE_CHECKING:
 
     from holdfast.fencing import Stale
     from holdfast_ledger.arguments import FencedGrant
+    from holdfast_ledger.database import Result
+
+log: Final = logging.getLogger("holdfast")
 
 PAGE_SIZE: Final = 1000
 """Default number of bookings per page, which keeps each read transaction short."""
 
 
+class _LedgerGuard(SqlGuard):
+    """The ledger's own guard. Its calls need no record, because its transactions end before the ledger returns."""
+
+    _is_recorded = False
+
+    def locate(self, connection: Connection) -> object:
+        """Return the `place` that the calls of other guards have if they lock this guard out."""
+        return self._fence_table_accessor(connection).locate()
+
+
 class Ledger:
     """A double-entry payment ledger in one database. Every method blocks for one transaction.
 
-    Threads may share a ledger, and a forked child opens connections of its own.
+    Threads may share a ledger, and a forked child opens connections of its own. A write raises `RuntimeError` if it needs a
+    lock that a fence guard has taken in the caller's open transaction.
     """
 
     def __init__(
@@ -75,7 +107,10 @@ class Ledger:
             lock_wait_ms = round(lock_wait_ms / timedelta(milliseconds=1))
         self._database = Database(target, lock_wait_ms=lock_wait_ms)
         try:
-            self._guard = SqlGuard(self._database.prepare(), on_refused=on_refused)
+            self._guard = _LedgerGuard(self._database.prepare(), on_refused=on_refused)
+            self._place = self._database.read_txn(self._guard.locate)
+            if (failure := add_times(self._database)) is not None:
+                log.warning("%s", failure)
         except BaseException:
             self.close()
             raise
@@ -104,7 +139,7 @@ class Ledger:
             CommitUnknown: The response to the commit was lost. Repeat the call.
         """
         keys, floor = resolve_keys_and_fence(key, fence)
-        self._database.write_txn(lambda db: self._guard.raise_floor(db, keys, floor))
+        self._write_fenced(keys, floor, lambda _db: None)
 
     def capture(
         self,
@@ -302,19 +337,51 @@ class Ledger:
             fence=floor,
             exist_ok=exist_ok,
         )
-
-        def work(connection: Connection) -> Payment:
-            self._guard.raise_floor(connection, keys, floor)
-            return post(connection)
-
-        return self._database.write_txn(work)
+        return self._write_fenced(keys, floor, post)
 
     def _book(self, keys: Sequence[str], row: Payment, *, exist_ok: bool) -> Payment:
-        def work(connection: Connection) -> Payment:
-            self._guard.raise_floor(connection, keys, row.fence)
-            return post_booking(connection, row, keys, exist_ok=exist_ok)
+        return self._write_fenced(
+            keys, row.fence, lambda db: post_booking(db, row, keys, exist_ok=exist_ok)
+        )
 
+    def _write_fenced(
+        self, keys: Sequence[str], fence: int, write: Callable[[Connection], Result]
+    ) -> Result:
+        """Raise the floor and run `write` in one transaction, unless that would wait for the caller's own guard.
+
+        The ledger cannot rely on that guard's lock, which ends if its connection breaks. Nor can it join the guard's transaction,
+        whose rollback would undo a refund that the provider has paid.
+        """
+
+        def work(connection: Connection) -> Result:
+            self._guard.raise_floor(connection, keys, fence)
+            return write(connection)
+
+        if self._has_open_guard(keys):
+            try:  # The guard's transaction may have given way to another one, so the database has the last word.
+                self._database.brief_txn(lambda db: self._guard.raise_floor(db, keys, fence))
+            except DBAPIError as error:
+                if not is_lock_timeout(error):
+                    raise
+                raise RuntimeError(
+                    f"the ledger would wait for its own caller: a fence guard has locked the floor of {', '.join(keys)} in a "
+                    f"transaction that is still open, and the ledger uses another connection; {OWN_LOCK_REMEDY}"
+                ) from error
         return self._database.write_txn(work)
+
+    def _has_open_guard(self, keys: Sequence[str]) -> bool:
+        """Return whether a guard of this thread or task seems to hold a lock that the ledger needs for `keys`."""
+        for raised in raised_floors.get():
+            if self._place is None or raised.place != self._place:
+                continue
+            shared = [key for key in keys if key in raised.keys]
+            if (
+                is_open := raised.is_open()
+            ) is None:  # then its floor shows whether it has committed
+                is_open = bool(shared) and (self.floor(shared[0]) or 0) < raised.fence
+            if is_open and (shared or self._database.dialect == "sqlite"):
+                return True
+        return False
 
     # -- reading ---------------------------------------------------------------------------------------------------------
 
@@ -400,22 +467,30 @@ class Ledger:
         return self._database.read_txn(lambda db: read_bookings(db, id_text(payment)))
 
     def bookings(
-        self, *, after: Payment | None = None, limit: int = PAGE_SIZE
+        self, *, since: datetime | None = None, after: Payment | None = None, limit: int = PAGE_SIZE
     ) -> tuple[Payment, ...]:
-        """List one page of all captures and refunds, for a comparison with the provider. Each page is read in its own transaction.
+        """List one page of the captures and refunds, for a comparison with the provider. Each page is read in its own transaction.
 
         Args:
+            since: An aware datetime. Only the bookings that were made or reversed at this time or later are listed.
             after: The last booking of the previous page.
             limit: The maximum number of bookings.
 
         Returns:
-            The bookings, including reversed ones, ordered by payment, action and id. The page after the last is empty.
+            The bookings, including reversed ones, ordered by payment, action and id. With `since`, they are ordered by
+            `booked_at`, and the older bookings follow in the order of `reversed_at`. The page after the last is empty.
 
         Raises:
-            TypeError, ValueError: `limit` is not a positive integer.
+            TypeError, ValueError: `limit` is not a positive integer, or `since` is not an aware datetime.
+            Unsuitable: `since` is given, but the tables have no times yet, and this role cannot add them now.
         """
         validate_limit(limit)
-        return self._database.read_txn(lambda db: read_page(db, after, limit))
+        if since is None:
+            return self._database.read_txn(lambda db: read_page(db, after, limit))
+        start = validate_since(since)
+        if not self._database.has_times and (failure := add_times(self._database)) is not None:
+            raise Unsuitable(f"since: {failure}")
+        return self._database.read_txn(lambda db: read_page_since(db, start, after, limit))
 
     def orders(self) -> frozenset[tuple[str, str]]:
         """List all bookings, including reversed ones; this reads the whole table, so it suits only small ledgers.

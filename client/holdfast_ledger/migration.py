@@ -2,7 +2,7 @@
 
 A migration runs in one transaction. SQLite and PostgreSQL both roll back DDL, so an interruption leaves the old tables. The version
 is inferred from the existing columns. Every new column has a default, so workers of earlier releases can still insert.
-`mysql_tables.py` creates the tables on MySQL and MariaDB.
+`mysql_tables.py` creates the tables on MySQL and MariaDB, and `times.py` adds the times of bookings afterwards.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from holdfast.stores.sql.schema import ddl, namespaces
 from holdfast_ledger.schema import (
     ALL_TABLES,
     TABLE_SET,
+    TIME_COLUMNS,
     entries,
     fences,
     metadata,
@@ -161,7 +162,8 @@ def _create_or_migrate(connection: Connection, tables: list[Table]) -> None:
 
 def reject_table_name_conflicts(columns: dict[str, set[str]]) -> None:
     """Refuse an application's own table `payments` now; otherwise the first capture would fail, after the provider was called."""
-    added = {(each.table.name, each.name) for each in _REFUND_ID_COLUMNS + _REVERSAL_COLUMNS}
+    later = (*_REFUND_ID_COLUMNS, *_REVERSAL_COLUMNS, *TIME_COLUMNS)
+    added = {(each.table.name, each.name) for each in later}
     for name, present in columns.items():
         required = {each.name for each in ALL_TABLES[name].c if (name, each.name) not in added}
         missing = required - present

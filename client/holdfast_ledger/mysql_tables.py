@@ -1,8 +1,8 @@
 """Creation and verification of the ledger's tables on MySQL and MariaDB.
 
 Each DDL statement commits there. Every table is therefore one `CREATE TABLE IF NOT EXISTS`, after the tables that it refers to, and
-whoever opens the ledger next creates what is still missing. There is nothing to migrate and there are no triggers, because no
-release without capture ids and reversals runs on these servers.
+whoever opens the ledger next creates what is still missing. There are no triggers, because no release without capture ids
+and reversals runs on these servers. The only migration is that of `times.py`, which also checks its own columns.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from sqlalchemy import Boolean, text
 from holdfast.errors import Unsuitable
 from holdfast.stores.sql.schema import ddl
 from holdfast_ledger.migration import reject_table_name_conflicts
-from holdfast_ledger.schema import ALL_TABLES
+from holdfast_ledger.schema import ALL_TABLES, TIME_COLUMNS
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection, Table
@@ -63,7 +63,7 @@ def _check_tables(connection: Connection) -> list[Table]:
                 f"the ledger's table {name!r} has the engine {engines[name]}, and the ledger needs InnoDB's transactions; "
                 f"run ALTER TABLE {name} ENGINE=InnoDB"
             )
-        for declared in ALL_TABLES[name].c:
+        for declared in (each for each in ALL_TABLES[name].c if each not in set(TIME_COLUMNS)):
             wanted = declared.type.compile(connection.dialect).lower()
             kind, is_primary = columns.get(declared.name, ("missing", False))
             if not kind.startswith("tinyint" if isinstance(declared.type, Boolean) else wanted):

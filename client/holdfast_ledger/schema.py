@@ -7,28 +7,38 @@ to an account of its own currency. `Ledger.check_balanced` verifies what a const
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import (
     BigInteger,
     Boolean,
     CheckConstraint,
     Column,
+    ColumnElement,
+    DateTime,
     ForeignKeyConstraint,
+    Index,
     Integer,
     MetaData,
     String,
     Table,
     Text,
+    TypeDecorator,
     UniqueConstraint,
     false,
 )
-from sqlalchemy.dialects.mysql import MEDIUMTEXT
+from sqlalchemy.dialects.mysql import DATETIME, MEDIUMTEXT
+from sqlalchemy.ext.compiler import compiles
 
 from holdfast.fencing.sql import fences_table
 from holdfast.stores.sql.schema.mysql_types import TABLE_OPTIONS, ExactText
 from holdfast.stores.sql.schema.namespaces import TableSet
+
+if TYPE_CHECKING:
+    from sqlalchemy import Dialect
+    from sqlalchemy.sql.compiler import SQLCompiler
 
 AMOUNT_MINOR_MAX: Final = 10**12
 """Maximum amount in minor units; nine million such amounts still sum within 64 bits."""
@@ -48,6 +58,36 @@ NO_BOOKING_ID: Final = ""
 REVENUE: Final = "revenue"
 CUSTOMERS: Final = "customers/"
 """The prefix of customer accounts; a capture moves money from `customers/<id>` to `revenue`, and a refund back."""
+
+CURRENT_TIME: Final = {
+    # SQLite counts milliseconds. The last microsecond is taken, so that a booking never seems older than its call.
+    "sqlite": "strftime('%Y-%m-%d %H:%M:%f999', 'now')",
+    "postgresql": "clock_timestamp()",
+    "mysql": "UTC_TIMESTAMP(6)",
+}
+"""Each database's expression for the current time, whatever the time zone of the session is."""
+
+
+class _CurrentTime(ColumnElement[datetime]):
+    """The default of a time column."""
+
+    inherit_cache = True
+
+
+@compiles(_CurrentTime)
+def _write_current_time(_element: object, compiler: SQLCompiler, **_options: Any) -> str:
+    return f"({CURRENT_TIME[compiler.dialect.name]})"
+
+
+class _UtcTime(TypeDecorator[datetime]):
+    """A time that is read as an aware datetime in UTC. Only PostgreSQL returns a time zone; the others store UTC."""
+
+    impl = DateTime(timezone=True).with_variant(DATETIME(fsp=6), "mysql")
+    cache_ok = True
+
+    def process_result_value(self, value: datetime | None, dialect: Dialect) -> datetime | None:
+        """Convert a value from the database."""
+        return value and value.replace(tzinfo=value.tzinfo or UTC).astimezone(UTC)
 
 
 def _exact_text(length: int) -> String:
@@ -93,6 +133,7 @@ payments: Final[Table] = Table(
     _booking_id_column(primary_key=True),
     # The writer's keys as a JSON array; NULL in the rows of earlier releases.
     Column("lock_keys", Text().with_variant(MEDIUMTEXT(), "mysql")),
+    Column("booked_at", _UtcTime, server_default=_CurrentTime()),
     **TABLE_OPTIONS,
 )
 
@@ -116,9 +157,23 @@ reversals: Final[Table] = Table(
     Column("action", _exact_text(16), primary_key=True),
     _booking_id_column(primary_key=True),
     Column("fence", BigInteger, nullable=False),
+    Column("reversed_at", _UtcTime, server_default=_CurrentTime()),
     _booking_foreign_key(),
     **TABLE_OPTIONS,
 )
+
+TIME_COLUMNS: Final = (reversals.c.reversed_at, payments.c.booked_at)
+"""The columns that `times.py` adds, in its order: a booking that has a time then never gets a reversal without one."""
+
+for _column in TIME_COLUMNS:
+    Index(
+        f"holdfast_by_{_column.name}",
+        _column,
+        *_column.table.primary_key,
+        postgresql_where=_column.is_not(None),
+        sqlite_where=_column.is_not(None),
+        info={"is_optional": True},
+    )
 
 accounts: Final[Table] = Table(
     "accounts",
@@ -178,6 +233,9 @@ class Payment:
 
     `amount` is in minor units, and `fence` is the fence of the writer. A capture may have a `capture_id`, and a refund a
     `refund_id`. `reference` is the provider's id of the transfer, if known. `reversed` means that the booking was undone.
+
+    `booked_at` and `reversed_at` are the database's times of the booking and of its reversal, in UTC. They are None for what was
+    booked before the ledger recorded times, and `==` ignores them.
     """
 
     payment: str
@@ -190,6 +248,8 @@ class Payment:
     capture_id: str | None = None
     reference: str | None = None
     reversed: bool = False
+    booked_at: datetime | None = field(default=None, compare=False)
+    reversed_at: datetime | None = field(default=None, compare=False)
 
     @property
     def booking_id(self) -> str | None:

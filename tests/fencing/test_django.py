@@ -17,6 +17,7 @@ from sqlalchemy import make_url
 
 from holdfast.fencing import Stale
 from holdfast.fencing.dbapi import DbapiGuard
+from holdfast.fencing.open_guards import raised_floors
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -96,3 +97,13 @@ def test_recorded_fencing_token_commits_and_rolls_back_with_the_atomic_block(
     with pytest.raises(Stale), transaction.atomic():
         guard.raise_floor(connection, "k", 5)
     assert guard.highest(connection, "a") == 6
+
+
+def test_guard_is_recorded_as_open_until_atomic_ends(project: tuple[Any, DbapiGuard]) -> None:
+    """The ledger reads this record before it waits for a lock."""
+    connection, guard = project
+    guard.create(connection)
+    with transaction.atomic():
+        guard.raise_floor(connection, "k", 5)
+        assert raised_floors.get()[-1].is_open() is True
+    assert raised_floors.get()[-1].is_open() is False

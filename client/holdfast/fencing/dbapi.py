@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast.fencing import checked_fence, checked_keys, refusals_told
 from holdfast.fencing.mysql import MYSQL_DIALECTS, MysqlFenceTable
+from holdfast.fencing.open_guards import record_floor
 from holdfast.fencing.statements import (
     FenceTable,
     render_statement,
@@ -142,7 +143,8 @@ class DbapiGuard:
         fence = checked_fence(fence)
         wanted = checked_keys(keys)
         with refusals_told(self._on_refused), require_transaction(connection):
-            self._fence_table_accessor(connection).raise_floors(wanted, fence)
+            place = self._fence_table_accessor(connection).raise_floors(wanted, fence)
+        record_floor(place, wanted, fence, connection)
 
     def highest(self, connection: Connection, key: str) -> int | None:
         """Look up the highest fence seen for a key.

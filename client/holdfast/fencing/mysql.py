@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+import zlib
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -37,7 +38,9 @@ _UPSERT_FENCE: Final = (
     "ON DUPLICATE KEY UPDATE fence = GREATEST(fence, {fence})"
 )
 # Each LIMIT overrides the session's `sql_select_limit`.
-_SELECT_FENCE: Final = "SELECT fence FROM {table} WHERE `key` = UNHEX({key}) LIMIT 1"
+_SELECT_FENCE: Final = (
+    "SELECT fence, CRC32(DATABASE()) AS place FROM {table} WHERE `key` = UNHEX({key}) LIMIT 1"
+)
 _DESCRIBE: Final = """SELECT
     (SELECT count(*) FROM information_schema.tables WHERE {where} AND engine = 'InnoDB') AS is_innodb,
     (SELECT count(*) = 1 AND max(column_name = 'key' AND sub_part IS NULL) FROM information_schema.statistics
@@ -65,16 +68,22 @@ class MysqlFenceTable(FenceTable):
         """Create the table if it is missing. This commits the open transaction."""
         self.execute(_CREATE, {})
 
-    def raise_floors(self, keys: Sequence[str], fence: int) -> None:
-        """Record `fence` for all validated, sorted `keys`, or raise `Stale` or `Unsuitable`."""
+    def locate(self) -> object:
+        """Return a value that is equal for guards of the same table."""
+        return self._name_place(self.execute("SELECT CRC32(DATABASE()) LIMIT 1", {})[0][0])
+
+    def _name_place(self, current_database: int) -> object:
+        return zlib.crc32(self.schema.encode()) if self.schema else current_database, self.name
+
+    def raise_floors(self, keys: Sequence[str], fence: int) -> object:
+        """Record `fence` for all validated, sorted `keys`, and return what `locate` would. Or raise `Stale` or `Unsuitable`."""
         longest = max(len(key.encode()) for key in keys)
         if longest <= self.checked.get((self.schema, self.name), 0):
-            FenceTable.raise_floors(self, keys, fence)
-            return
+            return FenceTable.raise_floors(self, keys, fence)
         self.execute("SAVEPOINT holdfast_unchecked", {})
         try:
             try:
-                FenceTable.raise_floors(self, keys, fence)
+                place = FenceTable.raise_floors(self, keys, fence)
             except (Stale, Unsuitable):
                 self._check_table(longest)  # the floor may be that of another key
                 raise
@@ -82,6 +91,7 @@ class MysqlFenceTable(FenceTable):
         except Unsuitable:
             self.execute("ROLLBACK TO SAVEPOINT holdfast_unchecked", {})
             raise
+        return place
 
     def highest_fence(self, key: str) -> int | None:
         """Return the highest fence of `key` in the transaction's snapshot, or None for an unknown key."""
@@ -90,7 +100,7 @@ class MysqlFenceTable(FenceTable):
             self._check_table(1)
         return int(rows[0][0]) if rows else None
 
-    def _advance_one_fence(self, key: str, fence: int) -> None:
+    def _advance_one_fence(self, key: str, fence: int) -> object:
         values = {"key": key.encode().hex(), "fence": fence}
         self.execute(_UPSERT_FENCE, values)
         rows = self.execute(f"{_SELECT_FENCE} FOR UPDATE", values)
@@ -102,6 +112,7 @@ class MysqlFenceTable(FenceTable):
             raise Unsuitable(
                 f"the fence table {self.name!r} did not store the fence {fence}; check its columns and triggers"
             )
+        return self._name_place(rows[0][1])
 
     def _check_table(self, longest: int) -> None:
         """Raise `Unsuitable` if the table cannot protect a write under a key of `longest` bytes."""

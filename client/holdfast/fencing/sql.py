@@ -20,7 +20,7 @@ was ever guarded. You may delete a row once your own data prevents the work from
 from __future__ import annotations
 
 import inspect
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from sqlalchemy import VARBINARY, BigInteger, CheckConstraint, Column, MetaData, String, Table
 from sqlalchemy.dialects import mysql, postgresql, sqlite
@@ -28,6 +28,7 @@ from sqlalchemy.dialects import mysql, postgresql, sqlite
 from holdfast import wire
 from holdfast.fencing import checked_fence, checked_keys, refusals_told
 from holdfast.fencing.mysql import MYSQL_DIALECTS, MysqlFenceTable
+from holdfast.fencing.open_guards import record_floor
 from holdfast.fencing.statements import (
     DIALECTS,
     FenceTable,
@@ -110,6 +111,8 @@ class SqlGuard:
         on_refused: Called with every `Stale`.
     """
 
+    _is_recorded: ClassVar[bool] = True
+
     def __init__(
         self, table: Table, *, on_refused: Callable[[Stale], object] | None = None
     ) -> None:
@@ -143,7 +146,9 @@ class SqlGuard:
         raw = connection.connection
         parts = (raw.dbapi_connection, raw.driver_connection)
         with refusals_told(self._on_refused), require_transaction(*parts):
-            floors.raise_floors(wanted, fence)
+            place = floors.raise_floors(wanted, fence)
+        if self._is_recorded:
+            record_floor(place, wanted, fence, connection.get_transaction())
 
     def highest(self, connection: Connection | Session, key: str) -> int | None:
         """Look up the highest fence seen for a key.

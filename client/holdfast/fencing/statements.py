@@ -46,10 +46,14 @@ COLUMNS: Final = (
 )
 """The column definitions of the fence table, for CREATE TABLE."""
 
+_PLACES: Final = {
+    "postgresql": "current_database() || '/' || CAST(pg_typeof(CAST(NULL AS {table})) AS oid)",
+    "sqlite": "(SELECT nullif(hex(file), '') FROM pragma_database_list WHERE name = 'main')",
+}
 _UPSERT_FENCE: Final = (
     "INSERT INTO {table} AS floors (key, fence) VALUES ({key}, {fence}) "
     "ON CONFLICT (key) DO UPDATE SET fence = excluded.fence WHERE floors.fence <= excluded.fence "
-    "RETURNING fence"
+    "RETURNING "
 )
 _UPSERT_FENCES: Final = (
     # INSERT is the first word, since it is what makes Python's driver begin the transaction.
@@ -57,7 +61,7 @@ _UPSERT_FENCES: Final = (
     "SELECT key, {fence} FROM wanted WHERE NOT EXISTS "
     "(SELECT 1 FROM {table} AS seen WHERE seen.key IN (SELECT key FROM wanted) AND seen.fence > {fence}) "
     "ON CONFLICT (key) DO UPDATE SET fence = excluded.fence WHERE floors.fence <= excluded.fence "
-    "RETURNING fence"
+    "RETURNING "
 )
 _SELECT_FENCE: Final = "SELECT fence FROM {table} WHERE key = {key}"
 _SAVEPOINT: Final = "SAVEPOINT holdfast_floors"
@@ -81,25 +85,30 @@ class FenceTable:
         """Create the table if it is missing."""
         self.execute(f"CREATE TABLE IF NOT EXISTS {{table}} {COLUMNS}", {})
 
-    def raise_floors(self, keys: Sequence[str], fence: int) -> None:
-        """Record `fence` for all validated, sorted `keys`, or raise `Stale` and change none."""
+    def locate(self) -> object:
+        """Return a value that is equal for guards that lock each other out: it names the table, or on SQLite the file."""
+        return self.execute(f"SELECT {_PLACES[self.dialect]}", {})[0][0]
+
+    def raise_floors(self, keys: Sequence[str], fence: int) -> object:
+        """Record `fence` for all validated, sorted `keys`, and return what `locate` would. Or raise `Stale` and change none."""
         if len(keys) == 1:
-            self._advance_one_fence(keys[0], fence)
-        elif self.dialect == "sqlite":
-            self._advance_fences_in_one_statement(keys, fence)
-        else:
-            self._advance_fences_in_savepoint(keys, fence)
+            return self._advance_one_fence(keys[0], fence)
+        if self.dialect == "sqlite":
+            return self._advance_fences_in_one_statement(keys, fence)
+        return self._advance_fences_in_savepoint(keys, fence)
 
     def highest_fence(self, key: str) -> int | None:
         """Return the highest fence seen for `key`, or None for an unknown key."""
         rows = self.execute(_SELECT_FENCE, {"key": key})
         return int(rows[0][0]) if rows else None
 
-    def _advance_one_fence(self, key: str, fence: int) -> None:
-        if not self.execute(_UPSERT_FENCE, {"key": key, "fence": fence}):
+    def _advance_one_fence(self, key: str, fence: int) -> object:
+        moved = self.execute(_UPSERT_FENCE + _PLACES[self.dialect], {"key": key, "fence": fence})
+        if not moved:
             raise Stale(key, fence, self.highest_fence(key) or fence)
+        return moved[0][0]
 
-    def _advance_fences_in_savepoint(self, keys: Sequence[str], fence: int) -> None:
+    def _advance_fences_in_savepoint(self, keys: Sequence[str], fence: int) -> object:
         """Update the fences of several keys atomically, inside a savepoint.
 
         A refusal at the second key must undo the first, even if the caller catches `Stale` and commits. After any other
@@ -107,24 +116,25 @@ class FenceTable:
         """
         self.execute(_SAVEPOINT, {})
         try:
-            for key in keys:
-                self._advance_one_fence(key, fence)
+            places = [self._advance_one_fence(key, fence) for key in keys]
         except Stale:
             self.execute(_ROLLBACK_TO_SAVEPOINT, {})
             self.execute(_RELEASE_SAVEPOINT, {})
             raise
         self.execute(_RELEASE_SAVEPOINT, {})
+        return places[0]
 
-    def _advance_fences_in_one_statement(self, keys: Sequence[str], fence: int) -> None:
+    def _advance_fences_in_one_statement(self, keys: Sequence[str], fence: int) -> object:
         """Update the fences of several keys in one SQLite statement, which is atomic because SQLite has a single writer."""
         names = {f"key_{number}": key for number, key in enumerate(keys)}
         wanted = ", ".join(f"({{{name}}})" for name in names)
-        template = _UPSERT_FENCES.replace("{wanted}", wanted)
+        template = _UPSERT_FENCES.replace("{wanted}", wanted) + _PLACES[self.dialect]
         moved = self.execute(template, {**names, "fence": fence})
         if not moved:
             floors = ((key, self.highest_fence(key) or 0) for key in keys)
             key, highest = next((key, floor) for key, floor in floors if floor > fence)
             raise Stale(key, fence, highest)
+        return moved[0][0]
 
 
 def returns_rows(template: str) -> bool:

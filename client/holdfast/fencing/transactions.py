@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-__all__ = ["refuse_async", "refuse_autocommit", "require_transaction"]
+__all__ = ["is_in_transaction", "refuse_async", "refuse_autocommit", "require_transaction"]
 
 _IN_TRANSACTION: Final = (2, 3)
 """The libpq statuses of an open transaction: PQTRANS_INTRANS, and PQTRANS_INERROR for a failed one."""
@@ -77,6 +77,17 @@ def is_autocommitting(connection: object) -> bool:
         return False
     status = getattr(getattr(connection, "info", None), "transaction_status", None)  # psycopg
     return status is None or int(status) not in _IN_TRANSACTION
+
+
+def is_in_transaction(owner: object) -> bool | None:
+    """Return whether a SQLAlchemy transaction is open, or a connection has one. Return None if the driver does not tell."""
+    for name in ("is_active", "in_atomic_block"):  # SQLAlchemy, Django
+        if hasattr(owner, name):
+            return bool(getattr(owner, name))
+    if hasattr(owner, "server_status"):  # PyMySQL
+        return bool(owner.server_status & _MYSQL_IN_TRANSACTION)
+    status = getattr(getattr(owner, "info", None), "transaction_status", None)  # psycopg
+    return None if status is None else int(status) in _IN_TRANSACTION
 
 
 def _autocommit_error() -> RuntimeError:

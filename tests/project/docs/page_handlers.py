@@ -22,6 +22,7 @@ SUPPLIED = frozenset({"hf", "ledger", "provider", "Session", "ADDRESS"})
 
 READ_ONLY = frozenset(
     {"find", "verify_card", "charged", "charges", "transfers", "is_stalling", "go_on"}
+    | {"list_changed_payments", "net_amount"}
 )
 """Members of the pages' providers that move no money."""
 

@@ -44,6 +44,17 @@ class Provider:
             None,
         )
 
+    def list_changed_payments(self, since: object) -> list[str]:
+        return [each["payment"] for each in self.transfers]
+
+    def net_amount(self, payment: str) -> int:
+        moved = (
+            each
+            for each in self.transfers
+            if (each["payment"], each["status"]) == (payment, "succeeded")
+        )
+        return sum(-each["amount"] if each["part"] else each["amount"] for each in moved)
+
     def _transfer(
         self, payment: str, status: str = "succeeded", **fields: object
     ) -> dict[str, Any]:

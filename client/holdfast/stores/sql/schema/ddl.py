@@ -45,10 +45,10 @@ def build_script(
             if not index.info.get("is_optional"):
                 elements.append(creation)
                 continue
-            # On a table that is in use, building the index in this transaction would block the workers.
+            # On a table that is in use, building the index in this transaction would block the workers. An old one lacks columns.
             guarded.append(
                 f"DO $holdfast$ BEGIN IF NOT EXISTS (SELECT FROM {table.name}) THEN\n"
-                f"    {creation.compile(dialect=dialect)};\nEND IF; END $holdfast$"
+                f"    {creation.compile(dialect=dialect)};\nEND IF; EXCEPTION WHEN undefined_column THEN END $holdfast$"
             )
     name = "'" + quote(schema).replace("'", "''") + "'"
     statements = [
