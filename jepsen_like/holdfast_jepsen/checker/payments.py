@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.history.payments import Movement, Order
 
 UNCOVERED: Final = "uncovered late movements"
+UNCOVERED_RETRIES: Final = "uncovered retries"
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +93,7 @@ def check(orders: Iterable[Evidence]) -> Audit:
             of_state = [*_check_once_books(each), *check_state(each)]
         else:
             of_state = list(payment_outcomes.check(each.story, each.closed, each.booked))
+            audit.counts[UNCOVERED_RETRIES] += payment_outcomes.is_uncovered_retry(each.story)
         found = (*_check_books(each), *of_state, *_check_results(each))
         audit.violations += [f"{each.order.key}: {sentence}" for sentence in found]
         kind = "collects" if each.order.action == COLLECT else "refunds"

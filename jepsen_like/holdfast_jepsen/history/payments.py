@@ -13,6 +13,8 @@ REVERSED: Final = "reversed"
 REVERSED_UNBOOKED: Final = "declined as reversed"
 """The decline that `book` receives if a payment is reversed before `book` has ever received that payment."""
 NOT_FOUND: Final = "not_found"
+UNKNOWN: Final = "unknown"
+"""What `find` reads in the row of an order whose request may have gone out, and of which no event has arrived."""
 IN_DOUBT: Final = "in doubt"
 MISMATCH: Final = "payload mismatch"
 NOT_DONE: Final = "not done"
@@ -73,12 +75,13 @@ class Movement:
 class Lookup:
     """A search for an order by the handler's `find` callback, which reached the provider at time `at`.
 
-    `found` is empty if the search saw no trace of the order.
+    `found` is empty if the search saw no trace of the order. `has_record` says whether Holdfast knew of an earlier attempt.
     """
 
     at: int
     token: int
     found: str
+    has_record: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,13 +113,15 @@ class Booking:
 class Answered:
     """The outcome that a caller got from a `payment` handler or from `settle`, in a call that began at `began_at`.
 
-    `in_transaction` means that the call ran inside a database transaction, which has committed.
+    `in_transaction` means that the call ran inside a database transaction, which has committed. `token` is that of the call's
+    attempt if its `find` has returned, and otherwise 0.
     """
 
     at: int
     began_at: int
     outcome: str
     in_transaction: bool = False
+    token: int = 0
 
 
 Event: TypeAlias = Lookup | Send | Booking | Answered

@@ -54,7 +54,7 @@ class LivePayments:
                     await Worker(client, LiveProcess(self.address, self._directory)).finish(
                         messages
                     )
-                self.audit = self.backend.audit(await _closed_keys(urls))
+                self.audit = self.backend.audit(*await _closed_keys(urls))
         except TimeoutError:
             stuck = messages[0].order.key if messages else "the list of closed keys"
             self.audit.violations.append(f"{stuck}: no definite outcome after the heal")
@@ -82,15 +82,17 @@ async def serve_backend(backend: Backend, directory: Path) -> AsyncIterator[Live
             yield LivePayments(backend, address, directory)
 
 
-async def _closed_keys(urls: list[str]) -> dict[str, str]:
+async def _closed_keys(urls: list[str]) -> tuple[dict[str, str], dict[str, str | None]]:
     closed: dict[str, str] = {}
+    errors: dict[str, str | None] = {}
     after = None
     async with holdfast.connect(urls) as library:
         while True:
             page = await library.closures(PREFIX, after=after)
             closed.update((each.key, each.by) for each in page.closed)
+            errors.update((each.key, each.doubt.later_error) for each in page.closed if each.doubt)
             if (after := page.next) is None:
-                return closed
+                return closed, errors
 
 
 class LiveProcess:

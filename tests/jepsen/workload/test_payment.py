@@ -20,6 +20,7 @@ from holdfast_jepsen.history.payments import (
     PENDING,
     REVERSED,
     REVERSED_UNBOOKED,
+    UNKNOWN,
     Answered,
     Booking,
     Lookup,
@@ -59,8 +60,12 @@ def book(at: int, *outcomes: str, **fields: bool) -> list[Event]:
     return [Booking(at + 1, at, at, each, **fields) for each in outcomes]
 
 
+def find(at: int, found: str) -> list[Event]:
+    return [Lookup(at, at, found)]
+
+
 def answer(at: int, outcome: str, *, in_transaction: bool = False) -> list[Event]:
-    return [Answered(at + 2, at, outcome, in_transaction)]
+    return [Answered(at + 2, at, outcome, in_transaction, token=at)]
 
 
 def check(
@@ -71,19 +76,31 @@ def check(
 
 
 DECLINE_THEN_PAYMENT = send(0) + book(10, DECLINED) + book(20, PAID)
+PROCESSING_AGAIN = (
+    book(10, DECLINED) + answer(10, DECLINED) + find(20, PENDING) + answer(20, PENDING)
+)
+UNBOOKED_REVERSAL = find(10, REVERSED) + book(10, REVERSED_UNBOOKED) + answer(10, REVERSED)
+CONFIRMED = UNBOOKED_REVERSAL + find(20, PAID) + find(130, PAID) + book(130, PAID)
+BOOKED_REVERSAL = book(0, PAID) + book(10, REVERSED) + answer(10, REVERSED)
+REPAID = {"repaid_at": 15, "is_reversed_in_ledger": True}
 
 
 @pytest.mark.parametrize(
     ("events", "end", "fields"),
     [
         (answer(0, NOT_DONE), ("", None, None), {}),
-        (send(0) + send(10) + send(151) + answer(200, IN_DOUBT) + book(260, NOT_FOUND), ("", DECLINED, None), {}),
+        (send(0) + send(10) + send(151) + answer(200, IN_DOUBT) + find(260, "") + book(260, NOT_FOUND), ("", DECLINED, None), {}),
         (send(0) + answer(0, PENDING) + book(10, PAID) + answer(10, PAID), (PAID, "done", 900), {}),
         (DECLINE_THEN_PAYMENT + answer(20, PAID, in_transaction=True) + book(30, DECLINED, PAID), (PAID, "done", 900), {}),
         (DECLINE_THEN_PAYMENT + book(30, REVERSED), (REVERSED, DECLINED, 900), {"is_reversed_in_ledger": True}),
         (send(0) + book(10, REVERSED_UNBOOKED) + answer(10, REVERSED), (REVERSED, DECLINED, None), {}),
         (book(10, REVERSED), (REVERSED, DECLINED, None), {"is_checkout": True}),
-        (send(0) + book(200, NOT_FOUND) + send(900) + book(900, PAID), (PAID, "done", 900), {"records_until": 800}),
+        (send(0) + find(200, "") + book(200, NOT_FOUND) + send(900) + book(900, PAID), (PAID, "done", 900), {"records_until": 800}),
+        (send(0) + find(10, UNKNOWN) + [Send(11, 10, 10, 10)], ("", "in_doubt", None), {"error": "FindReturnedUnknown"}),
+        (PROCESSING_AGAIN + find(30, DECLINED) + answer(30, DECLINED), (DECLINED, DECLINED, None), {}),
+        (CONFIRMED + answer(130, PAID), (PAID, "done", 900), {"repaid_at": 15}),
+        (BOOKED_REVERSAL, (PAID, "in_doubt", 900), {**REPAID, "error": "Contradicted"}),
+        (BOOKED_REVERSAL + book(900, PAID), (PAID, "done", 900), {**REPAID, "records_until": 800}),
     ],
 )  # fmt: skip
 def test_checker_accepts_outcomes_that_advance_and_bookings_that_repeat(
@@ -110,8 +127,16 @@ def test_checker_accepts_outcomes_that_advance_and_bookings_that_repeat(
         (book(0, DECLINED, REVERSED), "a reversal of a payment that it never got"),
         (book(0, PAID) + book(10, REVERSED_UNBOOKED), "as a decline, although it had got the payment"),
         (send(0) + book(99, NOT_FOUND), "while a request could still appear"),
+        (send(0) + find(200, UNKNOWN) + book(200, NOT_FOUND), "no lookup has said so"),
         (book(0, NOT_FOUND, is_known_to_provider=True), "not found, but the provider has it"),
         (book(0, PAID) + answer(0, PAID) + answer(10, PENDING), "got pending after another had got psp-1"),
+        (book(0, PAID) + answer(0, PAID) + find(10, PENDING) + answer(10, PENDING), "got pending after another had got psp-1"),
+        (book(0, DECLINED) + answer(0, DECLINED) + answer(10, PENDING), "got pending after another had got declined"),
+        (book(0, DECLINED) + find(10, PENDING) + answer(10, DECLINED), "its lookup had found it pending"),
+        (PROCESSING_AGAIN + find(30, "") + answer(30, DECLINED), "no lookup has found that since"),
+        ([Lookup(0, 0, UNKNOWN, has_record=False), Send(1, 0, 0, 0)], "after UNKNOWN without a record"),
+        (BOOKED_REVERSAL + find(20, PAID) + find(130, PAID) + book(130, PAID), "book got psp-1 after reversed"),
+        (CONFIRMED, "after its reversal, without a confirmation"),
     ],
 )  # fmt: skip
 def test_checker_reports_each_forbidden_step(events: list[Event], violation: str) -> None:
@@ -139,6 +164,28 @@ def test_checker_reports_books_that_disagree_with_the_provider_at_the_end(
     assert violation in "\n".join(check(book(0, last), *end))
 
 
+@pytest.mark.parametrize(
+    ("events", "end", "fields", "violation"),
+    [
+        (UNBOOKED_REVERSAL + find(20, PAID) + book(20, PAID), (PAID, "done", 900), {"repaid_at": 15}, "without a confirmation"),
+        (UNBOOKED_REVERSAL, (PAID, "in_doubt", None), {"repaid_at": 15, "error": "Contradicted"}, "stayed in doubt"),
+        (BOOKED_REVERSAL, (REVERSED, "in_doubt", 900), {"error": "Contradicted"}, "stayed in doubt"),
+        (BOOKED_REVERSAL, (PAID, "in_doubt", 900), {**REPAID, "error": "NotFound"}, "stayed in doubt"),
+        (BOOKED_REVERSAL, (PAID, DECLINED, 900), {**REPAID, "records_until": 800}, "its key is declined"),
+        (BOOKED_REVERSAL, (PAID, "done", 900), REPAID, "the ledger lacks the money"),
+        (find(0, ""), ("", "in_doubt", None), {"error": "FindReturnedUnknown"}, "stayed in doubt"),
+        (send(0) + find(900, UNKNOWN) + [Send(901, 900, 900, 900)], ("", None, None), {"records_until": 800}, "past resend_for"),
+    ],
+)  # fmt: skip
+def test_checker_excuses_a_retried_debit_or_an_unknown_payment_only_for_its_reason(
+    events: list[Event],
+    end: tuple[str, str | None, int | None],
+    fields: dict[str, Any],
+    violation: str,
+) -> None:
+    assert violation in "\n".join(check(events, *end, **fields))
+
+
 def test_audit_of_a_payment_reports_a_second_movement_and_the_rules_of_its_story() -> None:
     story = Story(book(0, PAID, is_locked=False), PAID, RESEND_FOR, LIFETIME)
     movements = [Movement(PAID, 900, 1), Movement("psp-2", 900, 2)]
@@ -160,6 +207,17 @@ def test_provider_pays_a_declined_order_and_reverses_it_unless_it_is_healed(
     provider.advance(math.inf)
     assert provider.search(ORDER, 2) == status
     assert bool(provider.movements) == provider.has_changed_outcome(ORDER) == (not is_healed)
+
+
+@pytest.mark.parametrize(("bounce", "end"), [(0.0, PAID), (1.0, REVERSED)])
+def test_provider_retries_a_reversed_debit_once_under_its_id(bounce: float, end: str) -> None:
+    statuses: list[str] = []
+    behaviour = replace(RELIABLE, reversal=1.0, retry=1.0, bounce=bounce)
+    provider = Provider(behaviour, Rng(0), lambda it: statuses.append(provider.statuses[it.key]))
+    provider.execute(ORDER, "key", 1, now=0)
+    provider.advance(math.inf)
+    assert statuses == [PAID, REVERSED, PENDING, end]
+    assert len(provider.movements[ORDER.key]) == 1
 
 
 def test_lagging_search_finds_a_payment_only_after_a_request_lifetime() -> None:
@@ -205,6 +263,12 @@ VIOLATIONS = {
     "settle-sends": "sent it under settle",
     "timeout-declines": "but the last booking is declined",
     "reopened-not-pending": "had got|a recorded outcome is not pending",
+    "unknown-is-none": "no lookup has said so",
+    "unknown-sends-unrecorded": "after UNKNOWN without a record",
+    "contradiction-dropped": "its lookup had found it pending",
+    "repaid-at-once": "after its reversal, without a confirmation",
+    "repaid-twice": "book got psp-[0-9]+ after reversed",
+    "none-closes-contradicted": "no lookup has found that since",
 }
 """By mutant: a pattern for the violation that it must cause."""
 
@@ -221,7 +285,9 @@ def run_mutant(name: str, seed: int, fault_seconds: float) -> list[str]:
         cluster.world.after(SECOND * cluster.world.pace, check_every_second, cluster, rng)
 
     scenario = replace(SCENARIOS[CHANGING_PAYMENTS], on_start=check_every_second)
-    run_options = RunOptions(around=BY_NAME[name].run_options().around).with_scenario(scenario)
+    if (mutant := BY_NAME[name].run_options()).older_backup_share == 1:
+        scenario, fault_seconds = replace(scenario, plan=(), older_backup_share=1.0), 1.0
+    run_options = RunOptions(around=mutant.around).with_scenario(scenario)
     return run(seed, run_options=run_options, fault_seconds=fault_seconds).reasons
 
 

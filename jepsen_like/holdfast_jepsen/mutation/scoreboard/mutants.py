@@ -41,6 +41,7 @@ from holdfast_jepsen.mutation.scoreboard.write_mutants import WRITE_MUTANTS
 from holdfast_jepsen.sim.client import SimClient, SimTransport
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.reach.payments import CHANGING_PAYMENTS
+from holdfast_jepsen.workload.once import PAYMENT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -387,7 +388,10 @@ MUTANTS: tuple[Mutant, ...] = (
                     model_checked_share=0.0, older_backup_share=each.older_backup_share))
       for each in ONCE_MUTANTS],
     *[Mutant(each.name, "payment", each.description, _patch(each.owner, each.attribute, each.value, scenario=CHANGING_PAYMENTS))
-      for each in PAYMENT_MUTANTS],
+      for each in PAYMENT_MUTANTS if not each.older_backup_share],
+    *[Mutant(each.name, "payment", each.description,
+             _patch(each.owner, each.attribute, each.value, workload=PAYMENT, older_backup_share=each.older_backup_share))
+      for each in PAYMENT_MUTANTS if each.older_backup_share],
     *[Mutant(each.name, "limits", each.description, _patch(each.owner, each.attribute, each.value, kinds=store_mutants.KINDS))
       for each in store_mutants.SIMULATED],
     *[Mutant(each.name, area, each.description, _patch(each.owner, each.attribute, each.value, scenario=each.scenario))

@@ -32,7 +32,9 @@ _DAY_MS: Final = 86_400_000
 
 _advance = Progress.advance
 _book = PaymentCall._book
+_contradict = Progress._contradict
 _find = PaymentCall._find
+_finish = PaymentCall._finish
 _handle_unfound = PaymentCall._handle_unfound
 _take_key = PaymentCall.take_key
 _inherit_closed_key = table.inherit_closed_key  # type: ignore[attr-defined]
@@ -85,6 +87,36 @@ def _always_allow_sending(call: PaymentCall, is_unknown: bool, _: bool, *args: A
     return _handle_unfound(call, is_unknown, True, *args)
 
 
+def _take_unknown_for_none(call: PaymentCall, _: bool, *args: Any) -> Flow:
+    return _handle_unfound(call, False, *args)
+
+
+def _send_unrecorded(call: PaymentCall, is_unknown: bool, *args: Any) -> Flow:
+    has_record = call.hold.response.attempt.recovering is not None
+    return _handle_unfound(call, is_unknown and has_record, *args)
+
+
+def _drop_contradiction(progress: Progress, found: Outcome, **known: Any) -> Progress:
+    return replace(_advance(progress, found, **known), contradiction=None)
+
+
+def _confirm_at_once(progress: Progress, found: Decision, *args: Any) -> Progress:
+    if progress.was_never_paid:
+        return progress._replace_outcome(found)
+    return _contradict(progress, found, *args)
+
+
+def _assume_never_paid(progress: Progress, found: Decision, *args: Any) -> Progress:
+    advanced = _contradict(replace(progress, was_never_paid=True), found, *args)
+    return replace(advanced, was_never_paid=advanced.was_never_paid and progress.was_never_paid)
+
+
+def _close_if_unfound(call: PaymentCall, progress: Progress, found: Any) -> Flow:
+    return _finish(
+        call, replace(progress, contradiction=None) if found is None else progress, found
+    )
+
+
 def _follow_every_change(progress: Progress, found: Decision, *_: object) -> Progress:
     return Progress(found, (*progress.unbooked, found))
 
@@ -134,4 +166,16 @@ PAYMENT_MUTANTS: Final = (
            PaymentCall, "_handle_unfound", _always_allow_sending),
     AttributeMutant("reopened-not-pending", "a key that settle reopens is an ordinary doubt",
            table, "inherit_closed_key", _reopen_as_plain_doubt),
+    AttributeMutant("unknown-is-none", "UNKNOWN counts as a payment that has not been made",
+           PaymentCall, "_handle_unfound", _take_unknown_for_none),
+    AttributeMutant("unknown-sends-unrecorded", "UNKNOWN allows a request although no attempt is recorded",
+           PaymentCall, "_handle_unfound", _send_unrecorded, older_backup_share=1.0),
+    AttributeMutant("contradiction-dropped", "an answer that is behind the recorded outcome leaves no trace",
+           Progress, "advance", _drop_contradiction),
+    AttributeMutant("repaid-at-once", "Paid after Reversed is booked without a confirmation",
+           Progress, "_contradict", _confirm_at_once),
+    AttributeMutant("repaid-twice", "a confirmed Paid after Reversed is booked although book has got Paid before",
+           Progress, "_contradict", _assume_never_paid),
+    AttributeMutant("none-closes-contradicted", "a lookup that finds nothing closes a contradicted key",
+           PaymentCall, "_finish", _close_if_unfound),
 )  # fmt: skip

@@ -6,8 +6,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from holdfast.payments.flow import NOT_FOUND, PaymentCall
-from holdfast.payments.outcomes import Reversed
+from holdfast.payments.outcomes import Declined, Paid, Processing, Reversed
 from holdfast.payments.progress import Progress
+from holdfast.wire import MS_PER_SECOND
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.sim.node.message_engine import MessageEngine
 from holdfast_jepsen.sim.options import RunOptions
@@ -38,6 +39,12 @@ def _probe_advance(
     )
 
 
+def _is_recent(call: PaymentCall) -> bool:
+    """Return whether Holdfast has recorded an attempt of the payment that is younger than `resend_for`."""
+    age_ms = call.hold.response.attempt.doubt_first_age_ms
+    return age_ms is not None and age_ms / MS_PER_SECOND < call.function.resend_for
+
+
 # fmt: off
 PROBES: Final[tuple[Probe, ...]] = (
     Probe("a payment is sent again", PaymentCall, "_send", before=lambda call: call.hold.response.attempt.recovering),
@@ -50,6 +57,20 @@ PROBES: Final[tuple[Probe, ...]] = (
                    lambda old, found, new: new.unbooked != old.unbooked and isinstance(found, Reversed) and new.was_never_paid),
     _probe_advance("an outcome queues behind an unfinished booking",
                    lambda old, found, new: new.unbooked != old.unbooked and old.unbooked),
+    Probe("a request is repeated after UNKNOWN", PaymentCall, "_handle_unfound",
+          before=lambda call, is_unknown, may_send, _: is_unknown and may_send and _is_recent(call)),
+    Probe("UNKNOWN leaves a payment to a person", PaymentCall, "_leave_open",
+          before=lambda call, *report: "FindReturnedUnknown" in report and call.hold.response.attempt.recovering),
+    _probe_advance("a failed payment is processing again",
+                   lambda old, found, new: isinstance(found, Processing) and isinstance(new.outcome, Declined | Reversed)),
+    _probe_advance("a contradiction is refuted",
+                   lambda old, found, new: old.contradiction and new == replace(old, contradiction=None)),
+    Probe("a lookup without an outcome keeps a contradicted key open", PaymentCall, "_keep_decided_open",
+          before=lambda call, progress, found: progress.contradiction and found is None),
+    _probe_advance("a confirmed payment is booked after its reversal",
+                   lambda old, found, new: isinstance(old.outcome, Reversed) and isinstance(new.outcome, Paid)),
+    _probe_advance("a confirmed contradiction is left to a person",
+                   lambda old, found, new: new.contradiction and new.contradiction.is_confirmed),
 )
 # fmt: on
 

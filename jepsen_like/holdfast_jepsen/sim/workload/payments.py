@@ -71,14 +71,14 @@ class SimPayments:
         client.start(lambda _: worker.finish(messages))
         while world.now < worker.progressed_at + DELIVERY_TIMEOUT * world.pace:
             world.run(world.now + POLL_INTERVAL * world.pace)
-            if not messages and (closed := self._closed_keys()) is not None:
-                self.audit = self.backend.audit(closed)
+            if not messages and (listing := self._closed_keys()) is not None:
+                self.audit = self.backend.audit(*listing)
                 return
         stuck = messages[0].order.key if messages else "the list of closed keys"
         self.audit.violations.append(f"{stuck}: no definite outcome after the heal")
 
-    def _closed_keys(self) -> dict[str, str] | None:
-        """Map each order key that the leader no longer grants to the reason, such as "done" or "in_doubt".
+    def _closed_keys(self) -> tuple[dict[str, str], dict[str, str | None]] | None:
+        """Map each order key that the leader no longer grants to the reason, such as "done", and each open key to its last error.
 
         Return None while an order is still locked, or if there is no leader with a readable lock table.
         """
@@ -88,7 +88,9 @@ class SimPayments:
         views = [leader.node.machine.lock(key) for key in self.backend.queue.orders]
         if any(view.holders for view in views):
             return None
-        return {view.key: view.closed.by for view in views if view.closed is not None}
+        closed = {view.key: view.closed for view in views if view.closed is not None}
+        errors = {key: each.doubt.later_error for key, each in closed.items() if each.doubt}
+        return {key: each.by for key, each in closed.items()}, errors
 
 
 class SimProcess:

@@ -1,5 +1,8 @@
 """The services that all payment workers share: the order queue, the simulated payment provider and the product's ledger.
 
+Some orders of the `payment` handler go to a provider without a lookup. The handler commits a row in the shop's database before its
+request, each webhook that arrives stores its event in that row, and `find` reads only the row.
+
 Requests and responses are plain data. They travel over the simulated network, or over a socket in a test on real processes.
 """
 
@@ -22,6 +25,7 @@ from holdfast_jepsen.history.payments import (
     NOT_DONE,
     PENDING,
     REVERSED,
+    UNKNOWN,
     Answered,
     Booking,
     Event,
@@ -54,6 +58,8 @@ RESEND_LIFETIMES: Final = 1.5
 """The `resend_for` of the `payment` handler, in request lifetimes. The provider forgets an idempotency key one lifetime later."""
 RESEND_TOLERANCE: Final = 1.02
 """The factor on `resend_for` that the checker allows for the drift of the clocks."""
+WITHOUT_LOOKUP_SHARE: Final = 0.2
+"""The share of the orders of the `payment` handler whose provider has no lookup."""
 UNSEEN_LIFETIMES: Final = 1.75
 """The wait before `not_found` that the checker requires. It allows for an attempt that begins just after a forced release."""
 BOOKING_FAILURE_CHANCE: Final = 0.1
@@ -80,7 +86,7 @@ class Request:
     lookup before its `execute` ended. Its `book` names the `outcome`, and says whether the attempt `is_locked`.
     """
 
-    action: Literal["take", "execute", "search", "book", "acknowledge"]
+    action: Literal["take", "insert row", "execute", "search", "book", "acknowledge"]
     order: Order | None = None
     token: int = 0
     text: str = ""
@@ -115,10 +121,11 @@ def _build_behaviour(mix: WorkloadParameters) -> Behaviour:
         return behaviour
     return replace(
         behaviour,
-        key_lifetimes_ns=((RESEND_LIFETIMES + 1) * lifetime_ns,),
+        key_lifetimes_ns=((RESEND_LIFETIMES * RESEND_TOLERANCE + 1) * lifetime_ns,),
         decline=0.2,
         authentication=0.6,
         reversal=0.5,
+        retry=0.6,
         lag=0.4,
         unreachable=0.2,
     )
@@ -157,6 +164,10 @@ class Backend:
         self._losses = 0
         self._events: dict[str, list[Event]] = {}
         """By order of the `payment` handler: its lookups, requests, bookings and answers."""
+        self._rows: dict[str, str] = {}
+        """By order without a lookup: the last event in the shop's row, or `UNKNOWN` if the row has none."""
+        self._lookup_rng = Rng(seed, "lookups")
+        self._has_lookup: dict[str, bool] = {}
         self._records_until = math.inf
         self._last_loss_at = 0
         self._booking_rng = Rng(seed, "bookings")
@@ -172,6 +183,9 @@ class Backend:
         order = request.order
         assert order is not None
         match request.action:
+            case "insert row":
+                self._rows.setdefault(order.key, UNKNOWN)
+                return ""
             case "execute":
                 self._record_run(order, request, now)
                 return self.provider.execute(
@@ -186,8 +200,8 @@ class Backend:
             case "acknowledge":
                 self._acknowledge(Message(order, request.caller == "webhook"), request.text)
                 if order == self.queue.orders[order.key]:
-                    answer = Answered(now, request.began_at, request.text, request.in_transaction)
-                    self._record(order, answer)
+                    answer = request.began_at, request.text, request.in_transaction, request.token
+                    self._record(order, Answered(now, *answer))
                 return ""
 
     def look_up_as_operator(self, order: Order, token: int) -> str:
@@ -218,7 +232,8 @@ class Backend:
         """Let the provider forget its idempotency keys, and deliver the newest orders again, whose records the store has lost."""
         self._losses += 1
         self._last_loss_at = self._now()
-        self.provider.forget_keys()
+        if self._mix.name != PAYMENT:  # without a lookup, the keys must outlast `resend_for`
+            self.provider.forget_keys()
         self.queue.replay(self._list_replays()[-REPLAYS_MAX:])
 
     def stop_orders(self) -> list[Message]:
@@ -227,23 +242,29 @@ class Backend:
         These are a webhook for each checkout that no worker has acknowledged, and then every order created so far. After a loss of
         records, a replay of every order comes first, because `reconcile` cannot know of a doubt that was lost. The
         provider also repeats the webhook of each changed outcome that no caller has got, because a finished key gets no lookup.
+        From now on, every event of a provider without a lookup reaches its row, also the receipt of a queued request.
         """
         self._is_open = False
         self.provider.heal()
+        for key, order in self.queue.orders.items():
+            if self._lacks_lookup(order) and self.provider.knows(order):
+                self._rows[key] = self.provider.statuses.get(key, PENDING)
         unreported = [each for each in self._checkouts if each.key not in self._outcomes]
         webhooks = [Message(each, is_webhook=True) for each in unreported]
         first = self._list_replays() if self._losses else webhooks
         first += [Message(each, is_webhook=True) for each in self._list_unreported_changes()]
         return [*first, *map(Message, self.queue.orders.values())]
 
-    def audit(self, closed: Mapping[str, str]) -> checker.Audit:
+    def audit(self, closed: Mapping[str, str], errors: Mapping[str, str | None]) -> checker.Audit:
         """Check the payment provider's records against the ledger, the workers' outcomes and the cluster's state of each order.
 
         `closed` maps each order key that the cluster refuses to grant again to the reason, such as `done` or `in_doubt`.
+        `errors` has the error with which the last lookup of each open key has ended.
         """
         from holdfast_ledger import Unbalanced
 
         self.provider.advance(math.inf)
+        repeats = self.provider.unchecked_repeats
         audit = checker.check(
             checker.Evidence(
                 order,
@@ -253,11 +274,11 @@ class Backend:
                 closed=closed.get(key),
                 outcomes=self._outcomes.get(key, ()),
                 altered_outcomes=self._altered_outcomes.get(key, ()),
-                unchecked_repeats=self.provider.unchecked_repeats.get(key, ()),
+                unchecked_repeats=() if self._lacks_lookup(order) else repeats.get(key, ()),
                 is_declined=self.provider.statuses.get(key) == DECLINED,
                 forbidden_runs=self._forbidden_runs.get(key, ()),
                 needless_doubts=self._needless_doubts.get(key, ()),
-                story=self.build_story(order) if self._is_payment(order) else None,
+                story=self.build_story(order, errors.get(key)) if self._is_payment(order) else None,
             )
             for key, order in self.queue.orders.items()
         )
@@ -285,7 +306,9 @@ class Backend:
 
     def _publish_webhook(self, order: Order) -> None:
         is_change = self._is_payment(order) and self.provider.has_changed_outcome(order)
-        self.queue.publish_webhook(order, is_change=is_change)
+        has_arrived = self.queue.publish_webhook(order, is_change=is_change)
+        if self._lacks_lookup(order) and (has_arrived or not self._is_open):
+            self._rows[order.key] = self.provider.statuses[order.key]
 
     def _list_replays(self) -> list[Message]:
         checkouts = set(self._checkouts)
@@ -293,9 +316,12 @@ class Backend:
         return [Message(each, is_webhook=each in checkouts, is_replay=True) for each in orders]
 
     def _search(self, order: Order, request: Request, now: int) -> str:
-        found = self.provider.search(order, request.token, now)
+        row = self._rows.get(order.key, "")
+        found = (
+            row if self._lacks_lookup(order) else self.provider.search(order, request.token, now)
+        )
         if self._is_payment(order):
-            self._record(order, Lookup(now, request.token, found))
+            self._record(order, Lookup(now, request.token, found, request.doubt is not None))
         elif request.doubt is None and found not in ("", PENDING) and not request.in_transaction:
             self._bare_lookups.add(request.token)
         elif request.doubt in self._bare_lookups:
@@ -363,6 +389,14 @@ class Backend:
     def _is_payment(self, order: Order) -> bool:
         return order.is_reconciled and self._mix.name == PAYMENT
 
+    def _lacks_lookup(self, order: Order) -> bool:
+        """Return whether the order's provider has no lookup. Only `resend_for` protects such an order, so it needs true clocks."""
+        if not (self._is_payment(order) and self.has_true_wall_clocks):
+            return False
+        if order.key not in self._has_lookup:
+            self._has_lookup[order.key] = not self._lookup_rng.chance(WITHOUT_LOOKUP_SHARE)
+        return not self._has_lookup[order.key]
+
     def _record(self, order: Order, event: Event) -> None:
         if self._is_payment(order):
             self._events.setdefault(order.key, []).append(event)
@@ -420,19 +454,22 @@ class Backend:
     def _list_unreported_changes(self) -> list[Order]:
         """Return the orders whose current status no caller has received since the last loss of records.
 
-        Only orders that were paid on the provider's own page, or whose outcome has changed, are considered.
+        Only orders that were paid on the provider's own page, or whose outcome has changed, are considered. A retried debit
+        repeats a status, so it is always returned.
         """
         checkouts, unreported = set(self._checkouts), []
         for key, order in self.queue.orders.items():
             has_news = order in checkouts or self.provider.has_changed_outcome(order)
             answers = [each for each in self._events.get(key, ()) if isinstance(each, Answered)]
             reported = {each.outcome for each in answers if each.began_at > self._last_loss_at}
+            if key in self.provider.retried:
+                reported.clear()
             if self._is_payment(order) and has_news and self.provider.statuses[key] not in reported:
                 unreported.append(order)
         return unreported
 
-    def build_story(self, order: Order) -> Story:
-        """Return what has happened so far to an order of the `payment` handler."""
+    def build_story(self, order: Order, error: str | None = None) -> Story:
+        """Return what has happened so far to an order of the `payment` handler, whose key is open with `error`."""
         row, lifetime_ns = self._find_booking(order), compute_request_lifetime_ns(self._mix)
         resend_for = RESEND_LIFETIMES * RESEND_TOLERANCE * lifetime_ns
         return Story(
@@ -443,4 +480,6 @@ class Backend:
             is_reversed_in_ledger=row is not None and bool(row.reversed),
             is_checkout=order in self._checkouts,
             records_until=self._records_until,
+            repaid_at=self.provider.retried.get(order.key, math.inf),
+            error=error,
         )

@@ -16,6 +16,7 @@ from holdfast_jepsen.history.payments import (
     PREFIX,
     REVERSED,
     REVERSED_UNBOOKED,
+    UNKNOWN,
     Order,
 )
 from holdfast_jepsen.workload.once.backend import BOOKED, Request
@@ -89,6 +90,11 @@ class Handlers:
     _found_at: dict[int, int] = field(default_factory=dict)
     """By token: when `find` returned."""
 
+    @property
+    def found_token(self) -> int:
+        """The token of the last attempt whose `find` has returned, or 0."""
+        return max(self._found_at, default=0)
+
     def build_payment_handler(self, *, resend_for: float, processing_max: float) -> PaymentHandler:
         """Return a `payment` handler that executes an order, and books each of its outcomes."""
 
@@ -103,6 +109,7 @@ class Handlers:
         )
         async def handle(order: Order) -> holdfast.Outcome:
             grant = holdfast.current_grant()
+            await self.send(Request("insert row", order))
             response = await self._request(order, grant.idempotency_key, grant.token)
             try:
                 return self._read_outcome(order, response)
@@ -168,9 +175,11 @@ class Handlers:
             await self._send_booking(booking)
         await self.session.commit()
 
-    async def _find(self, order: Order) -> holdfast.Outcome | None:
+    async def _find(self, order: Order) -> holdfast.Outcome | holdfast.Unknown | None:
         response = await self._search(order)
         self._found_at[holdfast.current_grant().token] = self.now()
+        if response == UNKNOWN:
+            return holdfast.UNKNOWN
         return self._read_outcome(order, response) if response else None
 
     def _read_outcome(self, order: Order, response: str) -> holdfast.Outcome:

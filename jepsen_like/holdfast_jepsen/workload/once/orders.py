@@ -119,14 +119,15 @@ class OrderQueue:
         """Publish old messages again, ahead of all other messages. A replayed message is not redelivered after a failure."""
         self._entries[:0] = [_Entry(each, is_redelivered=False) for each in messages]
 
-    def publish_webhook(self, order: Order, *, is_change: bool = False) -> None:
-        """Publish a random number of copies of an order's webhook. Zero copies simulate a lost webhook.
+    def publish_webhook(self, order: Order, *, is_change: bool = False) -> bool:
+        """Publish a random number of copies of an order's webhook. Return False for zero copies, which simulate a lost webhook.
 
         The copies go ahead of all other messages, so that they race with the handler that is executing the order.
         """
         copies = self._rng.choice(CHANGE_WEBHOOK_COPIES if is_change else WEBHOOK_COPIES)
         self.counts["webhooks sent" if copies else "webhooks lost"] += copies or 1
         self._entries[:0] = [_Entry(Message(order, is_webhook=True)) for _ in range(copies)]
+        return copies > 0
 
     def _create_order(self, payment: str, action: str, customer: str, amount: int) -> Order:
         recoverable = self.is_reconciled or self._rng.chance(RECOVERABLE_SHARE)

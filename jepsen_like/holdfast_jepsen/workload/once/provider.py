@@ -4,8 +4,9 @@ For a reconciled order it also queues requests, limits their rate, has outages, 
 such a request once its attempt is older than `request_lifetime_ns`, and remembers its key for at least that long. These are the
 assumptions behind `reopen_after`, and under them no second charge is excused.
 
-For the `payment` handler, outcomes also change: a decline may succeed after authentication, and a payment may be reversed. Searches
-lag behind these changes, and the requests of some orders are lost for a long time.
+For the `payment` handler, outcomes also change: a decline may succeed after authentication, and a payment may be reversed.
+A declined or reversed debit may be retried once under its id, and the result of that retry is final. Searches lag behind these
+changes, and the requests of some orders are lost for a long time.
 
 Fencing tokens are recorded for the checker only: like a real provider, this one accepts a request from any worker.
 """
@@ -32,7 +33,7 @@ RATE_LIMITED: Final = "rate limited"
 PENDING_LIFETIMES_MAX: Final = 2
 """The longest time for which a payment is pending, in request lifetimes."""
 CHANGE_LIFETIMES_MAX: Final = 2
-"""The longest time until a decline succeeds or a payment is reversed, in request lifetimes."""
+"""The longest time until a decline succeeds, a payment is reversed or a debit is retried, in request lifetimes."""
 PROMPT_REVERSAL_SHARE: Final = 0.5
 """The share of the reversals that follow their payment at once, so that no search sees it as paid."""
 LAG_LIFETIMES: Final = 1
@@ -69,6 +70,8 @@ class Behaviour:
     """The probability that a declined payment succeeds later."""
     reversal: float = 0.0
     """The probability that a payment is reversed later."""
+    retry: float = 0.0
+    """The probability that a declined or reversed debit is pending again later."""
     lag: float = 0.0
     """The probability that a search sees the state of `LAG_LIFETIMES` ago, even if an earlier search saw a newer state."""
     unreachable: float = 0.0
@@ -92,6 +95,8 @@ class Provider:
         """By reconciled order: `PENDING`, `DECLINED`, `REVERSED` or the reference of its transfer."""
         self.reversible: set[str] = set()
         """The orders whose reversal has been scheduled."""
+        self.retried: dict[str, float] = {}
+        """By order whose debit is or was pending again: when that retry succeeded, or infinity."""
         self.may_be_unlisted: set[str] = set()
         """The orders that Holdfast has stored as pending. Before that, a search that missed one would cause a second charge."""
         self.idempotency_keys: dict[str, set[str]] = {}
@@ -136,6 +141,7 @@ class Provider:
             pending=0.0,
             authentication=0.0,
             reversal=0.0,
+            retry=0.0,
             lag=0.0,
             unreachable=0.0,
         )
@@ -303,24 +309,50 @@ class Provider:
 
         if order.is_reconciled and self._occurs(self._behaviour.authentication):
             self._schedule_change(now, authenticate)
+        else:
+            self._plan_retry(order, token, now)
         return self._set_status(order, DECLINED, now)
 
-    def _reverse(self, order: Order, now: int) -> None:
+    def _reverse(self, order: Order, token: int, now: int) -> None:
         if self._behaviour.reversal:
             self.counts["reversals"] += 1
+            self._plan_retry(order, token, now)
             self._set_status(order, REVERSED, now)
+
+    def _plan_retry(self, order: Order, token: int, now: int) -> None:
+        def begin(due_at: int) -> None:
+            if self._behaviour.retry:
+                failure, self.retried[order.key] = self.statuses[order.key], math.inf
+                self._set_status(order, PENDING, due_at)
+                self._schedule_change(due_at, lambda at: end(failure, at))
+
+        def end(failure: str, due_at: int) -> None:
+            if self._rng.chance(self._behaviour.bounce):
+                self.counts["retries that failed"] += 1
+                self._set_status(order, failure, due_at)
+                return
+            self.counts[f"{failure} debits that a retry has paid"] += 1
+            self.retried[order.key] = due_at
+            if failure == REVERSED:
+                self._set_status(order, self.movements[order.key][-1].reference, due_at)
+            else:
+                self._move(order, token, due_at)
+
+        if order.is_reconciled and self._occurs(self._behaviour.retry):
+            self._schedule_change(now, begin)
 
     def _move(self, order: Order, token: int, now: int) -> str:
         self.counts["movements"] += 1
         late = not order.is_reconciled and token < self._searched_by.get(order.key, 0)
         movement = Movement(f"psp-{self.counts['movements']}", order.amount, token, late)
         self.movements.setdefault(order.key, []).append(movement)
-        if order.is_reconciled and self._occurs(self._behaviour.reversal):
+        may_change = order.is_reconciled and order.key not in self.retried
+        if may_change and self._occurs(self._behaviour.reversal):
             self.reversible.add(order.key)
             schedule = (
                 self._schedule if self._rng.chance(PROMPT_REVERSAL_SHARE) else self._schedule_change
             )
-            schedule(now, lambda at: self._reverse(order, at))
+            schedule(now, lambda at: self._reverse(order, token, at))
         return self._set_status(order, movement.reference, now)
 
     def _set_status(self, order: Order, status: str, now: int) -> str:
@@ -331,8 +363,9 @@ class Provider:
         return status
 
     def has_changed_outcome(self, order: Order) -> bool:
-        """Return whether an order has had more than one outcome other than `PENDING`."""
-        return sum(each != PENDING for _, each in self._changes.get(order.key, ())) > 1
+        """Return whether an order has had more than one outcome other than `PENDING`, or has been retried."""
+        outcomes = sum(each != PENDING for _, each in self._changes.get(order.key, ()))
+        return outcomes > 1 or order.key in self.retried
 
     def _schedule_change(self, now: int, action: Callable[[int], object]) -> None:
         longest = CHANGE_LIFETIMES_MAX * self._behaviour.request_lifetime_ns

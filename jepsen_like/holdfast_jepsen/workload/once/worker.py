@@ -232,7 +232,7 @@ class Worker:
             Request(
                 "acknowledge",
                 message.order,
-                0,
+                handlers.found_token,
                 outcome,
                 caller,
                 began_at,
@@ -335,16 +335,18 @@ class Worker:
             await self._deliver_first(library, webhooks)
 
     async def _reconcile_until_finished(self, library: holdfast.AsyncClient) -> None:
-        """Repeat `reconcile` until every key with stored call arguments is finished, or until the time limit has passed.
+        """Repeat `reconcile` until every key with stored call arguments is finished or needs a person, or until the time limit.
 
         The checker reports any keys that remain open.
         """
         client = self._client
         finished_at = client.true_time
+        left_to_person: set[str] = set()
         while client.true_time < finished_at + PATIENCE_LIFETIMES * self._lifetime * SECOND:
             if (result := await self._reconcile(library)) is not None:
                 self.progressed_at = client.true_time
-                if all(each.outcome == "no_arguments" for each in result.keys):
+                left_to_person.update(each.key for each in result.keys if _needs_person(each))
+                if all(each.key in left_to_person for each in result.keys):
                     return
                 if result.settled or result.reopened:
                     finished_at = client.true_time
@@ -420,6 +422,11 @@ class Worker:
                 self._process.kill()
             case "stall":
                 self._process.stall(STALL_LEASES * self._ttl_ms / 1000)
+
+
+def _needs_person(report: ReconciledKey) -> bool:
+    """Return whether no further pass can finish a key. A payment that has been processing for too long may still be decided."""
+    return report.outcome in ("no_arguments", "review") and "processing_max" not in report.detail
 
 
 def _current_task() -> asyncio.Task[Any]:
