@@ -6,6 +6,7 @@ import math
 import re
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 import pytest
 
@@ -35,6 +36,7 @@ from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.reach.payments import CHANGING_PAYMENTS, SCENARIOS
 from holdfast_jepsen.sim.run import run
 from holdfast_jepsen.units import SECOND
+from holdfast_jepsen.workload.once import backend as once_backend
 from holdfast_jepsen.workload.once.backend import LOSSES
 from holdfast_jepsen.workload.once.provider import TIMEOUT, Behaviour, Provider
 
@@ -271,6 +273,20 @@ VIOLATIONS = {
     "none-closes-contradicted": "no lookup has found that since",
 }
 """By mutant: a pattern for the violation that it must cause."""
+_RETRIES = {
+    "retry": 1.0,
+    "reversal": 1.0,
+    "no_lookup": 0.0,
+    "unreachable": 0.0,
+    "pending": 0.0,
+    "queued": 0.0,
+}
+BEHAVIOURS: dict[str, dict[str, Any]] = {
+    **{name: {"retry": 0.0, "no_lookup": 0.0} for name in VIOLATIONS},
+    **{name: {"no_lookup": 1.0} for name in ("unknown-is-none", "unknown-sends-unrecorded")},
+    **dict.fromkeys(("contradiction-dropped", "repaid-at-once", "repaid-twice", "none-closes-contradicted"), _RETRIES),
+}  # fmt: skip
+"""By mutant: changes to the provider that favour the kind of order which exposes the mutant, so that the runs are short."""
 
 
 def run_mutant(name: str, seed: int, fault_seconds: float) -> list[str]:
@@ -288,7 +304,11 @@ def run_mutant(name: str, seed: int, fault_seconds: float) -> list[str]:
     if (mutant := BY_NAME[name].run_options()).older_backup_share == 1:
         scenario, fault_seconds = replace(scenario, plan=(), older_backup_share=1.0), 1.0
     run_options = RunOptions(around=mutant.around).with_scenario(scenario)
-    return run(seed, run_options=run_options, fault_seconds=fault_seconds).reasons
+    build = once_backend._build_behaviour
+    with mock.patch.object(
+        once_backend, "_build_behaviour", lambda mix: replace(build(mix), **BEHAVIOURS[name])
+    ):
+        return run(seed, run_options=run_options, fault_seconds=fault_seconds).reasons
 
 
 def test_every_mutant_of_payment_has_an_expected_violation() -> None:

@@ -58,8 +58,6 @@ RESEND_LIFETIMES: Final = 1.5
 """The `resend_for` of the `payment` handler, in request lifetimes. The provider forgets an idempotency key one lifetime later."""
 RESEND_TOLERANCE: Final = 1.02
 """The factor on `resend_for` that the checker allows for the drift of the clocks."""
-WITHOUT_LOOKUP_SHARE: Final = 0.2
-"""The share of the orders of the `payment` handler whose provider has no lookup."""
 UNSEEN_LIFETIMES: Final = 1.75
 """The wait before `not_found` that the checker requires. It allows for an attempt that begins just after a forced release."""
 BOOKING_FAILURE_CHANCE: Final = 0.1
@@ -128,6 +126,7 @@ def _build_behaviour(mix: WorkloadParameters) -> Behaviour:
         retry=0.6,
         lag=0.4,
         unreachable=0.2,
+        no_lookup=0.2,
     )
 
 
@@ -166,8 +165,6 @@ class Backend:
         """By order of the `payment` handler: its lookups, requests, bookings and answers."""
         self._rows: dict[str, str] = {}
         """By order without a lookup: the last event in the shop's row, or `UNKNOWN` if the row has none."""
-        self._lookup_rng = Rng(seed, "lookups")
-        self._has_lookup: dict[str, bool] = {}
         self._records_until = math.inf
         self._last_loss_at = 0
         self._booking_rng = Rng(seed, "bookings")
@@ -391,11 +388,8 @@ class Backend:
 
     def _lacks_lookup(self, order: Order) -> bool:
         """Return whether the order's provider has no lookup. Only `resend_for` protects such an order, so it needs true clocks."""
-        if not (self._is_payment(order) and self.has_true_wall_clocks):
-            return False
-        if order.key not in self._has_lookup:
-            self._has_lookup[order.key] = not self._lookup_rng.chance(WITHOUT_LOOKUP_SHARE)
-        return not self._has_lookup[order.key]
+        is_eligible = self._is_payment(order) and self.has_true_wall_clocks
+        return is_eligible and self.provider.lacks_lookup(order)
 
     def _record(self, order: Order, event: Event) -> None:
         if self._is_payment(order):

@@ -76,6 +76,8 @@ class Behaviour:
     """The probability that a search sees the state of `LAG_LIFETIMES` ago, even if an earlier search saw a newer state."""
     unreachable: float = 0.0
     """The probability that all requests of an order are lost until the provider is healed."""
+    no_lookup: float = 0.0
+    """The probability that an order cannot be searched for, so that only responses and webhooks report it."""
 
 
 class Provider:
@@ -117,6 +119,7 @@ class Provider:
         self._changes: dict[str, list[tuple[int, str]]] = {}
         """By reconciled order: each status, with the time from which it held."""
         self._is_unreachable: dict[str, bool] = {}
+        self._lacks_lookup: dict[str, bool] = {}
         self._outage_ends_at = 0
         self._timers: list[tuple[int, int, Callable[[int], object]]] = []
         self._timer_numbers = itertools.count()
@@ -191,6 +194,12 @@ class Provider:
     def knows(self, order: Order) -> bool:
         """Return whether a request of a reconciled order has been executed, or waits in the queue."""
         return order.key in self.statuses or self._queued[order.key] > 0
+
+    def lacks_lookup(self, order: Order) -> bool:
+        """Return whether `search` is unavailable for an order. The first call for the order decides that."""
+        if order.key not in self._lacks_lookup:
+            self._lacks_lookup[order.key] = self._occurs(self._behaviour.no_lookup)
+        return self._lacks_lookup[order.key]
 
     def search(self, order: Order, token: int, now: int = 0) -> str:
         """Return the reference of the order's first transfer, or an empty string if nothing is found.
