@@ -198,7 +198,7 @@ def _treat_reversal_as_decline(events: Sequence[Event]) -> list[Event]:
     """Rename the reversal that `book` got as a decline, so that the outcomes of a debit that was paid again are in order."""
     renamed, names = list(events), {REVERSED, REVERSED_UNBOOKED}
     for place, each in enumerate(events):
-        if isinstance(each, Booking) and each.outcome == REVERSED:  # a stale answer
+        if isinstance(each, Booking) and each.outcome == REVERSED:  # after a lagging lookup
             names.discard(REVERSED)
         elif isinstance(each, Booking | Answered) and each.outcome in names:
             renamed[place] = replace(each, outcome=DECLINED)
@@ -225,10 +225,8 @@ def _check_bookings(story: Story, events: Sequence[Event]) -> Iterator[str]:
         if outcome == NOT_FOUND and is_new:
             if any(each.began_at < it.began_at + story.unseen_for for it in sends):
                 yield "it was declined as not found while a request could still appear"
-            sent_by = max((it.token for it in sends), default=-1)
-            if not any(
-                isinstance(it, Lookup) and not it.found and it.token > sent_by for it in events
-            ):
+            unfound = [it.token for it in events if isinstance(it, Lookup) and not it.found]
+            if max(unfound, default=-1) <= max((it.token for it in sends), default=-1):
                 yield "it was declined as not found, although no lookup has said so since its request"
             if each.is_known_to_provider:
                 yield "it was declined as not found, but the provider has it"
@@ -259,19 +257,15 @@ def _find_reason_for_person(story: Story) -> str | None:
         found = [each.found for each in story.events if isinstance(each, Lookup)]
         return "FindReturnedUnknown" if found[-1:] == [UNKNOWN] else None
     booked = {each.outcome for each in story.events if isinstance(each, Booking)}
-    is_in_doubt = REVERSED in booked or (
-        REVERSED_UNBOOKED in booked and story.records_until < math.inf
-    )
-    return "Contradicted" if is_in_doubt and story.repaid_at < math.inf else None
+    # After a loss, the record no longer proves that `book` never got the payment.
+    reversals = {REVERSED, REVERSED_UNBOOKED} if story.records_until < math.inf else {REVERSED}
+    return "Contradicted" if booked & reversals and story.repaid_at < math.inf else None
 
 
 def _check_end(story: Story, closed: str | None, booked: int | None) -> Iterator[str]:
     if closed in ("in_doubt", PENDING):
-        if (
-            closed == PENDING
-            or story.error is None
-            or story.error != _find_reason_for_person(story)
-        ):
+        reason = _find_reason_for_person(story)
+        if reason is None or (closed, story.error) != ("in_doubt", reason):
             yield f"it stayed {closed.replace('_', ' ')} with {story.error} although the provider answers again"
         return
     if closed == "done" and is_uncovered_retry(story):

@@ -266,11 +266,11 @@ VIOLATIONS = {
     "timeout-declines": "but the last booking is declined",
     "reopened-not-pending": "had got|a recorded outcome is not pending",
     "unknown-is-none": "no lookup has said so",
-    "unknown-sends-unrecorded": "after UNKNOWN without a record",
+    "unknown-sends": "after UNKNOWN without a record",
     "contradiction-dropped": "its lookup had found it pending",
     "repaid-at-once": "after its reversal, without a confirmation",
     "repaid-twice": "book got psp-[0-9]+ after reversed",
-    "none-closes-contradicted": "no lookup has found that since",
+    "none-closes-key": "no lookup has found that since",
 }
 """By mutant: a pattern for the violation that it must cause."""
 _RETRIES = {
@@ -283,8 +283,8 @@ _RETRIES = {
 }
 BEHAVIOURS: dict[str, dict[str, Any]] = {
     **{name: {"retry": 0.0, "no_lookup": 0.0} for name in VIOLATIONS},
-    **{name: {"no_lookup": 1.0} for name in ("unknown-is-none", "unknown-sends-unrecorded")},
-    **dict.fromkeys(("contradiction-dropped", "repaid-at-once", "repaid-twice", "none-closes-contradicted"), _RETRIES),
+    **{name: {"no_lookup": 1.0} for name in ("unknown-is-none", "unknown-sends")},
+    **dict.fromkeys(("contradiction-dropped", "repaid-at-once", "repaid-twice", "none-closes-key"), _RETRIES),
 }  # fmt: skip
 """By mutant: changes to the provider that favour the kind of order which exposes the mutant, so that the runs are short."""
 

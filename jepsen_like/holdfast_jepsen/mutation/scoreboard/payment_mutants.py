@@ -168,7 +168,7 @@ PAYMENT_MUTANTS: Final = (
            table, "inherit_closed_key", _reopen_as_plain_doubt),
     AttributeMutant("unknown-is-none", "UNKNOWN counts as a payment that has not been made",
            PaymentCall, "_handle_unfound", _take_unknown_for_none),
-    AttributeMutant("unknown-sends-unrecorded", "UNKNOWN allows a request although no attempt is recorded",
+    AttributeMutant("unknown-sends", "UNKNOWN allows a request although no attempt is recorded",
            PaymentCall, "_handle_unfound", _send_unrecorded, older_backup_share=1.0),
     AttributeMutant("contradiction-dropped", "an answer that is behind the recorded outcome leaves no trace",
            Progress, "advance", _drop_contradiction),
@@ -176,6 +176,6 @@ PAYMENT_MUTANTS: Final = (
            Progress, "_contradict", _confirm_at_once),
     AttributeMutant("repaid-twice", "a confirmed Paid after Reversed is booked although book has got Paid before",
            Progress, "_contradict", _assume_never_paid),
-    AttributeMutant("none-closes-contradicted", "a lookup that finds nothing closes a contradicted key",
+    AttributeMutant("none-closes-key", "a lookup that finds nothing closes a contradicted key",
            PaymentCall, "_finish", _close_if_unfound),
 )  # fmt: skip
