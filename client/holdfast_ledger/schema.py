@@ -251,6 +251,9 @@ class Payment:
     booked_at: datetime | None = field(default=None, compare=False)
     reversed_at: datetime | None = field(default=None, compare=False)
 
+    # As an argument of `once` or `payment`, a booking must keep the digest that 0.3.0 has stored for it.
+    _holdfast_undigested_fields = ("booked_at", "reversed_at")
+
     @property
     def booking_id(self) -> str | None:
         """The `capture_id` of a capture, or the `refund_id` of a refund."""

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from sqlalchemy import Engine, create_engine, event, insert, make_url, update
 
+import holdfast
 from holdfast.errors import Unsuitable
 from holdfast_ledger import AsyncLedger, Ledger, Payment
 from holdfast_ledger.migration import build_creation_script
@@ -402,3 +403,12 @@ def test_ledger_keeps_booking_if_an_addition_of_the_application_prevents_times(
         assert ledger.capture("k", **ORDER, payment="p").booked_at is None
         with pytest.raises(Unsuitable, match=reason):
             ledger.bookings(since=NOON)
+
+
+def test_booking_as_an_argument_of_once_keeps_the_digest_of_0_3():
+    times = dict.fromkeys(("booked_at", "reversed_at"), datetime(2026, 1, 1, tzinfo=UTC))
+    with holdfast.connect_sync(f"memory://{secrets.token_hex()}") as hf:
+        send_receipt = hf.once("receipts/{booking.payment}")(lambda booking: None)
+        send_receipt(Payment("p", "capture", "c", 100, "EUR", 7, **times))
+        (record,) = hf.read_records("receipts/").records
+    assert record.digest == "796c4b9a9b8fa09d17e8b954d0ab4782"

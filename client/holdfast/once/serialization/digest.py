@@ -188,6 +188,10 @@ def _encode_for_hashing(value: Any) -> str:
         if is_secret(value):  # a short secret can be found from its digest by trying all values
             raise TypeError(f"{kind.__name__} is a secret, and its digest would be stored")
         raise TypeError(f"{kind.__name__} has no stable encoding")
+    for name in getattr(
+        kind, "_holdfast_undigested_fields", ()
+    ):  # added to a released class of ours
+        fields.pop(name, None)
     return _encode_mapping(fields)
 
 
