@@ -39,7 +39,7 @@ _DEFECTS: Final = (
 _DECLINE_WORDS: Final = re.compile("declin|fail|refus|reject|denied|unpaid|false", re.IGNORECASE)
 _DECLINE_REMEDY: Final = "decline only on a definite refusal, and let find return UNKNOWN if it cannot see a request that was sent"
 _FINAL_STATUS: Final = re.compile(
-    r"\b(?:declined|failed|refused|rejected|denied|expired|cancell?ed|voided)\b"
+    r"\b(?:declined|failed|refused|rejected|denied|expired|canceled|cancelled|voided)\b"
 )
 
 
