@@ -197,7 +197,7 @@ def test_sweep_deletes_abandoned_lookups_and_the_expired_generations_of_free_key
         assert connection.execute(select(tables.records.c.key)).all() == [("k2",)]
         kept = select(tables.generations.c.key).where(tables.generations.c.expires_ms > 1)
         assert set(connection.execute(kept).scalars()) == {"k2", "recent"}
-        assert generations.read_generation(connection, "k1") is None
+        assert generations.read_generations(connection, ["k1"]) == {}
     assert "card-4242" not in dump_tables(engine)
 
 

@@ -19,7 +19,7 @@ from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import due_rows, generations, key_rows, once_codec
 from holdfast.stores.sql.rows.access import can_use_records_table
 from holdfast.stores.sql.rows.once_rows import build_page_start
-from holdfast.stores.sql.rows.statements import select_unsettled, session_is_alive
+from holdfast.stores.sql.rows.statements import IS_LIVE_HOLD, IS_UNSETTLED, select_unsettled
 from holdfast.stores.sql.schema.tables import locks, queue, records, requests, sessions
 from holdfast.wire import MS_PER_SECOND
 
@@ -145,7 +145,7 @@ def _is_evictable(connection: Connection, batch: Batch) -> ColumnElement[bool]:
     if not can_use_records_table(connection):
         return evictable
     # The row of a key in doubt tells the operator how the attempt ended.
-    return and_(evictable, ~_has_row(select(1).where(records.c.key == locks.c.key, _IS_UNSETTLED)))
+    return and_(evictable, ~_has_row(select(1).where(records.c.key == locks.c.key, IS_UNSETTLED)))
 
 
 def _find_ended_holds(connection: Connection, batch: Batch, after: str) -> Found:
@@ -203,12 +203,10 @@ def _delete_sessions(connection: Connection, batch: Batch, ids: list[str]) -> No
 
 # -- records and generations
 
-_IS_UNSETTLED: Final = records.c.expires_ms.is_(None)
 _IS_HELD: Final = _has_row(
     select(1)
-    .select_from(locks.join(sessions, sessions.c.id == locks.c.session))
+    .select_from(locks.join(sessions, IS_LIVE_HOLD))
     .where(locks.c.key == records.c.key, locks.c.token == records.c.token)
-    .where(locks.c.ended.is_(None), session_is_alive())
 )
 _IS_UNDATED: Final = and_(records.c.result.is_(None), ~_IS_HELD)
 
@@ -239,7 +237,7 @@ def _search_unmarked(
         keys = due_rows.list_candidates(connection, (), [], after, size)
     if keys is None or len(keys) == size:
         return search(connection, key, condition, after, count)
-    query = select(key, _IS_UNSETTLED & condition).where(dialect.is_listed(key, keys))
+    query = select(key, IS_UNSETTLED & condition).where(dialect.is_listed(key, keys))
     found = sorted(each for each, is_met in connection.execute(query) if is_met and each > after)
     return Found(found[:count], found[count - 1] if len(found) >= count else None)
 

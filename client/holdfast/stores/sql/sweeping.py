@@ -27,6 +27,7 @@ from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Refusal
 from holdfast.stores.sql import obsolete_rows
 from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.losses.inspection import has_rows
 from holdfast.stores.sql.obsolete_rows import Batch
 from holdfast.stores.sql.schema.tables import locks, now_ms, requests, store
 from holdfast.wire import MS_PER_SECOND
@@ -167,7 +168,7 @@ class Sweeper:
         """Read from the database when the next cleanup batch is due, so that no cleanup thread is started before then."""
         try:
             swept_ms, wait_ms = self._transact(_read_schedule, read_only=True)
-            if swept_ms == 0 and not self._transact(_has_lock_rows, read_only=True):
+            if swept_ms == 0 and not self._transact(has_rows, locks, read_only=True):
                 wait_ms = SWEEP_EVERY_MS  # the store is new
                 self._transact(_reschedule, swept_ms, wait_ms)
         except FAILURES as error:
@@ -273,10 +274,6 @@ def _read_schedule(connection: Connection) -> tuple[int, int]:
     wait_ms = swept_ms - HOLD_OFF_MS - now
     is_clock_set_back = wait_ms > max(SWEEP_EVERY_MS, CLAIM_MS)
     return swept_ms, 0 if is_clock_set_back else max(0, wait_ms)
-
-
-def _has_lock_rows(connection: Connection) -> bool:
-    return connection.execute(select(locks.c.key).limit(1)).first() is not None
 
 
 def _reschedule(connection: Connection, swept_ms: int, wait_ms: int) -> int | None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
-from holdfast.stores.sql.connections.pipeline import Rows
+from holdfast.stores.sql.connections.pipeline import Rows, first_value
 from holdfast.stores.sql.rows import generations, key_rows, once_rows
 from holdfast.stores.sql.rows.key_rows import notify_waiters
 from holdfast.stores.sql.rows.once_codec import (
@@ -98,7 +98,7 @@ def describe_repeated_grant(connection: Connection, granted: Granted) -> Granted
     attempt = find_attempt(once_rows.send_attempt_query(connection, granted.token), [key])
     if attempt is None:
         return granted
-    generation = generations.read_generation(connection, key)
+    generation = first_value(generations.send_generation_query(connection, key))
     return describe_inheritance(attempt.moment, attempt.hold, generation, granted)
 
 

@@ -25,9 +25,9 @@ from holdfast.stores.sql.rows.access import (
     require_records_table,
 )
 from holdfast.stores.sql.rows.once_codec import DatabaseMoment, encode_closure
-from holdfast.stores.sql.rows.statements import NEVER_HELD, session_is_alive
+from holdfast.stores.sql.rows.statements import LIVE_WAITERS, NEVER_HELD
 from holdfast.stores.sql.schema import tables
-from holdfast.stores.sql.schema.tables import locks, now_ms, queue, sessions
+from holdfast.stores.sql.schema.tables import locks, queue
 from holdfast.table.once import portable_records, verification
 from holdfast.table.once.portable_records import ImportDecision
 from holdfast.table.outcomes import Imported
@@ -41,9 +41,8 @@ if TYPE_CHECKING:
 
 _AWAITED_KEYS: Final = (
     sa.select(queue.c.key)
-    .join(sessions, sessions.c.id == queue.c.session)
+    .select_from(LIVE_WAITERS)
     .where(queue.c.key.between(sa.bindparam("first"), sa.bindparam("last")))
-    .where(queue.c.deadline_ms > now_ms(), session_is_alive())
 )
 _BLANK: Final = dict.fromkeys(tables.records.c.keys())
 
@@ -109,16 +108,7 @@ def _import_batch(connection: Connection, operation: ImportRecords) -> list[Impo
     rows = {each.key: each for each in dialect.lock_many_rows(connection, keys)}
     _, free, found = attempts.read_locked_keys(connection, rows)
     awaited = set(connection.scalars(_AWAITED_KEYS, {"first": keys[0], "last": keys[-1]}))
-    renewed = []
-    if has_generations_table(connection):
-        renewed = [
-            *connection.execute(
-                sa.select(tables.generations).where(
-                    dialect.is_listed(tables.generations.c.key, keys)
-                )
-            )
-        ]
-    generation_by_key = {each.key: each.generation for each in renewed}
+    generation_by_key = generations.read_generations(connection, keys)
     drawn, now = dialect.draw_tokens(connection, len(keys)), read_clock_ms(connection)
     decisions = []
     for record, token in zip(operation.records, drawn, strict=True):

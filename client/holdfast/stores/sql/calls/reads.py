@@ -6,7 +6,7 @@ import json
 from typing import TYPE_CHECKING
 
 from msgspec import UNSET
-from sqlalchemy import and_, func, select, union
+from sqlalchemy import func, select, union
 
 from holdfast.protocol.views import (
     LockState,
@@ -17,7 +17,7 @@ from holdfast.protocol.views import (
 from holdfast.stores.base import WAITERS_SHOWN_MAX, build_holder_view, build_queued_view
 from holdfast.stores.sql.rows import key_rows, once_rows
 from holdfast.stores.sql.rows.generations import read_generations
-from holdfast.stores.sql.rows.statements import session_is_alive
+from holdfast.stores.sql.rows.statements import IS_LIVE_HOLD, IS_SESSION_ALIVE, LIVE_WAITERS
 from holdfast.stores.sql.schema.tables import locks, now_ms, queue, sessions
 from holdfast.table.once import closed_views
 
@@ -29,10 +29,9 @@ if TYPE_CHECKING:
 
 def read_lock_views(connection: Connection, keys: Sequence[str]) -> list[LockState]:
     """Return the holder, waiters and closure of each key, in the order given."""
-    lasts = and_(sessions.c.id == locks.c.session, locks.c.ended.is_(None), session_is_alive())
     rows = connection.execute(
         select(locks, (sessions.c.deadline_ms - now_ms()).label("left_ms"))
-        .outerjoin(sessions, lasts)
+        .outerjoin(sessions, IS_LIVE_HOLD)
         .where(locks.c.key.in_(keys))
     ).all()
     holders = {
@@ -55,15 +54,9 @@ def read_lock_views(connection: Connection, keys: Sequence[str]) -> list[LockSta
     }
     waiters: dict[str, list[QueuedView]] = {key: [] for key in keys}
     waiting = connection.execute(
-        select(
-            queue.c.key,
-            queue.c.session,
-            queue.c.owner,
-            queue.c.names,
-            (queue.c.deadline_ms - now_ms()).label("left_ms"),
-        )
-        .join(sessions, sessions.c.id == queue.c.session)
-        .where(queue.c.key.in_(keys), queue.c.deadline_ms > now_ms(), session_is_alive())
+        select(queue, (queue.c.deadline_ms - now_ms()).label("left_ms"))
+        .select_from(LIVE_WAITERS)
+        .where(queue.c.key.in_(keys))
         .order_by(queue.c.number)
     )
     for each in waiting:
@@ -92,16 +85,8 @@ def keys_in_use(connection: Connection, prefix: str, after: str | None, limit: i
         wanted = [_starts_with(column, prefix)] if prefix else []
         return wanted if after is None else [*wanted, column > after]
 
-    holding = (
-        select(locks.c.key)
-        .join(sessions, sessions.c.id == locks.c.session)
-        .where(locks.c.ended.is_(None), session_is_alive(), *page_conditions(locks.c.key))
-    )
-    waiting = (
-        select(queue.c.key)
-        .join(sessions, sessions.c.id == queue.c.session)
-        .where(queue.c.deadline_ms > now_ms(), session_is_alive(), *page_conditions(queue.c.key))
-    )
+    holding = select(locks.c.key).join(sessions, IS_LIVE_HOLD).where(*page_conditions(locks.c.key))
+    waiting = select(queue.c.key).select_from(LIVE_WAITERS).where(*page_conditions(queue.c.key))
     found = union(holding, waiting).subquery()
     return list(
         connection.execute(select(found.c.key).order_by(found.c.key).limit(limit)).scalars()
@@ -113,7 +98,7 @@ def read_session_ages(connection: Connection, owner_prefix: str) -> dict[str, in
     rows = connection.execute(
         select(sessions.c.owner, func.min(now_ms() - sessions.c.deadline_ms + sessions.c.ttl_ms))
         .where(_starts_with(sessions.c.owner, owner_prefix))
-        .where(session_is_alive())
+        .where(IS_SESSION_ALIVE)
         .group_by(sessions.c.owner)
     )
     return {owner: int(age_ms) for owner, age_ms in rows}

@@ -16,10 +16,7 @@ from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows.access import can_use_records_table
 from holdfast.stores.sql.rows.key_rows import notify_waiters
-from holdfast.stores.sql.rows.statements import (
-    SELECT_SESSIONS,
-    session_is_alive,
-)
+from holdfast.stores.sql.rows.statements import IS_SESSION_ALIVE, SELECT_SESSIONS
 from holdfast.stores.sql.schema.tables import locks, now_ms, queue, requests, sessions
 from holdfast.wire import Code
 
@@ -50,14 +47,14 @@ def renew_session(connection: Connection, session: str) -> int:
     """
     statement = (
         update(sessions)
-        .where(sessions.c.id == session, session_is_alive())
+        .where(sessions.c.id == session, IS_SESSION_ALIVE)
         .values(deadline_ms=now_ms() + sessions.c.ttl_ms)
     )
     get_dialect(connection).require_writable(connection)
     query = select(sessions.c.ttl_ms).where(sessions.c.id == session)
     if connection.execute(statement).rowcount == 0:
         # A MySQL connection that an engine has opened may not count a row that was renewed in the same millisecond.
-        query = query.with_only_columns(sessions.c.deadline_ms - now_ms()).where(session_is_alive())
+        query = query.with_only_columns(sessions.c.deadline_ms - now_ms()).where(IS_SESSION_ALIVE)
     if (left_ms := connection.scalar(query)) is None:
         _raise_session_gone(connection, session)
     return int(left_ms)
@@ -96,7 +93,7 @@ def close_session(connection: Connection, session: str) -> list[int]:
     changed = {each.key for each in freed} | set(left)
     ended = connection.execute(
         update(sessions)
-        .where(sessions.c.id == session, session_is_alive())
+        .where(sessions.c.id == session, IS_SESSION_ALIVE)
         .values(ended="released", deadline_ms=now_ms())
     )
     if ended.rowcount == 0:

@@ -67,9 +67,7 @@ _INSERT_TOKEN: Final = sa.insert(token_rows).values([_LIFT, {"token": sa.null(),
 _READ_NUMBER: Final = sa.select(_DRAWN)
 _READ_TOKEN: Final = sa.select(_DRAWN, markers.STORED_PERIODS)
 _READ_TOKEN_IF_UNUSED: Final = _READ_TOKEN.where(statements.ARE_KEYS_UNUSED)
-_READ_KEY_ROWS: Final = sa.select(locks).where(
-    locks.c.key.in_(sa.bindparam("some_keys", expanding=True))
-)
+_READ_KEY_ROWS: Final = sa.select(locks).where(locks.c.key.in_(statements.SOME_KEYS))
 _SETTINGS: Final = sa.text(
     f"SELECT {markers.MYSQL_IS_READ_ONLY} AS is_read_only, {markers.MYSQL_IS_DURABLE} AS is_durable"
 )

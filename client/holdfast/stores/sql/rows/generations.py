@@ -10,14 +10,15 @@ from typing import TYPE_CHECKING, Final
 
 from sqlalchemy import bindparam, delete, select, update
 
-from holdfast.stores.sql.connections.pipeline import Rows, first_value, send
+from holdfast.stores.sql.connections.pipeline import Rows, send
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows.access import has_generations_table, require_generations_table
+from holdfast.stores.sql.rows.statements import SOME_KEYS
 from holdfast.stores.sql.schema.tables import generations, now_ms
 from holdfast.table.once.generations import RETAIN_MS
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Sequence
 
     from sqlalchemy import Connection
 
@@ -27,14 +28,9 @@ _GENERATION_OF_KEY: Final = select(generations.c.generation).where(
 
 _EXTEND: Final = (
     update(generations)
-    .where(generations.c.key.in_(bindparam("some_keys", expanding=True)))
+    .where(generations.c.key.in_(SOME_KEYS))
     .values(expires_ms=now_ms() + RETAIN_MS)
 )
-
-
-def read_generation(connection: Connection, key: str) -> int | None:
-    """Return the idempotency key version of the lock `key`, or None if the lock still uses its original idempotency key."""
-    return first_value(send_generation_query(connection, key))
 
 
 def send_generation_query(connection: Connection, key: str) -> Rows:
@@ -43,11 +39,11 @@ def send_generation_query(connection: Connection, key: str) -> Rows:
     return send(connection, _GENERATION_OF_KEY, {"a_key": key}) if has_table else ()
 
 
-def read_generations(connection: Connection, keys: Collection[str]) -> dict[str, int]:
+def read_generations(connection: Connection, keys: Sequence[str]) -> dict[str, int]:
     """Return the idempotency key version of each of `keys`. Omit keys that still use their original idempotency key."""
     if not has_generations_table(connection):
         return {}
-    query = select(generations.c.key, generations.c.generation).where(generations.c.key.in_(keys))
+    query = select(generations).where(get_dialect(connection).is_listed(generations.c.key, keys))
     return {each.key: each.generation for each in connection.execute(query)}
 
 

@@ -22,7 +22,7 @@ from holdfast.stores.sql.rows.access import (
     can_use_records_table,
 )
 from holdfast.stores.sql.rows.once_codec import KeyRecord, decode_record
-from holdfast.stores.sql.rows.statements import session_is_alive
+from holdfast.stores.sql.rows.statements import IS_LIVE_HOLD, IS_UNSETTLED, SOME_KEYS
 from holdfast.stores.sql.schema.tables import locks, now_ms, records, sessions
 from holdfast.table.once.attempts import check_closed_key_refusal
 from holdfast.table.once.closed_views import build_closed_key_view
@@ -41,12 +41,11 @@ if TYPE_CHECKING:
 SCANNED_ROWS_MIN: Final = 100
 """The fewest rows that one statement of a listing reads, since its filter may drop some."""
 
-_IS_ATTEMPT: Final = records.c.expires_ms.is_(None)
 _IS_HELD: Final = sessions.c.id.isnot(None)
 IS_PENDING: Final = func.substr(records.c.digest, 1, 1) == once_codec.PENDING_PREFIX
 _writer: Final = sessions.alias("writer")
 _OWN: Final = select(
-    records, now_ms().label("now"), case((_IS_ATTEMPT, LAST_LOSS_MS)).label("loss_ms")
+    records, now_ms().label("now"), case((IS_UNSETTLED, LAST_LOSS_MS)).label("loss_ms")
 )
 _ALL: Final = (
     _OWN.add_columns(
@@ -57,17 +56,14 @@ _ALL: Final = (
     )
     .select_from(records)
     .outerjoin(locks, and_(locks.c.key == records.c.key, locks.c.token == records.c.token))
-    .outerjoin(
-        sessions,
-        and_(sessions.c.id == locks.c.session, locks.c.ended.is_(None), session_is_alive()),
-    )
-    .outerjoin(_writer, and_(_IS_ATTEMPT, _writer.c.id == records.c.session))
+    .outerjoin(sessions, IS_LIVE_HOLD)
+    .outerjoin(_writer, and_(IS_UNSETTLED, _writer.c.id == records.c.session))
 )
-_CURRENT: Final = _ALL.where(or_(_IS_ATTEMPT, records.c.expires_ms > now_ms()))
+_CURRENT: Final = _ALL.where(or_(IS_UNSETTLED, records.c.expires_ms > now_ms()))
 _SELECT_BY_TOKEN: Final = _OWN.add_columns(null().label("hold_ended")).where(
     records.c.token == bindparam("a_token")
 )
-_SELECT_BY_KEYS: Final = _CURRENT.where(records.c.key.in_(bindparam("some_keys", expanding=True)))
+_SELECT_BY_KEYS: Final = _CURRENT.where(records.c.key.in_(SOME_KEYS))
 _DELETE: Final = delete(records).where(records.c.key == bindparam("a_key"))
 _BLANK: Final = dict.fromkeys(records.c.keys())
 
@@ -104,7 +100,7 @@ def decode_records(rows: Rows, held: Collection[int] | None) -> dict[str, KeyRec
 
 def read_done_record_of_hold(connection: Connection, session: str, token: int) -> Row[Any] | None:
     """Return one of the done records that a hold wrote."""
-    wrote = _CURRENT.where(records.c.token == token, records.c.session == session, ~_IS_ATTEMPT)
+    wrote = _CURRENT.where(records.c.token == token, records.c.session == session, ~IS_UNSETTLED)
     return connection.execute(wrote.limit(1)).first()
 
 
@@ -118,7 +114,7 @@ def scan_closed_keys(
     connection: Connection, prefix: str, by: str | None, after: str | None, limit: int
 ) -> list[ClosedView]:
     """Return up to `limit` closed keys in key order: all kinds if `by` is None, and otherwise the done and declined ones."""
-    query = (_CURRENT if by is None else _CURRENT.where(~_IS_ATTEMPT)).order_by(records.c.key)
+    query = (_CURRENT if by is None else _CURRENT.where(~IS_UNSETTLED)).order_by(records.c.key)
     # Without the hint, MySQL may sort all unexpired rows.
     query = query.with_hint(records, "FORCE INDEX (PRIMARY)", "mysql")
     page: list[ClosedView] = []

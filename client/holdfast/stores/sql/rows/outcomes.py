@@ -17,7 +17,7 @@ from holdfast.stores.sql.calls.attempts import describe_repeated_grant
 from holdfast.stores.sql.calls.session_calls import require_live_session
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
 from holdfast.stores.sql.dialects import get_dialect
-from holdfast.stores.sql.rows.statements import DEQUEUE, bind_all_columns
+from holdfast.stores.sql.rows.statements import DEQUEUE, IS_THE_REQUEST, bind_all_columns
 from holdfast.stores.sql.schema.tables import locks, requests, sessions
 from holdfast.table.outcomes import Previous
 from holdfast.wire import Code
@@ -44,10 +44,7 @@ _READ_GRANT: Final = select(requests.c.state, requests.c.names, requests.c.outco
 _MARK_COMPLETED: Final = update(requests).where(_MATCHES_HOLD).values(state="done")
 _DECIDE: Final = (
     update(requests)
-    .where(
-        requests.c.session == bindparam("a_session"),
-        requests.c.request_id == bindparam("a_request"),
-    )
+    .where(IS_THE_REQUEST)
     .values({name: bindparam(name) for name in ("state", "token", "outcome")})
 )
 _SETTLE: Final = (

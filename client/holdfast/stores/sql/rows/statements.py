@@ -42,9 +42,23 @@ FAILED_FLAG: Final = f"{FLAG_SEPARATOR}failed"
 RECORD_VALUES: Final = tuple(each.name for each in records.c if not each.primary_key)
 
 
-def session_is_alive() -> ColumnElement[bool]:
-    """Return the SQL condition that a session has neither ended nor passed its deadline."""
-    return and_(sessions.c.ended.is_(None), sessions.c.deadline_ms > now_ms())
+SOME_KEYS: Final[Any] = bindparam("some_keys", expanding=True)
+IS_SESSION_ALIVE: Final = and_(sessions.c.ended.is_(None), sessions.c.deadline_ms > now_ms())
+"""The condition that a session has neither ended nor passed its deadline."""
+IS_LIVE_HOLD: Final = and_(
+    sessions.c.id == locks.c.session, locks.c.ended.is_(None), IS_SESSION_ALIVE
+)
+"""The condition that joins a lock to its session while the hold lasts."""
+LIVE_WAITERS: Final = queue.join(
+    sessions,
+    and_(sessions.c.id == queue.c.session, queue.c.deadline_ms > now_ms(), IS_SESSION_ALIVE),
+)
+"""The waiters whose wait and session have not ended."""
+IS_THE_REQUEST: Final = and_(
+    requests.c.session == bindparam("a_session"), requests.c.request_id == bindparam("a_request")
+)
+IS_UNSETTLED: Final = records.c.expires_ms.is_(None)
+"""The condition that a record is an attempt or a doubt, and not a result."""
 
 
 def add_conflict_clause(
@@ -80,15 +94,7 @@ SELECT_REQUEST: Final[Select[Any]] = (
         requests.c.outcome,
         now_ms().label("now"),
     )
-    .select_from(
-        sessions.outerjoin(
-            requests,
-            and_(
-                requests.c.session == sessions.c.id,
-                requests.c.request_id == bindparam("a_request"),
-            ),
-        )
-    )
+    .select_from(sessions.outerjoin(requests, IS_THE_REQUEST))
     .where(sessions.c.id == bindparam("a_session"))
 )
 """The query for session `a_session`, joined with its stored request `a_request` if there is one."""
@@ -106,26 +112,17 @@ _ENDS_MS: Final = case(
     (queue.c.deadline_ms < sessions.c.deadline_ms, queue.c.deadline_ms),
     else_=sessions.c.deadline_ms,
 )
-_OWN_NUMBER: Final = (
-    select(requests.c.number)
-    .where(
-        requests.c.session == bindparam("a_session"),
-        requests.c.request_id == bindparam("a_request"),
-    )
-    .scalar_subquery()
-)
+_OWN_NUMBER: Final = select(requests.c.number).where(IS_THE_REQUEST).scalar_subquery()
 COUNT_WAITERS_AHEAD: Final[Select[Any]] = (
     select(
         queue.c.key,
         func.count().label("waiters"),
         (func.min(_ENDS_MS) - now_ms()).label("left_ms"),
     )
-    .join(sessions, sessions.c.id == queue.c.session)
+    .select_from(LIVE_WAITERS)
     .where(
-        queue.c.key.in_(bindparam("some_keys", expanding=True)),
+        queue.c.key.in_(SOME_KEYS),
         queue.c.number < func.coalesce(_OWN_NUMBER, literal_column(str(2**63 - 1))),
-        queue.c.deadline_ms > now_ms(),
-        session_is_alive(),
     )
     .group_by(queue.c.key)
 )
@@ -133,12 +130,8 @@ COUNT_WAITERS_AHEAD: Final[Select[Any]] = (
 
 READ_HOLDER_LEASE: Final[Select[Any]] = (
     select((sessions.c.deadline_ms - now_ms()).label("left_ms"))
-    .join(locks, sessions.c.id == locks.c.session)
-    .where(
-        locks.c.key.in_(bindparam("some_keys", expanding=True)),
-        locks.c.ended.is_(None),
-        session_is_alive(),
-    )
+    .join(locks, IS_LIVE_HOLD)
+    .where(locks.c.key.in_(SOME_KEYS))
 )
 """The query for the time until each live holder of `some_keys` expires."""
 
@@ -154,16 +147,14 @@ EXTEND_WAIT: Final = (
 READ_WAIT_LEFT: Final[Select[Any]] = (
     select(queue.c.number, (queue.c.deadline_ms - now_ms()).label("left_ms"))
     .join(sessions, sessions.c.id == queue.c.session)
-    .where(queue.c.number == _OWN_NUMBER, session_is_alive())
+    .where(queue.c.number == _OWN_NUMBER, IS_SESSION_ALIVE)
 )
 """The query for the number and the remaining wait of request `a_request`, if it is queued and its session is alive."""
 
 
 def select_unsettled(query: Select[Any]) -> Select[Any]:
     """Limit a query of `holdfast_records` to attempts and doubts, in key order, by the index that skips all done records."""
-    unsettled = query.where(records.c.expires_ms.is_(None)).order_by(
-        records.c.expires_ms, records.c.key
-    )
+    unsettled = query.where(IS_UNSETTLED).order_by(records.c.expires_ms, records.c.key)
     return unsettled.with_hint(records, "FORCE INDEX (holdfast_records_expiry)", "mysql")
 
 
@@ -174,7 +165,7 @@ def bind_all_columns(table: Table) -> dict[str, Any]:
 
 GRANT_KEYS: Final = (
     update(locks)
-    .where(locks.c.key.in_(bindparam("some_keys", expanding=True)))
+    .where(locks.c.key.in_(SOME_KEYS))
     .values(
         token=bindparam("a_token"),
         session=bindparam("a_session"),
@@ -186,8 +177,7 @@ GRANT_KEYS: Final = (
 
 
 def _has_no_row(table: Table, *conditions: ColumnElement[bool]) -> ColumnElement[bool]:
-    is_key = table.c.key.in_(bindparam("some_keys", expanding=True))
-    return ~select(1).where(is_key, *conditions).exists()
+    return ~select(1).where(table.c.key.in_(SOME_KEYS), *conditions).exists()
 
 
 ARE_KEYS_UNUSED: Final = and_(
@@ -198,7 +188,7 @@ ARE_KEYS_UNUSED: Final = and_(
 IS_HELD_BY_SESSION: Final = locks.c.session == bindparam("a_session")
 IS_THE_HOLD: Final = and_(IS_HELD_BY_SESSION, locks.c.token == bindparam("a_token"))
 IS_HOLDER_ALIVE: Final = (
-    select(1).where(sessions.c.id == bindparam("a_session"), session_is_alive()).exists()
+    select(1).where(sessions.c.id == bindparam("a_session"), IS_SESSION_ALIVE).exists()
 )
 IS_ATTEMPT: Final = select(1).where(records.c.token == locks.c.token).exists()
 DETAILS_AFTER_RELEASE: Final = case((IS_ATTEMPT, FAILED_FLAG), else_=locks.c.session)
