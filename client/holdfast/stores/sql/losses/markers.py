@@ -14,14 +14,12 @@ current stamp with the stamp that the client saw at its last check for lost data
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
 import msgspec
 import sqlalchemy as sa
-from sqlalchemy.ext.compiler import compiles
-from sqlalchemy.sql.functions import FunctionElement
 
-from holdfast.stores.sql.schema.tables import requests
+from holdfast.stores.sql.schema.tables import DialectExpression, requests
 
 if TYPE_CHECKING:
     from sqlalchemy import ColumnElement, FromClause
@@ -142,32 +140,17 @@ class StoredMarker(NamedTuple):
     is_copy: bool
 
 
-class current_stamp(FunctionElement[str]):
+class current_stamp(DialectExpression):
     """A SQL expression for a fingerprint that changes when the store's tables are restored or emptied. It ends in a space."""
 
     type = sa.Text()
     inherit_cache = True
-
-
-@compiles(current_stamp, "postgresql")
-def _stamp_postgresql(element: object, compiler: object, **options: Any) -> str:
-    return "concat(marker.xmin, '/', pg_relation_filepath(CAST(marker.token AS oid)), ' ')"
-
-
-@compiles(current_stamp, "mysql")
-def _stamp_mysql(element: object, compiler: object, **options: Any) -> str:
-    parts = (
-        "coalesce(marker.number, 0)",
-        MYSQL_SENTINEL_STATE,
-        MYSQL_IS_READ_ONLY,
-        MYSQL_IS_DURABLE,
-    )
-    return f"concat(concat_ws('/', {', '.join(parts)}), ' ')"
-
-
-@compiles(current_stamp, "sqlite")
-def _stamp_sqlite(element: object, compiler: object, **options: Any) -> str:
-    return "' '"
+    texts: ClassVar = {
+        "postgresql": "concat(marker.xmin, '/', pg_relation_filepath(CAST(marker.token AS oid)), ' ')",
+        "mysql": "concat(concat_ws('/', coalesce(marker.number, 0),"
+        f" {MYSQL_SENTINEL_STATE}, {MYSQL_IS_READ_ONLY}, {MYSQL_IS_DURABLE}), ' ')",
+        "sqlite": "' '",
+    }
 
 
 MARKER: Final = requests.alias("marker")

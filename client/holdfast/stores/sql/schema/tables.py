@@ -6,7 +6,7 @@ Times are milliseconds of the database's clock, so clients need not agree on the
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import sqlalchemy as sa
 from sqlalchemy.ext.compiler import compiles
@@ -186,26 +186,27 @@ TABLE_SET: Final = TableSet(
 )
 
 
-class now_ms(FunctionElement[int]):
+class DialectExpression(FunctionElement[Any]):
+    """A SQL expression that each kind of database spells differently. `texts` has the SQL by SQLAlchemy's name of the dialect."""
+
+    texts: ClassVar[dict[str, str]]
+
+
+@compiles(DialectExpression)
+def _compile_expression(element: DialectExpression, compiler: Any, **options: Any) -> str:
+    return element.texts[compiler.dialect.name]
+
+
+class now_ms(DialectExpression):
     """A SQL expression for the database's current time in Unix milliseconds, which advances within a transaction."""
 
     type = sa.BigInteger()
     inherit_cache = True
-
-
-@compiles(now_ms, "postgresql")
-def _now_postgresql(element: object, compiler: object, **options: Any) -> str:
-    return "CAST(EXTRACT(EPOCH FROM clock_timestamp()) * 1000 AS BIGINT)"
-
-
-@compiles(now_ms, "mysql")
-def _now_mysql(element: object, compiler: object, **options: Any) -> str:
-    return "(TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) DIV 1000)"
-
-
-@compiles(now_ms, "sqlite")
-def _now_sqlite(element: object, compiler: object, **options: Any) -> str:
-    return "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
+    texts: ClassVar = {
+        "postgresql": "CAST(EXTRACT(EPOCH FROM clock_timestamp()) * 1000 AS BIGINT)",
+        "mysql": "(TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) DIV 1000)",
+        "sqlite": "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)",
+    }
 
 
 def prepare_database(connection: Connection) -> bool:
