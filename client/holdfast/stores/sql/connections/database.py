@@ -42,7 +42,7 @@ from holdfast.stores.sql.connections import (
     pipeline,
 )
 from holdfast.stores.sql.connections.driver_errors import describe_driver_error
-from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION
+from holdfast.stores.sql.connections.engines import PLACE, READ_ONLY_OPTION
 from holdfast.stores.sql.dialects import DIALECTS
 from holdfast.stores.sql.dialects.base import CONNECT_SECONDS, ROUND_TRIP_SECONDS
 from holdfast.stores.sql.losses.detection import LossDetector
@@ -226,7 +226,7 @@ class Database:
         If another client has that lock, wait for it to finish. Return None if the tables still need changes after that.
         """
         known = None if self._prepared is None else self._prepared.database_id
-        is_new_place = self.dialect.identify_place(connection) != known
+        is_new_place = connection.info[PLACE] != known
         self.dialect.check_server(connection, self._address, is_new_place=is_new_place)
         if found := self._confirm_database(connection):
             return found
@@ -248,7 +248,7 @@ class Database:
 
     def _find_tables(self, connection: Connection) -> _Prepared:
         """Choose the schema that has the tables or is to get them, and qualify further statements with it. This only reads."""
-        database_id, lost = self.dialect.identify_place(connection), self._lost_connections
+        database_id, lost = connection.info[PLACE], self._lost_connections
         earlier = None if self._prepared is None else self._prepared.placement
         placement = self.dialect.find_placement(connection, self._address.schema, earlier)
         self._placement = placement
@@ -391,7 +391,7 @@ class Database:
             ) from error
 
     def _require_checked_tables(self, connection: Connection, prepared: _Prepared) -> None:
-        now = self.dialect.identify_place(connection), self._lost_connections
+        now = connection.info[PLACE], self._lost_connections
         if now != (prepared.database_id, prepared.lost_connections):
             raise _TablesNotChecked
         # A table that was there at the check is taken for granted, so that its loss is an error and leads to the next check.

@@ -37,12 +37,17 @@ if TYPE_CHECKING:
 
 READ_ONLY_OPTION: Final = "holdfast_reads"
 """The name of the execution option that marks a transaction as read-only."""
+PLACE: Final = "holdfast_place"
+"""The key in `Connection.info` of a value that differs for each file, server and run of a server that a connection leads to.
+
+It is the inodes of SQLite's files, the start time of PostgreSQL in microseconds, or MySQL's `ServerRun`.
+"""
 APPLICATION_NAME: Final = "holdfast"
 """The name by which a server lists Holdfast's connections, unless the address gives another."""
 LIBPQ: Final = frozenset({"psycopg", "psycopg2"})
 """The database drivers that accept libpq connection parameters."""
 
-_OPENED: Final = "holdfast_opened"
+_PATHS: Final = "holdfast_paths"
 _BEGIN_READ: Final = text("BEGIN")
 _BEGIN_WRITE: Final = text("BEGIN IMMEDIATE")
 
@@ -191,7 +196,8 @@ def _install_sqlite_file_checks(
         cursor.fetchall()
         cursor.close()
         beside = os.path.realpath(file)
-        entry.info[_OPENED] = (files.read_sqlite_file_inodes(file, beside), file, beside)
+        entry.info[_PATHS] = file, beside
+        entry.info[PLACE] = files.read_sqlite_file_inodes(file, beside)
         opened_inode, opened_at_forks = files.read_inode(file), forks.count_forks()
 
     @event.listens_for(engine, "checkout")
@@ -228,11 +234,4 @@ def _begin_sqlite_transaction(connection: Connection) -> None:
 
 def has_same_files(info: dict[Any, Any]) -> bool:
     """Return whether the paths of a SQLite database still lead to the files that the connection with this `info` has open."""
-    identity, file, beside = info[_OPENED]
-    return bool(files.read_sqlite_file_inodes(file, beside) == identity)
-
-
-def get_file_identity(connection: Connection) -> files.Identity:
-    """Return the inodes of the files that a SQLite connection has open."""
-    identity: files.Identity = connection.info[_OPENED][0]
-    return identity
+    return bool(files.read_sqlite_file_inodes(*info[_PATHS]) == info[PLACE])

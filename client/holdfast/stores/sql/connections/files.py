@@ -24,10 +24,8 @@ NETWORK_FILE_SYSTEMS: Final = re.compile(
 )
 """A pattern for network file system types, on which SQLite's shared-memory locking does not work."""
 
-Identity = tuple[tuple[int, int] | None, ...]
 
-
-def read_sqlite_file_inodes(file: str, beside: str) -> Identity:
+def read_sqlite_file_inodes(file: str, beside: str) -> tuple[tuple[int, int] | None, ...]:
     """Return (device, inode), or None if missing, for `file` and for the -wal and -shm files of its resolved path `beside`."""
     return read_inode(file), read_inode(beside + "-wal"), read_inode(beside + "-shm")
 

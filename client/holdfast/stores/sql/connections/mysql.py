@@ -52,7 +52,6 @@ END_OF_TRANSACTION: Final = f"SET wait_timeout = {POOLED_SECONDS_MAX}"
 
 _FOREIGN_SOCKET: Final = "Not connected"
 """How PyMySQL describes a connection on a socket that it was given, as by a tunnel. No parameters can open an equal one."""
-_SERVER: Final = "holdfast_server"
 _IDLE_SECONDS: Final = "holdfast_idle_seconds"
 _BEGIN: Final = text("SET wait_timeout = :idle").bindparams(bindparam("idle"))
 _BEGIN_READ: Final = text("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
@@ -147,7 +146,7 @@ def open_mysql(
         if "password" in named:  # other clients send it in UTF-8, and PyMySQL in Latin-1
             named = named | {"password": named["password"].encode()}
         opened = connect(named) if open_given is None else connect_like_given(open_given)
-        connection, entry.info[_SERVER] = opened
+        connection, entry.info[engines.PLACE] = opened
         entry.info[_IDLE_SECONDS] = idle
         return connection
 
@@ -282,9 +281,3 @@ def _has_several_writers(cursor: Any, variables: dict[str, str]) -> bool:
         return any(int(size) > 1 for _, size in cursor.fetchall())
     is_grouped = bool(variables.get("group_replication_group_name"))
     return is_grouped and variables["group_replication_single_primary_mode"] == "OFF"
-
-
-def get_server_run(connection: Connection) -> ServerRun:
-    """Return the identity of the server's run, which changes on a restart or failover."""
-    run: ServerRun = connection.info[_SERVER]
-    return run

@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import event
 
+from holdfast.stores.sql.connections.engines import PLACE
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from sqlalchemy import Connection, Engine
     from sqlalchemy.pool import ConnectionPoolEntry
 
-_SERVER: Final = "holdfast_server"
 _POOLED: Final = "holdfast_pooled"
 """The key in `Connection.info` of the statement that begins each transaction behind a pooler, or of None."""
 _TRANSACTIONS: Final = "holdfast_transactions"
@@ -66,7 +67,7 @@ def apply_connection_settings(
             f"SELECT pg_backend_pid() = {reported_pid}, {_STARTED},"
             f" CASE WHEN pg_backend_pid() = {reported_pid} THEN {set_all(False)} END"
         )
-        is_direct, entry.info[_SERVER], _ = cursor.fetchone()
+        is_direct, entry.info[PLACE], _ = cursor.fetchone()
         cursor.close()
         connection.commit()
         entry.info[_POOLED] = None if is_direct else f"SELECT {_STARTED}, {set_all(True)}"
@@ -81,7 +82,7 @@ def begin_transaction(connection: Connection) -> None:
     """Apply Holdfast's settings to a new transaction behind a pooler. Otherwise, periodically recheck `synchronous_commit`."""
     info = connection.info
     if info[_POOLED] is not None:
-        info[_SERVER] = connection.exec_driver_sql(info[_POOLED]).one()[0]
+        info[PLACE] = connection.exec_driver_sql(info[_POOLED]).one()[0]
         return
     info[_TRANSACTIONS] += 1
     if info[_TRANSACTIONS] % TRANSACTIONS_PER_REVIEW == 0:
@@ -93,8 +94,3 @@ def is_pooled(connection: Connection) -> bool:
     info = getattr(connection.connection.driver_connection, "info", None)
     actual_pid = connection.exec_driver_sql("SELECT pg_backend_pid()").scalar_one()
     return bool(getattr(info, "backend_pid", actual_pid) != actual_pid)
-
-
-def get_server_start_time(connection: Connection) -> int:
-    """Return the PostgreSQL server's start time in microseconds, which changes on a restart or failover."""
-    return int(connection.info[_SERVER])

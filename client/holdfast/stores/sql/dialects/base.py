@@ -81,10 +81,6 @@ class Dialect(ABC):
         """Create the receiver of the notifications that wake waiters, or return None if they have to poll."""
         return None
 
-    @abstractmethod
-    def identify_place(self, connection: Connection) -> object:
-        """Return, without a query, a value that changes when a connection leads to another file, server or run of a server."""
-
     def set_aside(self, connection: Connection) -> None:
         """Note that a connection is idle, although it stays out of the pool."""
 

@@ -27,7 +27,7 @@ from holdfast.connection.transport import NotSent
 from holdfast.errors import Unsuitable
 from holdfast.runtime.clock import BootClock
 from holdfast.stores.fence_recovery import FENCES_PER_MS
-from holdfast.stores.sql.connections import driver_errors, pipeline
+from holdfast.stores.sql.connections import driver_errors, engines, pipeline
 from holdfast.stores.sql.connections.pipeline import Rows, first_value, send
 from holdfast.stores.sql.dialects.base import (
     CONNECT_SECONDS,
@@ -111,11 +111,6 @@ class MysqlDialect(Dialect):
             lambda it, watch: MysqlPipeline(it, watch) if takes_batches(it) else None,
         )
         return engine
-
-    def identify_place(self, connection: Connection) -> tuple[str, int]:
-        from holdfast.stores.sql.connections.mysql import get_server_run
-
-        return get_server_run(connection)
 
     def check_server(
         self, connection: Connection, address: StoreAddress, *, is_new_place: bool
@@ -267,7 +262,7 @@ class MysqlDialect(Dialect):
         return f"{marker.loss_ms or 0}/{marker.records_path}/0/{is_durable:d}"
 
     def identify_store(self, connection: Connection, marker: Marker) -> Marker:
-        name, started_seconds = self.identify_place(connection)
+        name, started_seconds = connection.info[engines.PLACE]
         is_durable = bool(connection.execute(_SETTINGS).one().is_durable)
         server = Server(started_seconds * 1_000_000, timeline=name, is_durable=is_durable)
         return _identify_records(connection, replace(marker, server=server))

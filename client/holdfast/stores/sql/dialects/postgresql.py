@@ -119,9 +119,6 @@ class PostgresDialect(Dialect):
             arguments["dbname"] = direct.database or arguments.get("dbname")
         return NotificationListener(arguments, watchdog, wakes, clock, address.engine)
 
-    def identify_place(self, connection: Connection) -> int:
-        return poolers.get_server_start_time(connection)
-
     def check_server(
         self, connection: Connection, address: StoreAddress, *, is_new_place: bool
     ) -> None:

@@ -83,9 +83,6 @@ class SqliteDialect(Dialect):
             borrowing.connect_like(engine, address.engine)
         return engine
 
-    def identify_place(self, connection: Connection) -> object:
-        return engines.get_file_identity(connection)
-
     def set_aside(self, connection: Connection) -> None:
         sqlite_pool.pause_use(connection)
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from sqlalchemy.exc import DBAPIError
 
 from holdfast.stores.sql.connections.driver_errors import get_sqlstate
-from holdfast.stores.sql.connections.poolers import get_server_start_time
+from holdfast.stores.sql.connections.engines import PLACE
 from holdfast.stores.sql.losses.inspection import describe_lost_records, has_completed_key, has_rows
 from holdfast.stores.sql.losses.markers import (
     COPIED,
@@ -71,7 +71,7 @@ _REWRITE: Final = sa.text(
 
 def identify_store(connection: Connection, marker: Marker) -> Marker:
     """Return `marker` with the present server, database and `holdfast_records`. A copied database has another oid."""
-    server, started_us = marker.server, get_server_start_time(connection)
+    server, started_us = marker.server, connection.info[PLACE]
     if server is None or server.started_us != started_us:
         system, timeline, address = (
             _ask_server(connection, each) for each in (_SYSTEM, _TIMELINE, _ADDRESS)
