@@ -101,7 +101,8 @@ class SqlStore(Store):
         self._notify_closed: Callable[[], object] = lambda: None
         self._marking: asyncio.Future[None] | None = None
         self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)
-        self._listener = self._database.create_listener(self._wakes, clock)
+        listen = self._database.dialect.prepare_listener(address, self._engine)
+        self._listener = listen(self._database.watchdog, self._wakes, clock) if listen else None
 
     async def open_session(self, session: str, ttl_ms: int, owner: str | None) -> int:
         """Open a session and return the milliseconds left of its lease. Also start the cleanup of obsolete rows, if it is due."""

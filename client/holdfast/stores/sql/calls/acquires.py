@@ -64,7 +64,7 @@ class _KeyReads:
 
     def __init__(self, connection: Connection, request: StoreAcquireRequest, first: bool) -> None:
         keys, dialect = request.keys, get_dialect(connection)
-        self.locked = key_rows.send_row_locks(connection, keys)
+        self.locked = dialect.send_row_locks(connection, keys)
         self.stored = outcomes.send_request_query(connection, request.session, request.request_id)
         self.drawn: Rows = ()
         self.records: Rows = ()

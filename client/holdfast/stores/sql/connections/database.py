@@ -49,7 +49,7 @@ from holdfast.stores.sql.losses.detection import LossDetector
 from holdfast.stores.sql.losses.markers import LossSuspected
 from holdfast.stores.sql.rows.key_rows import CHANGED_KEYS
 from holdfast.stores.sql.schema import namespaces, tables
-from holdfast.stores.waiting import WaiterWakeups, wake_polling_waiters
+from holdfast.stores.waiting import wake_polling_waiters
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -57,7 +57,6 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Engine
 
-    from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import StoreAddress
 
 log = logging.getLogger("holdfast")
@@ -130,10 +129,6 @@ class Database:
         self._may_have_written = False
         self._preparing = threading.Lock()
         self._losses = LossDetector(address.shown, address.fence_floor)
-
-    def create_listener(self, wakes: WaiterWakeups, clock: Clock) -> Any:
-        """Create the receiver of the notifications that wake waiting acquires, or return None if they have to poll."""
-        return self.dialect.create_listener(self._address, self.engine, self.watchdog, wakes, clock)
 
     def _count_lost_connection(self, *_: object) -> None:
         self._lost_connections += 1

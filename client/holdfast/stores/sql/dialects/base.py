@@ -25,7 +25,9 @@ if TYPE_CHECKING:
     from holdfast.stores.sql.losses.witnesses import Witnesses, WitnessFile
     from holdfast.stores.sql.schema.namespaces import Placement
     from holdfast.stores.store_address import StoreAddress
-    from holdfast.stores.waiting import WaiterWakeups
+    from holdfast.stores.waiting import Listener, WaiterWakeups
+
+    ListenerFactory = Callable[[Watchdog, WaiterWakeups, Clock], Listener]
 
 CONNECT_SECONDS: Final = 2
 LOCK_SECONDS: Final = 3
@@ -70,15 +72,8 @@ class Dialect(ABC):
     def open_engine(self, address: StoreAddress, watchdog: Watchdog, **pool_options: Any) -> Engine:
         """Create the engine of a client, without connecting."""
 
-    def create_listener(
-        self,
-        address: StoreAddress,
-        engine: Engine,
-        watchdog: Watchdog,
-        wakes: WaiterWakeups,
-        clock: Clock,
-    ) -> Any:
-        """Create the receiver of the notifications that wake waiters, or return None if they have to poll."""
+    def prepare_listener(self, address: StoreAddress, engine: Engine) -> ListenerFactory | None:
+        """Return what creates the receiver of the notifications that wake waiters, or None if they have to poll."""
         return None
 
     def set_aside(self, connection: Connection) -> None:
@@ -93,8 +88,9 @@ class Dialect(ABC):
     ) -> None:
         """Raise or warn if the server does not give what the client at `address` requires."""
 
-    def require_writable(self, connection: Connection) -> None:
+    def require_writable(self, connection: Connection) -> object:
         """Raise `NotSent` if the server has become read-only but would let this connection write all the same."""
+        return None
 
     # -- rows
 
@@ -103,11 +99,11 @@ class Dialect(ABC):
         """Build the insert of `rows`, which are values or a query. In a row that exists, only the columns `changed` are set."""
 
     def send_row_locks(self, connection: Connection, keys: Sequence[str]) -> Rows:
-        """Create or lock the `holdfast_locks` rows of the sorted `keys`, in that order, and return the rows."""
+        """Create or lock the `holdfast_locks` rows of `keys`, in key order, and return the rows."""
         locking = self._build_once(
             len(keys), lambda: self._build_row_locks(len(keys)).returning(*locks.c)
         )
-        return send(connection, locking, {f"key_{at}": key for at, key in enumerate(keys)})
+        return send(connection, locking, {f"key_{at}": key for at, key in enumerate(sorted(keys))})
 
     def _build_row_locks(self, count: int) -> Any:
         blank = {"token": 0, "ended": statements.NEVER_HELD}
@@ -118,9 +114,9 @@ class Dialect(ABC):
     def lock_many_rows(self, connection: Connection, keys: Sequence[str]) -> Sequence[Row[Any]]:
         """Create or lock, and return, the `holdfast_locks` rows of an import. One compiled statement serves any number of keys."""
 
-    @abstractmethod
     def is_listed(self, column: sa.Column[str], keys: Sequence[str]) -> sa.ColumnElement[bool]:
         """Build the SQL condition `column IN keys` in the form that is fastest for thousands of keys on this database."""
+        return column.in_(keys)
 
     def match_in_index(self, column: sa.Column[int], value: int) -> sa.ColumnElement[bool]:
         """Build the SQL condition `column = value` so that an ORDER BY of an index's columns still selects that index."""

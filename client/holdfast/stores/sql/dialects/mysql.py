@@ -115,7 +115,7 @@ class MysqlDialect(Dialect):
     def check_server(
         self, connection: Connection, address: StoreAddress, *, is_new_place: bool
     ) -> None:
-        if self._read_settings_if_writable(connection).is_durable:
+        if self.require_writable(connection).is_durable:
             return
         fault = (
             f"{address.shown} does not flush each commit, so a power cut loses the last locks and records; set "
@@ -126,10 +126,7 @@ class MysqlDialect(Dialect):
         if is_new_place:
             log.warning("%s", fault)
 
-    def require_writable(self, connection: Connection) -> None:
-        self._read_settings_if_writable(connection)
-
-    def _read_settings_if_writable(self, connection: Connection) -> Row[Any]:
+    def require_writable(self, connection: Connection) -> Row[Any]:
         """Return the row of `_SETTINGS`, or raise `NotSent` if the server is read-only."""
         settings = connection.execute(_SETTINGS).one()
         if settings.is_read_only:
@@ -146,7 +143,7 @@ class MysqlDialect(Dialect):
 
     def send_row_locks(self, connection: Connection, keys: Sequence[str]) -> Rows:
         locking = self._build_once(len(keys), lambda: self._build_row_locks(len(keys)))
-        send(connection, locking, {f"key_{at}": key for at, key in enumerate(keys)})
+        send(connection, locking, {f"key_{at}": key for at, key in enumerate(sorted(keys))})
         return send(connection, _READ_KEY_ROWS, {"some_keys": keys})
 
     def lock_many_rows(self, connection: Connection, keys: Sequence[str]) -> Sequence[Row[Any]]:
@@ -155,9 +152,6 @@ class MysqlDialect(Dialect):
             locking, [{"key": key, "token": 0, "ended": statements.NEVER_HELD} for key in keys]
         )
         return connection.execute(_READ_KEY_ROWS, {"some_keys": keys}).all()
-
-    def is_listed(self, column: sa.Column[str], keys: Sequence[str]) -> sa.ColumnElement[bool]:
-        return column.in_(keys)
 
     def delete_rows(self, connection: Connection, key: sa.Column[str], keys: Sequence[str]) -> None:
         """Delete row by row. For a list of keys MySQL scans a small table, whatever the hints, and waits for each locked row."""

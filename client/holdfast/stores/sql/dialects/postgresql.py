@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import sqlalchemy as sa
@@ -38,12 +39,11 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Engine, Row
     from sqlalchemy.exc import DBAPIError
 
-    from holdfast.runtime.clock import Clock
     from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.dialects.base import ListenerFactory
     from holdfast.stores.sql.losses.markers import Marker
     from holdfast.stores.sql.schema.namespaces import Placement
     from holdfast.stores.store_address import StoreAddress
-    from holdfast.stores.waiting import WaiterWakeups
 
 log = logging.getLogger("holdfast")
 
@@ -97,14 +97,7 @@ class PostgresDialect(Dialect):
             borrowing.connect_like(engine, address.engine)
         return engine
 
-    def create_listener(
-        self,
-        address: StoreAddress,
-        engine: Engine,
-        watchdog: Watchdog,
-        wakes: WaiterWakeups,
-        clock: Clock,
-    ) -> Any:
+    def prepare_listener(self, address: StoreAddress, engine: Engine) -> ListenerFactory | None:
         if engine.driver != "psycopg":
             return None
         from holdfast.stores.sql.connections.listener import NotificationListener
@@ -117,7 +110,7 @@ class PostgresDialect(Dialect):
             arguments["host"] = direct.host
             arguments["port"] = direct.port or str(arguments.get("port", "")).partition(",")[0]
             arguments["dbname"] = direct.database or arguments.get("dbname")
-        return NotificationListener(arguments, watchdog, wakes, clock, address.engine)
+        return partial(NotificationListener, arguments, given=address.engine)
 
     def check_server(
         self, connection: Connection, address: StoreAddress, *, is_new_place: bool

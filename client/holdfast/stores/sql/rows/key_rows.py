@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from sqlalchemy import update
 
 from holdfast.stores.base import build_holder_view
-from holdfast.stores.sql.connections.pipeline import Rows, send
+from holdfast.stores.sql.connections.pipeline import send
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows.statements import (
     FLAG_SEPARATOR,
@@ -37,12 +37,7 @@ CHANGED_KEYS: Final = "holdfast_changed_keys"
 
 def create_and_lock_rows(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
     """Create the missing rows of the keys, and lock all of them until the transaction ends."""
-    return {each.key: each for each in send_row_locks(connection, keys)}
-
-
-def send_row_locks(connection: Connection, keys: Sequence[str]) -> Rows:
-    """Send the upsert that creates or locks the `holdfast_locks` rows of the keys, in key order, and return the rows."""
-    return get_dialect(connection).send_row_locks(connection, sorted(keys))
+    return {each.key: each for each in get_dialect(connection).send_row_locks(connection, keys)}
 
 
 def read_holds_and_expire_sessions(
