@@ -17,7 +17,7 @@ from holdfast.stores.sql.calls import attempts
 from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import due_rows, generations, key_rows, once_codec
-from holdfast.stores.sql.rows.access import can_use_records_table
+from holdfast.stores.sql.rows.access import can_use
 from holdfast.stores.sql.rows.once_rows import build_page_start
 from holdfast.stores.sql.rows.statements import IS_LIVE_HOLD, IS_UNSETTLED, select_unsettled
 from holdfast.stores.sql.schema.tables import locks, queue, records, requests, sessions
@@ -142,7 +142,7 @@ def _is_evictable(connection: Connection, batch: Batch) -> ColumnElement[bool]:
     )
     has_ended = or_(locks.c.ended.isnot(None), ~_has_row(may_last))
     evictable = and_(locks.c.token <= batch.evicted_token, has_ended)
-    if not can_use_records_table(connection):
+    if not can_use(connection, records):
         return evictable
     # The row of a key in doubt tells the operator how the attempt ended.
     return and_(evictable, ~_has_row(select(1).where(records.c.key == locks.c.key, IS_UNSETTLED)))
@@ -212,7 +212,7 @@ _IS_UNDATED: Final = and_(records.c.result.is_(None), ~_IS_HELD)
 
 
 def _find_expired_results(connection: Connection, batch: Batch, _after: str) -> Found:
-    if not can_use_records_table(connection):
+    if not can_use(connection, records):
         return Found([], None)
     expired = select(records.c.key).where(records.c.expires_ms <= batch.now_ms)
     query = expired.order_by(records.c.expires_ms).limit(batch.rows)
@@ -229,7 +229,7 @@ def _search_unmarked(
     connection: Connection, condition: ColumnElement[bool], after: str, count: int
 ) -> Found:
     """Search `holdfast_records` for rows that cannot have a due mark. With the index, this skips all open keys that have one."""
-    if not can_use_records_table(connection):
+    if not can_use(connection, records):
         return Found([], None)
     dialect, key, size = get_dialect(connection), records.c.key, due_rows.UNSORTED_ROWS_MAX
     keys = None
@@ -268,7 +268,7 @@ def date_doubts(connection: Connection, keys: list[str]) -> None:
 
 
 def _find_expired_generations(connection: Connection, batch: Batch, _after: str) -> Found:
-    if not can_use_records_table(connection):
+    if not can_use(connection, records):
         return Found([], None)
     keys = generations.list_expired_generations(connection, batch.now_ms, KEYS_PER_BATCH)
     return Found(keys, "" if len(keys) == KEYS_PER_BATCH else None)

@@ -31,7 +31,7 @@ from holdfast.stores.sql.calls.session_calls import require_live_session
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, first_value, send
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import generations, key_rows, once_rows, outcomes
-from holdfast.stores.sql.rows.access import can_use_added_tables, require_records_table
+from holdfast.stores.sql.rows.access import can_use, require_table
 from holdfast.stores.sql.rows.key_rows import notify_waiters
 from holdfast.stores.sql.rows.periods import decode_periods
 from holdfast.stores.sql.rows.statements import (
@@ -42,7 +42,7 @@ from holdfast.stores.sql.rows.statements import (
     READ_HOLDER_LEASE,
     READ_WAIT_LEFT,
 )
-from holdfast.stores.sql.schema.tables import requests
+from holdfast.stores.sql.schema import tables
 from holdfast.stores.waiting import QueuedAcquireState
 
 if TYPE_CHECKING:
@@ -70,7 +70,11 @@ class _KeyReads:
         self.records: Rows = ()
         self.waiters: Rows = ()
         self.generations: Rows = ()
-        if first and can_use_added_tables(connection):
+        if (
+            first
+            and can_use(connection, tables.records)
+            and can_use(connection, tables.generations)
+        ):
             self.drawn = list(dialect.send_early_token_draw(connection, keys))
         if not self.drawn:
             self.records = once_rows.send_records_query(connection, keys)
@@ -97,7 +101,7 @@ def acquire(
     `first` marks a new call from the client, which may extend the wait, as opposed to a poll.
     """
     if request.attempt is not None:
-        require_records_table(connection)
+        require_table(connection, tables.records)
     reads = _KeyReads(connection, request, first)
     known = require_live_session(first_row(reads.stored))
     if known.state is not None:
@@ -241,7 +245,7 @@ def cancel_acquire(connection: Connection, session: str, request_id: int) -> int
             refusal = base.wait_timeout_refusal("cancelled by its client before it arrived")
             row = {"session": session, "request_id": request_id, "names": "[]", "state": "refused"}
             connection.execute(
-                insert(requests).values(**row, outcome=outcomes.encode_refusal(refusal))
+                insert(tables.requests).values(**row, outcome=outcomes.encode_refusal(refusal))
             )
         return None
     keys = json.loads(known.names)

@@ -24,10 +24,11 @@ from holdfast.stores.sql.calls.session_calls import (
 from holdfast.stores.sql.connections.pipeline import first_row, send
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import generations, key_rows, once_rows, outcomes
-from holdfast.stores.sql.rows.access import can_use_records_table, require_records_table
+from holdfast.stores.sql.rows.access import can_use, require_table
 from holdfast.stores.sql.rows.key_rows import notify_waiters
 from holdfast.stores.sql.rows.once_codec import DatabaseMoment, encode_closure
 from holdfast.stores.sql.rows.statements import LOCK_HOLD
+from holdfast.stores.sql.schema.tables import records
 from holdfast.table.entities import Closure
 from holdfast.table.once import doubts
 from holdfast.table.once.attempts import check_mark_fits
@@ -67,7 +68,7 @@ def release_hold(
 ) -> None:
     """Release a hold. A retry succeeds without effect."""
     if outcome is None:
-        dialect, has_records = get_dialect(connection), can_use_records_table(connection)
+        dialect, has_records = get_dialect(connection), bool(can_use(connection, records))
         if has_records and (keys := dialect.release_and_commit(connection, session, token)):
             connection.info[key_rows.CHANGED_KEYS] = keys
             return
@@ -129,7 +130,7 @@ def complete_hold(
     connection: Connection, session: str, token: int, done: DoneResult, named: Sequence[str] | None
 ) -> int:
     """End a hold, close its named keys as done, and return the milliseconds of retention left."""
-    require_records_table(connection)
+    require_table(connection, records)
     keys, holder, attempt = _lock_hold(connection, session, token)
     if not keys:
         return _replay_completion(connection, session, token, done)
@@ -175,7 +176,7 @@ def resolve_closed_key(
 
     A stored result gets a new token, so that a second operator who still has the old token cannot reopen finished work.
     """
-    require_records_table(connection)
+    require_table(connection, records)
     rows = key_rows.create_and_lock_rows(connection, [key])
     _, free, found = attempts.read_locked_keys(connection, rows)
     record = found[key].closure if key in found else None

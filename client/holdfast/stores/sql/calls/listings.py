@@ -16,7 +16,7 @@ from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.obsolete_rows import Found
 from holdfast.stores.sql.rows import due_rows, once_codec, once_rows
-from holdfast.stores.sql.rows.access import has_records_table
+from holdfast.stores.sql.rows.access import has_table
 from holdfast.stores.sql.schema.tables import records
 from holdfast.table.once.closed_views import build_closed_key_view
 from holdfast.table.once.open_keys import GROUPS_BY_FILTER, classify_open_key
@@ -61,7 +61,7 @@ def list_closed_keys(
 ) -> Listing:
     """Return a page of up to `limit` closed keys, in key order. `by` selects one state; `done` includes declined keys."""
     listing = Listing()
-    if not has_records_table(connection):
+    if not has_table(connection, records):
         return listing
     if by in GROUPS_BY_FILTER:
         _read_open_keys(connection, listing, GROUPS_BY_FILTER[by], prefix, after or "", limit + 1)

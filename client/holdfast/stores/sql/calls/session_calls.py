@@ -14,10 +14,10 @@ from holdfast.stores.base import Refusal, session_gone_refusal
 from holdfast.stores.sql.calls.attempts import end_attempts_without_outcome
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
 from holdfast.stores.sql.dialects import get_dialect
-from holdfast.stores.sql.rows.access import can_use_records_table
+from holdfast.stores.sql.rows.access import can_use
 from holdfast.stores.sql.rows.key_rows import notify_waiters
 from holdfast.stores.sql.rows.statements import IS_SESSION_ALIVE, SELECT_SESSIONS
-from holdfast.stores.sql.schema.tables import locks, now_ms, queue, requests, sessions
+from holdfast.stores.sql.schema.tables import locks, now_ms, queue, records, requests, sessions
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ def expire_session(connection: Connection, session: str) -> None:
 
 def close_session(connection: Connection, session: str) -> list[int]:
     """Close a session, remove its waiters, and return the tokens that were released."""
-    has_records = can_use_records_table(connection)
+    has_records = bool(can_use(connection, records))
     freed = get_dialect(connection).release_holds(
         connection, session, None, has_records=has_records
     )

@@ -39,7 +39,7 @@ from holdfast.stores.sql.losses.markers import (
 )
 from holdfast.stores.sql.losses.witnesses import Witness, Witnesses
 from holdfast.stores.sql.rows import periods, reserved_rows
-from holdfast.stores.sql.rows.access import can_use_records_table
+from holdfast.stores.sql.rows.access import can_use
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.schema.tables import store
 from holdfast.table.once import verification
@@ -276,7 +276,7 @@ def _find_step_back(found: _Findings, *, is_new: bool) -> Loss | None:
 
 
 def _find_highest_token(connection: Connection, found: _Findings) -> int:
-    has_records = can_use_records_table(connection)
+    has_records = bool(can_use(connection, tables.records))
     stored = inspection.read_highest_stored_token(connection, has_records=has_records)
     return max(found.last_token, stored, *[each.token for each in found.witnesses])
 

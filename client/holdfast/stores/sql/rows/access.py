@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from holdfast.errors import Unsuitable
 from holdfast.stores.sql.dialects import get_dialect
@@ -12,46 +12,13 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Table
 
 
-def can_use_records_table(connection: Connection) -> bool:
-    """Return whether the connection can use the `holdfast_records` table."""
-    return bool(_read_access(connection, records))
+_NEEDED_BY: Final = {
+    records: "once, complete, resolve and closures need",
+    generations: "once and resolve need",
+}
 
 
-def can_use_added_tables(connection: Connection) -> bool:
-    """Return whether the connection can use both `holdfast_records` and `holdfast_generations`."""
-    return bool(_read_access(connection, records) and _read_access(connection, generations))
-
-
-def require_records_table(connection: Connection) -> None:
-    """Raise `Unsuitable` unless the connection can use the `holdfast_records` table."""
-    if not can_use_records_table(connection):
-        raise _build_access_error("once, complete, resolve and closures need", records)
-
-
-def has_records_table(connection: Connection) -> bool:
-    """Return whether `holdfast_records` exists. Raise `Unsuitable` if the role may not use it."""
-    if (access := _read_access(connection, records)) is False:
-        require_records_table(connection)
-    return access is not None
-
-
-def has_generations_table(connection: Connection) -> bool:
-    """Return whether `holdfast_generations`, the table of idempotency key versions, exists.
-
-    Raise `Unsuitable` if the role may not use it, because an attempt could then send an outdated idempotency key.
-    """
-    if (access := _read_access(connection, generations)) is False:
-        raise _build_access_error("once and resolve need", generations)
-    return access is not None
-
-
-def require_generations_table(connection: Connection) -> None:
-    """Raise `Unsuitable` unless the connection can use the `holdfast_generations` table."""
-    if not _read_access(connection, generations):
-        raise _build_access_error("a new idempotency key needs", generations)
-
-
-def _read_access(connection: Connection, table: Table) -> bool | None:
+def can_use(connection: Connection, table: Table) -> bool | None:
     """Return whether the database role may use `table`, or None if the table does not exist. Only True is cached."""
     return (
         connection.info.get(table.name)
@@ -59,9 +26,21 @@ def _read_access(connection: Connection, table: Table) -> bool | None:
     )
 
 
-def _build_access_error(need: str, table: Table) -> Unsuitable:
-    return Unsuitable(
-        f"{need} the table {table.name}, which this PostgreSQL role cannot "
-        "create or use; nothing was recorded. Have the owner run the SQL that `holdfast sql-schema` prints, or, if the "
-        f"table exists, GRANT SELECT, INSERT, UPDATE, DELETE ON {table.name} to this role."
-    )
+def has_table(connection: Connection, table: Table) -> bool:
+    """Return whether `table` exists, and raise `Unsuitable` if the role may not use it.
+
+    Taking such a table for empty would hide records, or let an attempt send an outdated idempotency key.
+    """
+    if (access := can_use(connection, table)) is False:
+        require_table(connection, table)
+    return access is not None
+
+
+def require_table(connection: Connection, table: Table, need: str | None = None) -> None:
+    """Raise `Unsuitable` unless the connection can use `table`. `need` says what needs it, if that is not its usual calls."""
+    if not can_use(connection, table):
+        raise Unsuitable(
+            f"{need or _NEEDED_BY[table]} the table {table.name}, which this PostgreSQL role cannot "
+            "create or use; nothing was recorded. Have the owner run the SQL that `holdfast sql-schema` prints, or, if the "
+            f"table exists, GRANT SELECT, INSERT, UPDATE, DELETE ON {table.name} to this role."
+        )

@@ -18,9 +18,7 @@ from holdfast.stores.sql.connections.pipeline import Rows, send
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.losses.markers import LAST_LOSS_MS
 from holdfast.stores.sql.rows import once_codec
-from holdfast.stores.sql.rows.access import (
-    can_use_records_table,
-)
+from holdfast.stores.sql.rows.access import can_use
 from holdfast.stores.sql.rows.once_codec import KeyRecord, decode_record
 from holdfast.stores.sql.rows.statements import IS_LIVE_HOLD, IS_UNSETTLED, SOME_KEYS
 from holdfast.stores.sql.schema.tables import locks, now_ms, records, sessions
@@ -77,13 +75,13 @@ def read_records(
 
 def send_records_query(connection: Connection, keys: Sequence[str]) -> Rows:
     """Query the `holdfast_records` rows of `keys`. Return no rows if that table is missing or inaccessible."""
-    is_usable = can_use_records_table(connection)
+    is_usable = can_use(connection, records)
     return send(connection, _SELECT_BY_KEYS, {"some_keys": keys}) if is_usable else ()
 
 
 def send_attempt_query(connection: Connection, token: int) -> Rows:
     """Send the query for the `holdfast_records` row of the running attempt with this token."""
-    is_usable = can_use_records_table(connection)
+    is_usable = can_use(connection, records)
     return send(connection, _SELECT_BY_TOKEN, {"a_token": token}) if is_usable else ()
 
 

@@ -203,7 +203,7 @@ def build_hold_locking(which: ColumnElement[bool]) -> Select[Any]:
 
 
 def _build_release_updates(which: ColumnElement[bool]) -> dict[bool, Update]:
-    """Build the updates that release the matching holds of live session `a_session`, by `access.can_use_records_table`."""
+    """Build the updates that release the matching holds of live session `a_session`, by the access to `holdfast_records`."""
     keys = build_hold_locking(which).where(IS_HOLDER_ALIVE)
     end = (
         update(locks)
