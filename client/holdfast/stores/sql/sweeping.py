@@ -255,7 +255,7 @@ class Sweeper:
         read_only: bool = False,
     ) -> T:
         def run_with_indexes(connection: Connection) -> T:
-            get_dialect(connection).tune_for_sweep(connection)
+            get_dialect(connection).tune_for(connection, "sweep")
             return work(connection, *args)
 
         return self._transact(run_with_indexes, read_only=read_only)

@@ -45,7 +45,7 @@ _BLANK: Final = dict.fromkeys(tables.records.c.keys())
 
 def _begin_transfer(connection: Connection) -> None:
     periods.require_checked_store(connection)  # or the tokens could be too low
-    get_dialect(connection).tune_for_transfer(connection)
+    get_dialect(connection).tune_for(connection, "transfer")
 
 
 def export_records(connection: Connection, query: RecordsQuery) -> RecordPageView:

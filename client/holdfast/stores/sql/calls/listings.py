@@ -82,7 +82,7 @@ def _read_open_keys(
     wanted: int,
 ) -> None:
     """Add open keys of `groups` to `listing`, until it has `wanted` keys, there are no more, or the reads are used up."""
-    get_dialect(connection).tune_for_sweep(connection)
+    get_dialect(connection).tune_for(connection, "sweep")
     now_ms, is_pending = read_clock_ms(connection), groups == ("pending",)
     has_index = not is_pending and get_dialect(connection).has_due_index(connection)
     listing.lacks_index = not (is_pending or has_index)
@@ -119,7 +119,7 @@ def _read_open_keys(
 def update_marks(connection: Connection, listing: Listing) -> None:
     """Mark the unmarked rows of `listing`, and replace its ripe check times. Rows that others have locked are left for later."""
     dialect, key = get_dialect(connection), records.c.key
-    dialect.tune_for_sweep(connection)
+    dialect.tune_for(connection, "sweep")
     if listing.unmarked:
         is_unmarked = and_(_HAS_ENDED, records.c.result.isnot(None))
         keys = obsolete_rows.select_unlocked(connection, key, listing.unmarked, is_unmarked)

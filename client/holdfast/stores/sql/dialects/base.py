@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
 
 import sqlalchemy as sa
 
@@ -88,9 +88,8 @@ class Dialect(ABC):
     ) -> None:
         """Raise or warn if the server does not give what the client at `address` requires."""
 
-    def require_writable(self, connection: Connection) -> object:
+    def require_writable(self, connection: Connection) -> None:
         """Raise `NotSent` if the server has become read-only but would let this connection write all the same."""
-        return None
 
     # -- rows
 
@@ -165,14 +164,8 @@ class Dialect(ABC):
     def flush_earlier_commits(self, connection: Connection) -> None:
         """Make the commit wait until all that this transaction has read is durable, even if it changes nothing."""
 
-    def tune_for_sweep(self, connection: Connection) -> None:
-        """Make the statements of this transaction follow their indexes, whatever the statistics say."""
-
-    def tune_for_transfer(self, connection: Connection) -> None:
-        """Make the statements of this transaction fit tables that grow fast."""
-
-    def allow_scans(self, connection: Connection) -> None:
-        """Allow long scans in this transaction, because a check for lost data that timed out would repeat for ever."""
+    def tune_for(self, connection: Connection, work: Literal["sweep", "transfer", "scans"]) -> None:
+        """Apply the settings that one kind of `work` needs to this transaction, if the database has such settings."""
 
     # -- counters, which never move backwards
 

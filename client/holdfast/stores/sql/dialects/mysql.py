@@ -115,7 +115,7 @@ class MysqlDialect(Dialect):
     def check_server(
         self, connection: Connection, address: StoreAddress, *, is_new_place: bool
     ) -> None:
-        if self.require_writable(connection).is_durable:
+        if self._read_settings_if_writable(connection).is_durable:
             return
         fault = (
             f"{address.shown} does not flush each commit, so a power cut loses the last locks and records; set "
@@ -126,7 +126,10 @@ class MysqlDialect(Dialect):
         if is_new_place:
             log.warning("%s", fault)
 
-    def require_writable(self, connection: Connection) -> Row[Any]:
+    def require_writable(self, connection: Connection) -> None:
+        self._read_settings_if_writable(connection)
+
+    def _read_settings_if_writable(self, connection: Connection) -> Row[Any]:
         """Return the row of `_SETTINGS`, or raise `NotSent` if the server is read-only."""
         settings = connection.execute(_SETTINGS).one()
         if settings.is_read_only:

@@ -61,12 +61,18 @@ _DRAW_TOKEN: Final = sa.select(tokens.next_value(), markers.STORED_PERIODS)
 _DRAW_TOKEN_IF_UNUSED: Final = _DRAW_TOKEN.where(statements.ARE_KEYS_UNUSED)
 _RELEASE_UNLESS_ATTEMPT: Final = statements.RELEASE_ONE_HOLD[False].where(~statements.IS_ATTEMPT)
 _DRAW_NUMBER: Final = sa.select(numbers.next_value())
-_USE_INDEXES: Final = sa.select(
-    *(sa.func.set_config(name, "off", True) for name in (*SWITCHED_OFF, "enable_bitmapscan"))
-)
-_ALLOW_SCANS: Final = sa.text(
-    "SELECT set_config('statement_timeout', '1h', true), set_config('enable_seqscan', 'on', true)"
-)
+_TUNINGS: Final[Mapping[str, sa.Executable]] = {
+    # The statements follow their indexes, whatever the statistics say.
+    "sweep": sa.select(
+        *(sa.func.set_config(name, "off", True) for name in (*SWITCHED_OFF, "enable_bitmapscan"))
+    ),
+    # A plan that was kept from the first batches would scan the whole table, which grows faster than it is analyzed.
+    "transfer": sa.text("SET LOCAL plan_cache_mode = force_custom_plan"),
+    # A check for lost data that timed out would repeat for ever.
+    "scans": sa.text(
+        "SELECT set_config('statement_timeout', '1h', true), set_config('enable_seqscan', 'on', true)"
+    ),
+}
 
 
 class PostgresDialect(Dialect):
@@ -174,15 +180,8 @@ class PostgresDialect(Dialect):
             {"some_keys": keys},
         )
 
-    def tune_for_sweep(self, connection: Connection) -> None:
-        connection.execute(_USE_INDEXES)
-
-    def tune_for_transfer(self, connection: Connection) -> None:
-        # A plan that was kept from the first batches would scan the whole table, which grows faster than it is analyzed.
-        connection.exec_driver_sql("SET LOCAL plan_cache_mode = force_custom_plan")
-
-    def allow_scans(self, connection: Connection) -> None:
-        connection.execute(_ALLOW_SCANS)
+    def tune_for(self, connection: Connection, work: str) -> None:
+        connection.execute(_TUNINGS[work])
 
     def send_token_draw(self, connection: Connection) -> Rows:
         return send(connection, _DRAW_TOKEN, {})

@@ -216,7 +216,7 @@ def _find_loss(
     connection: Connection, found: _Findings, *, is_new: bool, created: frozenset[str]
 ) -> Loss | None:
     """Return the first likely sign of lost data, or else an unlikely one, with the longest pause that any sign calls for."""
-    found.dialect.allow_scans(connection)
+    found.dialect.tune_for(connection, "scans")
     signs = list(_list_losses(connection, found, is_new=is_new, created=created))
     is_paused = any(each.renewable_until_ms for each in signs)
     if not is_paused and (step_back := _find_step_back(found, is_new=is_new)):
