@@ -7,7 +7,7 @@ attempts and done records. Any other request raises `Unsuitable` before the stor
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, cast
+from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 import msgspec
 
@@ -38,8 +38,6 @@ from holdfast.table.operations import (
     OpenSession,
     Operation,
     Release,
-    ReleaseWithError,
-    ReleaseWithOutcome,
     RenewSession,
     Resolve,
     SetVerification,
@@ -52,7 +50,6 @@ if TYPE_CHECKING:
     from holdfast.protocol.requests import Request
     from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import StoreAddress
-    from holdfast.table.operations import ReleaseOutcome
     from holdfast.table.outcomes import Granted
 
 ResponseBody = msgspec.Struct | GrantBody | dict[str, Any]
@@ -86,9 +83,6 @@ class Store(ABC):
     Each call takes effect at most once, and may raise `Refusal`, `NotSent` or `NoResponse`.
     """
 
-    keeps_records: ClassVar[bool] = False
-    """Whether the store supports `once`, and so implements `run_record_call`."""
-
     def __init__(self, address: StoreAddress, clock: Clock, draw: Callable[[], float]) -> None:
         self.name: Final = address.capabilities.store
         self.granted: Final = GrantedHolds()
@@ -118,13 +112,7 @@ class Store(ABC):
         """Acquire keys, waiting up to `wait_ms`. A retry takes over the wait or gets the original outcome."""
 
     @abstractmethod
-    async def release(
-        self,
-        session: str,
-        token: int,
-        outcome: ReleaseOutcome | None = None,
-        error: str | None = None,
-    ) -> None:
+    async def release(self, operation: Release) -> None:
         """Release a hold, idempotently, recording the outcome of its work and the class of its error if given."""
 
     @abstractmethod
@@ -148,8 +136,13 @@ class Store(ABC):
         """Close the store's connections and threads."""
 
     async def run_record_call(self, call: Operation | Request) -> Any:
-        """Run a call that reads or changes the records of `once`. The transport calls this only if `keeps_records` is true."""
-        raise NotImplementedError
+        """Run a call that reads or changes the records of `once`. A store that keeps none raises `Unsuitable`."""
+        self._refuse_records(
+            next(why for kind, why in _RECORD_CALLS.items() if isinstance(call, kind))
+        )
+
+    def _refuse_records(self, consequence: str) -> NoReturn:
+        raise Unsuitable(f"{self.name} keeps no results: {consequence}. {RECORD_STORES_HINT}.")
 
 
 class StoreTransport:
@@ -206,11 +199,12 @@ class StoreTransport:
             case CloseSession(session):
                 return outcomes.Closed(tuple(await store.close_session(session)))
             case Acquire():
-                return await store.acquire(self._build_store_acquire_request(operation))
-            case Release(session, token):
-                outcome = operation.outcome if isinstance(operation, ReleaseWithOutcome) else None
-                error = operation.error if isinstance(operation, ReleaseWithError) else None
-                await store.release(session, token, outcome, error and wire.to_error_label(error))
+                request = convert_acquire(operation) or self._raise_unsupported(
+                    "has exclusive locks, but no shared locks, semaphores, on_unclean or require_clean"
+                )
+                return await store.acquire(request)
+            case Release(_, token):
+                await store.release(operation)
                 return outcomes.Released(token)
             case Cancel(session, int(request_id)):
                 return outcomes.Cancelled(await store.cancel_acquire(session, request_id))
@@ -221,19 +215,10 @@ class StoreTransport:
         return cast("outcomes.Outcome", await self._run_record_call(operation))
 
     async def _run_record_call(self, call: Operation | Request) -> object:
-        for kind, consequence in _RECORD_CALLS.items():
-            if isinstance(call, kind):
-                self._require_records(consequence)
-                return await self._store.run_record_call(call)
+        if isinstance(call, tuple(_RECORD_CALLS)):
+            return await self._store.run_record_call(call)
         self._raise_unsupported(
             "has exclusive locks, but no history, explanations or forced release"
-        )
-
-    def _build_store_acquire_request(self, operation: Acquire) -> StoreAcquireRequest:
-        if operation.terms.attempt is not None:
-            self._require_records("it cannot run `once`, and no attempt was started")
-        return convert_acquire(operation) or self._raise_unsupported(
-            "has exclusive locks, but no shared locks, semaphores, on_unclean or require_clean"
         )
 
     async def _read_locks(self, body: bodies.ReadLocksBody) -> LockState | LockPage:
@@ -243,12 +228,6 @@ class StoreTransport:
         found = await self._store.list_locks(read.prefix, read.after, read.limit + 1)
         page = found[: read.limit]
         return LockPage(page, page[-1].key if len(found) > read.limit else None)
-
-    def _require_records(self, consequence: str) -> None:
-        if not self._store.keeps_records:
-            raise Unsuitable(
-                f"{self._store.name} keeps no results: {consequence}. {RECORD_STORES_HINT}."
-            )
 
     def _raise_unsupported(self, limitation: str) -> NoReturn:
         raise Unsuitable(f"{self._store.name} {limitation}. {FULL_STORES_HINT}.")

@@ -46,7 +46,7 @@ from holdfast.stores.redis.functions import PREFIX
 from holdfast.stores.redis.scripts import CHANNEL, SCRIPTS
 from holdfast.stores.transport import Store, convert_acquire
 from holdfast.stores.waiting import Listener, QueuedAcquireState, WaiterWakeups, wait_for_grant
-from holdfast.table.operations import Acquire, Operation, Release
+from holdfast.table.operations import Acquire, Operation, Release, ReleaseWithOutcome
 from holdfast.table.outcomes import Granted, Previous
 from holdfast.wire import MS_PER_SECOND, Code
 
@@ -152,6 +152,8 @@ class RedisStore(Store):
         return [int(each) for each in (await self._run_lua("close", session))["released"]]
 
     async def acquire(self, request: StoreAcquireRequest) -> Granted:
+        if request.attempt is not None:
+            self._refuse_records("it cannot run `once`, and no attempt was started")
         is_queued = (request.session, request.request_id) in self._wakes.by_request
         ends_at = self._clock.now() + request.wait_ms / MS_PER_SECOND
 
@@ -180,10 +182,9 @@ class RedisStore(Store):
             request, poll, self._wakes, self._listener.ensure_listening, self._clock, self._draw
         )
 
-    async def release(
-        self, session: str, token: int, outcome: str | None = None, error: str | None = None
-    ) -> None:
-        await self._run_lua("release", session, token, outcome or "")
+    async def release(self, operation: Release) -> None:
+        outcome = operation.outcome if isinstance(operation, ReleaseWithOutcome) else ""
+        await self._run_lua("release", operation.session, operation.token, outcome)
 
     async def cancel_acquire(self, session: str, request_id: int) -> int | None:
         released = (await self._run_lua("cancel", session, request_id)).get("released")

@@ -48,12 +48,14 @@ from holdfast.table.operations import (
     ImportRecords,
     MarkAttempt,
     Release,
+    ReleaseWithError,
+    ReleaseWithOutcome,
     Resolve,
     ResolveDone,
     ResolveWithNewIdempotencyKey,
     SetVerification,
 )
-from holdfast.wire import LIST_LIMIT_MAX, Code, Due
+from holdfast.wire import LIST_LIMIT_MAX, Code, Due, to_error_label
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -63,8 +65,8 @@ if TYPE_CHECKING:
     from holdfast.protocol.views import LockState
     from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import StoreAddress
-    from holdfast.table.operations import Operation, ReleaseOutcome
-    from holdfast.table.outcomes import ClosedBy, ClosedView, Granted
+    from holdfast.table.operations import Operation
+    from holdfast.table.outcomes import Granted
 
 log = logging.getLogger("holdfast")
 
@@ -81,8 +83,6 @@ CLOSE_SECONDS: Final = 2.0
 
 class SqlStore(Store):
     """The store of one client in a SQL database."""
-
-    keeps_records = True
 
     def __init__(self, address: StoreAddress, clock: Clock, draw: Callable[[], float]) -> None:
         """Create the store without connecting to the database."""
@@ -169,14 +169,11 @@ class SqlStore(Store):
         self._sweeper.start_if_due()
         return granted
 
-    async def release(
-        self,
-        session: str,
-        token: int,
-        outcome: ReleaseOutcome | None = None,
-        error: str | None = None,
-    ) -> None:
-        await self._write_txn(endings.release_hold, session, token, outcome, error)
+    async def release(self, operation: Release) -> None:
+        outcome = operation.outcome if isinstance(operation, ReleaseWithOutcome) else None
+        error = operation.error if isinstance(operation, ReleaseWithError) else None
+        ending = operation.session, operation.token, outcome, error and to_error_label(error)
+        await self._write_txn(endings.release_hold, *ending)
 
     async def run_record_call(self, call: Operation | Request) -> object:
         match call:
@@ -201,11 +198,9 @@ class SqlStore(Store):
                     export_import.export_records, parse_records_request(call)
                 )
             case bodies.ListClosedKeysBody():
-                read = parse_closed_keys_request(call, LIST_LIMIT_MAX)
-                found, following = await self._list_closed_keys(
-                    read.prefix, read.by, read.after, read.limit
-                )
-                return views.ClosedPage(list(map(views.build_closed_key_view, found)), following)
+                listing = await self._list_closed_keys(call)
+                closed = list(map(views.build_closed_key_view, listing.closed))
+                return views.ClosedPage(closed, listing.following)
             case SessionAgesBody(owner_prefix):
                 return views.SessionAgesView(
                     await self._read_txn(reads.read_session_ages, owner_prefix)
@@ -227,13 +222,13 @@ class SqlStore(Store):
             )
         return change is not None
 
-    async def _list_closed_keys(
-        self, prefix: str, by: ClosedBy | Due | None, after: str | None, limit: int
-    ) -> tuple[list[ClosedView], str | None]:
-        """List a page of closed keys, and its cursor. A reconciler's listing of due keys also adds missing times and marks."""
-        listing = await self._read_txn(listings.list_closed_keys, prefix, by, after, limit)
-        if by not in get_args(Due):
-            return listing.closed, listing.following
+    async def _list_closed_keys(self, call: bodies.ListClosedKeysBody) -> listings.Listing:
+        """List a page of closed keys. A reconciler's listing of due keys also adds missing times and marks."""
+        read = parse_closed_keys_request(call, LIST_LIMIT_MAX)
+        page = read.prefix, read.by, read.after, read.limit
+        listing = await self._read_txn(listings.list_closed_keys, *page)
+        if read.by not in get_args(Due):
+            return listing
         ageless = [each for each in listing.closed if each.doubt and not each.doubt.age_ms]
         if undated := [each.key for each in ageless if not each.ended_wall_ms]:
             try:
@@ -246,7 +241,7 @@ class SqlStore(Store):
             await asyncio.wait([self._marking], timeout=MARKING_WAIT_SECONDS)
         if listing.lacks_index:
             self._sweeper.start_index_build(self._database.add_due_index)
-        return listing.closed, listing.following
+        return listing
 
     def _update_marks(self, listing: listings.Listing) -> None:
         try:
