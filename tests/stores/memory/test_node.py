@@ -149,7 +149,7 @@ async def test_sleeping_expiry_timer_expires_a_newly_added_shorter_lease_on_time
     opened(node, 600.0)
     node.submit(ask(ONE, "long"))
     told = []
-    subscription = node.add_event_listener(lambda: told.append(node))
+    node.add_event_listener(listener := lambda: told.append(node))
     with ExpiryTimer(node):
         await turns()
         node.submit(OpenSession(TWO, 2_000))
@@ -159,7 +159,7 @@ async def test_sleeping_expiry_timer_expires_a_newly_added_shorter_lease_on_time
         time.move_to(START_SECONDS + 2.0)
         await turns()
         assert len(told) == 2
-    node.remove_event_listener(subscription)
+    node.remove_event_listener(listener)
 
 
 async def test_expiry_timer_is_not_rescheduled_after_the_only_session_is_closed(

@@ -43,28 +43,29 @@ class CounterFile:
 
     def __init__(self, path: Path, wall_ms: int) -> None:
         self._path: Final = path
-        self._reserved = 0
+        self._reserved = -1
         self._batch_size = TOKEN_BATCH_INITIAL
         try:
             self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
             try:
                 self.last: Final = next_fence(self._lock_and_read(), wall_ms) - 1
                 """The highest token that earlier processes may have issued."""
-                self.end: Final = self.reserve_tokens(self.last)
+                self.reserve_tokens(self.last)
             except BaseException:
                 self.close()
                 raise
         except OSError as error:
             raise ValueError(f"{path} cannot be used: {error.strerror}") from error
 
-    def reserve_tokens(self, needed: int) -> int:
-        """Durably reserve a batch of tokens beyond `needed` and return the highest; may raise `OSError`."""
+    def reserve_tokens(self, needed: int) -> None:
+        """Durably reserve a batch of tokens beyond `needed`, unless `needed` is reserved already; may raise `OSError`."""
+        if needed <= self._reserved:
+            return
         reserved = needed + self._batch_size
         self._batch_size = min(2 * self._batch_size, TOKEN_BATCH_MAX)
         _write_counter(self._file, reserved)
         sync_directory(self._path)
         self._reserved = reserved
-        return reserved
 
     def ownership_loss_reason(self) -> str | None:
         """Return why this process no longer owns the counter file, or None. A deleted file is recreated."""

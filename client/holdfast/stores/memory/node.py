@@ -35,6 +35,7 @@ from holdfast.wire import INTEGER_MAX, MS_PER_SECOND
 
 if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
+    from holdfast.stores.memory.counter_file import CounterFile
 
 NODE_NAME: Final = "memory"
 """The node name that the memory store reports."""
@@ -44,15 +45,6 @@ MICROSECOND_IN_MS: Final = 0.001
 """The tolerance that lets a deadline count as reached despite floating-point rounding."""
 
 T = TypeVar("T")
-
-
-@dataclass(slots=True)
-class TokenRange:
-    """The tokens that a table may issue: above `last`, up to `end`. `more(token)` extends the range and returns its new end."""
-
-    last: int = 0
-    end: int = INTEGER_MAX
-    more: Callable[[int], int] = lambda _: INTEGER_MAX
 
 
 class Wakeup(asyncio.Event):
@@ -82,8 +74,8 @@ class MemoryNode:
     """A thread-safe lock table that runs inside the process.
 
     `clock` times the leases, and `wall_ms` only timestamps the history.
-    While `ownership_loss_reason` returns a reason, another process may own the same locks,
-    and every operation is refused.
+    With a `counter` file, tokens continue those of earlier processes. While this process does not own that file, another may
+    grant the same locks, and every operation is refused.
     """
 
     def __init__(
@@ -92,26 +84,24 @@ class MemoryNode:
         *,
         wall_ms: Callable[[], int],
         limits: Limits | None = None,
-        tokens: TokenRange | None = None,
-        ownership_loss_reason: Callable[[], str | None] = lambda: None,
+        counter: CounterFile | None = None,
     ) -> None:
         self.clock: Final = clock
         self.limits: Final = limits or with_former_defaults(Limits())
+        self.counter: Final = counter
         self._wall_ms = wall_ms
-        self._ownership_loss_reason = ownership_loss_reason
         self._mutex = threading.Lock()
         self._machine = Machine(self.limits)
-        self._tokens = tokens or TokenRange()
         state = self._machine.state
         # Earlier processes issued the tokens up to this one, so their outcomes are unknown.
-        state.last_token = state.history.horizon = self._tokens.last
+        state.last_token = state.history.horizon = counter.last if counter else 0
         self._started_at = clock.now()
         self._counted_ms = 0  # clock time already applied to the table
         self._sequence = 0
         self._waiting: dict[int, QueuedAcquire] = {}
         self._deadline_listeners: weakref.WeakSet[Wakeup] = weakref.WeakSet()
         self._alarm_ms = -1  # the earliest deadline known to the listeners, in table time
-        self._watchers: dict[object, Callable[[], object]] = {}
+        self._watchers: list[Callable[[], object]] = []
         self._apply_entry(0)  # the table ignores the elapsed time of a term's first entry
 
     # -- callers
@@ -122,8 +112,7 @@ class MemoryNode:
         Without `waits`, a queued acquire returns `Queued`, and a retry with the same request id must take over the wait.
         """
         with self._mutex:
-            lost = self._ownership_loss_reason()
-            if lost is not None:
+            if self.counter and (lost := self.counter.ownership_loss_reason()):
                 return Refused("session_expired", lost, ended="expired")
             outcome = self._submit(operation)
             if type(outcome) is not Queued or not waits:
@@ -174,20 +163,15 @@ class MemoryNode:
 
     # -- listeners
 
-    def add_event_listener(self, callback: Callable[[], object]) -> object:
-        """Register a callback for new events and return a handle for `remove_event_listener`.
-
-        The callback runs on any thread, with the table locked.
-        """
+    def add_event_listener(self, callback: Callable[[], object]) -> None:
+        """Register a callback for new events. It runs on any thread, with the table locked."""
         with self._mutex:
-            handle = object()
-            self._watchers[handle] = callback
-            return handle
+            self._watchers.append(callback)
 
-    def remove_event_listener(self, handle: object) -> None:
-        """Remove an event callback by its handle."""
+    def remove_event_listener(self, callback: Callable[[], object]) -> None:
+        """Remove a callback for new events, if it is registered."""
         with self._mutex:
-            self._watchers.pop(handle, None)
+            self._watchers = [each for each in self._watchers if each is not callback]
 
     def next_deadline(self, wake: Wakeup) -> float:
         """Return the clock time of the next possible expiry, or infinity. `wake`, held weakly, is called if it moves earlier."""
@@ -218,9 +202,8 @@ class MemoryNode:
         return outcome
 
     def _reserve_tokens(self, count: int) -> None:
-        needed = self._machine.state.last_token + count
-        if needed > self._tokens.end:
-            self._tokens.end = self._tokens.more(needed)
+        if self.counter is not None:
+            self.counter.reserve_tokens(self._machine.state.last_token + count)
 
     def _apply_entry(self, elapsed_ms: int, operation: Operation | None = None) -> Outcome | None:
         """Apply one log entry with the elapsed time and an optional operation, and return that operation's outcome."""
@@ -236,7 +219,7 @@ class MemoryNode:
                 waiting.outcome = outcome
                 waiting.wake()
         if self._watchers and machine.event_log.last_revision != last_revision:
-            for callback in self._watchers.values():
+            for callback in self._watchers:
                 callback()
         if self._deadline_listeners:
             due_ms = self._next_deadline_ms()

@@ -21,21 +21,18 @@ from holdfast.runtime.clock import BootClock
 from holdfast.stores.base import session_ref
 from holdfast.stores.direct_calls import DirectCalls
 from holdfast.stores.memory.counter_file import CounterFile
-from holdfast.stores.memory.node import MemoryNode, TokenRange
+from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
 from holdfast.stores.store_address import parse_memory_store_path
 from holdfast.stores.threads import StoreThreadPool
 from holdfast.table.outcomes import Refused
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import StoreAddress
     from holdfast.table.operations import Operation
 
 _tables: dict[str, MemoryNode] = {}
-_files: list[CounterFile] = []
 _tables_mutex = forks.ProcessLocal(threading.Lock)
 _table_thread = forks.ProcessLocal(partial(StoreThreadPool, "memory", 1, lambda: None))
 
@@ -79,21 +76,9 @@ def get_memory_node(url: str) -> MemoryNode:
     name = str(path.resolve()) if path is not None else url.partition("://")[2]
     with _tables_mutex.get():
         if name not in _tables:
-            _tables[name] = _create_node(path)
+            counter = None if path is None else CounterFile(path.resolve(), _wall_ms())
+            _tables[name] = MemoryNode(BootClock(), wall_ms=_wall_ms, counter=counter)
         return _tables[name]
-
-
-def _create_node(path: Path | None) -> MemoryNode:
-    if path is None:
-        return MemoryNode(BootClock(), wall_ms=_wall_ms)
-    _files.append(file := CounterFile(path.resolve(), _wall_ms()))
-    tokens = TokenRange(file.last, file.end, file.reserve_tokens)
-    return MemoryNode(
-        BootClock(),
-        wall_ms=_wall_ms,
-        tokens=tokens,
-        ownership_loss_reason=file.ownership_loss_reason,
-    )
 
 
 def _wall_ms() -> int:
@@ -106,9 +91,9 @@ class _ForkReset:
 
     def _reset_after_fork(self) -> None:
         """Discard the inherited lock tables and close their files. This does not release the parent's file locks."""
-        _tables.clear()
-        while _files:
-            _files.pop().close()
+        while _tables:
+            if (counter := _tables.popitem()[1].counter) is not None:
+                counter.close()
 
 
 _fork_reset = _ForkReset()

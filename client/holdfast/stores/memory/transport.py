@@ -237,7 +237,7 @@ class MemoryFeed:
         self._keeper = keeper
         self._prefixes = (prefix,)
         self._has_new_events = Wakeup()
-        self._subscription = node.add_event_listener(self._has_new_events)
+        node.add_event_listener(self._has_new_events)
 
     async def read(self, seconds: float) -> list[Record]:
         """Wait for new events and return those under the prefix; raise `NoLongerKept` if some were dropped."""
@@ -260,7 +260,7 @@ class MemoryFeed:
 
     def close(self) -> None:
         """Unsubscribe from the lock table's events."""
-        self._node.remove_event_listener(self._subscription)
+        self._node.remove_event_listener(self._has_new_events)
 
     def _read_batch(self, machine: Machine) -> list[LogRecord]:
         return machine.event_log.read(self.revision, RECORDS_PER_STEP_MAX)
