@@ -24,17 +24,14 @@ async def test_long_queue_refuses_no_call_and_is_closed_to_application_threads()
     few.close()
     await asyncio.to_thread(ended.wait)
     with pytest.raises(ClientClosed):
-        await few.run(lambda: 1)
+        await few.submit(lambda: 1)
 
 
 async def test_cancelled_queued_call_never_runs() -> None:
     """The caller has gone, and withdraws by itself; a call from the past would only come too late."""
     gate, ended, made = threading.Event(), threading.Event(), []
     few = StoreThreadPool("test", 1, ended.set)
-    first = asyncio.create_task(few.run(gate.wait))
-    await asyncio.sleep(0)
-    second = asyncio.create_task(few.run(lambda: made.append(1)))
-    await asyncio.sleep(0)
+    first, second = few.submit(gate.wait), few.submit(lambda: made.append(1))
     second.cancel()
     await asyncio.gather(second, return_exceptions=True)
     gate.set()
@@ -52,6 +49,6 @@ async def test_worker_exception_propagates_to_caller() -> None:
         raise KeyError("no such row")
 
     with pytest.raises(KeyError):
-        await few.run(fail)
-    assert await few.run(lambda: threading.current_thread().daemon)
+        await few.submit(fail)
+    assert await few.submit(lambda: threading.current_thread().daemon)
     few.close()

@@ -49,12 +49,8 @@ class StoreThreadPool:
         self._started = 0
         self._is_closed = False
 
-    async def run(self, work: Callable[[], T]) -> T:
-        """Run `work` on a pool thread and return its result. A closed pool raises `ClientClosed`."""
-        return await self.submit(work)
-
     def submit(self, work: Callable[[], T]) -> asyncio.Future[T]:
-        """Queue `work` and return its future. A closed pool raises `ClientClosed`."""
+        """Queue `work` for a pool thread and return its future. A closed pool raises `ClientClosed`."""
         if self._is_closed:
             raise ClientClosed("the client was closed")
         if not self._is_on_demand or len(self._unfinished) >= self._started:
@@ -99,31 +95,27 @@ class StoreThreadPool:
                 self._queue.put(None)
 
     def _run_worker(self) -> None:
-        _process_queue(self._queue, self._unfinished)
+        while (item := self._queue.get()) is not None:
+            work, done = item
+            if isinstance(done, asyncio.Future) and done.cancelled():
+                self._unfinished.discard(done)
+                continue
+            try:
+                result, error = work(), None
+            except BaseException as caught:  # noqa: BLE001 - handed to the caller, whatever it is
+                result, error = None, caught
+            self._unfinished.discard(done)
+            try:
+                if isinstance(done, asyncio.Future):
+                    done.get_loop().call_soon_threadsafe(_resolve_future, done, result, error)
+                else:
+                    done.put(result if error is None else error)
+            except RuntimeError:
+                continue  # the loop is closed: no caller waits
+            finally:
+                del item, work, done, result, error
         if next(self._exits) == self._started:  # none starts after `close`
             self._at_end()
-
-
-def _process_queue(pending: WorkQueue[_Job | None], unfinished: set[object]) -> None:
-    while (item := pending.get()) is not None:
-        work, done = item
-        if isinstance(done, asyncio.Future) and done.cancelled():
-            unfinished.discard(done)
-            continue
-        try:
-            result, error = work(), None
-        except BaseException as caught:  # noqa: BLE001 - handed to the caller, whatever it is
-            result, error = None, caught
-        unfinished.discard(done)
-        try:
-            if isinstance(done, asyncio.Future):
-                done.get_loop().call_soon_threadsafe(_resolve_future, done, result, error)
-            else:
-                done.put(result if error is None else error)
-        except RuntimeError:
-            continue  # the loop is closed: no caller waits
-        finally:
-            del item, work, done, result, error
 
 
 def _resolve_future(done: asyncio.Future[Any], result: object, error: BaseException | None) -> None:

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
-import threading
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple, get_args
 
@@ -96,8 +96,7 @@ class SqlStore(Store):
         )
         sweep_thread = StoreThreadPool("sweep", 1, self._on_pool_closed)
         self._sweeper = sweeping.Sweeper(self._transact, sweep_thread, clock, address.shown)
-        self._pools_left = 3
-        self._pools = threading.Lock()
+        self._closed_pools = itertools.count(1)
         self._notify_closed: Callable[[], object] = lambda: None
         self._marking: asyncio.Future[None] | None = None
         self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)
@@ -107,8 +106,8 @@ class SqlStore(Store):
     async def open_session(self, session: str, ttl_ms: int, owner: str | None) -> int:
         """Open a session and return the milliseconds left of its lease. Also start the cleanup of obsolete rows, if it is due."""
         work = partial(self._transact, session_calls.open_session, session, ttl_ms, owner)
-        left_ms = await self._renewals.run(work)
-        await self._work.run(self._sweeper.read_schedule)
+        left_ms = await self._renewals.submit(work)
+        await self._work.submit(self._sweeper.read_schedule)
         self._sweeper.start_if_due()
         return left_ms
 
@@ -126,7 +125,7 @@ class SqlStore(Store):
             return None
 
         try:
-            left_ms = await self._renewals.run(partial(self._transact, work))
+            left_ms = await self._renewals.submit(partial(self._transact, work))
             if left_ms is None:
                 log.warning("%s has lost a lock that it had granted", self._shown)
                 raise base.session_gone_refusal("expired")
@@ -140,7 +139,9 @@ class SqlStore(Store):
         return left_ms
 
     async def close_session(self, session: str) -> list[int]:
-        return await self._work.run(partial(self._transact, session_calls.close_session, session))
+        return await self._work.submit(
+            partial(self._transact, session_calls.close_session, session)
+        )
 
     async def acquire(self, request: StoreAcquireRequest) -> Granted:
         def decide(first: bool, *, looks_first: bool) -> Granted | QueuedAcquireState | Refusal:
@@ -153,7 +154,7 @@ class SqlStore(Store):
 
         async def poll(first: bool, *, looks_first: bool = False) -> Granted | QueuedAcquireState:
             try:
-                outcome = await self._work.run(partial(decide, first, looks_first=looks_first))
+                outcome = await self._work.submit(partial(decide, first, looks_first=looks_first))
             except DiskFull as full:
                 if request.attempt is None:
                     raise
@@ -306,16 +307,13 @@ class SqlStore(Store):
         return self._listener is not None and await self._listener.ensure_listening()
 
     def _on_pool_closed(self) -> None:
-        with self._pools:
-            self._pools_left -= 1
-            is_last = self._pools_left == 0
-        if is_last:
+        if next(self._closed_pools) == 3:  # the last one
             self._database.close()
             with contextlib.suppress(RuntimeError):  # the event loop has already closed
                 self._notify_closed()
 
     async def _write_txn(self, work: Callable[[Connection, *Arguments], T], *args: *Arguments) -> T:
-        return await self._work.run(partial(self._transact, work, *args, keeps_connection=True))
+        return await self._work.submit(partial(self._transact, work, *args, keeps_connection=True))
 
     async def _read_txn(self, work: Callable[[Connection, *Arguments], T], *args: *Arguments) -> T:
-        return await self._work.run(partial(self._transact, work, *args, read_only=True))
+        return await self._work.submit(partial(self._transact, work, *args, read_only=True))
