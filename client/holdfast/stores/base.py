@@ -90,27 +90,14 @@ REQUEST_ID_SETTLED_MESSAGE: Final = (
     "the request id was already settled (acknowledged); use a higher one"
 )
 REQUEST_ID_REUSED_MESSAGE: Final = "the request id was already used for a different request"
+REQUEST_LIMIT_MESSAGE: Final = (
+    f"the limit of {REQUESTS_REMEMBERED_MAX} stored requests per session is reached"
+)
 
 
 def wait_timeout_refusal(detail: str = "the wait timed out") -> Refusal:
     """Build the refusal for a wait that timed out or was cancelled."""
     return Refusal(Code.WAIT_TIMEOUT, detail)
-
-
-def superseded_by_retry_error() -> Refusal:
-    """Build the error for a waiting call that a retry with the same request id has replaced."""
-    return Refusal(
-        Code.UNKNOWN_OUTCOME, "a retry with the same request id has taken over this wait"
-    )
-
-
-def unacknowledged_limit_refusal() -> Refusal:
-    """Build the refusal for a session with too many unacknowledged outcomes."""
-    return Refusal(
-        Code.LIMIT_REACHED,
-        f"the limit of {REQUESTS_REMEMBERED_MAX} stored requests per session is reached",
-        limit="request_ids_per_session_max",
-    )
 
 
 def key_held_refusal(holders: list[HolderView], queue_length: int) -> Refusal:

@@ -19,8 +19,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar, Final
 
 from holdfast.runtime.forks import ProcessLocal
-from holdfast.stores.base import StoreAcquireRequest, superseded_by_retry_error
+from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.table.outcomes import Granted
+from holdfast.wire import Code
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -207,7 +208,8 @@ async def wait_for_grant(
                 is_notified = event.is_set() and (number in wakes.notified or before == 0)
                 event.clear()
                 if wakes.by_request.get(name) is not event:
-                    raise superseded_by_retry_error()
+                    detail = "a retry with the same request id has taken over this wait"
+                    raise Refusal(Code.UNKNOWN_OUTCOME, detail)
                 if is_notified or poll_unless_blocked is None:
                     outcome = await poll(False)
                 else:

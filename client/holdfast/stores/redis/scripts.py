@@ -133,8 +133,7 @@ elseif tonumber(rid) <= before then
 elseif full then
   return cjson.encode({{refused = full}})
 elseif call('HLEN', P .. 'r:' .. sid) >= {base.REQUESTS_REMEMBERED_MAX} then
-  return problem('limit_reached', 'the limit of {base.REQUESTS_REMEMBERED_MAX} stored requests per session is reached',
-    {{limit = 'request_ids_per_session_max'}})
+  return problem('limit_reached', '{base.REQUEST_LIMIT_MESSAGE}', {{limit = 'request_ids_per_session_max'}})
 end
 
 local holders, seen, free, blocked, waiting, rows = {{}}, {{}}, true, nil, 0, {{}}

@@ -51,14 +51,6 @@ class Resolution(NamedTuple):
     result_before: str | None
 
 
-class _LockedHold(NamedTuple):
-    """The keys, session row and `once` attempt of a held lock, read under row locks. `keys` is empty if the lock has ended."""
-
-    keys: list[str]
-    session: Row[Any] | None
-    attempt: attempts.HeldAttempt | None
-
-
 def release_hold(
     connection: Connection,
     session: str,
@@ -215,12 +207,15 @@ def resolve_closed_key(
     return Resolution(None if record is None else record.result)
 
 
-def _lock_hold(connection: Connection, session: str, token: int) -> _LockedHold:
+def _lock_hold(
+    connection: Connection, session: str, token: int
+) -> tuple[list[str], Row[Any] | None, attempts.HeldAttempt | None]:
+    """Return the keys, session row and `once` attempt of a held lock, read under row locks. There are no keys if it has ended."""
     locked = send(connection, LOCK_HOLD, {"a_session": session, "a_token": token})
     holder = send_session_query(connection, session)
     written = once_rows.send_attempt_query(connection, token)
     keys = [each.key for each in locked]
-    return _LockedHold(keys, first_row(holder), attempts.find_attempt(written, keys))
+    return keys, first_row(holder), attempts.find_attempt(written, keys)
 
 
 def _read_time_of_live_hold(holder: Row[Any] | None) -> int:

@@ -53,12 +53,9 @@ _SQLITE_FULL: Final = 13
 """The SQLite error code for a full disk. Like "busy", it means that a COMMIT had no effect."""
 
 
-def get_sqlstate(error: DBAPIError) -> str:
-    """Return the SQLSTATE of a database error, or an empty string if the driver gives none."""
-    return _get_driver_sqlstate(error.orig)
-
-
-def _get_driver_sqlstate(error: BaseException | None) -> str:
+def get_sqlstate(error: BaseException) -> str:
+    """Return the SQLSTATE of a driver's error, which SQLAlchemy may have wrapped, or an empty string if the driver gives none."""
+    error = getattr(error, "orig", None) or error
     if (number := _get_mysql_number(error)) is not None:
         return _MYSQL_STATES.get(number, "")
     return str(getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or "")
@@ -71,7 +68,7 @@ def _get_mysql_number(error: BaseException | None) -> int | None:
 
 def is_read_only(error: BaseException) -> bool:
     """Return whether a driver's error says that the server is read-only."""
-    return _get_driver_sqlstate(error) == READ_ONLY_STATE
+    return get_sqlstate(error) == READ_ONLY_STATE
 
 
 def disconnect_if_read_only(context: ExceptionContext) -> None:

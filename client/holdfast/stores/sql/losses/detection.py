@@ -125,12 +125,7 @@ class LossDetector:
         return partial(self._accept, found.here, found.here.loss_token, None, None)
 
     def check(
-        self,
-        connection: Connection,
-        *,
-        is_new: bool,
-        created: frozenset[str] = frozenset(),
-        is_displaced: bool = False,
+        self, connection: Connection, *, is_new: bool, created: frozenset[str], is_displaced: bool
     ) -> Callable[[], None]:
         """Check for lost data, and start a verification period and skip fencing tokens as needed. Return a post-commit callback.
 

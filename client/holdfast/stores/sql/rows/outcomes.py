@@ -149,7 +149,9 @@ def insert_request(
 ) -> None:
     """Insert a new request. A concurrent retry causes `IntegrityError`, which restarts the transaction."""
     if request.request_id - request.settled > base.REQUESTS_REMEMBERED_MAX:
-        raise base.unacknowledged_limit_refusal()
+        raise Refusal(
+            Code.LIMIT_REACHED, base.REQUEST_LIMIT_MESSAGE, limit="request_ids_per_session_max"
+        )
     row = {
         "session": request.session,
         "request_id": request.request_id,
