@@ -189,21 +189,18 @@ class MemoryNode:
     # -- called with the mutex held
 
     def _submit(self, operation: Operation) -> Outcome:
-        state = self._machine.state
+        state, counter = self._machine.state, self.counter
         # Reserve a token for this operation and for each waiter, so that later grants cannot fail.
-        self._reserve_tokens(len(state.waiters) + 2)
+        if counter is not None:
+            counter.reserve_tokens(state.last_token + len(state.waiters) + 2)
         self._sequence += 1
         self._advance_time()
         outcome = self._apply_entry(0, operation)
         if outcome is None:
             raise AssertionError("the lock table returned no outcome for a submitted operation")
-        if type(outcome) is Imported:  # its floor must outlast the process
-            self._reserve_tokens(len(state.waiters) + 1)
+        if counter is not None and type(outcome) is Imported:  # its floor must outlast the process
+            counter.reserve_tokens(state.last_token + len(state.waiters) + 1)
         return outcome
-
-    def _reserve_tokens(self, count: int) -> None:
-        if self.counter is not None:
-            self.counter.reserve_tokens(self._machine.state.last_token + count)
 
     def _apply_entry(self, elapsed_ms: int, operation: Operation | None = None) -> Outcome | None:
         """Apply one log entry with the elapsed time and an optional operation, and return that operation's outcome."""

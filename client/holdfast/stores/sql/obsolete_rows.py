@@ -256,10 +256,6 @@ def _find_undated_doubts(connection: Connection, batch: Batch, after: str) -> Fo
     return _search_unmarked(connection, _IS_UNDATED, after, batch.rows)
 
 
-def _date_found_doubts(connection: Connection, _batch: Batch, keys: list[str]) -> None:
-    date_doubts(connection, keys)
-
-
 def date_doubts(connection: Connection, keys: list[str]) -> None:
     """Record the current time as the start of the in-doubt state, for any of `keys` that an older version stored without a time."""
     undated = select_unlocked(connection, records.c.key, keys, _IS_UNDATED)
@@ -295,7 +291,7 @@ def _delete_token_rows(connection: Connection, batch: Batch, _keys: list[str]) -
 KINDS: Final = {
     "expired results": RowKind(_find_expired_results, _delete_expired_results),
     "abandoned attempts": RowKind(_find_abandoned_attempts, _end_abandoned_attempts),
-    "undated doubts": RowKind(_find_undated_doubts, _date_found_doubts),
+    "undated doubts": RowKind(_find_undated_doubts, lambda it, _, keys: date_doubts(it, keys)),
     "expired generations": RowKind(_find_expired_generations, _delete_expired_generations),
     "ended holds": RowKind(_find_ended_holds, _delete_ended_holds),
     "old requests": RowKind(_find_sessions_with_requests, _delete_requests),

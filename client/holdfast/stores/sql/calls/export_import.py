@@ -40,7 +40,6 @@ _AWAITED_KEYS: Final = (
     .select_from(LIVE_WAITERS)
     .where(queue.c.key.between(sa.bindparam("first"), sa.bindparam("last")))
 )
-_BLANK: Final = dict.fromkeys(tables.records.c.keys())
 
 
 def _begin_transfer(connection: Connection) -> None:
@@ -121,7 +120,11 @@ def _import_batch(connection: Connection, operation: ImportRecords) -> list[Impo
         decisions.append(decision)
     if closures := [each.closure for each in decisions if each.closure is not None]:
         dialect.write_many_records(
-            connection, [{**_BLANK, "key": each.key, **encode_closure(each)} for each in closures]
+            connection,
+            [
+                {**once_rows.BLANK_RECORD, "key": each.key, **encode_closure(each)}
+                for each in closures
+            ],
         )
     if unused := [key for key, row in rows.items() if row.ended == NEVER_HELD]:
         dialect.delete_rows(connection, locks.c.key, unused)

@@ -12,7 +12,7 @@ from holdfast.stores.sql.dialects.base import LOCK_SECONDS
 
 if TYPE_CHECKING:
     import sqlite3
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Mapping
 
     from sqlalchemy import Connection, Executable
     from sqlalchemy.exc import DBAPIError
@@ -27,7 +27,6 @@ class SqlitePipeline:
     def __init__(self, connection: sqlite3.Connection, _deadline: object) -> None:
         self._cursor = connection.cursor()
         self._cursor.execute(f"PRAGMA busy_timeout = {BUSY_MS}")
-        self._row_makers: dict[str, Callable[[Sequence[Any]], Any]] = {}
         self.is_idle = True
 
     def send(
@@ -43,9 +42,7 @@ class SqlitePipeline:
             except self._cursor.connection.Error as cause:
                 if not tries_left or "database is locked" not in str(cause):
                     raise wrap_error(connection, cause, is_disconnect=False) from cause
-        if rows and compiled.text not in self._row_makers:
-            self._row_makers[compiled.text] = find_row_maker(self._cursor.description)
-        return rows and list(map(self._row_makers[compiled.text], rows))
+        return rows and list(map(find_row_maker(self._cursor.description), rows))
 
     def run(self, connection: Connection, *, commits: bool = False) -> DBAPIError | None:
         """Commit if `commits`, and return the error if that fails."""

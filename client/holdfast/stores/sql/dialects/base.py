@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
 import sqlalchemy as sa
 
 from holdfast.stores.sql.connections.pipeline import Rows, send
-from holdfast.stores.sql.losses import markers
 from holdfast.stores.sql.rows import statements
 from holdfast.stores.sql.schema import migration
 from holdfast.stores.sql.schema.tables import ADDED_TABLES, locks, metadata, records
@@ -244,13 +243,9 @@ class Dialect(ABC):
 
     # -- signs of lost data
 
+    @abstractmethod
     def watch(self, connection: Connection, checked: Marker, witnesses: Witnesses) -> None:
         """Make this transaction raise `LossSuspected`, before it grants, if the store no longer matches the marker `checked`."""
-        connection.info[markers.CHECKED_STAMP] = self.build_stamp(checked)
-
-    def build_stamp(self, marker: Marker) -> str:
-        """Return the value of `markers.current_stamp` while the store matches `marker`."""
-        return ""
 
     def find_witness_file(self, connection: Connection) -> WitnessFile | None:
         """Return the file that keeps the latest token outside the database, if there is a place for one."""

@@ -251,12 +251,10 @@ class MysqlDialect(Dialect):
         return f"{reason} Set binlog_format to ROW or MIXED" if state == "0A000" else None
 
     def watch(self, connection: Connection, checked: Marker, witnesses: Witnesses) -> None:
-        super().watch(connection, checked, witnesses)
+        is_durable = checked.server is not None and checked.server.is_durable
+        stamp = f"{checked.loss_ms or 0}/{checked.records_path}/0/{is_durable:d}"
+        connection.info[markers.CHECKED_STAMP] = stamp
         connection.info[_CHECKED_FILE] = checked.records_file
-
-    def build_stamp(self, marker: Marker) -> str:
-        is_durable = marker.server is not None and marker.server.is_durable
-        return f"{marker.loss_ms or 0}/{marker.records_path}/0/{is_durable:d}"
 
     def identify_store(self, connection: Connection, marker: Marker) -> Marker:
         name, started_seconds = connection.info[engines.PLACE]

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from holdfast.stores.sql.connections.deadlines import Watchdog
     from holdfast.stores.sql.dialects.base import ListenerFactory
     from holdfast.stores.sql.losses.markers import Marker
+    from holdfast.stores.sql.losses.witnesses import Witnesses
     from holdfast.stores.sql.schema.namespaces import Placement
     from holdfast.stores.store_address import StoreAddress
 
@@ -245,8 +246,8 @@ class PostgresDialect(Dialect):
             return None
         return placement.explain_denial(driver_errors.describe_driver_error(error))
 
-    def build_stamp(self, marker: Marker) -> str:
-        return f"{marker.writer}/{marker.records_path or ''}"
+    def watch(self, connection: Connection, checked: Marker, witnesses: Witnesses) -> None:
+        connection.info[markers.CHECKED_STAMP] = f"{checked.writer}/{checked.records_path or ''}"
 
     identify_store = staticmethod(postgres_signs.identify_store)
     list_losses = staticmethod(postgres_signs.list_losses)

@@ -83,8 +83,7 @@ class SqliteDialect(Dialect):
             borrowing.connect_like(engine, address.engine)
         return engine
 
-    def set_aside(self, connection: Connection) -> None:
-        sqlite_pool.pause_use(connection)
+    set_aside = staticmethod(sqlite_pool.pause_use)
 
     def try_reuse(self, connection: Connection) -> bool:
         sqlite_pool.resume_use(connection)

@@ -31,7 +31,7 @@ RESERVED_SESSION: Final = "!store"
 MARKER_ROW: Final = 0
 PERIODS_ROW: Final = 1
 CHECKED_STAMP: Final = "holdfast_stamp"
-"""The key in `Connection.info` of the marker's stamp that the client has last checked."""
+"""The key in `Connection.info` of the value that `current_stamp` has while the store matches the last checked marker."""
 CHECKED_PAUSE_MS: Final = "holdfast_pause_ms"
 """The key in `Connection.info` of the last checked marker's `pause_start_ms`. It is absent while a client has only read."""
 TOKENS_DRAWN_MAX: Final = 1_000_000
