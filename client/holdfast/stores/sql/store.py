@@ -96,7 +96,7 @@ class SqlStore(Store):
         )
         sweep_thread = StoreThreadPool("sweep", 1, self._on_pool_closed)
         self._sweeper = sweeping.Sweeper(self._transact, sweep_thread, clock, address.shown)
-        self._closed_pools = itertools.count(1)
+        self._pools_left = itertools.count(2, -1)  # counts down as each of the three ends
         self._notify_closed: Callable[[], object] = lambda: None
         self._marking: asyncio.Future[None] | None = None
         self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)
@@ -307,7 +307,7 @@ class SqlStore(Store):
         return self._listener is not None and await self._listener.ensure_listening()
 
     def _on_pool_closed(self) -> None:
-        if next(self._closed_pools) == 3:  # the last one
+        if next(self._pools_left) == 0:
             self._database.close()
             with contextlib.suppress(RuntimeError):  # the event loop has already closed
                 self._notify_closed()

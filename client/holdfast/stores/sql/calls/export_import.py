@@ -40,6 +40,7 @@ _AWAITED_KEYS: Final = (
     .select_from(LIVE_WAITERS)
     .where(queue.c.key.between(sa.bindparam("first"), sa.bindparam("last")))
 )
+_BLANK: Final = dict.fromkeys(tables.records.c.keys())
 
 
 def _begin_transfer(connection: Connection) -> None:
@@ -120,11 +121,7 @@ def _import_batch(connection: Connection, operation: ImportRecords) -> list[Impo
         decisions.append(decision)
     if closures := [each.closure for each in decisions if each.closure is not None]:
         dialect.write_many_records(
-            connection,
-            [
-                {**once_rows.BLANK_RECORD, "key": each.key, **encode_closure(each)}
-                for each in closures
-            ],
+            connection, [{**_BLANK, "key": each.key, **encode_closure(each)} for each in closures]
         )
     if unused := [key for key, row in rows.items() if row.ended == NEVER_HELD]:
         dialect.delete_rows(connection, locks.c.key, unused)

@@ -63,7 +63,7 @@ _SELECT_BY_TOKEN: Final = _OWN.add_columns(null().label("hold_ended")).where(
 )
 _SELECT_BY_KEYS: Final = _CURRENT.where(records.c.key.in_(SOME_KEYS))
 _DELETE: Final = delete(records).where(records.c.key == bindparam("a_key"))
-BLANK_RECORD: Final = dict.fromkeys(records.c.keys())
+_BLANK: Final = dict.fromkeys(records.c.keys())
 
 
 def read_records(
@@ -170,11 +170,7 @@ def acquire_refusal_from_record(
 def replace_records(connection: Connection, keys: Sequence[str], **columns: object) -> None:
     """Replace the records of the keys. Columns that are not given become null."""
     for key in keys:
-        send(
-            connection,
-            get_dialect(connection).record_upsert,
-            {**BLANK_RECORD, **columns, "key": key},
-        )
+        send(connection, get_dialect(connection).record_upsert, {**_BLANK, **columns, "key": key})
 
 
 def delete_record(connection: Connection, key: str) -> None:
