@@ -433,3 +433,16 @@ class AttemptDetails(msgspec.Struct, frozen=True, gc=False):
 
 NO_ATTEMPT_DETAILS: Final = AttemptDetails()
 """The attempt details in the grant of an ordinary lock."""
+
+
+def prepare_structs(*candidates: object) -> None:
+    """Let msgspec analyze the struct types among `candidates` now. Call this at the end of the module that defines them.
+
+    msgspec shares its analysis of a type before it is complete, so two threads that first decode it together crash the process.
+    """
+    for each in candidates:
+        if isinstance(each, type) and issubclass(each, msgspec.Struct):
+            msgspec.msgpack.Decoder(each)
+
+
+prepare_structs(*globals().values())

@@ -118,3 +118,25 @@ def test_every_name_in_dunder_all_is_importable() -> None:
         assert name in dir(holdfast)
     with pytest.raises(AttributeError):
         _ = holdfast.no_such_name
+
+
+@pytest.mark.slow
+def test_no_message_type_is_analyzed_after_its_import():
+    """A thread that decodes a type while another thread analyzes it crashes in msgspec. An analysis runs Python code."""
+    program = """
+import contextlib, importlib, pkgutil, sys, msgspec, holdfast.protocol as protocol
+late = set()
+names = [each.name for each in pkgutil.walk_packages(protocol.__path__, "holdfast.protocol.")]
+for name in set(names) - {"holdfast.protocol.stream_entries"}:  # its decoders are built at import
+    for kind in list(vars(importlib.import_module(name)).values()):
+        if isinstance(kind, type) and issubclass(kind, msgspec.Struct) and kind.__module__ == name:
+            with contextlib.suppress(msgspec.ValidationError, TypeError):
+                sys.setprofile(lambda frame, *_: "_utils" in frame.f_code.co_filename and late.add(kind.__name__))
+                msgspec.convert(None, kind)
+            sys.setprofile(None)
+print(sorted(late))
+"""
+    done = subprocess.run(  # noqa: S603 - our own program
+        [sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=True
+    )
+    assert done.stdout.strip() == "['GrantView', 'LockGrantView']"  # which are only encoded

@@ -447,3 +447,6 @@ decode_sessions: Final = Decoder(ListSessionsBody).decode
 decode_step_down: Final = Decoder(StepDownBody).decode
 decode_closed: Final = Decoder(ListClosedKeysBody).decode
 decode_history: Final = Decoder(HistoryBody).decode
+
+
+wire.prepare_structs(*globals().values())

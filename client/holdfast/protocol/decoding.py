@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from holdfast.protocol.views import ProblemBody, RenewedView
+from holdfast.wire import prepare_structs
 
 T = TypeVar("T")
 
@@ -71,3 +72,6 @@ def decode_problem(body: Mapping[str, Any]) -> ReceivedProblem:
             decode_response({name: body[name]}, ReceivedProblem)
             valid[name] = body[name]
     return decode_response(valid, ReceivedProblem)
+
+
+prepare_structs(*globals().values())

@@ -127,3 +127,6 @@ def grant_view(granted: outcomes.Granted, *, is_attempt: bool = False) -> LockGr
 
 def _one_value_or_by_key(keys: tuple[str, ...], values: Sequence[T]) -> T | dict[str, T]:
     return values[0] if len(keys) == 1 else dict(zip(keys, values, strict=True))
+
+
+wire.prepare_structs(SingleKeyGrantView, MultiKeyGrantView)

@@ -11,6 +11,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from holdfast.protocol import bodies
+from holdfast.wire import prepare_structs
 
 
 class RenewBody(bodies.SessionBody, frozen=True):
@@ -62,3 +63,6 @@ def _omittable_field_defaults(request_type: type[Request]) -> list[tuple[str, ob
         (each.name, None if each.name == "wait_ms" else each.default)
         for each in msgspec.structs.fields(request_type)
     ]
+
+
+prepare_structs(*globals().values())

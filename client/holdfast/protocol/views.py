@@ -528,3 +528,6 @@ def mark_as_local_read(body: S, age_ms: int | None) -> S:
     `age_ms` is the time since the node last knew that it had applied all committed entries, or None if it never has.
     """
     return msgspec.structs.replace(body, consistency="local", age_ms=age_ms)
+
+
+wire.prepare_structs(*globals().values())

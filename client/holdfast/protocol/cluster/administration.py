@@ -116,3 +116,6 @@ class LimitsChangedView(msgspec.Struct, frozen=True):
     revision: wire.Count
     changes: LimitChanges
     """Empty if the limits already had the requested values."""
+
+
+wire.prepare_structs(*globals().values())

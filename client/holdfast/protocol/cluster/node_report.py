@@ -322,3 +322,6 @@ class NodeReportView(msgspec.Struct, frozen=True, kw_only=True):
     members: MemberList = []
     refused_directories: wire.SetByNodes[dict[str, _Refusal] | None] = None
     """The members whose data directory this node refuses, by name; the node itself if it was rolled back."""
+
+
+wire.prepare_structs(*globals().values())

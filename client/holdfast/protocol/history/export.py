@@ -35,7 +35,7 @@ from holdfast.protocol.history.history_views import build_stored_event_view
 from holdfast.protocol.problems import Problem
 from holdfast.table.event_log import ArchiveDamaged, NoLongerKept, decode_block
 from holdfast.table.limits.definitions import INCARNATION_BITS
-from holdfast.wire import Code
+from holdfast.wire import Code, prepare_structs
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -220,3 +220,6 @@ def _encode_chunks(
         count += len(records)
     last_lines = [opening, *map(build_stored_event_view, opened), ExportEndLine(count)]
     yield encode_gap_before(opening.first) + _encode_lines(last_lines)
+
+
+prepare_structs(*globals().values())

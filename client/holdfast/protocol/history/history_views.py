@@ -246,3 +246,6 @@ def _explain_waiter(
         for each in blockers
     ]
     return ExplainedWaiter(**msgspec.structs.asdict(waiter), waits_for=waits_for)
+
+
+wire.prepare_structs(*globals().values())
