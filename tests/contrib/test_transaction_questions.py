@@ -46,7 +46,7 @@ STATEMENTS = {
     ),
     "postgres": ("SELECT initcap(id) FROM orders FOR UPDATE", "SELECT log('x')"),
     "mariadb": (
-        "SELECT ifnull(left(id, 1), year(curdate())) FROM orders FOR UPDATE",
+        "WITH t(x) AS (SELECT cast(1 AS binary(2))) SELECT ifnull(left(id, 1), year(curdate())) FROM orders, t FOR UPDATE",
         "SELECT note('x')",
     ),
 }
@@ -98,6 +98,26 @@ def test_book_may_read_after_its_commit_but_a_hidden_write_is_quoted(shop, datab
         define_payment(shop.hf, lambda: run_after_commit(write))("p")
     assert repr(write) in str(raised.value)
     assert (shop.state(), shop.state("p")) == ("done", "in_doubt")
+
+
+@only_alchemy
+@ask_each
+@pytest.mark.parametrize("is_named", [False, True])
+def test_write_in_an_autocommit_session_counts_as_committed_unless_it_follows_a_begin(
+    shop, is_named
+):
+    engine = shop.database.session.get_bind().execution_options(isolation_level="AUTOCOMMIT")
+    with orm.Session(engine) as session:
+        options = {"transaction": session} if is_named else {}
+        collect = define_payment(
+            shop.hf, lambda: session.execute(text(INSERT.format(orders.pop()))), **options
+        )
+        orders = ["p", "o"]
+        assert (collect("o"), shop.state()) == (PAID, "done")
+        session.execute(text("BEGIN"))
+        with nullcontext() if is_named else pytest.raises(TypeError, match="uncommitted changes"):
+            collect("p")
+        assert shop.state("p") != "done"
 
 
 @only_alchemy

@@ -111,7 +111,7 @@ STATES = {
     "unbooked-refusal": ("declined but not booked", "no_funds", "no", "Do not resolve"),
     "unbooked-bounce": ("reversed but not booked", "ch_1, chargeback", "no", "Do not resolve"),
     "decided": ("resolved as paid but not booked", "ch_1", "no", "Do not resolve"),
-    "twice": ("paid twice", "ch_1, ch_2", "partly", "Refund one charge"),
+    "twice": ("paid twice", "ch_1, ch_2", "partly", "Refund it or book it yourself"),
     "retried": ("declined but processing again", "no_funds", "yes", "Wait for"),
     "retried-missing": ("declined but no longer found", "no_funds", "yes", "Correct your books"),
     "reported": ("reversed but reported as paid", "ch_1, chargeback", "yes", "may be outdated"),

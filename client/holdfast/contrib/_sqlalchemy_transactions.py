@@ -16,11 +16,13 @@ from sqlalchemy.orm import Session, SessionTransactionOrigin, sessionmaker
 from holdfast.contrib._sqlalchemy_connections import (
     ConnectionWatch,
     ask_postgresql,
+    find_driver_connection,
     find_last_write,
     find_watch,
     watch_statements,
 )
 from holdfast.contrib._statement_watch import NO_WRITE, next_position
+from holdfast.fencing.transactions import is_autocommitting
 from holdfast.locking.snapshots import find_caller
 
 if TYPE_CHECKING:
@@ -112,10 +114,14 @@ def list_transactions(session: Session) -> list[Any]:
     return [each.get_transaction() for each in _list_open_connections(session)]
 
 
+def _list_uncommitted(session: Session) -> list[Connection]:
+    """Return the open connections of a session, without those whose driver has committed each statement."""
+    connections = _list_open_connections(session)
+    return [each for each in connections if not is_autocommitting(find_driver_connection(each))]
+
+
 def _find_last_write(session: Session, *, may_await: bool = False) -> Write:
-    writes = [
-        find_last_write(each, may_await=may_await) for each in _list_open_connections(session)
-    ]
+    writes = [find_last_write(each, may_await=may_await) for each in _list_uncommitted(session)]
     return max(writes, default=NO_WRITE)
 
 
@@ -149,7 +155,7 @@ def _list_unflushed(session: Session) -> list[object]:
 
 def _describe_changes(session: Session, position: int, unflushed: list[object]) -> str | None:
     """Name a change that the session has made since it was at `position` and had `unflushed`. Return None if there is none."""
-    certain = [find_watch(each).last_write for each in _list_open_connections(session)]
+    certain = [find_watch(each).last_write for each in _list_uncommitted(session)]
     write = next((it for it in certain if it.position > position), None) or _find_last_write(
         session
     )

@@ -59,7 +59,10 @@ _QUERY: Final = re.compile(
 _WRITING_CLAUSE: Final = re.compile(r"\b(?:insert|delete|merge|into|(?<!for )(?<!key )update)\b")
 _UNCOUNTED_WRITE: Final = re.compile(r"\bpg_notify\b|;\s*\S")
 """Matches what may wait for the commit although the database reports no write: a notification, or any further statement."""
-_CALLED_NAME: Final = re.compile(r"(\.?\b\w+)\s*\(")
+_CALLED_NAME: Final = re.compile(
+    r"(?<!\bas )(\.?\b\w+)\s*\((?![\w\s,]*\)\s*as[\s(]+(?:select|with|values)\b)"
+)
+"""Matches a name before a parenthesis, unless that lists the columns of an alias or of a common table expression."""
 
 _STANDARD_NAMES: Final = (
     "select|from|join|lateral|on|using|where|having|and|or|not|in|as|by|any|all|exists|union|intersect|except|distinct|over|filter"

@@ -19,7 +19,13 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-__all__ = ["is_in_transaction", "refuse_async", "refuse_autocommit", "require_transaction"]
+__all__ = [
+    "is_autocommitting",
+    "is_in_transaction",
+    "refuse_async",
+    "refuse_autocommit",
+    "require_transaction",
+]
 
 _IN_TRANSACTION: Final = (2, 3)
 """The libpq statuses of an open transaction: PQTRANS_INTRANS, and PQTRANS_INERROR for a failed one."""

@@ -42,7 +42,8 @@ _TEXTS: Final = {
     "no_outcome": ("no outcome yet", f"{_RETRY}, which asks the provider. {_WITHOUT_FIND}"),
     "unknown": (
         "outcome unknown",
-        f"The handler's `find` cannot tell what became of the request. Wait for the provider's webhook, or {_CHECK}.",
+        f"The handler's `find` cannot tell what became of the request. Wait for the provider's webhook, or {_CHECK} as paid or "
+        "declined. If you reopen it, nothing is sent until `find` returns None.",
     ),
     "processing": (
         "processing",
@@ -57,7 +58,7 @@ _TEXTS: Final = {
     "decided": ("resolved as {0} but not booked", f"{_BOOK} Do not resolve the key again."),
     "paid_twice": (
         "paid twice",
-        "The second charge is not booked. Refund one charge or correct your books, and then resolve the key.",
+        "The second charge is not booked. Refund it or book it yourself, and then resolve the key as {0}, with the same reference.",
     ),
     "processing_again": (
         "{0} but processing again",

@@ -374,7 +374,7 @@ class PaymentCall(OnceCall):
         processing = found if isinstance(found, Processing) else Processing()
         if progress.second_reference is not None:
             detail = f"it is {progress.outcome!r}, but the provider also reports {progress.second_reference!r} as paid; "
-            detail += "refund one or correct your books, and close the key with `holdfast resolve`"
+            detail += "refund or book that charge, and close the key with `holdfast resolve`"
             log.error("%r may have been paid twice: %s", self.keys[0], detail)
             self._leave_open("review", detail, "SecondPayment")
         elif isinstance(found, Exception):

@@ -220,7 +220,7 @@ def resolve(
             "the payment is not waiting for `book`: a worker has either just booked it, or had just recorded an outcome that is "
             "now discarded; check your books"
         )
-    elif result is not None and not (is_unbooked or decisions.is_json(result)):
+    elif result is not None and not (is_unbooked or payment or decisions.is_json(result)):
         print_notice(
             "the result is not JSON: a `once` function can read it only if it returns str; "
             "to correct it, resolve the key again with its new token from `holdfast show`"

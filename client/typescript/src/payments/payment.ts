@@ -402,7 +402,7 @@ export class PaymentCall extends OnceCall {
       );
     let processing = isProcessing(lookup.found) ? lookup.found : buildProcessing();
     if (secondReference !== undefined) {
-      const detail = `it is ${inspect(outcome)}, but the provider also reports '${secondReference}' as paid; refund one or correct your books, and close the key with \`holdfast resolve\``;
+      const detail = `it is ${inspect(outcome)}, but the provider also reports '${secondReference}' as paid; refund or book that charge, and close the key with \`holdfast resolve\``;
       warn(`'${this.key}' may have been paid twice: ${detail}`);
       this.#leaveOpen("review", detail, "SecondPayment");
     } else if (lookup.found === undefined) {
