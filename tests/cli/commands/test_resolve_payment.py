@@ -74,7 +74,7 @@ def test_second_resolve_without_a_terminal_drops_the_booking_only_with_yes(site)
     assert "but not booked" in format_closed_key_reason(hf.read_lock(KEY).closed)
     third = decide("--yes")
     assert (third.exit_code, hf.read_lock(KEY).closed.by) == (0, "done")
-    assert "its outstanding booking" in third.stderr
+    assert ("its outstanding booking" in third.stderr, "not JSON" in third.stderr) == (True, False)
 
 
 @pytest.fixture
