@@ -162,7 +162,7 @@ class TaskDriver:
         self._links = links
         self._clock = clock
         self._notify = notify
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: list[asyncio.Task[None]] = []  # ordered, so that a simulated run repeats
         self._waited_until = -math.inf
         self.wake: asyncio.Event = asyncio.Event()
         """Set this after stopping the scheduler."""
@@ -219,7 +219,7 @@ class TaskDriver:
             await self._guard(client, work(*args))
 
         task = asyncio.create_task(run_work())
-        self._tasks.add(task)
+        self._tasks.append(task)
         task.add_done_callback(self._end_task)
 
     def _end_task(self, task: asyncio.Task[None]) -> None:

@@ -133,6 +133,7 @@ class Provider:
     def heal(self) -> None:
         """End the provider's faults. Queued requests and pending payments still finish on schedule, but no outcome changes."""
         self._outage_ends_at = 0
+        self.may_be_unlisted -= self.retried.keys()  # their last webhook must find the retry
         self._behaviour = replace(
             self._behaviour,
             timeout_before=0.0,
