@@ -35,6 +35,7 @@ ALLOWED = {
     "cli/closed_keys/closed_writers.py": ("cells", "the columns of a spreadsheet"),
     "cli/closed_keys/decisions.py": ("cells", "the columns of a spreadsheet"),
     "cli/commands/records.py": ("summary", "the command's own output"),
+    "cli/commands/show.py": ("raw", "a response that is printed with the fields of newer nodes"),
     "cli/records/pass_report.py": ("row", "the command's own output"),
     "cli/records/record_file.py": ("fields", "the lines of a file"),
     "connection/connect_errors.py": ("paths", "the files of a TLS context"),

@@ -240,7 +240,7 @@ async def _read(
         return None, False
     if closed is None or (closed.key, closed.token) != (key, token):
         return None, any(each.token == token for each in lock.holders)
-    return (None, True) if lock.holders else (closed, False)
+    return (None, True) if closed.doubt and closed.doubt.recovering else (closed, False)
 
 
 async def _is_unbooked(client: holdfast.AsyncClient, key: str, result: str) -> bool:
