@@ -345,11 +345,11 @@ def test_resolve_command_sends_the_given_token_and_exits_1_if_nothing_was_resolv
     client: FakeClient,
 ) -> None:
     """Exit code 1 if nothing was closed under that token."""
-    words = ("resolve", "k", "--token", "7", "--reason", "looked", "--operator", "olga")
+    words = ("resolve", "k", "--token", "5", "--reason", "looked", "--operator", "olga")
     assert run(*words).exit_code == 0
     assert client.asked == {
         "key": "k",
-        "token": 7,
+        "token": 5,
         "reason": "looked",
         "operator": "olga",
         "result": None,
