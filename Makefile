@@ -18,11 +18,12 @@ WORKERS ?= 3
 PYTEST = $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal
 # The client's tests for `make newest`, without those that only read the source, judge the checker's rules or start MariaDB.
 NEWEST_TESTS := tests/client tests/interruption tests/testing -k "not mariadb_url" \
-  --ignore tests/client/test_types.py --ignore tests/client/test_import_cycles.py --ignore tests/testing/test_checker_verdicts.py
+  --ignore tests/client/test_types.py --ignore tests/client/test_import_cycles.py \
+  --ignore tests/testing/test_checker_verdicts.py --ignore tests/testing/test_checker_providers.py
 # The frameworks' tests, without those that start brokers, clusters, MySQL or web servers.
 NEWEST_CONTRIB_TESTS := tests/contrib -k "not mysql and not mariadb" \
   $(foreach name,celery_tasks/test_celery_brokers celery_tasks/test_celery_prefork test_examples test_forking_servers,--ignore tests/contrib/$(name).py)
-NEWEST_PYTEST := $(VENV)/newest/bin/pytest --numprocesses 2 --dist worksteal --quiet
+NEWEST_PYTEST := $(VENV)/newest/bin/pytest --numprocesses 2 --dist worksteal --quiet $(ARGS)
 # How long `make torture` goes on; it may be left overnight.
 TORTURE_MINUTES ?= 10
 # The Python of `make bench-publish`, and its environment.

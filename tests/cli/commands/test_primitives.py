@@ -348,6 +348,8 @@ def test_resolve_command_sends_the_given_token_and_exits_1_if_nothing_was_resolv
     words = ("resolve", "k", "--token", "5", "--reason", "looked", "--operator", "olga")
     assert run(*words).exit_code == 0
     assert client.asked == {
+        "prefix": "k",  # only a listing shows whether the key's holder is recovering it
+        "limit": 1,
         "key": "k",
         "token": 5,
         "reason": "looked",

@@ -25,7 +25,8 @@ class Provider:
         self._failure_point(f"while verifying the card of {payment}")
 
     def charge(self, payment: str, amount: int, **_options: object) -> dict[str, Any]:
-        return self._transfer(payment=payment, part=None, amount=amount, status=self.first_status)
+        fields = {"part": None, "amount": amount, "currency": "EUR"}
+        return self._transfer(payment, self.first_status, **fields)
 
     def decide_charges(self, status: str) -> None:
         for each in self.transfers:

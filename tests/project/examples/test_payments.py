@@ -232,12 +232,9 @@ def test_concurrent_workers_with_timeouts_move_money_once(
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(
-    "scenario",
-    ["decline", "authentication", "debit", "capture", "refund", "refused-refund", "failing-refund"],
-)
+@pytest.mark.parametrize("scenario", ["debit", "capture", "failing-refund"])
 def test_handlers_pass_the_checker(scenario, capsys):
-    """The README's test runs the scenario `charge`."""
+    """This has one scenario for each handler. The README's test runs `charge`, and the checklist for a release runs all."""
     importlib.import_module("check").main([scenario])
     assert capsys.readouterr().out == f"passed   {scenario}\n"
 

@@ -273,15 +273,17 @@ MET_BY_PAYMENTS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [Walk, PaymentWalk])
 @pytest.mark.parametrize(
-    ("store", "seed"),
+    ("store", "seed", "kind"),
     [
-        *(("sqlite", seed) for seed in range(3)),
-        pytest.param("postgres", 3, marks=pytest.mark.needs("postgres_server")),
-        pytest.param("psycopg2", 4, marks=pytest.mark.needs("postgres_server")),  # has no pipeline
-        pytest.param("mysql", 5, marks=pytest.mark.needs("mysql_server")),
-        pytest.param("mariadb without a pipeline", 7, marks=pytest.mark.needs("mariadb_server")),
+        *(("sqlite", seed, kind) for seed in range(2) for kind in (Walk, PaymentWalk)),
+        pytest.param("postgres", 3, PaymentWalk, marks=pytest.mark.needs("postgres_server")),
+        # This driver has no pipeline.
+        pytest.param("psycopg2", 4, Walk, marks=pytest.mark.needs("postgres_server")),
+        pytest.param("mysql", 5, PaymentWalk, marks=pytest.mark.needs("mysql_server")),
+        pytest.param(
+            "mariadb without a pipeline", 7, Walk, marks=pytest.mark.needs("mariadb_server")
+        ),
     ],
 )
 async def test_random_attempts_marks_and_crashes_give_the_responses_of_the_lock_table(

@@ -343,7 +343,7 @@ export class PaymentCall extends OnceCall {
   #measureFirstAge(): number | undefined {
     const { recovering, doubt_first_age_ms } = this.hold.response;
     const ageMs = recovering === undefined ? 0 : doubt_first_age_ms;
-    return ageMs === undefined ? undefined : ageMs + now() - this.#requestedAt;
+    return ageMs === undefined ? undefined : ageMs + (now() - this.#requestedAt);
   }
 
   #readProgress(): record.Progress {
