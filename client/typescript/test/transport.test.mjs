@@ -11,6 +11,7 @@ import {
   Unreachable,
   Unsuitable,
 } from "../dist/index.mjs";
+import { watchWarnings } from "./kit.mjs";
 import { HEALTHY, problem, SILENT, startNode } from "./nodes.mjs";
 import { block, sleep, stopTimeFor } from "./time.mjs";
 
@@ -142,8 +143,8 @@ test("a token that cannot be read, or is empty, leaves the earlier one in use", 
   await assert.rejects(connect(node.url, { token: assert.fail }).tryLock("k"));
 });
 
-function definePayment(node, booked) {
-  const options = { find: () => null, book: (_, it) => booked.push(it), resendForMs: 86_400_000 };
+function definePayment(node, booked, find = () => null) {
+  const options = { find, book: (_, it) => booked.push(it), resendForMs: 86_400_000 };
   return connect(node.url).payment("k", () => ({ status: "paid", reference: "ch_1" }), options);
 }
 
@@ -154,6 +155,28 @@ test("past resendForMs, a payment that is not found an hour after its last reque
   const declined = { status: "declined", reason: "not_found" };
   assert.deepEqual([await definePayment(node, booked)({}), booked], [declined, [declined]]);
 });
+
+for (const wasNeverPaid of [true, false])
+  test(`a payment that is confirmed after its reversal is booked only if book never got it (${wasNeverPaid})`, async (t) => {
+    const warnings = watchWarnings(t);
+    const state = { contradicted: ["Reversed", "failed"], unbooked: [], never_paid: wasNeverPaid };
+    const note = {
+      $holdfast: ["$payment", { ...state, reported: ["Paid", "ch_1"], reported_at_ms: 0 }],
+    };
+    const doubt = {
+      recovering: 1,
+      doubt_age_ms: 3_600_000,
+      doubt_check_after_ms: 0,
+      doubt_note: JSON.stringify(note),
+    };
+    const acquire = (body) => ({ ...HEALTHY["locks/acquire"](body), ...doubt });
+    const [node, booked] = [await startNode(t, { "locks/acquire": acquire }), []];
+    const paid = { status: "paid", reference: "ch_1" };
+    const { status } = await definePayment(node, booked, () => paid)({});
+    assert.deepEqual([status, booked], wasNeverPaid ? ["paid", [paid]] : ["reversed", []]);
+    assert.equal(/needs a person/.test(warnings()), !wasNeverPaid);
+    assert.equal(node.received("locks/complete").length, Number(wasNeverPaid));
+  });
 
 test("an outcome that cannot be recorded is not booked, and is no refusal", async (t) => {
   const script = { "locks/mark": () => problem(429, "limit_reached") };
