@@ -10,7 +10,7 @@ import weakref
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
-from holdfast.runtime.background import find_running_loop
+from holdfast.runtime.background import find_running_task
 from holdfast.runtime.context import call_with_value
 from holdfast.runtime.functions import FunctionProxy
 from holdfast.sessions.ownership import moments
@@ -24,11 +24,6 @@ _delegating: Final[contextvars.ContextVar[tuple[weakref.ref[asyncio.Task[Any]], 
     contextvars.ContextVar("holdfast delegating task", default=None)
 )
 """The task that has looked up the running method, and the moment at which it did."""
-
-
-def find_running_task() -> asyncio.Task[Any] | None:
-    """Return the asyncio task that is running on this thread, or None."""
-    return None if (loop := find_running_loop()) is None else asyncio.current_task(loop)
 
 
 def find_calling_task() -> asyncio.Task[Any] | None:

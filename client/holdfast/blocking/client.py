@@ -22,7 +22,6 @@ from holdfast.blocking.calling_task import (
     acts_for_task,
     find_calling_task,
     find_lookup_moment,
-    find_running_task,
 )
 from holdfast.blocking.cluster_calls import BlockingClusterCalls
 from holdfast.blocking.election import BlockingElection
@@ -55,6 +54,7 @@ from holdfast.options import (
     manual_lock_options,
 )
 from holdfast.runtime import forks
+from holdfast.runtime.background import find_running_task
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.contexts import ThreadHolderIdentity
 from holdfast.runtime.docstrings import share_docstring

@@ -14,7 +14,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from holdfast import tracing
-from holdfast.blocking.calling_task import find_calling_task, find_running_task
+from holdfast.blocking.calling_task import find_calling_task
 from holdfast.blocking.thread_streams import ThreadStreams, can_call_directly
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
 from holdfast.connection.requester import ACKNOWLEDGED
@@ -32,6 +32,7 @@ from holdfast.locking import snapshots
 from holdfast.locking.acquiring import BlockingAcquire, check_replacements
 from holdfast.options import DEFAULTS
 from holdfast.results.granted import GrantResponse
+from holdfast.runtime.background import find_running_task
 from holdfast.runtime.contexts import ThreadHolderIdentity, find_pool_job
 from holdfast.sessions.hold import MANUAL, ClientHold
 from holdfast.sessions.ownership import add_record, newest_record

@@ -112,7 +112,7 @@ next_position: Final = itertools.count(2).__next__
 
 
 class Write(NamedTuple):
-    """A statement that has written or may have, and its position among the events of this process."""
+    """A SQL statement that may have written. `position` orders it against savepoints, failures and waiting results."""
 
     position: int
     sql: str

@@ -19,7 +19,7 @@ RECORDS_MAX: Final = 16
 
 
 class RaisedFloor(NamedTuple):
-    """One successful call of a guard.
+    """A call of a fence guard's `raise_floor`, whose row locks last until its transaction ends.
 
     Attributes:
         place: What the call has locked rows in, as `FenceTable.locate` names it.

@@ -9,13 +9,12 @@ The watchers in `contrib/` report each snapshot when it is taken, so an acquire 
 
 from __future__ import annotations
 
-import asyncio
 import threading
 import weakref
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final, Protocol
 
-from holdfast.runtime.background import find_running_loop
+from holdfast.runtime.background import find_running_task
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -47,8 +46,7 @@ _taken: Final[
 
 def find_caller() -> object:
     """Return the running task, or else the calling thread."""
-    loop = find_running_loop()
-    return (loop and asyncio.current_task(loop)) or threading.current_thread()
+    return find_running_task() or threading.current_thread()
 
 
 def is_active(reference: weakref.ref[DatabaseTransaction] | None) -> bool:

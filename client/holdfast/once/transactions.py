@@ -158,7 +158,7 @@ class TransactionOption:
         return watch_other_sessions(session)
 
     def ask_database_after(self, step: Call, session: Any) -> Call:
-        """Extend an `async def`'s `step` so that it asks the database what the checks for writes need to know but cannot await."""
+        """Wrap an asynchronous `step` to ask the database afterwards whether it has written. The later checks cannot await that."""
         if not (
             self._is_async and self._given is not False and "sqlalchemy.ext.asyncio" in sys.modules
         ):

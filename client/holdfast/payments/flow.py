@@ -157,7 +157,7 @@ class PaymentCall(OnceCall):
         return outcome
 
     def _confirm_uncommitted(self, progress: Progress) -> Flow:
-        """Ask the provider again about a payment booked in a still open transaction. Raise `InDoubt` if it has news."""
+        """Ask the provider again about a payment booked in a still open transaction. Raise `InDoubt` if the outcome differs."""
         kept = yield from commits.enter_kept_attempt(self)
         found = yield from self._find()
         if not isinstance(found, Outcome):
@@ -390,7 +390,7 @@ class PaymentCall(OnceCall):
         return processing if is_undecided else progress.outcome
 
     def _await_confirmation(self, progress: Progress, seen: Contradiction) -> Flow:
-        """Schedule the lookup that confirms or refutes `seen.reported`, or leave a confirmed answer to a person."""
+        """Schedule a second lookup of an answer that contradicts the record. If that has confirmed it, ask for an operator."""
         detail = (
             f"it is {progress.outcome!r}, but the provider has reported {seen.reported!r} since"
         )

@@ -72,3 +72,8 @@ def _retrieve_exception(task: asyncio.Task[Any]) -> None:
 def _log_failure(task: asyncio.Task[Any]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
         log.error("background task %s failed: %s", task.get_name(), error, exc_info=error)
+
+
+def find_running_task() -> asyncio.Task[Any] | None:
+    """Return the asyncio task that is running on this thread, or None."""
+    return None if (loop := find_running_loop()) is None else asyncio.current_task(loop)

@@ -83,7 +83,7 @@ REOPEN_AFTER_LIFETIMES: Final = 1.05
 LATE_REQUEST_LIFETIMES: Final = REOPEN_AFTER_LIFETIMES * (1 + LAG_LIFETIMES)
 """The stand-in for the hour after which `payment` declines an unfound order. By then a request has arrived, and searches see it."""
 CONFIRM_AFTER_LIFETIMES: Final = 1.05 * LAG_LIFETIMES
-"""The stand-in for the hour after which `payment` believes an answer that contradicts its record. No search lags that long."""
+"""The harness's value of `CONFIRM_AFTER_MS`, in request lifetimes. It exceeds the longest lag of the provider's lookups."""
 PROCESSING_LIFETIMES_MAX: Final = 1.5
 """The `processing_max` of the `payment` handler. Some pending payments exceed it."""
 PATIENCE_LIFETIMES: Final = 12
