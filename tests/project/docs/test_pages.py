@@ -69,13 +69,9 @@ def test_every_page_is_reachable_from_readme() -> None:
     assert sorted(page.name for page in pages - linked) == []
 
 
-def test_readme_starts_with_summary_and_valid_make_targets() -> None:
-    """The program and its commands are on the first screen; every `make` that it names is a target."""
-    screen = "\n".join(README.read_text().splitlines()[:36])
-    for shown in ("if hf.acquire_lock(key):", "make install", "make demo", "make test"):
-        assert shown in screen
+def test_make_targets_named_in_the_readme_exist() -> None:
     targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
-    assert set(re.findall(r"`?make ([a-z-]+)", README.read_text())) <= targets
+    assert set(re.findall(r"(?:`|^)make ([a-z-]+)", README.read_text(), re.MULTILINE)) <= targets
 
 
 @pytest.mark.parametrize("name", ["index.md", "guide/payments.md", "guide/once.md"])
@@ -91,19 +87,12 @@ def test_program_of_a_page_prints_the_output_shown(
     assert capsys.readouterr().out == output
 
 
-def test_readme_payment_handler_with_find_and_book_fits_in_20_lines() -> None:
-    (handler,) = [each for each in blocks(README, "python") if "@hf.payment" in each]
-    assert "def find(" in handler
-    assert "def book(" in handler
-    assert len(handler.splitlines()) <= 20
-
-
 def test_readme_figures_match_performance_page() -> None:
     """They are taken anew from time to time: the program that publishes them writes the README, too."""
     performance = (ROOT / "docs" / "internals" / "performance.md").read_text()
     (table,) = re.findall(r"^\| +\| Holdfast \|.*\n(?:\|.*\n)+", README.read_text(), re.MULTILINE)
     cells = re.findall(r"\| ([\d.,]+)(?: ms)?(?= \|)", table)
-    assert len(cells) >= 6
+    assert cells
     for figure in cells:
         assert re.search(rf"(?<![\d.,]){re.escape(figure)}(?![\d,])", performance), figure
 

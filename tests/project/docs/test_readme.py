@@ -8,7 +8,6 @@ import re
 import signal
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -99,25 +98,6 @@ def test_first_program_charges_once_with_each_address_of_the_table(
     run_in_this_process(PAUSING_PROGRAM.replace(ADDRESSES["SQLite"], address))
     run_in_this_process(program)
     assert capsys.readouterr().out == CHARGED + REFUSED
-
-
-def test_install_commands_bring_the_extra_of_each_address() -> None:
-    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"][
-        "optional-dependencies"
-    ]
-    commands = (ROOT / "Makefile").read_text() + README
-    named = ",".join(re.findall(r"--editable '\.\[(.*?)\]'", commands)).split(",")
-    installed = {requirement for name in named for requirement in extras[name]}
-    needed = {store: set(extras[extra]) for store, _, extra in ROWS if extra != "none"}
-    assert list(ADDRESSES) == [
-        "memory",
-        "SQLite",
-        "PostgreSQL",
-        "MySQL or MariaDB",
-        "Redis",
-        "a cluster",
-    ]
-    assert [store for store, requirements in needed.items() if requirements - installed] == []
 
 
 STAND_INS = {

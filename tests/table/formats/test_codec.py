@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from typing import get_args
+
 import msgpack
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from holdfast.portable import PortableDoubt, PortableRecord
@@ -37,6 +39,7 @@ from holdfast.table.operations import (
     Malformed,
     MarkAttempt,
     OpenSession,
+    Operation,
     Origin,
     Release,
     ReleaseWithError,
@@ -144,11 +147,27 @@ def test_arbitrary_bytes_decode_to_an_entry_without_error(data: bytes) -> None:
     assert isinstance(decode_entry(data), Entry)
 
 
-@given(primitives)
+def _starts_with_an_operation_tag(raw: object) -> bool:
+    tags = [each.__struct_config__.tag for each in get_args(Operation)]
+    return isinstance(raw, list) and bool(raw) and type(raw[0]) is int and raw[0] in tags
+
+
+@given(primitives.filter(lambda raw: not _starts_with_an_operation_tag(raw)))
+@example([Release.__struct_config__.tag])
+@example([Release.__struct_config__.tag, "session", "not a token"])
 def test_non_operation_values_decode_as_malformed(raw: object) -> None:
+    assert isinstance(
+        decode_operation(msgpack.packb(raw, unicode_errors="surrogatepass")), Malformed
+    )
+    packed = msgpack.packb([1, 1, 0, [["n", 1, 1, raw]]], unicode_errors="surrogatepass")
+    ((_, operation),) = decode_entry(packed).operations
+    assert isinstance(operation, Malformed)
+
+
+@given(primitives)
+def test_any_msgpack_value_in_an_entry_is_decoded_and_applied_without_error(raw: object) -> None:
     """Decoding any msgpack value gives an operation, and any entry made of such values an entry."""
     packed = msgpack.packb(raw, unicode_errors="surrogatepass")
-    decode_operation(packed)
     _readable_by_all(packed)
     packed = msgpack.packb([1, 1, 0, [["n", 1, 1, raw]]], unicode_errors="surrogatepass")
     entry = decode_entry(packed)
