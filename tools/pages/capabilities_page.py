@@ -2,7 +2,15 @@
 
 from typing import Final
 
-from holdfast.stores.capabilities import ALL, NAMES, build_comparison_rows
+from holdfast.stores.capabilities import (
+    ALL,
+    MEMORY,
+    MEMORY_WITH_FILE,
+    NAMES,
+    REDIS,
+    SQLITE,
+    build_comparison_rows,
+)
 
 
 def render_reference_page() -> str:
@@ -16,7 +24,7 @@ def render_reference_page() -> str:
         "The address in `connect` selects the store of the locks. The stores differ in what they guarantee. A "
         "guarantee holds after a",
         'crash and a restart of the store. `connect(..., require="fencing=global")` refuses a store that guarantees less.',
-        "`holdfast capabilities URL` shows one store. "
+        "`holdfast capabilities URL` shows one store, with all its notes. "
         "[Crash tests](../internals/testing.md#what-you-use-today) measure the effects.",
         "",
         "| " + " | ".join(["capability", *head[1:]]) + " |",
@@ -37,12 +45,15 @@ def render_reference_page() -> str:
         "",
         "## Notes on each store",
         "",
+        "[PostgreSQL](../operations/postgresql.md) and [MySQL and MariaDB](../operations/mysql.md) have their own pages.",
+        "",
         "| store | capability | note |",
         "| --- | --- | --- |",
         *(
             f"| {each.store} | {name} | {note} |"
-            for each in ALL
+            for each in (MEMORY, MEMORY_WITH_FILE, SQLITE, REDIS)
             for name, note in each.notes.items()
+            if name != "fairness"
         ),
     ]
     return "\n".join(lines) + "\n" + _ONCE_IN_SQL

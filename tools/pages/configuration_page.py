@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, Union, get_args, get_origin
 
 import msgspec
-from configuration_page_text import PAGE_FOOTER, PAGE_HEADER, SECTION_INTROS
+from configuration_page_text import PAGE_HEADER, SECTION_INTROS
 
 from holdfast import wire
 from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_LEVEL
@@ -108,7 +108,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     "secret_file": SettingDoc(
         "file",
         f"{_SECRET_LENGTH}; relative to this file",
-        "File with the secret. Whitespace around the secret is ignored. The node warns if all users can read the file.",
+        "File with the secret. Whitespace around the secret is ignored.",
     ),
     "secondary_secret": SettingDoc(
         "text", _SECRET_LENGTH, "A second valid secret, for a [rotation](../operations/security.md#rotate-the-cluster-secret)."
@@ -140,8 +140,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
         "ms",
         _TIMING_RANGE,
         "A node without a heartbeat for a random time between this value and `election_ms_max` starts an election. "
-        "The value must exceed three "
-        "heartbeats, so that one lost heartbeat has no effect, and should exceed the longest pause of a machine or disk.",
+        "The value should exceed the longest pause of a machine or disk.",
     ),
     "timing.election_ms_max": SettingDoc(
         "ms", _TIMING_RANGE, "Upper bound of the random election timeout. Keep it well above `election_ms_min`, "
@@ -151,11 +150,11 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
         "section", None, "When a node replaces its journal by a snapshot. May differ by node."
     ),
     "snapshots.after_entries": SettingDoc(
-        "entries", _SNAPSHOTS_RANGE, "Log entries between snapshots. A restart replays them; 100,000 take some seconds."
+        "entries", _SNAPSHOTS_RANGE, "Log entries between snapshots. A restart replays them."
     ),
     "snapshots.after_mib": SettingDoc("MiB", _SNAPSHOTS_RANGE, "Journal growth that triggers a snapshot before `after_entries`. "
-        "While a follower catches up, the leader's journal may grow to four times `after_entries` and `after_mib`. "
-        "While a new node joins, it may grow to four times the defaults of these settings."),
+        "While a follower catches up, the leader's journal may grow to four times both limits, "
+        "or four times their defaults while a new node joins."),
     "snapshots.keep_entries": SettingDoc(
         "entries",
         _SNAPSHOTS_RANGE,
@@ -165,7 +164,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
         "s",
         ValueRange(1, bounds.SCRUB_SECONDS_MAX),
         "Time between two [scrubs](../internals/storage.md#damage) of the node's record store. "
-        "A scrub verifies every file, and finishes within half of this interval.",
+        "Each finishes within half of this interval.",
     ),
     "history": SettingDoc(
         "section", None, "How much [history](../guide/watch-and-history.md) a node keeps on disk. May differ by node."
@@ -173,7 +172,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     "history.retention_days": SettingDoc(
         "days",
         f"above 0, at most {bounds.RETENTION_DAYS_MAX:,}",
-        "Older events are deleted. Fractions are allowed: 0.5 is twelve hours.",
+        "Older events are deleted. Fractions are allowed.",
     ),
     "history.size_mib_max": SettingDoc(
         "MiB", ValueRange(1, bounds.HISTORY_MIB_MAX), "Disk budget of the history, as uncompressed size. "
@@ -185,7 +184,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     "quotas[]": SettingDoc(
         "list",
         f"at most {QUOTAS_MAX}",
-        "Each quota limits one tenant. A refusal names the first quota that is exhausted. "
+        "Each quota limits one tenant. "
         "Quotas are [replicated](#replicated-limits), except for `acquires_per_second`.",
     ),
     "quotas[].prefix": SettingDoc(
@@ -298,7 +297,6 @@ def render_config_reference() -> str:
     parts.append(f"\n## `limits`\n\n{SECTION_INTROS['limits']}\n")
     for title, owner in (("machine", Limits), ("http", config.HttpLimits)):
         parts.append(f"\n{SECTION_INTROS[f'limits.{title}']}\n{_render_table(_limit_rows(owner))}")
-    parts.append(PAGE_FOOTER)
     return "".join(parts)
 
 
