@@ -268,6 +268,12 @@ LIMIT_RANGES: Final[dict[str, ValueRange]] = {
 }
 """The ranges of the limits that do not accept every positive integer."""
 
+_FIRST_SENTENCE_ONLY: Final = frozenset({
+    "ttl_ms_min", "keys_per_acquire_max", "waiters_per_key_max", "request_ids_per_session_max", "body_bytes_max",
+    "list_limit_max", "header_bytes_max", "headers_max", "watchers_max",
+})  # fmt: skip
+"""The limits whose docstrings go on to justify the default, which the page leaves out."""
+
 _UNITS: Final = (
     ("_ms_", "ms"), ("bytes_", "bytes"), ("_mib_", "MiB"), ("per_second_", "per second"), ("list_limit", "locks"),
     ("blocks", "blocks"), ("sessions", "sessions"), ("waiters", "waiters"), ("request_ids", "ids"), ("endings", "holds"),
@@ -312,6 +318,8 @@ def _setting_cells(field: SettingField, setting: SettingDoc | None) -> tuple[str
 
 def _limit_rows(owner: type) -> list[tuple[str, str, str, str, str]]:
     docs = attribute_docstrings(owner)
+    for name in _FIRST_SENTENCE_ONLY & docs.keys():
+        docs[name] = docs[name].partition(". ")[0] + "."
     return [
         (
             each.name,

@@ -37,7 +37,7 @@ Clients have [variables of their own](../operations/security.md#credentials-of-a
 ## Empty settings
 
 Commenting out the last entry of `prefixes:` leaves the setting empty, which could widen access. So a node refuses a setting without
-a value, blank text, an empty secret file or PEM file, and the digest of an empty token. The error names the line and the setting.
+a value, blank text, an empty secret file or PEM file, and the digest of an empty token.
 Only harmless settings, such as `quotas` or `timing`, may be left empty.
 
 ## Placeholders and warnings
@@ -56,8 +56,7 @@ Prefixes and the owners of quotas are compared literally: write `payments/`, not
 | [replicated limits](#replicated-limits) and the rest of `quotas` | with `holdfast limits` |
 | all others | when the node restarts |
 
-`holdfast reload` reloads all nodes, and SIGHUP reloads one node. A node refuses the whole file,
-and says why, if the file
+`holdfast reload` reloads all nodes, and SIGHUP reloads one node. A node refuses the whole file if it
 
 * is invalid, or changes `cluster`, `incarnation`, `data_dir` or the node's own `http` or `raft` address;
 * removes `access`, adds or removes the cluster secret, or keeps none of the secrets that are in force;
@@ -72,7 +71,6 @@ If the file changes a setting that needs a restart, the node applies the others,
 
 SECTION_INTROS: Final = {
     "nodes[]": "The order of the nodes does not matter.",
-    "raft_tls": "`holdfast config check` checks the files on its machine, and warns of certificates that expire soon.",
     "timing": """\
 Raise all three settings together if the nodes are far apart or their machines pause. Lower values shorten the pause after a
 leader has died, but cause needless elections when the leader is only slow.""",
