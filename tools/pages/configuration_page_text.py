@@ -42,9 +42,9 @@ Only harmless settings, such as `quotas` or `timing`, may be left empty.
 
 ## Placeholders and warnings
 
-Variables and templates are not expanded. A new cluster, or a reload, refuses a secret such as `${SECRET}` or `CHANGE_ME`. An existing
-cluster only warns; [rotate its secret](../operations/security.md#rotate-the-cluster-secret). Among the digests of tokens, a node
-recognizes only common placeholders.
+Variables and templates are not expanded. A new cluster, or a reload, refuses a secret such as `${SECRET}` or `CHANGE_ME`.
+An existing cluster only warns; [rotate its secret](../operations/security.md#rotate-the-cluster-secret). Among the digests of
+tokens, a node recognizes only common placeholders.
 
 Prefixes and the owners of quotas are compared literally: write `payments/`, not `payments/*`.
 
