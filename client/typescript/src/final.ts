@@ -5,11 +5,9 @@
 import { inspect } from "node:util";
 import { parseJson, TAG, tag, untag, writeJson } from "./encoding.js";
 import { HoldfastError, warn } from "./errors.js";
-import { isUndecided, isUndecidedClass } from "./undecided.js";
+import { type ErrorClass, isUndecided, isUndecidedClass } from "./undecided.js";
 import { Decimal, isPlainObject } from "./values.js";
 import { TEXT_BYTES_MAX } from "./wire.js";
-
-export type ErrorClass = abstract new (...args: never[]) => Error;
 
 const NAME_BYTES_MAX = 200;
 /** A character takes at most 6 bytes in JSON, so the name, the message and one field always fit in a result. */

@@ -35,8 +35,8 @@ export type {
 export type { PaymentFunction, PaymentOptions } from "./payments/payment.js";
 export type {
   KeepReconcilingOptions,
-  KeyOutcome,
   ReconciledKey,
   ReconcileOptions,
 } from "./reconcile/lookup.js";
+export type { KeyOutcome } from "./reconcile/verdict.js";
 export { Decimal, Duration, Float, IsoTime } from "./values.js";

@@ -29,10 +29,11 @@ import {
   Unsuitable,
   warn,
 } from "./errors.js";
-import { type ErrorClass, ListedErrors } from "./final.js";
+import { ListedErrors } from "./final.js";
 import { Attempt } from "./grant.js";
 import { checkNames, checkRange, toList } from "./options.js";
 import { hasPath, type PathOf, readPath, Template, type TemplateOf } from "./template.js";
+import type { ErrorClass } from "./undecided.js";
 import { describeType, isEmpty, isPlainObject, listProperties } from "./values.js";
 import { type OnceAttempt, type ReleaseOutcome, RETAIN_MS_MAX, TEXT_BYTES_MAX } from "./wire.js";
 

@@ -2,8 +2,9 @@
 //
 // A false alarm costs one call of `recover` and a miss costs money, so unclear cases count as undecided.
 
-import type { ErrorClass } from "./final.js";
 import { HoldfastError, LockLost, UnknownOutcome, Unreachable } from "./errors.js";
+
+export type ErrorClass = abstract new (...args: never[]) => Error;
 
 /** The causes and members of an error that are searched. An error with more counts as undecided. */
 const LINKED_ERRORS_MAX = 1000;

@@ -22,7 +22,7 @@ import {
   type OnceFunction,
 } from "../once.js";
 import { checkNames, checkRange } from "../options.js";
-import type { Verdict } from "../reconcile/lookup.js";
+import type { Verdict } from "../reconcile/verdict.js";
 import { describesLostResponse } from "../undecided.js";
 import { CHECK_AFTER_MS, DAY_MS, HOUR_MS, type OnceAttempt, TEXT_BYTES_MAX } from "../wire.js";
 import { checkOutcome, type Decision, type Outcome, type Processing, UNKNOWN } from "./outcomes.js";

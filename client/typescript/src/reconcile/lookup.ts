@@ -22,6 +22,7 @@ import { checkNames, checkRange } from "../options.js";
 import { PaymentCall } from "../payments/payment.js";
 import { type ClosedKey, type ClosedPage, type Doubt, HOUR_MS } from "../wire.js";
 import { ArgumentUnavailable, restoreCalls, type RestoredCall } from "./restoring.js";
+import type { KeyOutcome, Verdict } from "./verdict.js";
 
 /** After a lookup without a result, a key rests for this fraction of its age, and at most five times `olderThanMs`. */
 const BACKOFF_FRACTION = 0.1;
@@ -54,22 +55,6 @@ export interface KeepReconcilingOptions extends ReconcileOptions {
   everyMs?: number;
 }
 
-/** The first four outcomes end the doubt. The others say why the key is still open. */
-export type KeyOutcome =
-  | "settled"
-  | "declined"
-  | "reopened"
-  | "changed"
-  | "young"
-  | "backoff"
-  | "pending"
-  | "missing"
-  | "busy"
-  | "not_done"
-  | "failed"
-  | "no_arguments"
-  | "review";
-
 export interface ReconciledKey {
   key: string;
   outcome: KeyOutcome;
@@ -78,8 +63,6 @@ export interface ReconciledKey {
 
 /** An unknown or unbooked outcome, or a routine check of a pending key. */
 export type Kind = "doubts" | "checks";
-/** @internal */
-export type Verdict = [outcome: KeyOutcome, detail?: string];
 /** @internal */
 export type Settings = Required<Omit<ReconcileOptions, "onProgress" | "signal">> &
   Pick<ReconcileOptions, "onProgress">;

@@ -17,6 +17,7 @@ import { Handler, HANGING_MAX, type QueuedKey, WINDOW_MS } from "./handler.js";
 import { createHeartbeatWriter } from "./heartbeat.js";
 import type { Kind } from "./lookup.js";
 import * as lookup from "./lookup.js";
+import type { Verdict } from "./verdict.js";
 
 /** The doubts in a row after which a running reconciler makes one check. */
 const DOUBT_TURNS_MAX = 9;
@@ -342,7 +343,7 @@ export class Scheduler {
     const stopListening = onAbort([this.#stop.signal], () => turn.isHanging && abandon());
     this.#busyCount++;
     handler.running.set(closed.key, turn);
-    let verdict: lookup.Verdict;
+    let verdict: Verdict;
     try {
       await this.#writeHeartbeats();
       verdict = await lookup.lookUpKey(
@@ -366,7 +367,7 @@ export class Scheduler {
     this.#report(closed.key, verdict);
   }
 
-  #report(key: string, [outcome, detail = ""]: lookup.Verdict): void {
+  #report(key: string, [outcome, detail = ""]: Verdict): void {
     const report = { key, outcome, detail };
     if (!this.everyMs) this.#reports.push(report);
     this.settings.onProgress?.(report, ++this.#reportCount, this.#total ?? Infinity);
