@@ -343,7 +343,7 @@ def test_oversized_message_file_is_rejected_before_parsing(
     monkeypatch.setattr(module, "MESSAGES_MAX", 2)
     monkeypatch.setattr(module, "_MessageValidator", None)
     with pytest.raises(MessageFileError, match="more than 2 messages"):
-        read_messages(write(tmp_path / "m.jsonl", *[GOOD] * 30))
+        read_messages(write(tmp_path / "m.jsonl", *[GOOD] * 60))
 
 
 @given(st.binary(max_size=300), st.sampled_from(["m.jsonl", "m.csv"]))

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeAlias
 import msgspec
 
 from holdfast.reading import spelling, text_encoding
+from holdfast.reading.csv_header import HEADER_ROW_MAX, CsvHeader, find_header
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -31,13 +32,8 @@ FILE_BYTES_MAX: Final = 512 * 1024 * 1024
 LINE_CHARS_MAX: Final = 8 * 1024
 """Maximum line length; longer lines are rejected without parsing."""
 
-HEADER_LINES_MAX: Final = 20
-"""Number of lines searched for the CSV header, which may follow a title, a date or blank lines."""
-
 _HEAD_BYTES: Final = 64 * 1024
 _CHUNK_CHARS: Final = 1024 * 1024
-_SEPARATORS: Final = (",", ";", "\t", "|")
-_SEPARATOR_LINE: Final = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _WORD_SEPARATORS: Final = re.compile(r"[\s_-]+")
 _VALUE_SEPARATORS: Final = re.compile(r"[\s,]*")
 _JSON_SUFFIXES: Final = (".json", ".jsonl", ".ndjson")
@@ -80,9 +76,9 @@ class RecordReader:
         )
         beginning = self._text.read(_HEAD_BYTES // 4)
         self._text.seek(0)
-        self._header = _find_header(beginning, self._columns, optional)
+        self._header = find_header(beginning, self._columns, _normalize_column_name)
         first = beginning.lstrip()[:1]
-        self.is_typed = not isinstance(self._header, _CsvHeader) and (
+        self.is_typed = bool(self._header.missing) and (
             first in ("[", "{") or path.suffix.lower() in _JSON_SUFFIXES
         )
         self._is_by_line = first != "[" and not _is_multiline_json(beginning)
@@ -104,15 +100,13 @@ class RecordReader:
             piece.count(b"\n") for piece in iter(lambda: self._file.read(_CHUNK_CHARS), b"")
         )
         self._file.seek(0)
-        return lines > records + HEADER_LINES_MAX
+        return lines > records + HEADER_ROW_MAX
 
     def rows(self) -> Iterator[tuple[int, Cells]]:
         """Yield every record with the number of its first line, or raise `FileFormatError`."""
         try:
-            if isinstance(self._header, _CsvHeader):
+            if not self.is_typed:
                 yield from self._read_csv_records(self._header)
-            elif not self.is_typed:
-                raise self._header
             elif self._is_by_line:
                 yield from self._read_json_lines_records()
             else:
@@ -214,7 +208,9 @@ class RecordReader:
 
     # -- CSV -----------------------------------------------------------------------------------------------------------
 
-    def _read_csv_records(self, header: _CsvHeader) -> Iterator[tuple[int, Cells]]:
+    def _read_csv_records(self, header: CsvHeader) -> Iterator[tuple[int, Cells]]:
+        indexes = _locate_columns(header, self._columns, self._optional)
+        absent = () if self._optional in header.titles else (None,)
         last = [""]
 
         def lines() -> Iterator[str]:
@@ -226,7 +222,7 @@ class RecordReader:
                     yield line
 
         reader = csv.reader(lines(), delimiter=header.separator, strict=True)
-        pick, width = itemgetter(*header.indexes), header.width
+        pick, width = itemgetter(*indexes), len(header.titles)
         read = 0
         while True:
             try:
@@ -234,9 +230,9 @@ class RecordReader:
                     number, read = header.line + read + 1, reader.line_num
                     if len(cells) == width:
                         if any(picked := pick(cells)):
-                            yield number, picked + header.absent
+                            yield number, picked + absent
                     elif any(map(str.strip, cells)):
-                        yield number, _fit_row_to_header_width(cells, header)
+                        yield number, _fit_row_to_header_width(cells, header, indexes, absent)
             except csv.Error:
                 number, several = header.line + read + 1, reader.line_num > read + 1
                 read = reader.line_num
@@ -252,18 +248,6 @@ class _JsonPairs(list[tuple[str, Any]]):
     """The key-value pairs of a JSON object in file order, including duplicate keys."""
 
 
-class _CsvHeader:
-    """The header of a CSV file: its line, its separator, and the index of each requested column."""
-
-    def __init__(self, line: int, separator: str, names: list[str], columns: Sequence[str]) -> None:
-        self.line = line
-        self.separator = separator
-        self.width = len(names)
-        self.indexes = [names.index(column) for column in columns if column in names]
-        self.absent = (None,) * (len(columns) - len(self.indexes))
-        """The padding for each record: `(None,)` if the file lacks the optional column, and otherwise empty."""
-
-
 def _detect_encoding(head: bytes) -> str:
     for mark, what in _BINARY_FILE_SIGNATURES:
         if head.startswith(mark):
@@ -274,46 +258,19 @@ def _detect_encoding(head: bytes) -> str:
         raise FileFormatError(str(error)) from None
 
 
-def _find_header(
-    beginning: str, columns: Sequence[str], optional: str
-) -> _CsvHeader | FileFormatError:
-    """Return the CSV header, or an error that names the columns missing from the closest line."""
-    lines = beginning.splitlines()[:HEADER_LINES_MAX]
-    nearest: tuple[int, int, list[str]] = (0, 1, list(columns))
-    separators: Sequence[str] = _SEPARATORS
-    for number, line in enumerate(lines, 1):
-        declared = _SEPARATOR_LINE.fullmatch(line) if number == 1 else None
-        if declared is not None:
-            separators = declared[1]
-            continue
-        for separator in separators:
-            names = [_normalize_column_name(cell) for cell in _split_csv_line(line, separator)]
-            missing = [column for column in columns if column not in names]
-            if len(missing) < len(columns) and len(columns) - len(missing) > nearest[0]:
-                nearest = (len(columns) - len(missing), number, missing)
-            if missing:
-                continue
-            known = (*columns, optional)
-            twice = next((column for column in known if names.count(column) > 1), None)
-            if twice is not None:
-                raise FileFormatError(
-                    f"the column {twice} appears twice; keep the right one", number
-                )
-            above = [_split_csv_line(each, separator) for each in lines[: number - 1]]
-            if any(sum(map(bool, map(str.strip, cells))) >= len(columns) for cells in above):
-                raise FileFormatError("the header is below data; move it to the top", number)
-            return _CsvHeader(number, separator, names, known)
-    _, number, missing = nearest
-    first = next((number for number, line in enumerate(lines, 1) if line.strip()), 1)
-    detail = f"the header lacks {', '.join(missing)}; the first line must name the columns: {','.join(columns)}"
-    return FileFormatError(detail, number if nearest[0] else first)
-
-
-def _split_csv_line(line: str, separator: str) -> list[str]:
-    try:
-        return next(csv.reader([line], delimiter=separator), [])
-    except csv.Error:
-        return []
+def _locate_columns(header: CsvHeader, columns: Sequence[str], optional: str) -> list[int]:
+    """Return the index of each column that the file has, or raise `FileFormatError` if the header is unusable."""
+    if header.missing:
+        detail = f"the header lacks {', '.join(header.missing)}; the first line must name the columns: {','.join(columns)}"
+        raise FileFormatError(detail, header.line)
+    known = [column for column in (*columns, optional) if column in header.titles]
+    for column in known:
+        if header.titles.count(column) > 1:
+            detail = f"the column {column} appears twice; keep the right one"
+            raise FileFormatError(detail, header.line)
+    if any(sum(map(bool, map(str.strip, cells))) >= len(columns) for cells in header.above):
+        raise FileFormatError("the header is below data; move it to the top", header.line)
+    return [header.titles.index(column) for column in known]
 
 
 @lru_cache(maxsize=256)
@@ -322,13 +279,14 @@ def _normalize_column_name(name: str) -> str:
     return _WORD_SEPARATORS.sub("_", spelling.normalize_text(name).casefold())
 
 
-def _fit_row_to_header_width(cells: list[str], header: _CsvHeader) -> Cells:
+def _fit_row_to_header_width(
+    cells: list[str], header: CsvHeader, indexes: list[int], absent: tuple[None, ...]
+) -> Cells:
     """Fit a CSV row to the header's width, because spreadsheets drop or add trailing empty cells."""
-    if any(map(str.strip, cells[header.width :])):
-        detail = f"{len(cells)} fields where the header has {header.width}"
+    if any(map(str.strip, cells[len(header.titles) :])):
+        detail = f"{len(cells)} fields where the header has {len(header.titles)}"
         return f"{detail}; a cell with {header.separator!r} in it must be in quotation marks"
-    picked = [cells[place] if place < len(cells) else None for place in header.indexes]
-    return (*picked, *header.absent)
+    return (*(cells[place] if place < len(cells) else None for place in indexes), *absent)
 
 
 def _numbered_lines(text: io.TextIOWrapper) -> Iterator[tuple[int, str]]:

@@ -5,15 +5,12 @@ from __future__ import annotations
 import csv
 import io
 import itertools
-import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from holdfast.reading import text_encoding
+from holdfast.reading.csv_header import find_header
 from holdfast.reading.spelling import normalize_text
-
-HEADER_ROW_MAX: Final = 50
-"""The last row in which the header is looked for, below titles and empty rows."""
 
 ASSUMED_ENCODING: Final = "cp1252"
 """The code page of Excel's plain CSV format in Western Europe and the Americas."""
@@ -23,8 +20,6 @@ SAVE_AS_CSV: Final = 'save it as "CSV UTF-8"'
 ZIP_SIGNATURE: Final = b"PK\x03\x04"
 """The start of an .xlsx workbook, which `workbook.py` reads."""
 
-_SEPARATORS: Final = ",;\t|"
-_SEPARATOR_LINE: Final = re.compile(r'"?sep=(.)"?[,;\t ]*(?:\r\n|\r|\n)', re.IGNORECASE)
 _XLS_SIGNATURE: Final = b"\xd0\xcf\x11\xe0"
 
 
@@ -74,21 +69,24 @@ def read_rows(text: str, required: Collection[str], optional: Collection[str]) -
     """
     if not text.strip():
         raise UnreadableTable("is empty; export the list again with `holdfast closed --csv`")
-    separators = _SEPARATORS
-    if declared := _SEPARATOR_LINE.match(text):  # a spreadsheet does not show this line as a row
-        separators, text = declared[1].strip('"') + separators, text[declared.end() :]
-    separator, header_number, header = _find_header(text, separators, required)
+    header = find_header(text, required, normalize_title)
+    if header.missing:
+        raise UnreadableTable(
+            f"has no column named {' or '.join(map(repr, header.missing))}; keep the header of `holdfast closed --csv`. If the "
+            "spreadsheet shows each row in one cell, import the list with the comma as its separator"
+        )
     names = [*required, *optional]
-    places = locate_columns(header, names)
-    number = 0
+    places = locate_columns(header.titles, names)
+    lines = itertools.islice(io.StringIO(text, newline=""), header.line, None)
+    rows = csv.reader(lines, delimiter=header.separator, skipinitialspace=True, strict=True)
+    number = len(header.above) + 1
     try:
-        for number, cells in enumerate(_parse(text, separator, is_strict=True), start=1):
-            if number <= header_number:
-                continue
+        for cells in rows:
+            number += 1
             named = dict.fromkeys(names, "")
             named |= {name: cells[at] for name, at in places.items() if at < len(cells)}
             if not is_header(named, required):
-                yield Row(number, named, any(map(str.strip, cells[len(header) :])))
+                yield Row(number, named, any(map(str.strip, cells[len(header.titles) :])))
     except csv.Error as error:
         raise UnreadableTable(
             f"has a misplaced quotation mark in row {number + 1} ({error}); inside a quoted cell, write it twice"
@@ -106,31 +104,6 @@ def locate_columns(header: Sequence[str], names: Collection[str]) -> dict[str, i
 def is_header(cells: Mapping[str, str], required: Collection[str]) -> bool:
     """Return whether a row repeats the header, as in two lists that were pasted together."""
     return all(normalize_title(cells[name]) == name for name in required)
-
-
-def _parse(text: str, separator: str, *, is_strict: bool) -> Iterator[list[str]]:
-    lines = io.StringIO(text, newline="")
-    return csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=is_strict)
-
-
-def _find_header(
-    text: str, separators: str, required: Collection[str]
-) -> tuple[str, int, list[str]]:
-    """Find the first CSV row that has all `required` column titles. Return its separator, its row number and its titles."""
-    missing = list(required)
-    head = text[: csv.field_size_limit()]  # a wrong separator may make one cell of the rest
-    for separator in separators:
-        rows = itertools.islice(_parse(head, separator, is_strict=False), HEADER_ROW_MAX)
-        for number, cells in enumerate(rows, start=1):
-            titles = list(map(normalize_title, cells))
-            absent = [name for name in required if name not in titles]
-            if not absent:
-                return separator, number, titles
-            missing = min(missing, absent, key=len)
-    raise UnreadableTable(
-        f"has no column named {' or '.join(map(repr, missing))}; keep the header of `holdfast closed --csv`. If the "
-        "spreadsheet shows each row in one cell, import the list with the comma as its separator"
-    )
 
 
 def normalize_title(cell: str) -> str:

@@ -20,6 +20,7 @@ from openpyxl.utils import get_column_letter
 
 from holdfast.cli.closed_keys import spreadsheet
 from holdfast.cli.closed_keys.spreadsheet import Row, UnreadableTable
+from holdfast.reading.csv_header import HEADER_ROW_MAX
 
 UNPACKED_BYTES_MAX: Final = 64 << 20
 """The maximum uncompressed size of a workbook: about 50,000 keys."""
@@ -134,9 +135,7 @@ def _find_header(sheets: Sequence[Any], required: Collection[str]) -> tuple[Any,
     found = []
     for sheet in sheets:
         sheet.reset_dimensions()  # a declared size that is too small would hide rows
-        head = sheet.iter_rows(
-            max_row=spreadsheet.HEADER_ROW_MAX, max_col=COLUMNS_MAX, values_only=True
-        )
+        head = sheet.iter_rows(max_row=HEADER_ROW_MAX, max_col=COLUMNS_MAX, values_only=True)
         rows = [[spreadsheet.normalize_title(_read_text(it)) for it in each] for each in head]
         headers = [(sheet, at, it) for at, it in enumerate(rows, 1) if set(required) <= set(it)]
         found += headers[:1]
