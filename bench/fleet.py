@@ -75,7 +75,7 @@ FAST_PATHS: Final = {
     },
     "sql-pipeline": NO_PIPELINE,
     "mysql-pipeline": NO_PIPELINE,
-    "sql-direct": {"holdfast.stores.threads.StoreThreadPool.is_ready": "False"},
+    "sql-direct": {"holdfast.runtime.threads.DaemonThreadPool.is_ready": "False"},
     "redis-direct": {"holdfast.blocking.driver.can_call_directly": "lambda: False"},
     "http": {"holdfast_coordinator.http.server.connections.can_use_fast_path": "lambda: False"},
 }

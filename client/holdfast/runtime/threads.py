@@ -1,24 +1,29 @@
-"""Thread pools for blocking work: DNS lookups and user callbacks.
+"""The client's thread pool for blocking work: calls of a store, DNS lookups and user callbacks.
 
 Invariants:
-* They continue after the main thread has ended. Those of `concurrent.futures`, and so asyncio's own, accept no work from then on,
-  while other threads of the program still hold locks.
-* They belong to one process; a forked child starts its own.
-* They are daemons, so that a callback that hangs does not keep the process from ending.
-* Both their number and their queue are limited.
+* A pool continues after the main thread has ended. Those of `concurrent.futures`, and so asyncio's own, accept no work from then
+  on, while other threads of the program still hold locks.
+* Its threads are daemons, so that a hung server or callback does not keep the process from ending.
+* A pool belongs to one process; a forked child creates its own.
+* If a caller is cancelled, a running call finishes and a queued one is dropped.
+* A pool refuses no call. The client's admission bounds the queue of a store's pool, and `SharedExecutor` bounds its own.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import itertools
+import queue
 import sys
 import threading
-from collections import deque
 from concurrent.futures import Executor, Future
-from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeAlias, TypeVar, cast
 
+from holdfast.errors import ClientClosed
 from holdfast.runtime import forks
-from holdfast.runtime.work_queue import WorkQueue, new_work_queue
+from holdfast.runtime.work_queue import WorkQueue, has_greenlets, new_work_queue
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -27,7 +32,11 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 QUEUED_CALLS_MAX: Final = 10_000
-"""The maximum number of calls queued for a thread pool, sized for a client that loses all its locks at once."""
+"""The maximum number of calls queued in a `SharedExecutor`, sized for a client that loses all its locks at once."""
+BLOCKING_CALLS_MAX: Final = 32
+"""The length of the queue from which application threads stop adding to it directly, and go through the client's admission."""
+
+_Reply: TypeAlias = "asyncio.Future[Any] | Future[Any] | queue.SimpleQueue[Any]"
 
 
 def is_patched_by_gevent() -> bool:
@@ -47,74 +56,158 @@ def new_caller_local() -> threading.local:
     return cast("threading.local", local())
 
 
-class DaemonThreadPool(Executor):
-    """An executor that starts up to `count_max` daemon threads on demand and never shuts down."""
+class DaemonThreadPool:
+    """A bounded pool of lazily started threads."""
 
-    def __init__(self, name: str, count_max: int) -> None:
+    def __init__(
+        self,
+        name: str,
+        count: int,
+        at_end: Callable[[], object] = lambda: None,
+        *,
+        is_on_demand: bool = False,
+        queue_class: Callable[[], WorkQueue[Any]] | None = None,
+    ) -> None:
+        """Create the pool. After `close`, the last thread to exit calls `at_end`; without threads, `close` calls it.
+
+        Each call starts a thread until there are `count`; with `is_on_demand`, only a call that finds no idle thread does.
+        """
         self._name = name
-        self._count_max = count_max
-        self._reset_after_fork()
-        forks.register_for_fork_reset(self)
-
-    def _reset_after_fork(self) -> None:
-        """Reset the pool to no threads and an empty queue, as a forked child needs."""
+        self._count = count
+        self._at_end = at_end
+        self._is_on_demand = is_on_demand
         # Use no mutexes: a signal handler may re-enter the pool at any point.
-        self._queue: WorkQueue[tuple[Future[Any], Callable[[], Any]]] = new_work_queue(SimpleQueue)
-        self._idle: deque[None] = deque()  # an item for each thread that waits for work
-        self._threads: list[threading.Thread] = []
+        self._unfinished: set[_Reply] = set()
+        self._exits = itertools.count(1)
+        self._has_greenlets = has_greenlets()
+        standard = queue_class or (queue.Queue if self._has_greenlets else queue.SimpleQueue)
+        self.queue: WorkQueue[tuple[Callable[[], Any], _Reply] | None] = new_work_queue(standard)
+        self.started = 0
+        self._is_closed = False
+
+    def submit(self, work: Callable[[], T]) -> asyncio.Future[T]:
+        """Queue `work` and return its future on the running event loop. A closed pool raises `ClientClosed`."""
+        if self._is_closed:
+            raise ClientClosed("the client was closed")
+        done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self.enqueue(work, done)
+        return done
+
+    def enqueue(self, work: Callable[[], T], done: asyncio.Future[T] | Future[T]) -> None:
+        """Queue `work`, whose outcome resolves `done`."""
+        if not self._is_on_demand or len(self._unfinished) >= self.started:
+            self.add_thread()
+        self._unfinished.add(done)
+        self.queue.put((work, done))
+
+    def add_thread(self) -> None:
+        """Start another thread, unless the pool has all of them. Raise `RuntimeError` if the first one cannot start."""
+        if self.started >= self._count:
+            return
+        self.started += 1
+        try:
+            name = f"holdfast: {self._name} {self.started}"
+            threading.Thread(target=self._run_worker, name=name, daemon=True).start()
+        except BaseException as error:
+            self.started -= 1
+            # An exiting process starts no thread, but the existing ones can still do the work.
+            if not (isinstance(error, RuntimeError) and self.started):
+                raise
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether `run_blocking` may be called: the pool is open, its queue has room, and all its workers run as OS threads."""
+        is_running = self.started == self._count and not self._is_closed
+        return is_running and not self._has_greenlets and self.queue.qsize() < BLOCKING_CALLS_MAX
+
+    def run_blocking(self, work: Callable[[], T], seconds: float) -> T | BaseException:
+        """Run `work` on a pool thread, wait for it, and return its result or its exception. Safe in a signal handler.
+
+        If `seconds` pass first, return a `TimeoutError`. In that case `work` may still run.
+        """
+        reply: queue.SimpleQueue[T | BaseException] = queue.SimpleQueue()
+        self.queue.put((work, reply))
+        try:
+            return reply.get(timeout=seconds)
+        except queue.Empty:
+            return TimeoutError(f"no response within {seconds:.3g} s")
+
+    def close(self) -> None:
+        """Let the threads exit after the queued work, without waiting for them."""
+        if not self._is_closed:
+            self._is_closed = True
+            if self.started == 0:
+                self._at_end()
+            for _ in range(self.started):
+                self.queue.put(None)
+
+    def _run_worker(self) -> None:
+        while (job := self.queue.get()) is not None:
+            self._run_job(*job)
+            del job  # allow garbage collection while idle
+        if next(self._exits) == self.started:  # none starts after `close`
+            self._at_end()
+
+    def _run_job(self, work: Callable[[], Any], done: _Reply) -> None:
+        if (isinstance(done, asyncio.Future) and done.cancelled()) or (
+            isinstance(done, Future) and not done.set_running_or_notify_cancel()
+        ):
+            self._unfinished.discard(done)
+            return
+        try:
+            result, error = work(), None
+        except BaseException as caught:  # noqa: BLE001 - handed to the caller, whatever it is
+            result, error = None, caught
+        self._unfinished.discard(done)
+        if isinstance(done, asyncio.Future):
+            with contextlib.suppress(RuntimeError):  # the loop is closed, so no caller waits
+                done.get_loop().call_soon_threadsafe(_resolve_future, done, result, error)
+        elif isinstance(done, Future):
+            _resolve_future(done, result, error)
+        else:
+            done.put(result if error is None else error)
+        del work, done, result, error  # the error's traceback refers to this frame
+
+
+def _resolve_future(
+    done: asyncio.Future[Any] | Future[Any], result: object, error: BaseException | None
+) -> None:
+    if done.cancelled():
+        return
+    if error is None:
+        done.set_result(result)
+    else:
+        done.set_exception(error)
+
+
+class SharedExecutor(Executor):
+    """An executor for all clients of a process, which starts up to `count` threads on demand and never shuts down."""
+
+    def __init__(self, name: str, count: int) -> None:
+        self._name = name
+        # `SimpleQueue` is re-entrant, which calls from finalizers need.
+        self._pool = forks.ProcessLocal(
+            partial(DaemonThreadPool, name, count, is_on_demand=True, queue_class=queue.SimpleQueue)
+        )
 
     def prestart_thread(self) -> None:
         """Start one worker thread in advance, because Python cannot start threads during shutdown."""
-        forks.count_forks()
-        if not self._threads:
-            self._start_thread_if_below_max()
-            self._idle.append(None)
+        if not (pool := self._pool.get()).started:
+            pool.add_thread()
 
     def submit(self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Queue `work` and return its future. Raise `RuntimeError` if the queue is full or no thread can be started."""
-        forks.count_forks()
-        if self._queue.qsize() >= QUEUED_CALLS_MAX:
+        pool = self._pool.get()
+        if pool.queue.qsize() >= QUEUED_CALLS_MAX:
             raise RuntimeError(
                 f"thread pool {self._name!r} is overloaded: {QUEUED_CALLS_MAX} calls wait in its queue"
             )
-        try:
-            self._idle.pop()
-        except IndexError:
-            self._start_thread_if_below_max()
         done: Future[T] = Future()
-        self._queue.put((done, lambda: work(*args, **kwargs)))
+        pool.enqueue(partial(work, *args, **kwargs), done)
         return done
 
-    def _start_thread_if_below_max(self) -> None:
-        if len(self._threads) >= self._count_max:
-            return
-        name = f"holdfast: {self._name} {len(self._threads) + 1}"
-        thread = threading.Thread(target=self._run_worker, name=name, daemon=True)
-        try:
-            thread.start()
-        except RuntimeError:  # the process is exiting; use the existing threads
-            if not self._threads:
-                raise
-        else:
-            self._threads.append(thread)
 
-    def _run_worker(self) -> None:
-        pending, idle = self._queue, self._idle
-        while True:
-            done, work = pending.get()
-            if done.set_running_or_notify_cancel():
-                try:
-                    result = work()
-                except BaseException as error:  # noqa: BLE001 - handed to the caller, whatever it is
-                    done.set_exception(error)
-                else:
-                    done.set_result(result)
-                    del result
-            del done, work  # allow garbage collection while idle
-            idle.append(None)
-
-
-DNS_EXECUTOR: Final = DaemonThreadPool("names", 16)
+DNS_EXECUTOR: Final = SharedExecutor("names", 16)
 """The default executor of the client's event loops, mainly for DNS. Each hanging lookup occupies one thread."""
-CALLBACK_EXECUTOR: Final = DaemonThreadPool("callbacks", 32)
-"""The thread pool for user callbacks such as `on_lost`, which may block indefinitely."""
+CALLBACK_EXECUTOR: Final = SharedExecutor("callbacks", 32)
+"""The executor for user callbacks such as `on_lost`, which may block indefinitely."""

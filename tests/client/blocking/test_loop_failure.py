@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 import holdfast
-from holdfast.runtime.threads import DaemonThreadPool
+from holdfast.runtime.threads import SharedExecutor
 
 NO_THREADS = RuntimeError("can't start new thread")
 
@@ -36,7 +36,7 @@ def test_every_call_names_the_error_of_a_failed_loop(caplog: pytest.LogCaptureFi
 
 
 def test_a_pool_works_after_its_first_thread_failed_to_start() -> None:
-    pool = DaemonThreadPool("test", 1)
+    pool = SharedExecutor("test", 1)
     with (
         mock.patch.object(threading.Thread, "start", side_effect=NO_THREADS),
         pytest.raises(RuntimeError, match="can't start"),

@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine, make_url
 
 import holdfast
-from holdfast.stores import threads
+from holdfast.runtime import threads
 from holdfast.stores.sql.connections import database, deadlines, listener, pipeline
 from holdfast.stores.sql.dialects import mysql, postgresql
 from kit.mysql import to_sqlalchemy_url

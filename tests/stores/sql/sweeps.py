@@ -5,9 +5,9 @@ from __future__ import annotations
 from sqlalchemy import update
 
 from holdfast.runtime.clock import BootClock
+from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.schema import tables
-from holdfast.stores.threads import StoreThreadPool
 
 
 def create_sweeper(connection, clock=None):
@@ -17,7 +17,7 @@ def create_sweeper(connection, clock=None):
         with connection.begin_nested():
             return work(connection, *args)
 
-    thread = StoreThreadPool("unused", 1, lambda: None)
+    thread = DaemonThreadPool("unused", 1)
     return sweeping.Sweeper(transact, thread, clock or BootClock(), "the store")
 
 

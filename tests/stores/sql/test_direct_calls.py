@@ -12,9 +12,9 @@ import sqlalchemy as sa
 import holdfast
 from holdfast.connection.hedging import HedgePolicy
 from holdfast.connection.requester import ACKNOWLEDGED
+from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.stores import direct_calls, threads
 from holdfast.stores.sql.calls import acquires
-from holdfast.stores.threads import StoreThreadPool
 from kit.waiting import block_until
 
 
@@ -82,7 +82,7 @@ def test_payment_gets_its_first_age_and_its_note_on_both_paths(
     hf, responses, monkeypatch, is_direct
 ):
     """The second call sends only if it knows the first age, and the third books only if it knows the note."""
-    monkeypatch.setattr(StoreThreadPool, "is_ready", is_direct)
+    monkeypatch.setattr(DaemonThreadPool, "is_ready", is_direct)
     send = Mock(side_effect=[TimeoutError, holdfast.Paid("ch_1")])
     book = Mock(side_effect=[KeyError, None])
 
@@ -104,7 +104,7 @@ def test_fast_path_gives_the_results_of_the_general_path(hf, responses, monkeypa
         responses
     )
     responses.clear()
-    monkeypatch.setattr(StoreThreadPool, "is_ready", False)
+    monkeypatch.setattr(DaemonThreadPool, "is_ready", False)
     assert play(hf, "slow-path") == fast
     assert set(responses) == {None}
 
@@ -126,7 +126,7 @@ def test_acquire_that_must_wait_keeps_its_place_and_is_granted_on_the_event_loop
 def test_slow_transaction_is_repeated_on_the_event_loop_without_a_second_effect(
     hf, responses, monkeypatch, lost
 ):
-    run_blocking, runs = StoreThreadPool.run_blocking, []
+    run_blocking, runs = DaemonThreadPool.run_blocking, []
 
     def lose_response(self, work, seconds):
         outcome = run_blocking(self, work, seconds)
@@ -138,7 +138,7 @@ def test_slow_transaction_is_repeated_on_the_event_loop_without_a_second_effect(
         return "paid"
 
     monkeypatch.setattr(HedgePolicy, "delay", lambda *_: 0.0)  # on a cluster, a hedge would be due
-    monkeypatch.setattr(StoreThreadPool, "run_blocking", lose_response)
+    monkeypatch.setattr(DaemonThreadPool, "run_blocking", lose_response)
     assert collect("a") == "paid"
     paused = [None] if lost == 1 else []
     assert responses == ["GrantResponse"] * (lost - 1) + ["UnansweredTry", *paused]
@@ -147,7 +147,7 @@ def test_slow_transaction_is_repeated_on_the_event_loop_without_a_second_effect(
 
 @pytest.mark.parametrize("is_granted_first", [True, False])
 def test_interrupted_acquire_strands_no_lock_and_loses_no_other(hf, monkeypatch, is_granted_first):
-    run_blocking, cancel = StoreThreadPool.run_blocking, acquires.cancel_acquire
+    run_blocking, cancel = DaemonThreadPool.run_blocking, acquires.cancel_acquire
     is_cancelled, late = threading.Event(), []
 
     def interrupt(self, work, seconds):
@@ -164,7 +164,7 @@ def test_interrupted_acquire_strands_no_lock_and_loses_no_other(hf, monkeypatch,
 
     with hf.lock("other") as other:
         with monkeypatch.context() as patch:
-            patch.setattr(StoreThreadPool, "run_blocking", interrupt)
+            patch.setattr(DaemonThreadPool, "run_blocking", interrupt)
             patch.setattr(acquires, "cancel_acquire", cancel_and_tell)
             with pytest.raises(KeyboardInterrupt), hf.lock("k"):
                 pass
@@ -180,7 +180,7 @@ def test_interrupted_acquire_strands_no_lock_and_loses_no_other(hf, monkeypatch,
 def test_attempt_whose_record_is_lost_while_it_runs_completes_only_its_own_key(
     hf, url, monkeypatch, is_direct
 ):
-    monkeypatch.setattr(StoreThreadPool, "is_ready", is_direct)
+    monkeypatch.setattr(DaemonThreadPool, "is_ready", is_direct)
 
     @hf.once("payments/{payment}", lock="customers/1")
     def collect(payment: str, amount: int) -> str:

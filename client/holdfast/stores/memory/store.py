@@ -18,13 +18,13 @@ from holdfast.connection.transport import NotSent
 from holdfast.protocol.calls import problem_for_outcome
 from holdfast.runtime import forks
 from holdfast.runtime.clock import BootClock
+from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.stores.base import session_ref
 from holdfast.stores.direct_calls import DirectCalls
 from holdfast.stores.memory.counter_file import CounterFile
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
 from holdfast.stores.store_address import parse_memory_store_path
-from holdfast.stores.threads import StoreThreadPool
 from holdfast.table.outcomes import Refused
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 _tables: dict[str, MemoryNode] = {}
 _tables_mutex = forks.ProcessLocal(threading.Lock)
-_table_thread = forks.ProcessLocal(partial(StoreThreadPool, "memory", 1, lambda: None))
+_table_thread = forks.ProcessLocal(partial(DaemonThreadPool, "memory", 1))
 
 
 class DirectMemoryTransport(MemoryTransport):

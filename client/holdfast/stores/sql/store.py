@@ -22,6 +22,7 @@ from holdfast.protocol import bodies, views
 from holdfast.protocol.operations import parse_closed_keys_request
 from holdfast.protocol.record_calls import parse_records_request
 from holdfast.protocol.requests import Request, SessionAgesBody
+from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.stores import base
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.direct_calls import DirectCalls
@@ -37,7 +38,6 @@ from holdfast.stores.sql.calls import (
 from holdfast.stores.sql.connections.database import Database, DiskFull
 from holdfast.stores.sql.losses import detection
 from holdfast.stores.sql.rows import periods
-from holdfast.stores.threads import StoreThreadPool
 from holdfast.stores.transport import Store, convert_acquire
 from holdfast.stores.waiting import QueuedAcquireState, wait_for_grant
 from holdfast.table import outcomes
@@ -90,11 +90,11 @@ class SqlStore(Store):
         self._database = Database(address)
         self._engine = self._database.engine
         self._transact = self._database.transact
-        self._work = StoreThreadPool("store", self._database.dialect.threads, self._on_pool_closed)
-        self._renewals = StoreThreadPool(
+        self._work = DaemonThreadPool("store", self._database.dialect.threads, self._on_pool_closed)
+        self._renewals = DaemonThreadPool(
             "renew", RENEWAL_THREADS_MAX, self._on_pool_closed, is_on_demand=True
         )
-        sweep_thread = StoreThreadPool("sweep", 1, self._on_pool_closed)
+        sweep_thread = DaemonThreadPool("sweep", 1, self._on_pool_closed)
         self._sweeper = sweeping.Sweeper(self._transact, sweep_thread, clock, address.shown)
         self._pools_left = itertools.count(2, -1)  # counts down as each of the three ends
         self._notify_closed: Callable[[], object] = lambda: None

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection
 
     from holdfast.runtime.clock import Clock
-    from holdfast.stores.threads import StoreThreadPool
+    from holdfast.runtime.threads import DaemonThreadPool
 
 log = logging.getLogger("holdfast")
 
@@ -110,7 +110,7 @@ class Sweeper:
     """One client's worker for deleting obsolete rows. Store calls start a batch when it is due, and never wait for it."""
 
     def __init__(
-        self, transact: Transact, thread: StoreThreadPool, clock: Clock, shown: str
+        self, transact: Transact, thread: DaemonThreadPool, clock: Clock, shown: str
     ) -> None:
         """Create a sweeper that runs its batches on `thread`. `shown` names the store in the log."""
         self._transact = transact

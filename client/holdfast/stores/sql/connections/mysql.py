@@ -26,6 +26,7 @@ from pymysql.constants import CLIENT, CR, ER
 from sqlalchemy import bindparam, create_engine, event, text
 
 from holdfast.errors import Unsuitable
+from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.stores.sql.connections import (
     borrowing,
     driver_errors,
@@ -33,7 +34,6 @@ from holdfast.stores.sql.connections import (
     mysql_options,
     pipeline,
 )
-from holdfast.stores.threads import StoreThreadPool
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -212,7 +212,7 @@ def _adopt_connection(connection: Any, watchdog: Watchdog) -> None:
     """Give deadlines to a connection whose socket PyMySQL hides: its calls run on a thread, and a late one is abandoned."""
     with socket.socket() as unused:
         watch = watchdog.watch(connection, unused.fileno())
-    thread = StoreThreadPool("tunnel", 1, lambda: None)
+    thread = DaemonThreadPool("tunnel", 1)
     thread.add_thread()
     weakref.finalize(connection, thread.close).atexit = False
 

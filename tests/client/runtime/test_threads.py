@@ -8,12 +8,12 @@ import threading
 import pytest
 
 from holdfast.errors import ClientClosed
-from holdfast.stores.threads import StoreThreadPool
+from holdfast.runtime.threads import DaemonThreadPool
 
 
 async def test_long_queue_refuses_no_call_and_is_closed_to_application_threads() -> None:
     gate, ended = threading.Event(), threading.Event()
-    few = StoreThreadPool("test", 1, ended.set)
+    few = DaemonThreadPool("test", 1, ended.set)
     first = few.submit(gate.wait)
     assert few.is_ready
     line = [few.submit(lambda: 1) for _ in range(2000)]
@@ -30,7 +30,7 @@ async def test_long_queue_refuses_no_call_and_is_closed_to_application_threads()
 async def test_cancelled_queued_call_never_runs() -> None:
     """The caller has gone, and withdraws by itself; a call from the past would only come too late."""
     gate, ended, made = threading.Event(), threading.Event(), []
-    few = StoreThreadPool("test", 1, ended.set)
+    few = DaemonThreadPool("test", 1, ended.set)
     first, second = few.submit(gate.wait), few.submit(lambda: made.append(1))
     second.cancel()
     await asyncio.gather(second, return_exceptions=True)
@@ -43,7 +43,7 @@ async def test_cancelled_queued_call_never_runs() -> None:
 
 async def test_worker_exception_propagates_to_caller() -> None:
     """Whatever it is."""
-    few = StoreThreadPool("test", 2, lambda: None)
+    few = DaemonThreadPool("test", 2)
 
     def fail() -> None:
         raise KeyError("no such row")
