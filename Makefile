@@ -1,68 +1,81 @@
-# Everything a contributor types. `make` alone lists the targets.
+# The commands for contributors. Run `make` to list them.
 #
-# Rule: a fresh clone, a Python of 3.11 or later and make are enough. Every target sets up what it needs,
-# once: the stamp files inside $(VENV) are newer than the files that decide what is installed.
+# A fresh clone needs only make and Python 3.11 or later. Each target installs its dependencies on first use, and records that in a
+# stamp file in $(VENV). They are installed again when pyproject.toml or constraints.txt changes.
 
 VENV ?= .venv
 BIN := $(VENV)/bin
-# The first of these that is 3.11 or later and can make a virtual environment. Say PYTHON=... to choose.
-# The system's comes first: a distribution optimizes it by a profile, so it needs a third less time than a plain build.
+# The virtual environment uses the first of these interpreters that is 3.11 or later; PYTHON=... overrides the list.
+# The system's Python comes first, because distributions build it with profile-guided optimization, which makes it a third faster.
 PYTHONS := $(if $(PYTHON),$(PYTHON),/usr/bin/python3 python3 python3.11 python3.12 python3.13 python3.14 python)
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
-# What `make demo MESSAGES=file.csv` and `make test ARGS="-k waiter"` pass on.
+DEVELOPMENT_PACKAGES := --editable '.[server,ledger]' --editable ./jepsen_like --group dev
+# A message file for the demo, as in `make demo MESSAGES=file.csv`.
 MESSAGES ?=
+# Further arguments for the target's program, as in `make test ARGS="-k waiter"`.
 ARGS ?=
-# Processes that tests run in: one more than two cores, since many tests wait for a lease to end. With 0 there is none beside pytest
-# itself, for a debugger and for `-s`.
+# The number of pytest workers. Three keep two cores busy, because many tests wait. Use WORKERS=0 for a debugger or `-s`.
 WORKERS ?= 3
 PYTEST = $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal
-# The client's tests for `make newest`, without those that only read the source, judge the checker's rules or start MariaDB.
+# `make newest` runs the client's tests, except static checks of the source, the handler checker's long scenarios, and MariaDB.
 NEWEST_TESTS := tests/client tests/interruption tests/testing -k "not mariadb_url" \
   --ignore tests/client/test_types.py --ignore tests/client/test_import_cycles.py \
   --ignore tests/testing/test_checker_verdicts.py --ignore tests/testing/test_checker_providers.py
-# The frameworks' tests, without those that start brokers, clusters, MySQL or web servers.
+# It also runs the framework integration tests, except those that start brokers, clusters, MySQL or web servers.
 NEWEST_CONTRIB_TESTS := tests/contrib -k "not mysql and not mariadb" \
   $(foreach name,celery_tasks/test_celery_brokers celery_tasks/test_celery_prefork test_examples test_forking_servers,--ignore tests/contrib/$(name).py)
 NEWEST_PYTEST := $(VENV)/newest/bin/pytest --numprocesses 2 --dist worksteal --quiet $(ARGS)
-# How long `make torture` goes on; it may be left overnight.
+# The duration of `make torture`. Raise it for an overnight run.
 TORTURE_MINUTES ?= 10
-# The Python of `make bench-publish`, and its environment.
+# `make bench-publish` runs on this interpreter, in its own virtual environment.
 OPTIMIZED ?= /usr/bin/python3
 OPTIMIZED_VENV ?= .venv-optimized
 
-# With it every process that a test starts would compile Holdfast anew: half a second for each node.
+# Keep bytecode caching on. Without it, every node process that a test starts would spend half a second compiling Holdfast.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install setup demo test test-all quick lowest newest check docs format bench bench-publish bench-harness mutants kill sim torture live day conformance audit clean
+.PHONY: help install setup programs demo test test-full test-all quick packaging wheel lowest newest check docs format bench bench-publish bench-harness mutants kill sim torture live day conformance audit clean
 
-help: ## this list
+help: ## list these targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-13s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
 
-install: $(VENV)/.ready-to-run ## make .venv with the command, the server and the ledger, and nothing else
+install: $(VENV)/.ready-to-run ## create .venv with the client, the command, the server and the ledger
 
-setup: $(VENV)/.ready-with-servers ## the same, with everything that tests and checks need
+setup: $(VENV)/.ready-with-servers ## create .venv with the tools for tests and checks, PostgreSQL and Redis
+
+programs: $(VENV)/.ready-with-servers ## install the other programs of the full tier, such as MySQL and Chromium (needs Debian and root)
+	.ci/install-programs
 
 demo: $(VENV)/.ready-to-run ## run payments through `payment` under faults; compare provider and ledger (MESSAGES=file)
 	$(BIN)/holdfast demo $(if $(MESSAGES),--messages "$(MESSAGES)") $(ARGS)
 
-test: $(VENV)/.ready-to-develop ## the fast tier: about five minutes on two cores, and only Python (ARGS="-k name" for some of it)
+test: $(VENV)/.ready-to-develop ## run the fast tier: about two minutes on two cores, and only Python (ARGS="-k name" selects tests)
 	$(PYTEST) --tier fast $(ARGS)
 
-test-all: $(VENV)/.ready-with-servers ## every test: also database servers, brokers, browser, proxies, installs and long sweeps
+test-full: $(VENV)/.ready-with-servers ## run the full tier: clusters, database servers, brokers, a browser, proxies and long sweeps
+	$(PYTEST) --tier full $(ARGS)
+
+test-all: $(VENV)/.ready-with-servers ## run both tiers
 	$(PYTEST) $(ARGS)
 
 quick: test ## the same as `make test`
 
+packaging: wheel lowest ## run `make wheel`, `make lowest`, and the fast tier of `make newest`
+	@$(MAKE) --no-print-directory newest ARGS="--tier fast"
+
+wheel: $(BIN)/python ## install a wheel into a new environment, and run a cluster and the demo from it
+	PYTHON=$(abspath $(BIN))/python tools/first_minute.sh wheel
+
 lowest: $(VENV)/.ready-to-develop ## install the lowest declared dependency versions and take locks on a cluster
 	$(BIN)/python tools/lowest_versions.py
 
-newest: $(VENV)/.ready-for-newest ## the client's tests on the newest declared Python; conda-forge's if the machine has none
+newest: $(VENV)/.ready-for-newest ## run the client's tests on the newest supported Python, from the PATH or else conda-forge
 	@$(VENV)/newest/bin/python --version
 	$(NEWEST_PYTEST) $(NEWEST_TESTS); status=$$?; \
 	$(NEWEST_PYTEST) $(NEWEST_CONTRIB_TESTS) && exit $$status
 
-# All of them run, whatever the first ones say: one run names everything that is wrong.
+# Run every tool even if an earlier one fails, so that one run reports all problems.
 check: $(VENV)/.ready-to-develop ## check style, types, import layers, spelling and security
 	@failed=; \
 	for tool in "ruff check ." "ruff format --check ." "mypy" "lint-imports" "codespell" \
@@ -81,47 +94,47 @@ format: $(VENV)/.ready-to-develop ## format the code and apply automatic lint fi
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-bench: $(VENV)/.ready-to-measure ## lock cycles and latency beside etcd and Redis (ARGS=--quick)
+bench: $(VENV)/.ready-to-measure ## measure lock cycles and latency beside etcd and Redis (ARGS=--quick)
 	$(BIN)/python bench/run.py $(ARGS)
 
-# On a Python that was built with profile-guided optimization, as that of Debian is.
-bench-publish: ## the same on a quiet machine; rewrites the figures of the pages (ARGS="--only failover")
+# Published figures are measured on a Python built with profile-guided optimization, such as Debian's.
+bench-publish: ## run `make bench` and rewrite the figures in the manual; use an idle machine (ARGS="--only failover")
 	@$(MAKE) --no-print-directory VENV=$(OPTIMIZED_VENV) PYTHON="$(OPTIMIZED)" $(OPTIMIZED_VENV)/.ready-to-measure
 	$(OPTIMIZED_VENV)/bin/python bench/run.py --publish $(ARGS)
 
-bench-harness: $(VENV)/.ready-to-develop ## virtual hours of the simulator an hour of one core, and what the checker decides how fast
+bench-harness: $(VENV)/.ready-to-develop ## measure the speed of the simulator and of the linearizability checker
 	$(BIN)/python bench/in_process/simulator.py
 	$(BIN)/python bench/in_process/checker.py
 
-mutants: $(VENV)/.ready-to-develop ## change the core at random places; count what the quick tests and the simulator find (ARGS="--count 60")
+mutants: $(VENV)/.ready-to-develop ## inject random bugs into the core, and count those that the tests and the simulator find (ARGS="--count 60")
 	$(BIN)/python -m holdfast_jepsen mutants $(ARGS)
 
-conformance: $(VENV)/.ready-with-servers ## one suite on memory, SQLite, PostgreSQL, MySQL, MariaDB, Redis and a cluster; prints the table
+conformance: $(VENV)/.ready-with-servers ## run one suite on memory, SQLite, PostgreSQL, MySQL, MariaDB, Redis and a cluster
 	$(BIN)/pytest tests/conformance $(ARGS)
 
-kill: $(VENV)/.ready-to-develop ## kill -9 of nodes under load, 200 times (ARGS="--all --compaction --minutes 10")
+kill: $(VENV)/.ready-to-develop ## kill nodes under load 200 times, and check that nothing acknowledged is lost (ARGS="--all --compaction --minutes 10")
 	$(BIN)/python tools/kill_loop.py $(ARGS)
 
-sim: $(VENV)/.ready-to-develop ## the harness's default run: 30 seeds, which must meet every probe, and the Raft kernels' state machine
+sim: $(VENV)/.ready-to-develop ## simulate 30 seeds, which must reach every probe, and run the state machine test of Raft
 	$(BIN)/python -m holdfast_jepsen sim --seeds 30 --jobs 2
 	$(BIN)/pytest --quiet tests/jepsen/test_kernels.py -k "not shrunk and not shrinking"
 
-torture: $(VENV)/.ready-to-develop ## simulate new seeds on two cores for TORTURE_MINUTES; reports of what is invalid go to torture/
+torture: $(VENV)/.ready-to-develop ## simulate new seeds on two cores for TORTURE_MINUTES; reports of invalid runs go to torture/
 	$(BIN)/python -m holdfast_jepsen sim --seeds 100000000 --minutes $(TORTURE_MINUTES) --jobs 2 \
 	  --start $$(date +%s) --keep-going --reports torture
 
-# Not part of `check`: it asks the package index about every dependency, and an index that does not know them finds nothing wrong. So
-# one that is known to be vulnerable is asked about first.
-audit: $(VENV)/.ready-to-develop ## known vulnerabilities of the pinned dependencies (needs an index that tells them)
+# This is separate from `make check`, because it needs a package index that publishes vulnerabilities, and many mirrors do not.
+# The script detects such a mirror by first looking up a package that is known to be vulnerable.
+audit: $(VENV)/.ready-to-develop ## look up known vulnerabilities of the pinned dependencies
 	@sh tools/audit.sh $(BIN)/pip-audit constraints.txt
 
-live: $(VENV)/.ready-with-servers ## real nodes on slow disks, killed, paused and cut off, with damaged stores; five minutes (ARGS="--nemesis all --time 600 --nodes 5")
+live: $(VENV)/.ready-with-servers ## kill, pause, partition and damage real nodes for five minutes (ARGS="--nemesis all --time 600 --nodes 5")
 	$(BIN)/python -m holdfast_jepsen live $(ARGS)
 
 day: $(VENV)/.ready-to-develop ## run the operations scenario: upgrade, restore, membership changes (needs root)
 	$(BIN)/python tools/day.py $(ARGS)
 
-clean: ## remove what the tools leave behind (.venv and data stay)
+clean: ## remove caches and build output, but keep .venv and data
 	rm -rf .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis .mutants .cache build dist
 	find . -name __pycache__ -type d -not -path './$(VENV)/*' -prune -exec rm -rf {} +
 
@@ -139,7 +152,7 @@ $(BIN)/python:
 	echo "Setting up $(VENV) with $$("$$found" --version)"; \
 	"$$found" -m venv $(VENV)
 
-# An older $(VENV) has the distribution under its former name, `holdfast`: two of them would own the same command.
+# An old environment may contain this project under the distribution name `holdfast`. Uninstall that, because it owns the same command.
 $(VENV)/.ready-to-run: pyproject.toml constraints.txt client/holdfast/_version.py | $(BIN)/python
 	@echo "Installing Holdfast into $(VENV)"
 	@if [ -n "$$(find $(VENV)/lib -maxdepth 3 -name 'holdfast-[0-9]*.dist-info')" ]; then \
@@ -147,11 +160,12 @@ $(VENV)/.ready-to-run: pyproject.toml constraints.txt client/holdfast/_version.p
 	@$(PIP_INSTALL) --editable '.[server,ledger]'
 	@touch $@
 
-# pip of 25.1 is the first that knows --group.
+# `--group` needs pip 25.1. uv installs the group a minute faster, but ignores pip's configuration, so pip takes over if uv fails.
 $(VENV)/.ready-to-develop: $(VENV)/.ready-to-run pyproject.toml constraints.txt jepsen_like/pyproject.toml
 	@echo "Installing the tools for tests and checks into $(VENV)"
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade 'pip>=25.1'
-	@$(PIP_INSTALL) --group dev --editable ./jepsen_like
+	@$(PIP_INSTALL) 'pip>=25.1' uv
+	@$(BIN)/uv pip install --quiet --python $(BIN)/python --constraint constraints.txt $(DEVELOPMENT_PACKAGES) \
+	  || $(PIP_INSTALL) $(DEVELOPMENT_PACKAGES)
 	@touch $@
 
 $(VENV)/.ready-with-servers: $(VENV)/.ready-to-develop
