@@ -6,10 +6,10 @@ nodes:
   - {name: n1, http: "n1:7601", raft: "n1:7701"}
   - {name: n2, http: "n2:7601", raft: "n2:7701"}
   - {name: n3, http: "n3:7601", raft: "n3:7701"}
-  # From three nodes to five: take the two # away, and go on as docs/operations/deployment.md says.
+  # To grow to five nodes, uncomment the next two lines and follow docs/operations/deployment.md.
   # - {name: n4, http: "n4:7601", raft: "n4:7701"}
   # - {name: n5, http: "n5:7601", raft: "n5:7701"}
 
-# For trying out: compose.yml publishes the ports on this machine's loopback alone. Before others can reach them, put `access` and
-# `http_tls` in the place of this line.
+# For trials only: compose.yml publishes the ports on this machine's loopback interface. Before other machines can reach them, replace
+# the next line with `access` and `http_tls`.
 insecure: whoever reaches these addresses may do everything

@@ -1,4 +1,4 @@
-# Three nodes, Prometheus and Grafana on ONE machine: to try the whole thing, not high availability (the machine is all of it).
+# Three nodes, Prometheus and Grafana on one machine. This is for trials: the cluster stops if that machine fails.
 #   echo "HOLDFAST_SECRET=$(openssl rand -hex 32)" > deploy/compose/.env
 #   docker compose -f deploy/compose/compose.yml up --build --wait
 #   docker compose -f deploy/compose/compose.yml exec n1 holdfast found --endpoints http://n1:7601   # once; lost volumes need a restore
@@ -19,7 +19,7 @@ x-node: &node
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   ulimits: {nofile: 65536}
-  # In the environment rather than in a file: Compose mounts a secret's file as the user who wrote it, and the node is another one.
+  # The secret is passed in the environment, because Compose mounts a secret file with its host owner, and the node's user could not read it.
   environment: {HOLDFAST_SECRET: "${HOLDFAST_SECRET:?is not set; make deploy/compose/.env as the head of compose.yml says}"}
   logging: {driver: json-file, options: {max-size: 10m, max-file: "5"}}
 
@@ -42,7 +42,7 @@ services:
     command: [serve, --node, n3]
     ports: ["127.0.0.1:7603:7601"]
     volumes: ["./cluster.yml:/etc/holdfast/cluster.yml:ro", "n3:/var/lib/holdfast"]
-  # Not started without `--profile five`. They join a cluster that runs.
+  # Nodes n4 and n5 start only with `--profile five`, and then join the running cluster.
   n4:
     <<: *node
     profiles: [five]
@@ -74,7 +74,7 @@ services:
     restart: unless-stopped
     ports: ["127.0.0.1:3000:3000"]
     environment:
-      # Whoever reaches the port looks, and nobody logs in: there is no admin with a well-known password.
+      # Grafana allows anonymous viewing and no login, so there is no administrator account with a default password.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
       GF_SECURITY_DISABLE_INITIAL_ADMIN_CREATION: "true"

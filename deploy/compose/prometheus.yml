@@ -1,4 +1,4 @@
-# Prometheus for compose.yml. On real machines: the same job with their addresses.
+# The Prometheus configuration of compose.yml. In production, use the same job with the addresses of your nodes.
 global: {scrape_interval: 10s, evaluation_interval: 10s}
 rule_files: [alerts.yml]
 scrape_configs:

@@ -1,6 +1,6 @@
 # syntax=docker/dockerfile:1
-# A Holdfast node. Built from the root of the repository: docker build -f deploy/docker/Dockerfile -t holdfast .
-# The Python is the one that the tests run on.
+# The image of a Holdfast node. Build it from the root of the repository: docker build -f deploy/docker/Dockerfile -t holdfast .
+# It uses the Python version that the full test suite runs on.
 FROM python:3.11-slim-bookworm AS build
 WORKDIR /src
 COPY pyproject.toml constraints.txt README.md LICENSE ./
@@ -10,7 +10,7 @@ RUN python -m venv /opt/holdfast \
  && /opt/holdfast/bin/pip install --no-cache-dir --disable-pip-version-check --constraint constraints.txt '.[server]'
 
 FROM python:3.11-slim-bookworm
-# Numbers, because Kubernetes can only tell of a number that it is not root.
+# The user has a fixed numeric id, because Kubernetes can verify `runAsNonRoot` only for a number.
 RUN groupadd --system --gid 7600 holdfast \
  && useradd --system --uid 7600 --gid 7600 --home-dir /var/lib/holdfast --shell /usr/sbin/nologin holdfast \
  && install -d -o holdfast -g holdfast -m 0700 /var/lib/holdfast \
@@ -24,7 +24,7 @@ USER 7600:7600
 VOLUME ["/var/lib/holdfast"]
 EXPOSE 7601 7701
 STOPSIGNAL SIGTERM
-# Alive, not ready: a node without a majority is well, and to kill it would help nobody. Ready is what /readyz says.
+# Check liveness (/healthz), not readiness (/readyz): restarting a node that has lost its majority would not restore the majority.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s --retries=3 CMD ["python", "/opt/holdfast/healthcheck.py"]
 ENTRYPOINT ["holdfast"]
 CMD ["--help"]

@@ -1,7 +1,7 @@
-"""Whether the node of this container answers; exit code 0 or 1. HOLDFAST_HEALTH_URL names what to ask.
+"""The container's health check: exit with 0 if the node answers /healthz, and with 1 otherwise.
 
-Rule: the standard library alone, and nothing but /healthz, at the container's own name if nothing else is said. With HTTPS,
-SSL_CERT_FILE names the CA that signed the node's certificate.
+HOLDFAST_HEALTH_URL overrides the address, which defaults to the container's host name. With HTTPS, SSL_CERT_FILE names the CA that
+signed the node's certificate. The script uses only the standard library, so that it starts quickly.
 """
 
 from __future__ import annotations

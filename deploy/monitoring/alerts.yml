@@ -1,7 +1,7 @@
 # Alerts for a Holdfast cluster. The nodes are scraped as job "holdfast", and each target has a label `cluster` (any value; without it
 # all nodes count as one cluster). docs/operations/runbook.md has a section for each alert; promtool tests them with alerts_test.yml.
 #
-# Counters of locks (grants, expiries, holds) are replicated: every node tells the same, so they are joined by max, never by sum.
+# Lock counters (grants, expiries, holds) are replicated, so every node reports the same value. Aggregate them with max, never with sum.
 groups:
   - name: holdfast-availability
     rules:
@@ -20,7 +20,7 @@ groups:
           summary: "{{ $labels.instance }} does not answer."
           runbook: docs/operations/runbook.md#holdfastnodedown
       - alert: HoldfastMajorityAtRisk
-        # So many nodes serve that the loss of one more stops the cluster. One node alone is always there, and alerts of nothing.
+        # Fires if the loss of one more node would stop the cluster. A single-node cluster is always in that state, so it is excluded.
         expr: >-
           sum by (cluster) (holdfast_ready)
           <= floor(count by (cluster) (up{job="holdfast"}) / 2) + 1
@@ -81,7 +81,7 @@ groups:
           summary: "{{ $labels.instance }} has answered a request with an internal error; its log says where."
           runbook: docs/operations/runbook.md#holdfastinternalerrors
       - alert: HoldfastRenewalsSlow
-        # A client renews at a third of its TTL, ten seconds by default. Seconds for a renewal are leases about to end.
+        # A client renews after a third of its TTL, which is ten seconds by default. So renewals that take seconds put leases at risk.
         expr: >-
           histogram_quantile(0.99, sum by (cluster, le)
           (rate(holdfast_http_request_duration_seconds_bucket{route="/v1/sessions/renew"}[5m]))) > 1
@@ -111,7 +111,7 @@ groups:
           summary: "{{ $labels.cluster }} refuses once, payment and backups, because it may lack the records of an earlier cluster."
           runbook: docs/operations/runbook.md#holdfastclusterreplaced
       - alert: HoldfastStrayClient
-        # The count is replicated. `increase` would take a node that replays its journal for new strays.
+        # The counter is replicated, so it rises while a node replays its journal. `increase` would report that as new events.
         expr: >-
           max by (cluster) (holdfast_stray_sessions_total)
           > max by (cluster) (max_over_time(holdfast_stray_sessions_total[15m] offset 15m))
@@ -120,8 +120,8 @@ groups:
           summary: A client of another cluster has connected to {{ $labels.cluster }}, and its attempts are refused.
           runbook: docs/operations/runbook.md#holdfaststrayclient
       - alert: HoldfastKeysInDoubt
-        # The age decides, because a busy cluster always has a few young doubts. Below format level 8 there is no age, and the alert
-        # fires when the count has been above zero for as long.
+        # Alert on the age of the oldest key in doubt, because a busy cluster always has a few recent ones. Below format level 8 no age is
+        # reported, so the alert fires when the count has been above zero for the same time.
         expr: >-
           max by (cluster) (holdfast_closed_keys{by="in_doubt"}) > 0
           and (
@@ -144,7 +144,7 @@ groups:
           summary: A reconciler of {{ $labels.cluster }} has stopped, or keys wait for one that does not run.
           runbook: docs/operations/runbook.md#holdfastreconcilerstopped
       - alert: HoldfastBackupOverdue
-        # The window bridges an election, during which no node reports the age.
+        # `last_over_time` keeps the value during an election, when no node reports the age of the last backup.
         expr: min by (cluster) (last_over_time(holdfast_backup_age_seconds[5m])) > 25 * 3600
         for: 1h
         labels: {severity: warning}
@@ -161,7 +161,7 @@ groups:
   - name: holdfast-capacity
     rules:
       - alert: HoldfastLimitNearlyReached
-        # The value is the suggested limit: twice the present one, or twice the usage if that is higher. Caches have another kind.
+        # The alert's value is a suggested new limit: twice the present limit, or twice the usage if that is higher. Caches are excluded by `kind`.
         expr: >-
           2 * (
             max by (cluster, limit) (holdfast_limit_used{kind="replicated"} > holdfast_limit_max)
@@ -175,7 +175,7 @@ groups:
           remedy: holdfast limits set {{ $labels.limit }}={{ $value | printf "%.0f" }}
           runbook: docs/operations/runbook.md#holdfastlimitnearlyreached
       - alert: HoldfastNodeLimitNearlyReached
-        # The value is the suggested limit.
+        # The alert's value is a suggested new limit.
         expr: 2 * holdfast_limit_max{kind="node"} and holdfast_limit_used{kind="node"} / holdfast_limit_max >= 0.8
         for: 2m
         labels: {severity: warning}
@@ -186,7 +186,7 @@ groups:
             {{ if match "^quota" $labels.limit }}run: holdfast reload{{ else }}restart the nodes one at a time{{ end }}
           runbook: docs/operations/runbook.md#holdfastnodelimitnearlyreached
       - alert: HoldfastHistoryCutShort
-        # The value is the budget in MiB of which the whole retention time would use 80 %.
+        # The alert's value is a suggested history budget in MiB, which the full retention time would fill to 80 %.
         expr: >-
           ceil(holdfast_history_needed_bytes / 0.8 / 1048576)
           and holdfast_history_bytes / holdfast_history_max_bytes >= 0.8
@@ -242,7 +242,7 @@ groups:
           summary: "{{ $labels.instance }} has found damage in its store."
           runbook: docs/operations/runbook.md#holdfaststoredamaged
       - alert: HoldfastHistoryDamaged
-        # A gap stays for the whole retention, so only a new one alerts.
+        # A gap in the history remains for the whole retention time, so only a new gap fires the alert.
         expr: >-
           max_over_time(holdfast_history_damaged[1h]) == 1
           or holdfast_history_gaps > min_over_time(holdfast_history_gaps[1d])
@@ -277,7 +277,7 @@ groups:
           summary: "{{ $labels.instance }} refuses what comes to its Raft port: {{ $labels.reason }}."
           runbook: docs/operations/runbook.md#holdfastpeersrefused
       - alert: HoldfastDiskNearlyFull
-        # A journal and two snapshots at the default limits need half of it.
+        # At the default limits, the journal and two snapshots need about 0.5 GB.
         expr: holdfast_disk_free_bytes < 1e9
         for: 5m
         labels: {severity: critical}

@@ -1,4 +1,4 @@
-# promtool test rules alerts_test.yml: stories, in points a minute apart, and the alerts that must or must not come of them.
+# Run with `promtool test rules alerts_test.yml`. Each case has input series with one sample a minute, and the alerts that must or must not fire.
 rule_files: [alerts.yml]
 evaluation_interval: 15s
 tests:

@@ -1,6 +1,6 @@
-# The panels of dashboard.json, which make_dashboard.py makes from this. Rule: a panel stands where its place in the list puts it.
-# $C stands for cluster=~"$cluster", $I for [$__rate_interval]. Counters of locks are replicated (every node tells the same), so they are
-# joined by max; counters of callers are each node's own, and are added.
+# The panels from which make_dashboard.py generates dashboard.json. They are laid out in the order of this list.
+# $C stands for cluster=~"$cluster", and $I for [$__rate_interval]. Every node reports the same lock counters, so they are aggregated
+# with max. Each node counts its own requests, so request counters are summed.
 rows:
   - title: Is it up?
     panels:

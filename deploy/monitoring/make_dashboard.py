@@ -1,6 +1,6 @@
-"""Makes the Grafana dashboard: `python deploy/monitoring/make_dashboard.py > deploy/monitoring/dashboard.json`.
+"""Generate the Grafana dashboard: `python deploy/monitoring/make_dashboard.py > deploy/monitoring/dashboard.json`.
 
-Rule: dashboard.yml says what the panels show, in its order; this knows only how Grafana wants it written. A test compares the two.
+dashboard.yml defines the panels, and this script converts them to Grafana's format. A test checks that dashboard.json is up to date.
 """
 
 from __future__ import annotations

@@ -1,14 +1,14 @@
-# An example of /etc/holdfast/cluster.yml for your own authorities, with client certificates (docs/operations/security.md). `holdfast init`
-# writes one with bearer tokens, and all that it needs. docs/reference/configuration.md has every setting.
+# An example of /etc/holdfast/cluster.yml with your own certificate authorities and client certificates (docs/operations/security.md).
+# `holdfast init` instead generates a complete setup with bearer tokens. docs/reference/configuration.md describes every setting.
 cluster: payments
 data_dir: /var/lib/holdfast
 redis_databases: separate
-# Callers use the names, which are those in the certificates. On n1 itself, n1.example must be 10.0.0.1 too, and not 127.0.1.1.
+# Callers connect by these host names, which the certificates contain. On n1 itself, n1.example must also resolve to 10.0.0.1, not 127.0.1.1.
 nodes:
   - {name: n1, http: n1.example:7601, raft: 10.0.0.1:7701}
   - {name: n2, http: n2.example:7601, raft: 10.0.0.2:7701}
   - {name: n3, http: n3.example:7601, raft: 10.0.0.3:7701}
-secret_file: cluster.secret   # for commands; the unit gives the node a copy (HOLDFAST_SECRET_FILE)
+secret_file: cluster.secret   # commands read this file; the systemd unit gives the node its own copy
 
 raft_tls:
   ca: /etc/holdfast/tls/nodes-ca.pem
@@ -21,7 +21,7 @@ http_tls:
   ca: /etc/holdfast/tls/callers-ca.pem
 
 access:
-  metrics_open: true   # for Prometheus; no key and no owner is in them
+  metrics_open: true   # Prometheus needs no credential; metrics contain no keys or owners
   identities:
     - name: payments
       certificate_names: [payments.workers.example]

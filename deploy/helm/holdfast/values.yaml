@@ -1,6 +1,6 @@
 # Values of the chart. values.schema.json refuses names that are not here.
 
-# Nodes. Three survive the loss of one, five of two. One is for trying out: it is not available when its machine is not. The number can be
+# The number of nodes. Three survive the loss of one, and five the loss of two. A single node is for trials only. The number can be
 # changed while the cluster serves (docs/operations/kubernetes.md).
 replicas: 3
 
@@ -11,11 +11,11 @@ mode: serve
 # true: upgrade although a node is down, because this upgrade repairs it. The cluster may pause (docs/operations/kubernetes.md).
 repair: false
 
-# The credentials of the Jobs that add new pods, check the nodes before an upgrade and make backups, and of `hf` in the release's notes.
+# The credentials of the Jobs that add nodes, check an upgrade and make backups, and of the shell function `hf` in the release's notes.
 members:
   # The key in secret.existingSecret of a bearer token with the rights `admin` and `read`, and `force` for `hf`. Not needed with settings.insecure.
   tokenKey: ""
-  # Further variables, as for a container. With TLS: HOLDFAST_CA_FILE for your own authority, and HOLDFAST_CERTIFICATE_FILE and
+  # Further environment variables, in a container's format. With TLS: HOLDFAST_CA_FILE for your own authority, and HOLDFAST_CERTIFICATE_FILE and
   # HOLDFAST_KEY_FILE for a client certificate, all from `files`.
   env: []
 
@@ -26,65 +26,67 @@ backup:
   keep: 8
   # A shell command that gets each backup on standard input, and its name in $HOLDFAST_BACKUP_NAME, to encrypt and upload it.
   pipe: ""
-  # An image built FROM that of the nodes, with the programs that `pipe` runs. Empty: that of the nodes.
+  # An image that extends the nodes' image with the programs that `pipe` runs. If empty, the nodes' image is used.
   image: ""
-  # Variables for `pipe`, as for a container. It also sees `files`.
+  # Environment variables for `pipe`, in a container's format. The command can also read the mounts of `files`.
   env: []
-  # The volume needs room for `keep` backups and two more. Empty: what it already has, or 100Gi and storage.className for a new one.
+  # The volume needs room for `keep` backups and two more. If empty, an existing volume keeps its size and class, and a new one gets
+  # 100Gi and storage.className.
   size: ""
   className: ""
 
 image:
-  # Built from deploy/docker/Dockerfile; the project publishes none.
+  # Build the image from deploy/docker/Dockerfile, because the project publishes none.
   repository: holdfast
-  # Empty: the chart's appVersion.
+  # The image tag. If empty, the chart's appVersion is used.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Empty: the release's name.
+# The name of the Holdfast cluster. If empty, the name of the Helm release is used.
 clusterName: ""
-# Of the Kubernetes cluster: nodes call each other by their full names.
+# The DNS domain of the Kubernetes cluster. Nodes connect to each other by their fully qualified names.
 clusterDomain: cluster.local
 
 secret:
-  # REQUIRED: a Secret that exists, with what the nodes prove to each other. The chart makes none, for one that changes with the next
-  # `helm upgrade` would part the nodes.
+  # REQUIRED: the name of an existing Secret, with which the nodes authenticate each other. The chart does not generate one, because a
+  # generated secret could change in a later `helm upgrade`, and the nodes would then reject each other.
   #   kubectl create secret generic holdfast --from-literal=cluster-secret="$(openssl rand -hex 32)"
   existingSecret: ""
   key: cluster-secret
   # The key of a second valid secret, during a rotation (docs/operations/kubernetes.md).
   secondaryKey: ""
 
-# Further settings of cluster.yml, as they stand there (docs/reference/configuration.md): http_tls, timing, snapshots, limits, quotas, raft_tls, ...
-# REQUIRED among them: `access`, who may call (docs/operations/security.md); or `insecure`, word for word, where everybody may.
+# Further settings in the format of cluster.yml (docs/reference/configuration.md): http_tls, timing, snapshots, limits, quotas, raft_tls, ...
+# REQUIRED: either `access`, which lists the permitted callers (docs/operations/security.md), or `insecure` with its exact phrase.
 settings: {}
 
 # The port for Redis lock clients, 7801 on both Services (docs/guide/redis-port.md). It follows `access`, `http_tls` and networkPolicy.clients.
 redis:
   enabled: false
 
-# Files for those settings, mounted read-only: [{name: tls, mountPath: /etc/holdfast/tls, secretName: holdfast-tls}]
+# Secrets with the files that `settings` names, mounted read-only: [{name: tls, mountPath: /etc/holdfast/tls, secretName: holdfast-tls}]
 files: []
 
-# A disk that keeps what was flushed. Every grant waits for its fdatasync, so its latency is the cluster's. Kubernetes refuses to change
-# these values in an existing release; docs/operations/kubernetes.md says how to enlarge the volumes.
+# The volume of each node. It must keep synced writes through a power cut, and every grant waits for its fdatasync. Kubernetes refuses to
+# change these values in an existing release; docs/operations/kubernetes.md says how to enlarge the volumes.
 storage:
-  # Empty: what the release already has, or 100Gi for a new one, which holds all that the default limits allow.
-  # 32Gi carry a million payments a day with small results (docs/operations/sizing.md).
+  # If empty, an existing release keeps its size, and a new one gets 100Gi, which is enough for the default limits.
+  # 32Gi is enough for a million payments a day with small results (docs/operations/sizing.md).
   size: ""
-  # Empty: the default class.
+  # The storage class. If empty, the default class of the Kubernetes cluster is used.
   className: ""
-  # Empty: what the release already has, or ReadWriteOnce for a new one. ReadWriteOncePod needs Kubernetes 1.32 and a driver that supports it.
+  # If empty, an existing release keeps its mode, and a new one gets ReadWriteOnce. ReadWriteOncePod needs Kubernetes 1.32 and a driver
+  # that supports it.
   accessMode: ""
 
 resources:
-  # A node has one thread.
+  # A node handles all requests on one thread, so more than one core helps only its snapshots.
   requests: {cpu: 500m, memory: 512Mi}
   limits: {memory: 2Gi}
 
 probes:
-  # settings.http_tls implies HTTPS. The kubelet shows no client certificate: where the node asks every caller for one, set `tcp`.
+  # settings.http_tls implies HTTPS. The kubelet sends no client certificate, so set `tcp` if the nodes require one from every caller.
   # The probes then check only that the node listens, except that readiness uses the client certificate of members.env, if there is one.
   scheme: HTTP
   tcp: false
@@ -99,7 +101,7 @@ nodeSelector: {}
 tolerations: []
 priorityClassName: ""
 
-# Prometheus Operator: who scrapes, and the alerts of deploy/monitoring/alerts.yml.
+# Resources for the Prometheus Operator: a PodMonitor, and the alerts of deploy/monitoring/alerts.yml.
 monitoring:
   podMonitor: false
   # The key in secret.existingSecret of the bearer token with which Prometheus scrapes; its identity needs no rights. Empty: metrics-token,
@@ -111,7 +113,7 @@ monitoring:
   labels: {}
 
 networkPolicy:
-  # The Raft port is for the nodes alone; HTTP and Redis for whom `clients` names (NetworkPolicyPeer; []: for everybody).
+  # Only nodes may reach the Raft port. `clients` lists the NetworkPolicyPeers that may reach HTTP and Redis; an empty list allows all.
   enabled: true
   clients: []
 

@@ -16,7 +16,7 @@ has no dots and, unless the cluster has already accepted it, begins with a lette
 {{ $name }}
 {{- end -}}
 
-{{/* Takes (list LENGTH NAME). A name cannot end with a hyphen. */}}
+{{/* Truncates a name, and removes a trailing hyphen, which Kubernetes refuses. Takes (list LENGTH NAME). */}}
 {{- define "holdfast.truncate" -}}
 {{ last . | trunc (first .) | trimAll "-" }}
 {{- end -}}
@@ -40,7 +40,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 {{- end -}}
 
-{{/* The full name of a node's machine: its own /etc/hosts has it too, so that a node can listen before DNS knows it. */}}
+{{/* The fully qualified host name of a node. The pod's /etc/hosts contains it, so the node can listen before DNS has the name. */}}
 {{- define "holdfast.host" -}}
 {{ printf "%s-%d.%s" (include "holdfast.fullname" .root) .number (include "holdfast.domain" .root) }}
 {{- end -}}
@@ -130,7 +130,7 @@ httpGet: {path: {{ .path }}, port: http, scheme: {{ include "holdfast.scheme" .r
 {{- end -}}
 {{- end -}}
 
-{{/* What the pods of the nodes and those of the tasks have in common. */}}
+{{/* The following definitions are shared by the pods of the nodes and the pods of the Jobs. */}}
 {{- define "holdfast.image" -}}
 image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -174,7 +174,7 @@ securityContext:
 - name: secret
   secret:
     secretName: {{ required "secret.existingSecret is required: a Secret with what the nodes prove to each other (values.yaml says how it is made)" .root.Values.secret.existingSecret }}
-    # Group-readable for the fsGroup.
+    # The files are group-readable, because the node reads them as a member of the pod's fsGroup.
     defaultMode: 0440
     items: {{- toYaml .items | nindent 4 }}
 {{- end }}

@@ -33,7 +33,7 @@ and `claim` for a volume at /backups.
 {{- end -}}
 {{- $files := dict "root" $root "config" $task.readsConfig "items" $items "files" (and $task.callsNodes $values.files | default list) -}}
 metadata:
-  # Not those of the nodes, so that no caller is sent here.
+  # These labels differ from those of the nodes, so that the Services send no requests to this pod.
   labels: {{- include "holdfast.members.selector" $root | nindent 4 }}
 spec:
   restartPolicy: Never
@@ -68,7 +68,7 @@ spec:
 {{ merge (deepCopy (.Values.backup | default dict)) (dict "schedule" "17 */6 * * *" "keep" 8) | toYaml }}
 {{- end -}}
 
-{{/* Why the release makes no backups, or nothing if it does. */}}
+{{/* The reason why this release makes no backups, or an empty string if it makes them. */}}
 {{- define "holdfast.whyNoBackups" -}}
 {{- $hasRights := false -}}
 {{- range (.Values.settings.access).identities -}}

@@ -9,7 +9,7 @@ kind: PersistentVolumeClaim
 metadata:
   name: {{ $claim }}
   labels: {{- include "holdfast.labels" . | nindent 4 }}
-  # The backups outlive the release, and a new release of the same name adopts them.
+  # The backup volume is kept when the release is uninstalled, and a new release of the same name adopts it.
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -43,14 +43,14 @@ spec:
       template: {{- include "holdfast.taskPod" (list . $task) | nindent 8 }}
 ---
 {{- if eq $mode "restore" }}
-# The operator copies a backup from this pod.
+# This pod mounts the backup volume, so that the operator can copy a backup from it.
 apiVersion: v1
 kind: Pod
 {{- $pod := include "holdfast.taskPod" (list . (dict "name" "backups" "claim" $claim "command" (list "sh" "-c" "trap 'exit 0' TERM; sleep infinity & wait"))) | fromYaml }}
 {{- $_ := set $pod.metadata "name" $claim }}
 {{ toYaml $pod }}
 {{- else }}
-# Most storage classes bind a claim only for a pod. Without this one, `helm upgrade --wait` would wait for the first backup.
+# Most storage classes bind a claim only when a pod uses it. Without this Job, `helm upgrade --wait` would wait for the first backup.
 {{- $pod := include "holdfast.taskPod" (list . (dict "name" "volume" "claim" $claim "command" (list "test" "-w" "/backups"))) }}
 apiVersion: batch/v1
 kind: Job

@@ -1,6 +1,6 @@
 {{- /*
-The log of the cluster says which nodes belong to it. This Job adds those of cluster.yml that do not, one after the other, while the others
-serve. It removes none: that comes before their pods go.
+The Raft log, not cluster.yml, defines the members of the cluster. This Job adds each node of cluster.yml that is not yet a member, one at a
+time, while the cluster serves. It never removes a member: the operator does that before scaling down.
 */}}
 {{- if and (eq (include "holdfast.mode" .) "serve") (or (.Values.members).tokenKey .Values.settings.insecure) }}
 {{- $pod := include "holdfast.taskPod" (list . (dict "name" "members" "args" (list "members" "apply") "callsNodes" true "readsConfig" true)) }}

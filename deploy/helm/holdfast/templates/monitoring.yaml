@@ -21,10 +21,10 @@ spec:
       {{- end }}
       relabelings:
         {{- if and (eq (include "holdfast.scheme" .) "https") (not (.Values.monitoring.tlsConfig).serverName) }}
-        # A node's certificate names its host, not the address of its pod.
+        # Scrape each node by its host name, because its certificate does not contain the pod's IP address.
         - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: __address__, replacement: "${1}.{{ include "holdfast.domain" . }}:7601"}
         {{- end }}
-        # The alerts know the nodes as job "holdfast", and a cluster by its label.
+        # The alert rules select the nodes by the job "holdfast", and group them by the label `cluster`.
         - {targetLabel: job, replacement: holdfast}
         - {targetLabel: cluster, replacement: {{ .Values.clusterName | default .Release.Name | quote }}}
         - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}

@@ -1,4 +1,4 @@
-# One node at a time, also of five: whoever drains machines cannot know which node is down already for another reason.
+# Allow the eviction of only one node at a time, even in a cluster of five, so that a further node may fail during a drain.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

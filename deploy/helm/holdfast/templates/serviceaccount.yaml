@@ -3,5 +3,5 @@ kind: ServiceAccount
 metadata:
   name: {{ include "holdfast.fullname" . }}
   labels: {{- include "holdfast.labels" . | nindent 4 }}
-# A node asks nothing of Kubernetes.
+# A node never calls the Kubernetes API, so it needs no service account token.
 automountServiceAccountToken: false

@@ -1,4 +1,4 @@
-# The nodes by name, for each other and for clients that list them all. Also those that are not ready: they must meet to become so.
+# A headless Service that gives each node a DNS name. It includes unready nodes, which must reach each other to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -15,7 +15,7 @@ spec:
     - {name: redis, port: 7801, targetPort: redis}
     {{- end }}
 ---
-# One address for callers that want one: any ready node.
+# A Service with a single address, which sends each connection to any ready node.
 apiVersion: v1
 kind: Service
 metadata:

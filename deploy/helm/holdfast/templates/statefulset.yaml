@@ -11,7 +11,7 @@ metadata:
 spec:
   replicas: {{ ternary 0 .Values.replicas (eq $mode "stopped") }}
   serviceName: {{ include "holdfast.fullname" . }}-nodes
-  # All at once: a founder waits for all others, and after a power cut the first node is ready only when it has a majority.
+  # Start all pods at once. A node is ready only with a majority, so an ordered start would wait for the first pod forever.
   podManagementPolicy: Parallel
   # Without the explicit partition, Kubernetes may recreate a deleted pod from the previous template, which undoes a repair.
   updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
@@ -20,7 +20,7 @@ spec:
     matchLabels: {{- include "holdfast.selector" . | nindent 6 }}
   template:
     metadata:
-      # Not the chart's version: a new chart alone restarts no node.
+      # These labels omit the chart's version, so that upgrading only the chart does not restart the nodes.
       labels: {{- include "holdfast.selector" . | nindent 8 }}
       annotations:
         checksum/config: {{ include "holdfast.config" . | sha256sum }}
@@ -47,7 +47,7 @@ spec:
           whenUnsatisfiable: {{ .Values.spread.whenUnsatisfiable }}
           labelSelector:
             matchLabels: {{- include "holdfast.selector" . | nindent 14 }}
-      # A leader hands over within a second; requests in progress get another one.
+      # On shutdown, a leader hands over within a second, and requests in progress get one more second to finish.
       terminationGracePeriodSeconds: 30
       securityContext: {{- include "holdfast.user" . | nindent 8 }}
       containers:
@@ -73,7 +73,7 @@ spec:
             - {name: redis, containerPort: 7801}
             {{- end }}
           {{- if ne $mode "restore" }}
-          # The journal is read before the node answers.
+          # A node replays its journal before it answers probes, which can take minutes.
           startupProbe:
             {{- include "holdfast.probe" (dict "root" . "path" "/healthz") | nindent 12 }}
             periodSeconds: 5
@@ -96,7 +96,7 @@ spec:
             - {name: data, mountPath: /var/lib/holdfast}
             {{- include "holdfast.mounts" $files | nindent 12 }}
       volumes: {{- include "holdfast.volumes" $files | nindent 8 }}
-  # A volume outlives its node: what a node has promised is on it.
+  # Keep a node's volume after its pod is deleted, because the volume holds the votes and writes that the node has acknowledged.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   volumeClaimTemplates:
     - metadata:

@@ -1,4 +1,4 @@
-{{- /* The guards of an upgrade. The template refuses what it can see while rendering, and the hooks ask the nodes. */}}
+{{- /* Safety checks of an upgrade. The template rejects unsafe values while rendering, and the hooks check the running nodes. */}}
 {{- $name := include "holdfast.fullname" . }}
 {{- $mode := include "holdfast.mode" . }}
 {{- $replicas := int .Values.replicas }}
