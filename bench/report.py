@@ -232,9 +232,10 @@ RENDERERS: Final[dict[str, Callable[[Part], str]]] = {
 
 
 def list_caveats(results: dict[str, Part]) -> Iterator[str]:
-    """Yield a sentence for each part whose accuracy is limited."""
+    """Yield sentences that name the parts whose accuracy is limited."""
     if quick := [f"`{name}`" for name, part in results.items() if part.get("quick")]:
         yield f"Only a quick, approximate run measured {', '.join(quick)}."
+    disturbed = {}
     for name, part in results.items():
         rows = [each for row in part.get("comparisons", {}).values() for each in row.values()]
         if (cores := max((each["stolen_cores"] for each in rows), default=0)) > STOLEN_CORES_MAX:
@@ -242,26 +243,29 @@ def list_caveats(results: dict[str, Part]) -> Iterator[str]:
         cores = max((each["other_cores"] for each in rows), default=0)
         # In `datacenter`, the delaying relays and strace count as other programs.
         if cores > DISTURBED_CORES and name != "datacenter":
-            yield f"Other programs used up to {cores:.2f} cores during `{name}`."
+            disturbed[f"`{name}`"] = cores
         for why in part.get("missing", {}).values():
             yield f"`{name}` ran without {why}."
+    if disturbed:
+        yield f"Other programs used up to {max(disturbed.values()):.2f} cores during {', '.join(disturbed)}."
 
 
 def render_machine(results: dict[str, Part]) -> str:
-    """Describe the machine, versions and commit of the first part, and name the parts of other runs."""
+    """Describe the machine and versions of the first part, and name the parts of other days."""
     first = next(iter(results.values()))
     facts = first["machine"]
     versions = ", ".join(f"{name} {version}" for name, version in first["versions"].items())
-    other_runs: dict[str, list[str]] = {}
+    other_days: dict[str, list[str]] = {}
     for name, part in results.items():
-        if (commit := part["machine"]["commit"]) != facts["commit"]:
-            other_runs.setdefault(f"{part['at'][:10]} at commit `{commit}`", []).append(f"`{name}`")
+        if (day := part["at"][:10]) != first["at"][:10]:
+            other_days.setdefault(day, []).append(f"`{name}`")
     sentences = [
-        f"Measured on {first['at'][:10]} at commit `{facts['commit']}`: {facts['cores']} cores of {facts['cpu']}, "
+        f"Measured on {first['at'][:10]}: {facts['cores']} cores of {facts['cpu']}, "
         f"{facts['memory_gib']:.0f} GiB, Linux {facts['kernel']}, {facts['file_system']}. An `fdatasync` of 4 KiB took "
         f"{facts['fdatasync_us']:.0f} µs, and a loopback round trip {facts['round_trip_us']:.0f} µs. "
         f"Python {facts['python']} ({facts['python_build']}), {versions}.",
-        *(f"A run on {run} measured {', '.join(names)}." for run, names in other_runs.items()),
+        *(f"A run on {day} measured {', '.join(names)}." for day, names in other_days.items()),
+        "`bench/results/published.json` has the raw results and the measured commit.",
         *list_caveats(results),
     ]
     return wrap(" ".join(sentences))

@@ -63,12 +63,12 @@ def test_the_readme_shows_the_rows_in_which_holdfast_is_slower(report: Any) -> N
     assert "| lock cycles a second, 1 process | 900 | 200 | 1,000 |" in text
 
 
-def test_publishing_datacenter_alone_leads_the_readme_and_names_the_commit_of_the_other_parts(
+def test_publishing_datacenter_alone_leads_the_readme_and_names_the_day_of_the_other_parts(
     report: Any,
 ) -> None:
     earlier = json.loads(report.PUBLISHED.read_text())
     machine = earlier["shapes"]["machine"]
-    facts = {"at": "2030-01-02", "machine": machine | {"commit": "new"}}
+    facts = {"at": "2030-01-02", "machine": machine}
     report.publish(earlier | {"datacenter": datacenter(report) | facts})
     readme = report.README.read_text().partition(report.BEGIN.format("figures"))[2]
     rows = [line for line in readme.splitlines() if line.startswith("|")][2:]
@@ -78,8 +78,8 @@ def test_publishing_datacenter_alone_leads_the_readme_and_names_the_commit_of_th
     assert rows[1] == "| lock cycles a second, 32 processes, in a data centre | 120 | 100 | 300 |"
     page = " ".join(report.PAGE.read_text().split())
     assert "| acquire, p50, at 400 a second | 8.0 ms (p99 24.0) |" in page
-    assert "Measured on 2030-01-02 at commit `new`" in page
-    assert f"at commit `{machine['commit']}` measured `shapes`" in page
+    assert "Measured on 2030-01-02:" in page
+    assert "measured `shapes`" in page
 
 
 def test_datacenter_targets_bound_latencies_from_above_and_rates_from_below(report: Any) -> None:
@@ -168,7 +168,7 @@ def test_rerunning_some_benchmarks_updates_only_the_results_of_those_that_succee
     assert {name for name in after if after[name] != before[name]} == {"once"}
     page = " ".join(report.PAGE.read_text().split())
     assert "| 32 processes, 5 records on disk | 0.78 (0.78 to 0.78) |" in page
-    assert "at commit `new`" in page
+    assert after["once"]["machine"]["commit"] == "new"
 
 
 def test_measured_latency_includes_time_spent_queued_behind_a_stalled_request(
