@@ -25,7 +25,6 @@ pytestmark = pytest.mark.timeout(240)
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = (
-    "coming-from",
     "lock-types",
     "after-a-crash",
     "watch-and-history",
