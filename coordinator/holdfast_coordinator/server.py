@@ -13,6 +13,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from typing import cast
 
 import structlog
 
@@ -27,10 +28,10 @@ from holdfast_coordinator.node import compaction
 from holdfast_coordinator.node.diagnostics.loss_log import LossLog
 from holdfast_coordinator.node.diagnostics.readiness import ReadinessLog, format_status_line
 from holdfast_coordinator.node.diagnostics.vitals import HealthCollector
-from holdfast_coordinator.node.founding import FoundableNode, Founder
+from holdfast_coordinator.node.founding import Founder
 from holdfast_coordinator.node.initial_limits import InitialLimitsHost
 from holdfast_coordinator.node.limits_keeper import LimitsKeeper, find_outdated_limits
-from holdfast_coordinator.node.node import Node, explain_unsupported_entry
+from holdfast_coordinator.node.node import Node, NodeHooks, explain_unsupported_entry
 from holdfast_coordinator.offline.bootstrap_check import explain_ignored_bootstrap
 from holdfast_coordinator.process import descriptors, logs
 from holdfast_coordinator.process.addresses import AddressBook
@@ -114,10 +115,16 @@ async def _serve(
     metrics = Metrics()
     metrics.quota_labels = config.quota_labels
     addresses = AddressBook(config, name)
-    node, engine = build_node(config, name, addresses, bootstrap=bootstrap)
+    signs = HealthCollector(config, name, stalls=lambda: engine.stats.stalls)
+    listeners: list[ConnectionListener | None] = []
+    hooks = NodeHooks(
+        on_apply_time=metrics.observe_apply,
+        on_damage=lambda: _disconnect_clients_soon(listeners),
+        read_vitals=signs.collect,
+    )
+    node, engine = build_node(config, name, addresses, hooks, bootstrap=bootstrap)
     reloader = ConfigReloader(config, environ, addresses, node.reload_addresses)
     reloader.find_outdated_limits = lambda new: find_outdated_limits(new, node.machine)
-    node.apply_observer = metrics.observe_apply
     limits = descriptors.cap_connection_limits(
         config.http_limits,
         descriptors.raise_open_file_limit(),
@@ -133,8 +140,6 @@ async def _serve(
             None if tls is None else ReloadingServerTlsContext(tls.files_for_node(name), name)
         )
         await node.start()
-        signs = HealthCollector(config, name, stalls=lambda: engine.stats.stalls)
-        node.vitals = signs.collect
         engine.stats.fsync_observer = signs.wrap_sync_observer(metrics.observe_fsync)
         engine.stats.snapshots.observer = metrics.observe_snapshot
         http = await start_http(
@@ -149,7 +154,7 @@ async def _serve(
             console=config.console,
             history=config.history,
             reloader=reloader.reload,
-            founder=Founder(node, config),
+            founder=Founder(node, engine, config),
         )
         reloader.result_observer = lambda why_not: setattr(signs, "reload_error", why_not)
         reloader.listeners += [
@@ -171,7 +176,7 @@ async def _serve(
     manager.notify_ready(
         lambda: is_node_making_progress(node, engine), lambda: format_status_line(node)
     )
-    listeners = [http.listener] if redis is None else [http.listener, redis.listener]
+    listeners += [http.listener] if redis is None else [http.listener, redis.listener]
     if environ.get("HOLDFAST_LISTEN_ON_LOOPBACK") == "1":
         for listener in filter(None, listeners):
             try:
@@ -182,7 +187,6 @@ async def _serve(
     watchdog.start()
     readiness = ReadinessLog(node)
     readiness.start()
-    node.damage_observer = lambda: _disconnect_clients_soon(listeners)
     await node.table_for_diagnostics()
     keeper = LimitsKeeper(node, reloader.config)
     reloader.listeners.append(keeper.set_config)
@@ -196,7 +200,7 @@ async def _serve(
     manager.notify_stopping()
     if not engine.failed.done():
         # This node keeps serving clients as a follower until its listeners close.
-        handed_over = await engine.hand_over_leadership(LEADERSHIP_TRANSFER_SECONDS)
+        handed_over = await engine.admin.hand_over_leadership(LEADERSHIP_TRANSFER_SECONDS)
         log.info("stopping", node=name, reason=stop.result(), leads_no_more=handed_over)
     reason = engine.failed.exception() if engine.failed.done() else None
     if reason is not None:
@@ -272,8 +276,8 @@ def is_node_making_progress(node: Node, engine: Engine) -> bool:
 
 
 def build_node(
-    config: ClusterConfig, name: str, addresses: AddressBook, *, bootstrap: bool = False
-) -> tuple[FoundableNode, Engine]:
+    config: ClusterConfig, name: str, addresses: AddressBook, hooks: NodeHooks, *, bootstrap: bool
+) -> tuple[Node, Engine]:
     """Create a node and its Raft engine from the configuration, without starting them."""
     secret, secondary_secret = _reveal_secrets(config)
     highest = config.format_level_max
@@ -309,7 +313,7 @@ def build_node(
         why_not_readable=lambda payload: explain_unsupported_entry(payload, levels),
     )
 
-    node = FoundableNode(
+    node = Node(
         name,
         lambda host: Engine(engine_config, host),
         clock_ns=boot_time_ns,
@@ -322,9 +326,10 @@ def build_node(
         session_ref_key=_derive_session_ref_key(config),
         addresses=addresses,
         levels=levels,
+        hooks=hooks,
+        is_foundable=True,
     )
-    node.initial_limits_observer = node.engine.on_peer_limits
-    return node, node.engine
+    return node, cast("Engine", node.engine)
 
 
 def _apply_secrets(config: ClusterConfig, node: Node, engine: Engine) -> None:

@@ -8,7 +8,7 @@ from holdfast.protocol.cluster.node_report import CertificateReport, Heartbeat, 
 from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.http.server.metrics import Metrics
 from holdfast_coordinator.node.diagnostics.report import ProcessHealth
-from holdfast_coordinator.node.node import Node
+from holdfast_coordinator.node.node import Node, NodeHooks
 from holdfast_coordinator.raft.ports import StorageStatus
 from holdfast_jepsen.doubles.scripted_engine import ScriptedEngine, ScriptedLog
 
@@ -32,6 +32,8 @@ class _Log(ScriptedLog):
 def metrics_of_a_node() -> Metrics:
     """Return metrics in which everything was counted once, since a labelled metric has no sample before that."""
     log = _Log()
+    certificate = CertificateReport("raft_tls.ca", "ca.pem", 1_800_000_000_000)
+    vitals = ProcessHealth(certificates=(certificate,), disk_free_bytes=1, disk_used_bytes=1)
     node = Node(
         "n1",
         lambda node: log.attach_host("n1", node),
@@ -40,10 +42,7 @@ def metrics_of_a_node() -> Metrics:
         cluster="test",
         members={"n1": ("", "")},
         session_ref_key=b"test",
-    )
-    certificate = CertificateReport("raft_tls.ca", "ca.pem", 1_800_000_000_000)
-    node.vitals = lambda: ProcessHealth(
-        certificates=(certificate,), disk_free_bytes=1, disk_used_bytes=1
+        hooks=NodeHooks(read_vitals=lambda: vitals),
     )
     metrics = Metrics()
     metrics.register_node(node)

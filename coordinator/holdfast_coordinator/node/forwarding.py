@@ -183,7 +183,7 @@ class OperationForwarder:
             raise UnreadableMessage(
                 f"the operations forwarded by {peer} cannot be decoded"
             ) from error
-        self.reset_batcher_if_new_leader(self._engine.term)
+        self.reset_batcher_if_new_leader(self._engine.status.term)
         self._batcher.enqueue(
             peer, boot, first_sequence, [replace_undecodable_operation(each) for each in operations]
         )

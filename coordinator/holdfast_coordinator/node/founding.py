@@ -22,14 +22,12 @@ from holdfast import wire
 from holdfast.protocol.cluster.administration import FoundingStatus
 from holdfast.table.formats.codec import encode_operation, pack_entry_of_encoded_operations
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
-from holdfast.table.operations import Operation, SetVerification
-from holdfast.table.outcomes import Refused
-from holdfast_coordinator.node.node import Node
+from holdfast.table.operations import SetVerification
 from holdfast_coordinator.raft.errors import AdminRefused
-from holdfast_coordinator.raft.membership.peers import NEW_DIRECTORY, explain_refusal
 
 if TYPE_CHECKING:
     from holdfast_coordinator.config import ClusterConfig
+    from holdfast_coordinator.node.types import NodePort
     from holdfast_coordinator.raft.engine import Engine
 
 log = structlog.get_logger("holdfast.node")
@@ -46,35 +44,18 @@ FIRST_OPERATION: Final = SetVerification(
 )
 
 
-class FoundableNode(Node):
-    """A node that can start with no cluster. It then refuses requests until it joins one, for example through `holdfast found`."""
-
-    engine: Engine
-    _founding_term = 0
-
-    def next_entry_payload(self, term: int) -> bytes | None:
-        """Return the leader's next log entry. A new cluster's first entry declares that earlier records may have been lost."""
-        if term != self._founding_term:
-            self._founding_term = term
-            if (
-                self.engine.registry.is_founded_by_command
-                and self._table.level < DOUBT_DETAILS_LEVEL
-            ):
-                operations = [(*FOUNDING_ORIGIN, encode_operation(FIRST_OPERATION))]
-                return pack_entry_of_encoded_operations(DOUBT_DETAILS_LEVEL, term, 0, operations, 0)
-        return super().next_entry_payload(term)
-
-    def _admit_or_refuse(self, operation: Operation, tenant: str) -> Refused | None:
-        if self.leader is None and self.engine.registry.is_without_cluster:
-            return Refused("no_leader", explain_refusal(self.name, NEW_DIRECTORY))
-        return super()._admit_or_refuse(operation, tenant)
+def encode_founding_entry(term: int) -> bytes:
+    """Return a new cluster's first log entry, which declares that earlier records may have been lost."""
+    operations = [(*FOUNDING_ORIGIN, encode_operation(FIRST_OPERATION))]
+    return pack_entry_of_encoded_operations(DOUBT_DETAILS_LEVEL, term, 0, operations, 0)
 
 
 @dataclass(frozen=True, slots=True)
 class Founder:
     """The server side of `holdfast found`, the command that bootstraps a new cluster from empty nodes."""
 
-    node: FoundableNode
+    node: NodePort
+    engine: Engine
     config: ClusterConfig
 
     def read_status(self) -> FoundingStatus:
@@ -83,7 +64,7 @@ class Founder:
         return FoundingStatus(
             status.cluster,
             status.node,
-            self.node.engine.registry.directory,
+            self.engine.registry.directory,
             {each.name: each.http for each in status.nodes},
             self.node.is_ready,
             self._find_obstacle(),
@@ -91,19 +72,19 @@ class Founder:
 
     def begin(self) -> None:
         """Start bootstrapping a new cluster; a second call does nothing. Raise `AdminRefused` if this node may not bootstrap."""
-        if self.node.engine.registry.is_founded_by_command:
+        if self.engine.registry.is_founded_by_command:
             return
         if (obstacle := self._find_obstacle()) is not None:
             raise AdminRefused("conflict", obstacle)
-        self.node.engine.begin_founding()
-        log.info("founding", node=self.node.name, reason="an operator ran holdfast found")
+        self.engine.admin.begin_founding(self.engine.registry)
+        log.info("founding", node=self.engine.node, reason="an operator ran holdfast found")
 
     def _find_obstacle(self) -> str | None:
-        name, config, engine = self.node.name, self.config, self.node.engine
+        name, config, engine = self.engine.node, self.config, self.engine
         registry = engine.registry
-        if registry.is_founded_by_command and engine.term == 0:
+        if registry.is_founded_by_command and engine.status.term == 0:
             return None  # an interrupted founding
-        if registry.founding and engine.term == 0:
+        if registry.founding and engine.status.term == 0:
             return f"{name} was restored or started with --bootstrap, and waits for the other nodes to do the same"
         if registry.is_self_admitted:
             return f"{name} already belongs to a cluster; see `holdfast doctor`"

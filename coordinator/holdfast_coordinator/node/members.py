@@ -62,7 +62,7 @@ class MembershipView:
 
     def refresh(self, engine: EnginePort) -> None:
         """Update the member list from the Raft engine; cheap if nothing has changed."""
-        members = engine.members
+        members = engine.status.members
         if members is self._seen or not members:
             return
         self._seen = members
@@ -92,13 +92,14 @@ class MembershipView:
     def member_statuses(self, engine: EnginePort, leader: str | None) -> Iterator[NodeStatus]:
         """Yield each member's addresses, role and replication progress."""
         self.refresh(engine)
+        status = engine.status
         for name, http, raft, votes in self._nodes:
             state: NodeState = "unreachable"
             if name == leader:
                 state = "leader"
             elif name == self._name or name in engine.connected_peers:
                 state = "follower" if leader is not None else "unknown"
-            match_index = engine.last_index if name == self._name else engine.match_index.get(name)
+            match_index = status.last_index if name == self._name else status.match_index.get(name)
             yield NodeStatus(name, http, raft, state, match_index, votes)
 
     def peer_reports(self, connected: Collection[str]) -> Iterator[PeerReport]:

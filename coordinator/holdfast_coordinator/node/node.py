@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
+from dataclasses import dataclass
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, cast
@@ -25,6 +26,7 @@ from holdfast._version import __version__
 from holdfast.table.containers.steps import Steps
 from holdfast.table.formats.codec import EMPTY_ENTRY, decode_entry, peek_format_level
 from holdfast.table.formats.levels import (
+    DOUBT_DETAILS_LEVEL,
     MEMBERSHIP_CHANGES_LEVEL,
     SUPPORTED_LEVELS,
     UNSTORED_COMMITS_LEVEL,
@@ -42,6 +44,7 @@ from holdfast_coordinator.node.batcher import TICK_INTERVAL_MS, LogEntryBatcher,
 from holdfast_coordinator.node.diagnostics.lag import LAG_MS_MAX, ReplicationLag
 from holdfast_coordinator.node.diagnostics.report import NodeReport, ProcessHealth
 from holdfast_coordinator.node.forwarding import OperationForwarder, UnreadableMessage
+from holdfast_coordinator.node.founding import encode_founding_entry
 from holdfast_coordinator.node.leader_loss import LeaderLoss
 from holdfast_coordinator.node.members import MembershipView
 from holdfast_coordinator.node.node_store import CHANGES_BEFORE_SNAPSHOT, NodeStore
@@ -70,12 +73,8 @@ from holdfast_coordinator.node.types import (
 )
 from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
-from holdfast_coordinator.raft.ports import (
-    UNFINISHED,
-    EnginePort,
-    PartlyAppliedMarker,
-    SnapshotPayloadReader,
-)
+from holdfast_coordinator.raft.membership.peers import NEW_DIRECTORY, explain_refusal
+from holdfast_coordinator.raft.ports import UNFINISHED, AdminPort, EnginePort, PartlyAppliedMarker
 from holdfast_coordinator.raft.snapshot.attachments import is_expendable
 from holdfast_coordinator.record_store.database import StoreDamaged
 
@@ -92,6 +91,19 @@ TIMER_SLACK_SECONDS: Final = 0.002
 
 RESPONSES_BEFORE_YIELD: Final = 128
 """The number of an entry's outcomes delivered without yielding; more than a typical entry has."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeHooks:
+    """The callbacks from a node to the process around it."""
+
+    on_apply_time: Callable[[float], None] | None = None
+    """Receives the seconds taken to apply each entry."""
+    on_outcomes: Callable[[list[tuple[Origin, Outcome]]], None] | None = None
+    """Receives all outcomes of each entry, including those without a waiting caller."""
+    on_damage: Callable[[], None] | None = None
+    """Runs when the record store is found damaged, once the waiting callers have been answered."""
+    read_vitals: Callable[[], ProcessHealth] = ProcessHealth
 
 
 class Node:
@@ -111,6 +123,8 @@ class Node:
         addresses: The source of changed addresses for `reload`.
         levels: The log format levels that this node supports.
         steps_per_turn: The number of apply steps per event loop iteration.
+        hooks: The callbacks to the process around this node.
+        is_foundable: Whether the node refuses requests until it has a cluster, and takes part in `holdfast found` (`founding`).
     """
 
     # These are read after every entry; `attrgetter` avoids a Python call.
@@ -126,6 +140,8 @@ class Node:
     )
     is_damaged: bool = cast("Any", property(attrgetter("_table.is_suspended")))
 
+    admin: AdminPort = cast("Any", property(attrgetter("engine.admin")))
+
     def __init__(
         self,
         name: str,
@@ -140,6 +156,8 @@ class Node:
         addresses: MemberAddressSource | None = None,
         levels: FormatLevelRange = SUPPORTED_LEVELS,
         steps_per_turn: int = STEPS_PER_TURN,
+        hooks: NodeHooks | None = None,
+        is_foundable: bool = False,
     ) -> None:
         self.name = name
         self._table = LockTableReplica(
@@ -162,16 +180,9 @@ class Node:
         self.rejected_messages = 0
         self._leader_changes = 0
         self._apply_callbacks: dict[object, Callable[[], None]] = {}
-        self.apply_observer: Callable[[float], None] | None = None
-        """A callback that receives the time in seconds taken to apply each entry."""
-        self.outcomes_observer: Callable[[list[tuple[Origin, Outcome]]], None] | None = None
-        """A callback that receives all outcomes of each entry, including those without a waiting caller."""
-        self.vitals: Callable[[], ProcessHealth] = ProcessHealth
-        """A callback that supplies process health data for `report`."""
-        self.initial_limits_observer: Callable[[str, bytes | None], None] | None = None
-        """A callback that receives a peer's name and the initial limits in its version report."""
-        self.damage_observer: Callable[[], None] | None = None
-        """A callback that runs when the record store is found damaged, once the waiting callers have been answered."""
+        self.hooks = hooks or NodeHooks()
+        self._is_foundable = is_foundable
+        self._founding_term = 0
         self._store = NodeStore(lambda error: self.engine.report_damage(str(error)))
         self.engine = engine = engine_factory(self)
         self._batcher = LogEntryBatcher(
@@ -303,26 +314,15 @@ class Node:
         """Whether the lock table may be read now, because no entry is partly applied."""
         return self._table.is_table_readable
 
-    async def step_down(self) -> str:
-        """Transfer leadership and return the new leader's name, or raise `AdminRefused`.
-
-        Requests are delayed during the transfer.
-        """
-        return await self.engine.step_down()
-
-    async def replace_node(self, name: str) -> None:
-        """Allow member `name` to rejoin with a new data directory, or raise `AdminRefused`."""
-        await self.engine.replace_node(name)
-
     async def add_member(self, name: str, raft: tuple[str, int], http: str) -> None:
         """Add a node as a learner that votes once it has caught up, or raise `AdminRefused`."""
         self._require_membership_change_support()
-        await self.engine.add_member(Member(name, raft, http))
+        await self.admin.add_member(Member(name, raft, http))
 
     async def remove_member(self, name: str) -> None:
         """Remove a node from the cluster, or raise `AdminRefused`."""
         self._require_membership_change_support()
-        await self.engine.remove_member(name)
+        await self.admin.remove_member(name)
 
     def _require_membership_change_support(self) -> None:
         if self._table.level < MEMBERSHIP_CHANGES_LEVEL:
@@ -332,13 +332,6 @@ class Node:
     async def reload_addresses(self) -> int:
         """Reload the peers' addresses from the configuration and return its epoch, or raise `AdminRefused`."""
         return self._members.reload_addresses(self.engine)
-
-    async def open_backup(self) -> tuple[bytes, SnapshotPayloadReader]:
-        """Return a snapshot's header and payload reader for a backup, or raise `AdminRefused`.
-
-        Call `barrier` first, so that the backup includes every acknowledged write.
-        """
-        return await self.engine.open_backup()
 
     def session_ref(self, session: str) -> str:
         """Return a keyed hash of a session id that is safe to show and identical on every node."""
@@ -382,18 +375,18 @@ class Node:
 
     def status(self) -> ClusterStatus:
         """Return this node's current view of the cluster."""
-        engine, leader = self.engine, self.leader
+        engine, raft, leader = self.engine, self.engine.status, self.leader
         return ClusterStatus(
             node=self.name,
             leader=leader,
-            term=engine.term,
+            term=raft.term,
             nodes=tuple(self._members.member_statuses(engine, leader)),
-            commit_index=engine.commit_index,
-            applied_index=engine.applied_index,
+            commit_index=raft.commit_index,
+            applied_index=raft.applied_index,
             cluster_time_ms=self._table.cluster_time_ms,
             cluster=self._cluster,
             epoch=self._members.address_epoch,
-            has_changed=engine.members_index > 0 or self._members.address_epoch > 0,
+            has_changed=raft.members_index > 0 or self._members.address_epoch > 0,
             leader_changes=self._leader_changes,
             rejected={**engine.rejection_counts, "application": self.rejected_messages},
             storage=engine.storage_status,
@@ -411,7 +404,7 @@ class Node:
             clock_us=self._clock_ns() // 1_000,
             boot=engine.boot_number,
             peers=tuple(self._members.peer_reports(engine.connected_peers)),
-            vitals=self.vitals(),
+            vitals=self.hooks.read_vitals(),
             timing=engine.timing,
             backlog=engine.backlog,
             throttle=self._throttle.status,
@@ -432,6 +425,11 @@ class Node:
 
     def next_entry_payload(self, term: int) -> bytes | None:
         """Return the next log entry for this leader to append, or None if none is due."""
+        if term != self._founding_term:
+            self._founding_term = term
+            is_founded = self._is_foundable and self.engine.registry.is_founded_by_command
+            if is_founded and self._table.level < DOUBT_DETAILS_LEVEL:
+                return encode_founding_entry(term)
         pending, batcher = self._submissions, self._batcher
         reached, highest = self._table.level, self._levels.supported.highest
         if (  # return early when idle: this runs after every entry and in every engine round
@@ -442,7 +440,7 @@ class Node:
             and self._clock_ns() < batcher.idle_until_ns
         ):
             return None
-        engine = self.engine
+        engine, raft = self.engine, self.engine.status
         self._forwarding.reset_batcher_if_new_leader(term)
         self._forwarding.forward_unsent()
         level = reached
@@ -451,8 +449,8 @@ class Node:
             level = max(reached, self._levels.highest_common_level(engine.connected_peers))
         return batcher.build_next_entry_if_due(
             term,
-            last_index=engine.last_index,
-            commit_index=engine.commit_index,
+            last_index=raft.last_index,
+            commit_index=raft.commit_index,
             has_deadlines=self._table.has_deadlines,
             level=level,
             raises=level > reached,
@@ -467,8 +465,8 @@ class Node:
         except StoreDamaged as damage:
             self.engine.report_damage(str(AttachmentsDamaged.because(damage)))
             return UNFINISHED
-        if self.apply_observer is not None:
-            self.apply_observer(table.last_apply_seconds)
+        if self.hooks.on_apply_time is not None:
+            self.hooks.on_apply_time(table.last_apply_seconds)
         return self._awaiting_peers
 
     def _apply_in_steps(self, index: int, payload: bytes) -> Steps:
@@ -487,8 +485,8 @@ class Node:
             log.info("format_level_raised", format_level=self._table.level, index=index)
         if self.leader == self.name:
             self._batcher.batch_delay.expect_follow_up_requests(outcomes)
-        if self.outcomes_observer is not None:
-            self.outcomes_observer(outcomes)
+        if self.hooks.on_outcomes is not None:
+            self.hooks.on_outcomes(outcomes)
         awaiting_peers = self._awaiting_peers = set()
         name, boot, pending = self.name, 0, self._submissions
         for number, (origin, outcome) in enumerate(outcomes):
@@ -541,8 +539,8 @@ class Node:
         if self.is_damaged:
             self._store.close()
             self._time_out_requests()
-            if self.damage_observer is not None:
-                self.damage_observer()
+            if self.hooks.on_damage is not None:
+                self.hooks.on_damage()
 
     def can_repair_from(self, peer: str) -> bool:
         """Return whether a peer's version supports sending its snapshot to repair a damaged node."""
@@ -645,8 +643,7 @@ class Node:
             raise EngineFailure(f"the log of {peer} {own.explain_unsupported(report.level)}")
         if is_repeated and report.backlog is not None:
             return  # only the backlog is news, and the housekeeping reads it
-        if self.initial_limits_observer is not None:
-            self.initial_limits_observer(peer, report.initial_limits)
+        self.engine.on_peer_limits(peer, report.initial_limits)
         if report.highest < self._table.level:
             log.warning("peer_is_too_old", peer=peer, version=report.version, knows=report.highest)
         if self.engine.is_leader:
@@ -698,6 +695,8 @@ class Node:
 
     def _admit_or_refuse(self, operation: Operation, tenant: str) -> Refused | None:
         """Admit an operation and return None, or return the refusal that keeps it out of the log."""
+        if self.leader is None and self._is_foundable and self.engine.registry.is_without_cluster:
+            return Refused("no_leader", explain_refusal(self.name, NEW_DIRECTORY))
         if not self._members.includes_this_node:
             return removed_node_refusal(self.name)
         if self._table.is_suspended:
@@ -800,7 +799,8 @@ class Node:
         self._orphans.withdraw_unclaimed_waiters(now_ns)
         self._forwarding.resend_if_stalled(now_ns)
         self._store.mark_history_damage()
-        if self._store.needs_entry_for_salvage(engine.applied_index) and not pending.outstanding:
+        needs_entry = self._store.needs_entry_for_salvage(engine.status.applied_index)
+        if needs_entry and not pending.outstanding:
             self._forwarding.submit_internal_operation(Barrier())
         if engine.is_leader:
             self._orphans.withdraw_waiters_of_lost_peers(self._members.names_ever_seen, now_ns)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Literal, Protocol
 from holdfast.table.operations import Acquire
 from holdfast.table.outcomes import Overloaded
 from holdfast_coordinator.raft.errors import AdminRefused
-from holdfast_coordinator.raft.ports import SnapshotPayloadReader, StorageStatus
+from holdfast_coordinator.raft.ports import AdminPort, SnapshotPayloadReader, StorageStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -241,11 +241,9 @@ class NodePort(Protocol):
     async def barrier(self) -> Refused | Unknown | None:
         """Wait until a read of the local lock table is linearizable; return None, or the failure."""
 
-    async def step_down(self) -> str:
-        """Transfer leadership and return the new leader's name, or raise `AdminRefused`."""
-
-    async def replace_node(self, name: str) -> None:
-        """Allow member `name` to rejoin with a new data directory, or raise `AdminRefused`."""
+    @property
+    def admin(self) -> AdminPort:
+        """The operator commands. Change the members through the methods below, which first check the format level."""
 
     async def add_member(self, name: str, raft: tuple[str, int], http: str) -> None:
         """Add a node as a learner that votes once it has caught up, or raise `AdminRefused`."""
@@ -255,9 +253,6 @@ class NodePort(Protocol):
 
     async def reload_addresses(self) -> int:
         """Reload the peers' addresses from the configuration and return its epoch, or raise `AdminRefused`."""
-
-    async def open_backup(self) -> tuple[bytes, SnapshotPayloadReader]:
-        """Return the header and payload reader of a snapshot of all applied entries, or raise `AdminRefused`."""
 
     def on_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Register a callback to run after each applied entry or snapshot, and return an unsubscribe function.

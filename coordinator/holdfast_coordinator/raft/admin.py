@@ -106,7 +106,7 @@ class AdminCommands:
         if is_rolled_back and (name == self._node or self._leader is not None):
             raise AdminRefused("conflict", explain_refusal(name, ROLLED_BACK))
         kernel, leader = self._require_leader(f"replace {name}", f". {LOST_QUORUM_ADVICE}")
-        registry, network = self._resources.book, self._resources.network
+        registry, network = self._resources.registry, self._resources.network
         assert registry is not None  # noqa: S101
         if name == self._node or (network is not None and name in network.connected_peers):
             raise AdminRefused(
@@ -139,6 +139,10 @@ class AdminCommands:
                 f"{name} is not admitted yet: the other nodes must form a quorum; retry shortly",
             )
 
+    async def add_member(self, member: Member) -> None:
+        """Add a member as a learner, which becomes a voter once it has caught up."""
+        await self._change_members(member, adds=True)
+
     async def remove_member(self, name: str) -> None:
         """Remove a member from the cluster, after a leadership transfer if that member is the leader."""
         if self._leader == name:
@@ -150,9 +154,9 @@ class AdminCommands:
 
             # A new leader refuses membership changes until an entry of its own term is committed.
             await self._wait_until(has_new_leader_committed, COMMIT_TIMEOUT_SECONDS)
-        await self.change_members(Member(name), adds=False)
+        await self._change_members(Member(name), adds=False)
 
-    async def change_members(self, member: Member, *, adds: bool) -> None:
+    async def _change_members(self, member: Member, *, adds: bool) -> None:
         """Add or remove a member, and wait until this node has applied the change."""
         kernel, leader = self._require_leader("change the members")
         if kernel.is_leader:
@@ -176,7 +180,7 @@ class AdminCommands:
             )
 
     async def take_snapshot(self) -> snapshots.SnapshotInfo | None:
-        """Take a snapshot now, and return its description, or None if no snapshot was taken."""
+        """Take a snapshot now. Return None if no entry was applied since the last one, if it failed, or if snapshots are off."""
         compactor = self._resources.compactor
         return None if compactor is None else await compactor.take_snapshot_now()
 

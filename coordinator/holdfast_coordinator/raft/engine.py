@@ -18,7 +18,8 @@ import os
 import random
 from collections import Counter
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Final
 
 from holdfast.protocol.cluster.node_report import BacklogStatus, TimingStatus
 from holdfast.runtime.boot_clock import boot_seconds
@@ -31,9 +32,7 @@ from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.ports import StorageStatus
 from holdfast_coordinator.raft.resources import EngineResources
 from holdfast_coordinator.raft.scheduler import RoundScheduler
-from holdfast_coordinator.raft.snapshot.backup_reader import BackupReader
 from holdfast_coordinator.raft.snapshot.scrub import ScrubStats
-from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo
 from holdfast_coordinator.raft.transport.peer_connection import SEND_BUFFER_HIGH_BYTES
 
 if TYPE_CHECKING:
@@ -41,7 +40,7 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.raft.core.messages import Message
     from holdfast_coordinator.raft.membership.peers import PeerRegistry
-    from holdfast_coordinator.raft.ports import Host
+    from holdfast_coordinator.raft.ports import Host, RaftStatus
 
 
 log = logging.getLogger(__name__)
@@ -49,12 +48,22 @@ log = logging.getLogger(__name__)
 boot_clock = boot_seconds
 """The engine's default clock: seconds since boot, including time spent in suspend."""
 
+_NOT_STARTED: Final[RaftStatus] = SimpleNamespace(
+    term=0,
+    last_index=0,
+    commit_index=0,
+    applied_index=0,
+    match_index={},
+    members=(),
+    members_index=0,
+)
+
 
 class Engine:
     """One node's replicated log on real files and sockets.
 
     The engine implements `ports.EnginePort`, belongs to one event loop, and cannot be restarted after `stop`. `clock` returns
-    seconds and must keep running during suspend (D30). Operator commands raise `AdminRefused` if they cannot be completed.
+    seconds and must keep running during suspend (D30).
     """
 
     failed: asyncio.Future[None]
@@ -80,19 +89,19 @@ class Engine:
         rng = rng if rng is not None else random.Random(os.urandom(16))  # noqa: S311  # nosec B311
         self._resources = EngineResources(config, clock, rng, self._fail)
         self._scheduler = RoundScheduler(self._resources, clock, self._fail)
-        self._admin = AdminCommands(self._resources, self._scheduler, self._fail)
+        self.admin = AdminCommands(self._resources, self._scheduler, self._fail)
 
     @property
     def boot_number(self) -> int:
         """A number that increases with every start of this node, or 0 before `start`."""
-        directory, registry = self._resources.directory, self._resources.book
+        directory, registry = self._resources.directory, self._resources.registry
         return 0 if directory is None or registry is None else registry.boot_id(directory.boot)
 
     @property
     def registry(self) -> PeerRegistry:
         """The registry that maps each member to the id of its data directory. It is read-only, and available after `start`."""
-        assert self._resources.book is not None  # noqa: S101 - narrows the type
-        return self._resources.book
+        assert self._resources.registry is not None  # noqa: S101 - narrows the type
+        return self._resources.registry
 
     @property
     def is_leader(self) -> bool:
@@ -107,28 +116,9 @@ class Engine:
         return None if kernel is None else kernel.leader
 
     @property
-    def term(self) -> int:
-        """The current Raft term."""
-        kernel = self._resources.kernel
-        return 0 if kernel is None else kernel.term
-
-    @property
-    def last_index(self) -> int:
-        """The index of the last log entry."""
-        kernel = self._resources.kernel
-        return 0 if kernel is None else kernel.last_index
-
-    @property
-    def commit_index(self) -> int:
-        """The index of the last log entry known to be committed."""
-        kernel = self._resources.kernel
-        return 0 if kernel is None else kernel.commit_index
-
-    @property
-    def applied_index(self) -> int:
-        """The index of the last applied log entry."""
-        kernel = self._resources.kernel
-        return 0 if kernel is None else kernel.applied_index
+    def status(self) -> RaftStatus:
+        """The term, the log indexes and the members; zero or empty before `start`."""
+        return self._resources.kernel or _NOT_STARTED
 
     @property
     def leader_commit_index(self) -> int | None:
@@ -137,28 +127,10 @@ class Engine:
         return None if kernel is None else kernel.leader_commit_index
 
     @property
-    def match_index(self) -> dict[str, int]:
-        """The last log index that each peer has on disk; empty unless this node is the leader."""
-        kernel = self._resources.kernel
-        return {} if kernel is None else kernel.match_index
-
-    @property
     def has_own_term_commit(self) -> bool:
         """Whether this node is the leader and has committed an entry of its own term."""
         kernel = self._scheduler.running_kernel
         return kernel is not None and kernel.has_own_term_commit
-
-    @property
-    def members(self) -> tuple[Member, ...]:
-        """The cluster's members with their addresses; empty before `start`."""
-        kernel = self._resources.kernel
-        return () if kernel is None else kernel.members
-
-    @property
-    def members_index(self) -> int:
-        """The log index of the current membership entry, or 0 for the initial members."""
-        kernel = self._resources.kernel
-        return 0 if kernel is None else kernel.latest_membership.index
 
     @property
     def seconds_since_last_round(self) -> float:
@@ -297,42 +269,6 @@ class Engine:
         """Replace the cluster secrets, and move the peer connections to `secret`."""
         if (network := self._resources.network) is not None:
             network.set_secrets(secret, secondary)
-
-    def begin_founding(self) -> None:
-        """Start bootstrapping a new cluster. This node must not belong to a cluster yet."""
-        self._admin.begin_founding(self.registry)
-
-    async def step_down(self) -> str:
-        """Make the leader transfer its leadership, and return the new leader's name."""
-        return await self._admin.step_down()
-
-    async def hand_over_leadership(self, seconds: float) -> bool:
-        """Transfer leadership within `seconds`, and return whether this node no longer leads."""
-        return await self._admin.hand_over_leadership(seconds)
-
-    async def replace_node(self, name: str) -> None:
-        """Admit the new data directory of node `name` in place of its lost one."""
-        await self._admin.replace_node(name)
-
-    async def add_member(self, member: Member) -> None:
-        """Add a member as a learner, which becomes a voter once it has caught up."""
-        await self._admin.change_members(member, adds=True)
-
-    async def remove_member(self, name: str) -> None:
-        """Remove a member from the cluster, after a leadership transfer if that member is the leader."""
-        await self._admin.remove_member(name)
-
-    async def take_snapshot(self) -> SnapshotInfo | None:
-        """Take a snapshot of all applied entries now, and compact the journal.
-
-        Returns:
-            None if nothing was applied since the last snapshot, the snapshot failed (and was logged), or snapshots are disabled.
-        """
-        return await self._admin.take_snapshot()
-
-    async def open_backup(self) -> tuple[bytes, BackupReader]:
-        """Return the header of an up-to-date snapshot, and a payload reader that the caller must close."""
-        return await self._admin.open_backup()
 
     def report_damage(self, reason: str) -> None:
         """Suspend the state machine until a peer's snapshot has replaced this node's damaged snapshot.

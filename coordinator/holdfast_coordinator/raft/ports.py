@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from holdfast_coordinator.raft.membership.configuration import Member
+    from holdfast_coordinator.raft.membership.peers import PeerRegistry
 
 COPYING: Final = "copying the leader's snapshot"
 """The prefix of `StorageStatus.transfer` during a snapshot transfer. The rest of the text changes only as the transfer advances."""
@@ -186,19 +187,8 @@ class SnapshotPayloadReader(Protocol):
         """Close the snapshot file."""
 
 
-class EnginePort(Protocol):
-    """The Raft engine's interface to the application that uses it.
-
-    All calls run on the event loop thread. Operator commands raise `AdminRefused` if they cannot be completed.
-    """
-
-    @property
-    def boot_number(self) -> int:
-        """A number that increases with every start of this node; set before the first `Host.apply`."""
-
-    @property
-    def is_leader(self) -> bool:
-        """Whether this node believes it is the leader."""
+class RaftStatus(Protocol):
+    """A read-only view of a node's Raft state, which the kernel implements. Do not keep it across the engine's start."""
 
     @property
     def term(self) -> int:
@@ -217,13 +207,6 @@ class EnginePort(Protocol):
         """The index of the last applied log entry."""
 
     @property
-    def leader_commit_index(self) -> int | None:
-        """The commit index reported by the current leader, or None if not yet known.
-
-        Only a report on the current connection counts, and only once the leader knows what its predecessors committed.
-        """
-
-    @property
     def match_index(self) -> Mapping[str, int]:
         """The last log index that each peer has on disk; empty unless this node is the leader."""
 
@@ -237,6 +220,56 @@ class EnginePort(Protocol):
     @property
     def members_index(self) -> int:
         """The log index of the current membership entry, or 0 for the initial members."""
+
+
+class AdminPort(Protocol):
+    """The operator commands, which raise `AdminRefused` if they cannot be completed."""
+
+    async def step_down(self) -> str:
+        """Make the leader transfer its leadership, and return the new leader's name."""
+
+    async def replace_node(self, name: str) -> None:
+        """Admit the new data directory of node `name` in place of its lost one."""
+
+    async def add_member(self, member: Member) -> None:
+        """Add a member as a learner, which becomes a voter once it has caught up."""
+
+    async def remove_member(self, name: str) -> None:
+        """Remove a member from the cluster."""
+
+    async def open_backup(self) -> tuple[bytes, SnapshotPayloadReader]:
+        """Return the header and a payload reader of a snapshot that covers every applied entry."""
+
+
+class EnginePort(Protocol):
+    """The Raft engine's interface to the application that uses it. All calls run on the event loop thread."""
+
+    @property
+    def admin(self) -> AdminPort:
+        """The operator commands."""
+
+    @property
+    def boot_number(self) -> int:
+        """A number that increases with every start of this node; set before the first `Host.apply`."""
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this node believes it is the leader."""
+
+    @property
+    def status(self) -> RaftStatus:
+        """The term, the log indexes and the members."""
+
+    @property
+    def leader_commit_index(self) -> int | None:
+        """The commit index reported by the current leader, or None if not yet known.
+
+        Only a report on the current connection counts, and only once the leader knows what its predecessors committed.
+        """
+
+    @property
+    def registry(self) -> PeerRegistry:
+        """The registry that maps each member to the id of its data directory; available after `start`."""
 
     @property
     def connected_peers(self) -> frozenset[str]:
@@ -264,25 +297,13 @@ class EnginePort(Protocol):
     async def stop(self) -> None:
         """Close the log and all peer connections."""
 
-    async def step_down(self) -> str:
-        """Make the leader transfer its leadership, and return the new leader's name."""
-
-    async def replace_node(self, name: str) -> None:
-        """Admit the new data directory of node `name` in place of its lost one."""
-
-    async def add_member(self, member: Member) -> None:
-        """Add a member as a learner, which becomes a voter once it has caught up."""
-
-    async def remove_member(self, name: str) -> None:
-        """Remove a member from the cluster."""
-
     def update_peer_address(
         self, name: str, address: tuple[str, int], http: str = "", epoch: int = 0
     ) -> None:
         """Update a peer's Raft address and client URL from revision `epoch` of cluster.yml."""
 
-    async def open_backup(self) -> tuple[bytes, SnapshotPayloadReader]:
-        """Return the header and a payload reader of a snapshot that covers every applied entry."""
+    def on_peer_limits(self, peer: str, encoded: bytes | None) -> None:
+        """Handle the initial limits that a peer reports, which a new node adopts."""
 
     def report_damage(self, reason: str) -> None:
         """Suspend the state machine until a peer's snapshot has replaced this node's damaged snapshot."""

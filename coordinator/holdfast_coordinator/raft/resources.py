@@ -55,7 +55,7 @@ class EngineResources:
 
     def __post_init__(self) -> None:
         self.directory: DataDirectory | None = None
-        self.book: peers.PeerRegistry | None = None
+        self.registry: peers.PeerRegistry | None = None
         self._writer: WriterThread | None = None
         self.journal: Journal | None = None
         self.snapshots: SnapshotStore | None = None
@@ -81,7 +81,7 @@ class EngineResources:
     @property
     def refused_directories(self) -> dict[str, str]:
         """The members whose data directory is refused, each with the handshake verdict; this node if it is rolled back."""
-        registry, guard, network = self.book, self.guard, self.network
+        registry, guard, network = self.registry, self.guard, self.network
         if registry is None or guard is None or network is None:
             return {}
         unregistered = {
@@ -112,7 +112,7 @@ class EngineResources:
             config.data_dir, cluster=config.cluster, node=config.node
         )
         try:
-            self.book = self._open_peer_registry(directory)
+            self.registry = self._open_peer_registry(directory)
             self._writer = WriterThread(on_write_ended)
             self.journal = Journal(directory, writer=self._writer, clock=self._clock)
             self._check_entry_formats_supported(self.journal)
@@ -125,28 +125,28 @@ class EngineResources:
                 self.limits = LimitsAgreement(
                     directory.files,
                     config.limits,
-                    self.book,
+                    self.registry,
                     self._disconnect_all,
                     has_log=has_entries or bool(self.snapshots.snapshot_indices()),
                 )
             self.kernel = self.healthy_kernel = self._create_kernel(host)
             self.guard = RollbackGuard(
                 directory,
-                self.book,
+                self.registry,
                 self.journal,
                 self.kernel,
                 run_id=new_nonce(RUN_ID_BYTES),
                 disconnect_all=self._disconnect_all,
                 fail=self._fail,
             )
-            self.network = self._create_network(self.book, receiver, new_nonce)
+            self.network = self._create_network(self.registry, receiver, new_nonce)
             self.stats = stats = EngineStats(self.kernel.stats, self.network.stats, self.journal)
             await self._start_listening(self.network)
         except BaseException:
             await self.close()
             raise
         self.file_watch = DetachedFileWatch(directory, self.journal)
-        owners = (directory, self.journal, self.book, self.guard, self.limits, self.snapshots)
+        owners = (directory, self.journal, self.registry, self.guard, self.limits, self.snapshots)
         self._file_owners = [each for each in owners if each is not None]
         if config.compaction is not None:
             self.compactor = Compactor(
@@ -270,7 +270,7 @@ class EngineResources:
             clock=self._clock,
             rng=self._rng,
             snapshots=self.snapshots,
-            book=self.book,
+            registry=self.registry,
         )
 
     def _create_network(

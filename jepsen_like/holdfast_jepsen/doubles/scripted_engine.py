@@ -28,6 +28,7 @@ class ScriptedEngine:
         self.paused_nodes: frozenset[str] = frozenset()
         self.leader_commit_index: int | None = None
         self.members: tuple[Member, ...] = ()
+        self.status = self.admin = self
 
     @property
     def is_leader(self) -> bool:
@@ -109,6 +110,9 @@ class ScriptedEngine:
     async def replace_node(self, name: str) -> None:
         """Refuse to replace a node, because the fake log has no data directories."""
         raise AdminRefused("conflict", f"cannot replace {name}: a scripted log has no disks")
+
+    def on_peer_limits(self, peer: str, encoded: bytes | None) -> None:
+        """Ignore a peer's initial limits, because all nodes have the same."""
 
     def request_round(self) -> None:
         """Append the leader's pending entries immediately."""

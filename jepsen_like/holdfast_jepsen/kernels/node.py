@@ -324,7 +324,7 @@ class Node:
             clock=lambda: self.now,
             rng=rng,
             snapshots=self.snapshots,
-            book=self.registry,
+            registry=self.registry,
         )
         self.guard = RollbackGuard(
             directory,

@@ -53,6 +53,7 @@ class FakeNode:
         self.leader: str | None = "n1"
         self.members_revision = 0
         self.has_changed = False
+        self.admin = self
         self.admin_refusal: AdminRefused | None = None
         self.changes: list[tuple[object, ...]] = []
         """Of members, as they were asked for."""

@@ -78,7 +78,7 @@ async def test_membership_change_is_passed_to_engine_unchanged() -> None:
         assert node.diagnostic_report().format_level == HIGHEST_LEVEL
         await node.add_member("n3", ("there", 7), "http://there:1")
         await node.remove_member("n2")
-        await node.replace_node("n1")
+        await node.admin.replace_node("n1")
         assert cluster.engines[name].asked == [
             Member("n3", ("there", 7), "http://there:1"),
             "n2",

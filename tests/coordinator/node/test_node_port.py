@@ -21,7 +21,7 @@ from holdfast.table.operations import (
 from holdfast.table.outcomes import Granted, Passed, Refused, Released, Renewed, SessionOpened
 from holdfast_coordinator.node.admission import IN_FLIGHT_INITIAL
 from holdfast_coordinator.node.forwarding import RENEWAL_BATCH_DELAY_MS
-from holdfast_coordinator.node.node import HOUSEKEEPING_LATE_SECONDS_MAX, Node
+from holdfast_coordinator.node.node import HOUSEKEEPING_LATE_SECONDS_MAX, Node, NodeHooks
 from holdfast_coordinator.node.types import Submission, Unknown
 from holdfast_jepsen.doubles.scripted_engine import ScriptedLog
 from kit.scripted_nodes import scripted_node
@@ -183,10 +183,10 @@ async def test_observer_callbacks_receive_the_outcomes_and_apply_time_of_an_entr
     """On each node, whether anybody waits there or not."""
     seen: list[list[str]] = []
     seconds: list[float] = []
-    pair.one.outcomes_observer = lambda found: seen.append(
-        [type(each).__name__ for _, each in found]
+    pair.one.hooks = NodeHooks(
+        on_apply_time=seconds.append,
+        on_outcomes=lambda found: seen.append([type(each).__name__ for _, each in found]),
     )
-    pair.one.apply_observer = seconds.append
     pair.two.submit_all([Call(OpenSession(SESSION, 10_000)), Call(Acquire(("k",), SESSION))])
     await pair.settle()
     assert seen == [["SessionOpened", "Granted"]]

@@ -29,7 +29,7 @@ class Place:
         self.journal = MemoryJournal()
         self.disk = MemoryDisk()
 
-    def open_book(
+    def open_registry(
         self, node: str, *, bootstrap: bool, members: tuple[str, ...] = NAMES
     ) -> PeerRegistry:
         return PeerRegistry.open(
@@ -56,14 +56,14 @@ class Gated(Cluster):
     def _new_kernel(self, name: str) -> Kernel:
         place = self.places[name]
         self.hosts[name] = RecordingHost()
-        self.books[name] = place.open_book(name, bootstrap=self.bootstrap, members=self.members)
+        self.books[name] = place.open_registry(name, bootstrap=self.bootstrap, members=self.members)
         return Kernel(
             KernelConfig(node=name, peers=tuple(n for n in self.members if n != name)),
             place.journal,
             self.hosts[name],
             clock=self.clock,
             rng=random.Random(self.random.random()),  # noqa: S311 - a seeded run
-            book=self.books[name],
+            registry=self.books[name],
         )
 
     def kernel(self, name: str) -> Kernel:

@@ -35,7 +35,7 @@ def kernel(
     journal: MemoryJournal | None = None,
     host: RecordingHost | None = None,
     seed: int = 0,
-    book: PeerRegistry | None = None,
+    registry: PeerRegistry | None = None,
     **config: Any,
 ) -> Kernel:
     """A kernel on a journal in memory; `peers` are connected."""
@@ -45,7 +45,7 @@ def kernel(
         host if host is not None else RecordingHost(),
         clock=clock,
         rng=random.Random(seed),  # noqa: S311 - a seeded run
-        book=book,
+        registry=registry,
     )
     for peer in peers:
         made.on_peer_connected(peer)

@@ -131,8 +131,8 @@ async def test_three_engines_replicate_and_report_consistent_status(three: Nodes
         assert host.payloads == [b"%d" % number for number in range(20)]
     assert engine.is_leader
     assert engine.leader == leader
-    assert engine.applied_index == engine.commit_index == engine.last_index
-    assert max(engine.match_index.values()) == engine.last_index
+    assert engine.status.applied_index == engine.status.commit_index == engine.status.last_index
+    assert max(engine.status.match_index.values()) == engine.status.last_index
     assert engine.connected_peers == frozenset(three.members) - {leader}
     assert engine.stats._journal.sync_count > 0
     assert engine.stats.frames_rejected == {}
@@ -140,11 +140,11 @@ async def test_three_engines_replicate_and_report_consistent_status(three: Nodes
     segments = list((three.path / leader).glob("*.segment"))
     assert storage.journal_segments == len(segments)
     assert storage.journal_bytes == sum(path.stat().st_size for path in segments)
-    assert storage.log_entries == engine.last_index
+    assert storage.log_entries == engine.status.last_index
     assert (storage.snapshot_index, storage.snapshot_bytes) == (0, 0)
     assert storage.snapshots == {"taken": 0, "failed": 0, "superseded": 0}
     follower = next(e for name, e in three.engines.items() if name != leader)
-    assert follower.match_index == {}
+    assert follower.status.match_index == {}
     assert not follower.has_own_term_commit
 
 
@@ -304,7 +304,7 @@ async def test_disk_error_during_add_member_stops_the_engine_and_reports_unknown
     engine = nodes.engines[leader]
     fill_disk(engine)
     with pytest.raises(AdminRefused, match="No space left") as refused:
-        await engine.add_member(Member("n9", ("127.0.0.1", 9)))
+        await engine.admin.add_member(Member("n9", ("127.0.0.1", 9)))
     assert refused.value.code == "unknown"
     assert engine.failed.done()
     assert not engine.is_leader
@@ -466,23 +466,23 @@ async def test_leader_transfers_leadership_before_its_removal(three: Nodes) -> N
     """It would not remove itself. The new leader may ask for a moment before it changes the members."""
     leader = await three.leader()
     with contextlib.suppress(AdminRefused):
-        await three.engines[leader].remove_member(leader)
+        await three.engines[leader].admin.remove_member(leader)
     successor = await three.leader()
     assert successor != leader
     engine = three.engines[successor]
-    assert (engine.members_index > 0) == (len(engine.members) < 3)
+    assert (engine.status.members_index > 0) == (len(engine.status.members) < 3)
 
 
 async def test_engine_refuses_requests_before_start_and_after_stop(three: Nodes) -> None:
     """Neither before its start nor after its end. A new directory founds no cluster unless it is told to."""
     config = three.config("n1")
     idle = Engine(config, NoisyHost(), rng=random.Random(0))  # noqa: S311 - a seeded run
-    assert idle.last_index == idle.members_index == 0
+    assert idle.status.last_index == idle.status.members_index == 0
     assert not EngineConfig("n1", "c", b"secret", config.members, config.data_dir).bootstrap
     ended = three.engines["n1"]
     await three.stop("n1")
     for engine in (idle, ended):
         with pytest.raises(AdminRefused, match="is not running"):
-            await engine.open_backup()
+            await engine.admin.open_backup()
         with pytest.raises(AdminRefused):
-            await engine.add_member(Member("n4"))
+            await engine.admin.add_member(Member("n4"))

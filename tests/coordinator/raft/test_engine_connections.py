@@ -34,8 +34,8 @@ async def test_replication_pauses_on_full_connection_and_resumes(three: Nodes) -
     leader = await three.leader()
     slow, quick = (name for name in three.members if name != leader)
     engine = three.engines[leader]
-    await until(lambda: engine.match_index[slow] >= engine.last_index)
-    before = three.engines[slow].last_index
+    await until(lambda: engine.status.match_index[slow] >= engine.status.last_index)
+    before = three.engines[slow].status.last_index
     assert engine._resources.network is not None
     engine._resources.network.receiver.on_send_buffer_full(slow)
     for number in range(5):
@@ -44,7 +44,7 @@ async def test_replication_pauses_on_full_connection_and_resumes(three: Nodes) -
         await three.hosts[quick].until(
             lambda count=number + 1: len(three.hosts[quick].applied) == count
         )  # type: ignore[misc]
-    assert three.engines[slow].last_index == before
+    assert three.engines[slow].status.last_index == before
     engine._resources.network.receiver.on_send_buffer_drained(slow)
     await three.hosts[slow].until(lambda: len(three.hosts[slow].applied) == 5)
 

@@ -84,7 +84,7 @@ class BackupHandlers:
             if state.cluster_id is None and state.level >= CLUSTER_ID_LEVEL:
                 await self._assign_cluster_id(state.limits.ttl_ms_min)
             with translate_admin_refusal():
-                head, payload = await self._context.node.open_backup()
+                head, payload = await self._context.node.admin.open_backup()
             with contextlib.closing(payload):
                 return await self._send_backup(request, head, payload)
         finally:

@@ -84,7 +84,7 @@ class ClusterHandlers:
             body = await read_body(request, bodies.decode_step_down)
             get_audit_fields(request).update(operations.parse_step_down_request(body))
         with translate_admin_refusal():
-            leader = await self._context.node.step_down()
+            leader = await self._context.node.admin.step_down()
         get_audit_fields(request).update(leader=leader)
         return build_response(request, views.SteppedDown(leader))
 
@@ -98,7 +98,7 @@ class ClusterHandlers:
             )
         get_audit_fields(request).update(node=body.node)
         with translate_admin_refusal():
-            await self._context.node.replace_node(body.node)
+            await self._context.node.admin.replace_node(body.node)
         return build_response(request, views.NodeReplaced(body.node))
 
     async def reload_peer_addresses(self, request: web.Request) -> web.Response:

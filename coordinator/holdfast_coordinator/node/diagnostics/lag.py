@@ -42,11 +42,11 @@ class ReplicationLag:
         elif (
             committed is not None
             and self._previous_sample is not None
-            and engine.applied_index >= self._previous_sample[1]
+            and engine.status.applied_index >= self._previous_sample[1]
         ):
             self._caught_up_ns = self._previous_sample[0]
         self._previous_sample = None if committed is None else (now_ns, committed)
 
     def _is_caught_up(self) -> bool:
         committed = self._engine.leader_commit_index
-        return committed is not None and self._engine.applied_index >= committed
+        return committed is not None and self._engine.status.applied_index >= committed

@@ -81,7 +81,7 @@ class Kernel:
         clock: Callable[[], float],
         rng: random.Random,
         snapshots: SnapshotStore | None = None,
-        book: PeerRegistry | None = None,
+        registry: PeerRegistry | None = None,
     ) -> None:
         self._clock = clock
         self._journal = journal
@@ -91,7 +91,7 @@ class Kernel:
         self._announced_leader: tuple[str | None, int] = (None, -1)
         """The leader name and term last reported to the host."""
         self._replica = replica = Replica(config, journal, host, clock=clock, rng=rng)
-        self._admission = DirectoryAdmission(replica, book)
+        self._admission = DirectoryAdmission(replica, registry)
         self._syncs = sync_history.SyncHistory(clock)
         self._timeouts = AdaptiveTimeouts(replica, self._syncs)
         self._transfer = LeadershipTransfer(replica, self._timeouts)
@@ -101,7 +101,7 @@ class Kernel:
         self._counted_index = 0
         """The journal's durable index in pysyncobj's last tick."""
         self._paused_handover_at = 0.0
-        self._membership = Membership(replica, self._admission, self._transfer, book)
+        self._membership = Membership(replica, self._admission, self._transfer, registry)
         self._election = Election(
             replica, self._admission, self._timeouts, self._notify_host_of_leader_change
         )
@@ -131,7 +131,7 @@ class Kernel:
             )
             self._election.postpone_election()
         self._membership.load_from_log(members, journal[:])
-        for command, index, _ in journal[:] if book is not None else ():
+        for command, index, _ in journal[:] if registry is not None else ():
             if command[:1] == messages.ENTRY_ADMIT:
                 self._admission.on_entry_appended(index, command)
 
@@ -261,6 +261,11 @@ class Kernel:
     def members(self) -> tuple[Member, ...]:
         """The cluster's members with their current addresses."""
         return self._membership.members
+
+    @property
+    def members_index(self) -> int:
+        """The log index of the latest membership entry, or 0 for the initial members."""
+        return self._replica.configuration.index
 
     @property
     def has_own_term_commit(self) -> bool:

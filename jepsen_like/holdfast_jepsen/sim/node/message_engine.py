@@ -73,6 +73,7 @@ class MessageEngine:
 
     def __init__(self, server: Server, host: Host) -> None:
         self.server = server
+        self.status = self
         self._boot_count = 0
         self.kernel: Kernel | None = None
         self.journal: ObservedJournal | None = None
@@ -141,7 +142,7 @@ class MessageEngine:
     @property
     def members_index(self) -> int:
         """Return the log index of the latest membership entry."""
-        return 0 if self.kernel is None else self.kernel.latest_membership.index
+        return 0 if self.kernel is None else self.kernel.members_index
 
     @property
     def connected_peers(self) -> frozenset[str]:
@@ -224,7 +225,7 @@ class MessageEngine:
             clock=server.clock_seconds,
             rng=cast("Any", server.rng),  # the kernel draws `random()` and nothing else
             snapshots=self.store,
-            book=self.peer_registry,
+            registry=self.peer_registry,
         )
         if settings.compact_after:
             self._compactor = InlineCompactor(
@@ -260,6 +261,9 @@ class MessageEngine:
         if peer not in self.epochs:
             return False
         return self._transmit(peer, "application", payload)
+
+    def on_peer_limits(self, peer: str, encoded: bytes | None) -> None:
+        """Ignore a peer's initial limits, because all nodes have the same."""
 
     def report_damage(self, reason: str) -> None:
         """Start the repair of this node's damaged files, or raise `AttachmentsDamaged` if the Raft core is still starting."""

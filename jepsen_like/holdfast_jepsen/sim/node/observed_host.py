@@ -13,6 +13,7 @@ from holdfast.table.event_log import EventRecord, compute_block_hash
 from holdfast.table.formats import record_store
 from holdfast.table.invariants import check_invariants
 from holdfast.table.outcomes import Applied, Granted, Marked
+from holdfast_coordinator.node.node import NodeHooks
 from holdfast_coordinator.raft.ports import UNFINISHED, PartlyAppliedMarker
 
 if TYPE_CHECKING:
@@ -51,7 +52,7 @@ class ObservedHost:
         """Whether the lock table is applying an entry at this moment, as opposed to being read by a checker."""
         self._unfinished_index = 0
         """The index of the entry that the node has partly applied, or 0."""
-        node.outcomes_observer = self._check_outcomes
+        node.hooks = NodeHooks(on_outcomes=self._check_outcomes)
         self.next_entry_payload = node.next_entry_payload
         self.accepts_unstored_commits = node.accepts_unstored_commits
         self.on_message = node.on_message

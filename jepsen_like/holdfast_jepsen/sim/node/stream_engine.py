@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 from unittest import mock
 
@@ -89,6 +90,11 @@ class StreamEngine(Engine):
 
     # The components that the simulator inspects.
 
+    term = property(attrgetter("status.term"))
+    last_index = property(attrgetter("status.last_index"))
+    commit_index = property(attrgetter("status.commit_index"))
+    applied_index = property(attrgetter("status.applied_index"))
+
     @property
     def kernel(self) -> Any:
         """Return the product's Raft state machine (elections and replication), or None before the engine has started."""
@@ -112,7 +118,7 @@ class StreamEngine(Engine):
     @property
     def peer_registry(self) -> Any:
         """Return the node's record of which data directory id each peer has, or None before the engine has started."""
-        return self._resources.book
+        return self._resources.registry
 
     # Startup, failure and instrumentation.
 
@@ -188,7 +194,7 @@ class StreamEngine(Engine):
 
     def begin_snapshot(self) -> None:
         """Start a snapshot of the applied state and compact the log, if compaction is enabled."""
-        self._start_admin_request(self.take_snapshot)
+        self._start_admin_request(self.admin.take_snapshot)
 
     def stream_to(self, peer: str) -> StreamEnd | None:
         """Return this node's end of the stream to a peer, or None if they are not connected."""
@@ -201,7 +207,10 @@ class StreamEngine(Engine):
         for message in messages:
             if type(message) is not Append or not message.entries or not self.is_leader:
                 continue
-            last, known = message.prev_index + len(message.entries), self.match_index.get(peer, 0)
+            last, known = (
+                message.prev_index + len(message.entries),
+                self.status.match_index.get(peer, 0),
+            )
             if last <= known:
                 self.server.invariants.report_violation(
                     f"{self.node} sends entry {last} to {peer}, which has acknowledged {known}"
@@ -211,12 +220,12 @@ class StreamEngine(Engine):
 
     def transfer_leadership(self) -> None:
         """Transfer leadership to another node, if this node is the leader."""
-        self._start_admin_request(self.step_down)
+        self._start_admin_request(self.admin.step_down)
 
     def admit(self, name: str, directory: str) -> None:
         """Admit node `name` with its new data directory, as an operator does after a disk replacement."""
         del directory  # The product's engine learns the directory from the peer.
-        self._start_admin_request(partial(self.replace_node, name))
+        self._start_admin_request(partial(self.admin.replace_node, name))
 
     def change_membership(self, member: Member, *, adds: bool) -> asyncio.Task[None]:
         """Start a task that adds or removes a member, and reports a violation if an acknowledged change is not in effect."""
@@ -228,7 +237,7 @@ class StreamEngine(Engine):
                 await node.add_member(member.name, member.raft, member.http)
             else:
                 await node.remove_member(member.name)
-            if (member.name in [each.name for each in self.members]) != adds:
+            if (member.name in [each.name for each in self.status.members]) != adds:
                 what = "belongs" if adds else "is removed"
                 server.invariants.report_violation(
                     f"{server.name} says that {member.name} {what}, and it is not so"
@@ -248,7 +257,7 @@ class StreamEngine(Engine):
         """Return the last index and the payload of a backup snapshot, or None if the engine refuses the backup."""
         del wanted  # The product's engine chooses the index itself.
         try:
-            _, reader = await self.open_backup()
+            _, reader = await self.admin.open_backup()
         except AdminRefused:
             return None
         if self.server.needs_repair:

@@ -51,13 +51,13 @@ async def _send_admin_requests(cluster: Cluster, server: Server) -> None:
     for each in cluster.servers:
         each.transfer_requested_at = cluster.world.now
     try:
-        leader = await node.step_down()
+        leader = await node.admin.step_down()
         known, old = cluster.leader, None if before is None else before.name
         if old is None or leader == old or known is None or leader != known.name:
             watch.report_violation(f"{server.name} says that {leader} leads now, after {old}")
         if server.settings.compact_after:
-            wanted = node.engine.applied_index
-            head, payload = await node.open_backup()
+            wanted = node.engine.status.applied_index
+            head, payload = await node.admin.open_backup()
             payload.close()
             newest = server.engine and server.engine.store and server.engine.store.newest
             if not head or not newest or newest.index < wanted:

@@ -97,7 +97,7 @@ class CallerWorkload:
             self._is_key_held |= isinstance(outcome, Granted)
             return
         self._checker.check_response(call, outcome)
-        if isinstance(outcome, Passed) and node.engine.applied_index < committed:
+        if isinstance(outcome, Passed) and node.engine.status.applied_index < committed:
             invariants.report_violation(f"{server.name} passed a barrier before entry {committed}")
         elif isinstance(outcome, Granted):
             await node.submit(Release(outcome.session, outcome.token))

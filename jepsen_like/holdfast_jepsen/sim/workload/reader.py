@@ -101,9 +101,9 @@ class Reader:
             machine = await front.read_barrier()
         except Problem:
             return
-        if node.engine.applied_index < committed:
+        if node.engine.status.applied_index < committed:
             watch.report_violation(
-                f"{server.name} answers a read with entry {node.engine.applied_index}, and {committed} was committed before"
+                f"{server.name} answers a read with entry {node.engine.status.applied_index}, and {committed} was committed before"
             )
         await read(server, machine, key, called, watched_revision)
 

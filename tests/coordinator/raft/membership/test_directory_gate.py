@@ -70,12 +70,12 @@ async def test_node_with_a_wiped_disk_rejoins_only_after_replace_node(
 ) -> None:
     """Asked at a node that does not lead; the flag to found a cluster does not help the newcomer."""
     with pytest.raises(AdminRefused, match="nothing to replace"):
-        await cluster.engines["n1"].replace_node("n3")
+        await cluster.engines["n1"].admin.replace_node("n3")
     await cluster.stop("n3")
     shutil.rmtree(cluster.path / "n3")
     await until(lambda: "n3" not in cluster.engines["n1"].connected_peers)
     with pytest.raises(AdminRefused, match="start n3 with its new directory first"):
-        await cluster.engines["n1"].replace_node("n3")
+        await cluster.engines["n1"].admin.replace_node("n3")
     newcomer = await cluster.start("n3", bootstrap=True)
     for name in ("n1", "n2"):
         rejected = cluster.engines[name].stats.frames_rejected
@@ -88,12 +88,12 @@ async def test_node_with_a_wiped_disk_rejoins_only_after_replace_node(
     leader = cluster.leader()
     assert leader is not None
     other = next(e for n, e in cluster.engines.items() if e is not leader and n != "n3")
-    await other.replace_node("n3")
+    await other.admin.replace_node("n3")
     await until(lambda: newcomer.connected_peers == {"n1", "n2"})
     cluster.hosts[leader.node].queue.append(b"x")
     leader.request_round()
     await until(lambda: cluster.hosts["n3"].payloads == [b"x"])
-    await until(lambda: leader.match_index["n3"] == leader.last_index)
+    await until(lambda: leader.status.match_index["n3"] == leader.status.last_index)
 
 
 async def test_leadership_transfer_can_be_requested_at_any_node(cluster: Engines) -> None:
@@ -102,7 +102,7 @@ async def test_leadership_transfer_can_be_requested_at_any_node(cluster: Engines
     assert first is not None
     await until(lambda: all(e.leader == first.node for e in cluster.engines.values()))
     follower = next(e for e in cluster.engines.values() if e is not first)
-    second = await follower.step_down()
+    second = await follower.admin.step_down()
     assert second != first.node
-    assert await cluster.engines[second].hand_over_leadership(50.0)
+    assert await cluster.engines[second].admin.hand_over_leadership(50.0)
     assert not cluster.engines[second].is_leader

@@ -91,7 +91,7 @@ class Cluster:
                 and any(each.has_own_term_commit for each in others)
             )
         )
-        await self.engines["n1"].replace_node("n3")
+        await self.engines["n1"].admin.replace_node("n3")
         return host
 
 
@@ -184,7 +184,7 @@ async def test_replacement_node_adopts_the_clusters_state_machine_limits_despite
     host = await three.replace_disk_of_n3(TWO)
     engine = three.engines["n3"]
     await until(lambda: len(host.connected) >= 2 and engine.stats.transport.frames_in > 10)
-    assert (engine.last_index, engine.leader, host.limits) == (1, None, TWO)
+    assert (engine.status.last_index, engine.leader, host.limits) == (1, None, TWO)
     # As after a crash between the two files.
     (three.path / "n3" / LIMITS_FILE).write_bytes(encode_limits(THREE))
     await three.stop("n3")
@@ -202,6 +202,6 @@ async def test_replacement_node_with_other_state_machine_limits_cannot_join_olde
     engine = three.engines["n3"]
     await until(lambda: caplog.text.count("its version cannot pass them on") == 2)
     await until(lambda: "n3 refuses n1: n1 runs with other machine limits" in caplog.text)
-    assert (engine.last_index, host.limits) == (1, TWO)
+    assert (engine.status.last_index, host.limits) == (1, TWO)
     host = await three.start("n3", THREE, bootstrap=False)
     await until(lambda: host.payloads)

@@ -208,7 +208,7 @@ class TestWhatAnAdmittedNodeMayDo:
     @pytest.fixture
     def newcomer(self) -> tuple[Kernel, PeerRegistry]:
         place, clock = Place(9), VirtualClock()
-        book = place.open_book("n1", bootstrap=False)
+        book = place.open_registry("n1", bootstrap=False)
         for peer in ("n2", "n3"):
             theirs = HandshakeIdentity(bytes.fromhex(directory_id(int(peer[1]))), state=MEMBER)
             assert book.check_peer(peer, theirs).code == ACCEPTED
@@ -219,7 +219,7 @@ class TestWhatAnAdmittedNodeMayDo:
             RecordingHost(),
             clock=clock,
             rng=random.Random(0),  # noqa: S311 - a seeded run
-            book=book,
+            registry=book,
         )
         for peer in ("n2", "n3"):
             made.on_peer_connected(peer)
@@ -280,12 +280,12 @@ def through_verdict(admission: int) -> HandshakeVerdict:
 def test_leader_counts_a_replacement_nodes_acks_only_from_the_entry_that_added_the_node() -> None:
     """Acknowledgements below it move the leader on, and commit nothing."""
     clock = VirtualClock()
-    book = Place(1).open_book("n1", bootstrap=True)
+    book = Place(1).open_registry("n1", bootstrap=True)
     for peer in ("n2", "n3"):
         book.on_peer_accepted(
             peer, HandshakeIdentity(bytes.fromhex(directory_id(int(peer[1])))), through_verdict(0)
         )
-    leader = kernel("n1", ("n2", "n3"), clock=clock, book=book)
+    leader = kernel("n1", ("n2", "n3"), clock=clock, registry=book)
     clock.now += 1
     leader.tick()
     leader.receive("n2", PreVote(1))
@@ -316,19 +316,19 @@ class TestThePeerBook:
 
     def founders(self) -> dict[str, PeerRegistry]:
         return {
-            name: Place(place).open_book(name, bootstrap=True)
+            name: Place(place).open_registry(name, bootstrap=True)
             for place, name in enumerate(NAMES, 1)
         }
 
     def test_replacement_node_gets_higher_boot_ids_than_the_nodes_it_replaces(self) -> None:
         """Callers are told of outcomes by (node, boot, sequence): a new directory must not name one again."""
         place = Place(1)
-        founder = place.open_book("n1", bootstrap=True)
+        founder = place.open_registry("n1", bootstrap=True)
         assert [founder.boot_id(1), founder.boot_id(2)] == [1, 2]
-        newcomer = Place(2).open_book("n1", bootstrap=False)
+        newcomer = Place(2).open_registry("n1", bootstrap=False)
         newcomer.record_new_directory("n1", 7, newcomer.directory)
         assert newcomer.boot_id(1) > founder.boot_id(5_000)
-        again = Place(3).open_book("n1", bootstrap=False)
+        again = Place(3).open_registry("n1", bootstrap=False)
         again.record_new_directory("n1", 9, again.directory)
         assert again.boot_id(1) > newcomer.boot_id(2_000)
 
@@ -352,11 +352,11 @@ class TestThePeerBook:
     ) -> None:
         """It was not told to found anything, and nobody has admitted it."""
         books = self.founders()
-        late = Place(7).open_book("n3", bootstrap=False)
+        late = Place(7).open_registry("n3", bootstrap=False)
         assert late.build_introduction().state == NEWCOMER
         assert books["n1"].check_peer("n3", late.build_introduction()).code == NEW_DIRECTORY
         assert books["n1"].refused == {"n3": directory_id(7)}
-        other = Place(8).open_book("n2", bootstrap=False)
+        other = Place(8).open_registry("n2", bootstrap=False)
         assert other.check_peer("n3", late.build_introduction()).code == NEW_DIRECTORY
 
     def test_handshake_refuses_a_peer_with_different_state_machine_limits(self) -> None:
@@ -368,12 +368,12 @@ class TestThePeerBook:
     def test_corrupt_peer_registry_file_fails_startup(self) -> None:
         """With a sentence: guessing would mean trusting anybody."""
         place = Place(1)
-        place.open_book("n1", bootstrap=True)
+        place.open_registry("n1", bootstrap=True)
         data = bytearray(place.disk.file_contents(WHERE, PEERS_FILE_NAME))
         data[20] ^= 1
         place.disk.corrupt_file(WHERE, PEERS_FILE_NAME, bytes(data))
         with pytest.raises(EngineFailure, match="peers has a wrong checksum"):
-            place.open_book("n1", bootstrap=True)
+            place.open_registry("n1", bootstrap=True)
 
     def test_old_node_stops_when_the_log_says_it_was_replaced(self) -> None:
         """The log tells it, should its old directory come back."""

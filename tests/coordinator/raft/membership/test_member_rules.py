@@ -197,10 +197,10 @@ class TestTheBookOnDisk:
     def test_peer_registry_changes_survive_restart(self) -> None:
         """Whom it has met, who was replaced, and from which term on it votes."""
         place = Place(1)
-        book = place.open_book("n1", bootstrap=False)
+        book = place.open_registry("n1", bootstrap=False)
 
         def check() -> None:
-            again = place.open_book("n1", bootstrap=False)
+            again = place.open_registry("n1", bootstrap=False)
             assert again.known == book.known
             assert again.build_introduction() == book.build_introduction()
             assert [again.may_vote(term) for term in range(9)] == [
@@ -230,7 +230,7 @@ class TestTheBookOnDisk:
         self,
     ) -> None:
         """Both it and the leader have to have that entry; a founder always counts."""
-        book = Place(1).open_book("n1", bootstrap=True)
+        book = Place(1).open_registry("n1", bootstrap=True)
         theirs = HandshakeIdentity(
             bytes.fromhex(directory_id(2)), book.build_introduction().limits, FOUNDER
         )

@@ -301,27 +301,27 @@ def test_restarted_node_takes_members_from_log_not_cluster_yml() -> None:
 def test_editing_cluster_yml_changes_the_initial_members_only_before_bootstrap() -> None:
     """A wrong name can be corrected until the cluster is founded. After that, a shorter file makes no smaller majority."""
     place = Place(1)
-    assert place.open_book("n1", bootstrap=True, members=("n1", "n2", "m3")).founding
-    book = place.open_book("n1", bootstrap=True)
+    assert place.open_registry("n1", bootstrap=True, members=("n1", "n2", "m3")).founding
+    book = place.open_registry("n1", bootstrap=True)
     assert book.founders == set(NAMES)
     for number, name in ((2, "n2"), (3, "n3")):
         book.on_peer_accepted(
             name,
-            Place(number).open_book(name, bootstrap=True).build_introduction(),
+            Place(number).open_registry(name, bootstrap=True).build_introduction(),
             HandshakeVerdict(),
         )
     assert not book.founding
-    assert place.open_book("n1", bootstrap=True, members=("n1", "n2")).founders == set(NAMES)
+    assert place.open_registry("n1", bootstrap=True, members=("n1", "n2")).founders == set(NAMES)
 
 
 def test_changed_cluster_yml_during_upgrade_does_not_change_quorum() -> None:
     """The version before did not keep who founded the cluster."""
     place = Place(1)
-    book = place.open_book("n1", bootstrap=True)
+    book = place.open_registry("n1", bootstrap=True)
     for number, name in ((2, "n2"), (3, "n3")):
         book.on_peer_accepted(
             name,
-            Place(number).open_book(name, bootstrap=True).build_introduction(),
+            Place(number).open_registry(name, bootstrap=True).build_introduction(),
             HandshakeVerdict(),
         )
     fields = book._to_json_fields()
@@ -331,7 +331,7 @@ def test_changed_cluster_yml_during_upgrade_does_not_change_quorum() -> None:
     before = place.disk.file_contents(WHERE, PEERS_FILE_NAME)
     for members in ((*NAMES, "n4", "n5"), NAMES, ("n1", "n2")):
         place.disk.corrupt_file(WHERE, PEERS_FILE_NAME, before)
-        again = place.open_book("n1", bootstrap=True, members=members)
+        again = place.open_registry("n1", bootstrap=True, members=members)
         assert again.founders == set(NAMES)
         assert again.may_vote(1)
 
@@ -347,14 +347,14 @@ class Ticking(VirtualClock):
 def test_non_voter_never_campaigns_despite_clock_jumps() -> None:
     """pysyncobj looks at the clock once more after the kernel has."""
     clock = Ticking()
-    book = Place(1).open_book("n1", bootstrap=False)
+    book = Place(1).open_registry("n1", bootstrap=False)
     kernel = Kernel(
         KernelConfig(node="n1", peers=("n2", "n3")),
         MemoryJournal(),
         RecordingHost(),
         clock=clock,
         rng=random.Random(1),  # noqa: S311 - a seeded run
-        book=book,
+        registry=book,
     )
     kernel.on_peer_connected("n2")
     for _ in range(20_000):

@@ -66,8 +66,8 @@ class Copies(Engines):
         def is_applied() -> bool:
             if all(payload in self.hosts[name].payloads for name in self.engines):
                 return True
-            if (leader := self.leader()) is not None and leader.term not in terms:
-                terms.add(leader.term)
+            if (leader := self.leader()) is not None and leader.status.term not in terms:
+                terms.add(leader.status.term)
                 self.hosts[leader.node].queue.append(payload)
                 leader.request_round()
             return False
@@ -81,7 +81,7 @@ class Copies(Engines):
             while True:
                 await until(lambda: self.engines["n1"].leader is not None)
                 try:
-                    await self.engines["n1"].replace_node(name)
+                    await self.engines["n1"].admin.replace_node(name)
                 except AdminRefused as refused:
                     if refused.code == "conflict":
                         return str(refused)
@@ -189,7 +189,7 @@ def test_leader_refuses_a_follower_that_lost_entries_it_had_acknowledged() -> No
     cluster.start(follower)
     cluster.run_for(0.5)
     assert cluster.kernel(leader).match_index[follower] == 0
-    registry = cluster.places[leader].open_book(leader, bootstrap=False)
+    registry = cluster.places[leader].open_registry(leader, bootstrap=False)
     theirs = cluster.books[follower].build_introduction()
     assert registry.check_peer(follower, theirs).code == DIRECTORY_MISMATCH
 

@@ -61,7 +61,7 @@ class Founding(Cluster):
             clock=self.clock,
             rng=random.Random(self.random.random()),  # noqa: S311 - a seeded run
             snapshots=SnapshotStore(files, cluster=NEW, life=directory.boot),
-            book=self.books[name],
+            registry=self.books[name],
         )
 
     def _connect(self, one: str, other: str) -> None:
