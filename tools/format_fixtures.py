@@ -35,7 +35,7 @@ import msgspec
 import redis.asyncio
 
 from holdfast.portable import PortableDoubt, PortableRecord
-from holdfast.table.formats.codec import decode_entry, encode_entry, encode_operation
+from holdfast.table.formats.codec import decode_entry, encode_operation
 from holdfast.table.formats.levels import (
     ATTEMPTS_LEVEL,
     DOUBT_DETAILS_LEVEL,
@@ -94,6 +94,7 @@ from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.membership.configuration import Configuration, Member
 from holdfast_coordinator.raft.membership.peers import HandshakeIdentity
 from holdfast_coordinator.raft.transport import frames
+from holdfast_jepsen.doubles.entries import encode_entry
 
 OUT: Final = Path(__file__).parents[1] / "tests" / "fixtures" / "formats"
 CLUSTER: Final = "kept"

@@ -137,15 +137,6 @@ class LocalCluster:
         """Start a node without waiting for it to become ready."""
         await self._spawn(name, *options)
 
-    def move(self, name: str, epoch: int) -> None:
-        """Assign new ports to a stopped node and write them and `epoch` to cluster.yml, without notifying its peers."""
-        http, raft = (f"127.0.0.1:{port}" for port in find_free_ports(2))
-        text = self.config_path.read_text()
-        text = text.replace(self._http[name], http).replace(self._raft[name], raft)
-        lines = [line for line in text.splitlines() if not line.startswith("epoch:")]
-        self.config_path.write_text("\n".join([*lines, f"epoch: {epoch}", ""]))
-        self._http[name], self._raft[name] = http, raft
-
     def add_node_to_config(self, name: str) -> None:
         """Add a node to cluster.yml, so that it can be started and joined with `holdfast members add`."""
         http, raft = (f"127.0.0.1:{port}" for port in find_free_ports(2))

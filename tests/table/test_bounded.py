@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.table.formats.codec import decode_operation, encode_operation
+from holdfast.table.formats.codec import encode_operation
 from holdfast.table.formats.levels import BOUNDED_REFUSALS_LEVEL, HIGHEST_LEVEL
 from holdfast.table.invariants import check_invariants
 from holdfast.table.limits.definitions import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX, Limits
@@ -20,6 +20,7 @@ from holdfast.table.operations import (
     Terms,
 )
 from holdfast.table.outcomes import ForceReleased, Outcome, Refused
+from holdfast_jepsen.doubles.entries import decode_operation
 
 ALICE, BOB = "a" * 32, "b" * 32
 SHARED = Terms("shared")

@@ -31,7 +31,7 @@ from holdfast import wire
 from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.protocol.record_calls import build_periods_view
 from holdfast.table.event_log import EventRecord
-from holdfast.table.formats.codec import decode_entry, encode_entry
+from holdfast.table.formats.codec import decode_entry
 from holdfast.table.invariants import check_invariants
 from holdfast.table.limits.definitions import Limits, Quota
 from holdfast.table.machine import Machine
@@ -65,6 +65,7 @@ from holdfast.table.operations import (
 )
 from holdfast.table.outcomes import ClosedView, Outcome, Previous, Refused, StoredCheckpoint
 from holdfast.wire import NO_ATTEMPT_DETAILS, DoubtView
+from holdfast_jepsen.doubles.entries import encode_entry
 
 STORIES = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
 

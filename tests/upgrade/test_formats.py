@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from holdfast.cli.app import command
-from holdfast.table.formats.codec import EMPTY_ENTRY, decode_entry, encode_entry, peek_format_level
+from holdfast.table.formats.codec import EMPTY_ENTRY, decode_entry, peek_format_level
 from holdfast.table.formats.levels import (
     ATTEMPTS_LEVEL,
     DOUBT_DETAILS_LEVEL,
@@ -45,6 +45,7 @@ from holdfast_coordinator.raft.snapshot.attachments import split_manifest
 from holdfast_coordinator.raft.storage import verification
 from holdfast_coordinator.raft.transport import frames
 from holdfast_coordinator.record_store.generation import StoreGeneration
+from holdfast_jepsen.doubles.entries import encode_entry
 
 pytestmark = pytest.mark.parametrize("level", kept.LEVELS)
 

@@ -9,7 +9,7 @@ import msgpack
 import pytest
 
 from holdfast.table.formats import levels
-from holdfast.table.formats.codec import decode_entry, encode_entry, peek_format_level
+from holdfast.table.formats.codec import decode_entry, peek_format_level
 from holdfast.table.formats.levels import HIGHEST_LEVEL, FormatLevelRange
 from holdfast.table.formats.snapshot import SnapshotUnreadable
 from holdfast.table.limits.definitions import Limits
@@ -24,6 +24,7 @@ from holdfast_coordinator.node.peer_levels import (
     decode_version_report,
 )
 from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_jepsen.doubles.entries import encode_entry
 from holdfast_jepsen.doubles.scripted_engine import ScriptedEngine, ScriptedLog
 
 OLD = FormatLevelRange(highest=1)

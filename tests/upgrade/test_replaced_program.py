@@ -9,13 +9,13 @@ import json
 import kept
 import pytest
 
-from holdfast.table.formats.codec import encode_entry
 from holdfast.table.formats.levels import FormatLevelRange
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Entry
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.raft.snapshot.compactor import JOB_VERSION, SnapshotJob
+from holdfast_jepsen.doubles.entries import encode_entry
 
 PARAMETERS = compaction.serialize_limits(Limits())
 FIELDS_OF_THE_FIRST_VERSION = {

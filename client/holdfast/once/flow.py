@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from holdfast.options import AttemptOptions
     from holdfast.sessions.hold import ClientHold
 
-Outcome: TypeAlias = Literal["executed", "recovered", "already_done", "not_done"]
+ResultSource: TypeAlias = Literal["executed", "recovered", "already_done", "not_done"]
 """The source of a call's result: the body, `recover` or the store. `settle` may also find none."""
 
 ErrorKind: TypeAlias = Literal["final", "no_effect"]
@@ -152,7 +152,7 @@ class OnceCall:
         """Return a copy of this call that locks only its `once` key, without the `lock=` keys, and waits for no transaction."""
         return OnceCall(self.function, self.keys[:1], options, self._body, self.arguments)
 
-    def attempt(self, report: Callable[[Outcome], object]) -> Flow:
+    def attempt(self, report: Callable[[ResultSource], object]) -> Flow:
         """Return the key's stored result. If there is none, get a result from `recover` or the decorated function, and store it."""
         if (text := commits.find_uncommitted_result(self)) is not None:
             report("already_done")
@@ -166,7 +166,7 @@ class OnceCall:
         report("already_done")
         return self._read_stored_result(done)
 
-    def settle(self, report: Callable[[Outcome], object]) -> Flow:
+    def settle(self, report: Callable[[ResultSource], object]) -> Flow:
         """Return the key's stored result, or else ask `recover`. The decorated function never runs; `NOT_DONE` changes nothing."""
         if (text := commits.find_uncommitted_result(self)) is not None:
             report("already_done")
@@ -187,7 +187,7 @@ class OnceCall:
         report("already_done")
         return self._read_stored_result(done)
 
-    def _recover_or_run_body(self, report: Callable[[Outcome], object]) -> Flow:
+    def _recover_or_run_body(self, report: Callable[[ResultSource], object]) -> Flow:
         attempt, options = self.hold.response.attempt, self.options
         is_lookup = options.lookup or (options.verify and attempt.verification is not None)
         if is_lookup or attempt.recovering is not None:

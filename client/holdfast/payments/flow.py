@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast.locking.flows import Call, Flow
-    from holdfast.once.flow import Outcome as ResultSource
+    from holdfast.once.flow import ResultSource
     from holdfast.options import AttemptOptions
     from holdfast.payments.progress import Decision
     from holdfast.results.reconciliation import KeyOutcome

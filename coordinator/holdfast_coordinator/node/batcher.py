@@ -104,11 +104,6 @@ class LogEntryBatcher:
         self.idle_until_ns = 0
         """The time before which no entry is due, because the queue is empty and the last entry is recent."""
 
-    @property
-    def queued_count(self) -> int:
-        """The number of operations waiting to be appended to the log."""
-        return len(self._queue)
-
     def is_collecting(self, arriving: int) -> bool:
         """Return whether the leader would keep waiting to fill its batch even after `arriving` more operations were queued."""
         return self.batch_delay.is_waiting_for_more(len(self._queue) + arriving)

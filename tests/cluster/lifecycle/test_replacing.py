@@ -8,12 +8,23 @@ import shutil
 import pytest
 
 import holdfast
+from holdfast_coordinator.local_cluster import LocalCluster, find_free_ports
 from kit.cluster import ClusterFactory
 from kit.command import holdfast_command
 from kit.nodes import load
 from kit.waiting import WITHIN_SECONDS, until
 
 pytestmark = pytest.mark.timeout(300)
+
+
+def move_node(cluster: LocalCluster, name: str, epoch: int) -> None:
+    """Assign new ports to a stopped node and write them and `epoch` to cluster.yml, without notifying its peers."""
+    http, raft = (f"127.0.0.1:{port}" for port in find_free_ports(2))
+    text = cluster.config_path.read_text()
+    text = text.replace(cluster._http[name], http).replace(cluster._raft[name], raft)
+    lines = [line for line in text.splitlines() if not line.startswith("epoch:")]
+    cluster.config_path.write_text("\n".join([*lines, f"epoch: {epoch}", ""]))
+    cluster._http[name], cluster._raft[name] = http, raft
 
 
 async def test_a_node_moves_to_another_machine_and_no_lock_is_lost(
@@ -29,7 +40,7 @@ async def test_a_node_moves_to_another_machine_and_no_lock_is_lost(
         load(client) as tokens,
     ):
         command = ("replace-node", "n3", "--config", cluster.config_path, "--wait", WITHIN_SECONDS)
-        cluster.move("n3", epoch=1)
+        move_node(cluster, "n3", epoch=1)
         status, said = await holdfast_command(*command)
         assert (status, "is still connected to n3" in said) == (1, True), said
         # The address that was written is not used yet: n3 runs at the old one, and dies there.

@@ -19,12 +19,13 @@ from holdfast.protocol import bodies, queries, record_calls
 from holdfast.protocol import operations as requests
 from holdfast.protocol.calls import CALLS
 from holdfast.protocol.problems import Problem
-from holdfast.table.formats.codec import decode_operation, encode_operation
+from holdfast.table.formats.codec import encode_operation
 from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http.auth import authentication
 from holdfast_coordinator.http.routes import handler_context
 from holdfast_coordinator.http.server import problem_responses
+from holdfast_jepsen.doubles.entries import decode_operation
 
 from .access import access_of, identity
 

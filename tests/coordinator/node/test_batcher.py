@@ -182,7 +182,7 @@ def test_batcher_pauses_at_the_in_flight_limit_and_caps_operations_per_entry() -
         len(sequences(cut(batcher, last=ENTRIES_IN_FLIGHT_MAX, commit=1)))
         == OPERATIONS_PER_ENTRY_MAX
     )
-    assert batcher.queued_count == 10
+    assert len(batcher._queue) == 10
 
 
 def test_large_operations_are_split_into_entries_within_size_limit() -> None:

@@ -106,7 +106,7 @@ async def test_leader_batches_own_operations_without_forwarding() -> None:
     node.forwarding.forward_soon()
     assert node.line.woken == 1
     await asyncio.sleep(0)
-    assert node.batcher.queued_count == 0
+    assert len(node.batcher._queue) == 0
     node.forwarding.forward_unsent()
     assert node.entry(1) == [("n1", BOOT, 1), ("n1", BOOT, 2)]
     node.forwarding.forward_unsent()
@@ -287,7 +287,7 @@ async def test_leader_batches_operations_from_several_nodes_into_one_entry() -> 
     node = Node("n1")
     node.line.log.term = 4
     found: list[int] = []
-    node.line.on_wake = lambda: found.append(node.batcher.queued_count)
+    node.line.on_wake = lambda: found.append(len(node.batcher._queue))
     node.forwarding.receive_forwarded("n2", message(1, 2))
     node.forwarding.receive_forwarded("n3", message(5, boot=9))
     node.forwarding.reset_batcher_if_new_leader(4)
@@ -306,7 +306,7 @@ async def test_leader_drops_unproposed_operations_that_it_received_in_an_earlier
     node.line.log.term = 6
     if is_told_first:
         node.forwarding.reset_batcher_if_new_leader(6)
-        assert node.batcher.queued_count == 0
+        assert len(node.batcher._queue) == 0
     node.forwarding.receive_forwarded("n3", message(1))
     assert node.entry(6) == [("n3", 1, 1)]
 
@@ -320,4 +320,4 @@ async def test_malformed_peer_message_is_rejected_without_effect(payload: bytes)
     node = Node("n1")
     with pytest.raises(UnreadableMessage):
         node.forwarding.receive_forwarded("n2", payload)
-    assert (node.batcher.queued_count, node.line.woken) == (0, 0)
+    assert (len(node.batcher._queue), node.line.woken) == (0, 0)

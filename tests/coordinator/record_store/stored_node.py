@@ -1,6 +1,5 @@
 """A node's files and lock table without Raft: entries go to a journal, and snapshots move the records to a real store."""
 
-from holdfast.table.formats.codec import encode_entry
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
@@ -17,6 +16,7 @@ from holdfast_coordinator.raft.snapshot.snapshots import (
 )
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_jepsen.doubles.entries import encode_entry
 
 
 class StoredNode:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.table.formats.codec import encode_entry
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Acquire, Entry, Origin, Release
 from holdfast.table.outcomes import Outcome, Refused
 from holdfast_jepsen.checker.reference_model import ReferenceModelChecker
+from holdfast_jepsen.doubles.entries import encode_entry
 
 Answers = list[tuple[Origin, Outcome]]
 

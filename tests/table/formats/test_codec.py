@@ -16,8 +16,6 @@ from holdfast.table.formats.codec import (
     EncodedOperation,
     _decode_operations_separately,
     decode_entry,
-    decode_operation,
-    encode_entry,
     encode_operation,
     pack_entry_of_encoded_operations,
     replace_undecodable_operation,
@@ -51,6 +49,7 @@ from holdfast.table.operations import (
     Withdraw,
 )
 from holdfast.table.outcomes import Refused
+from holdfast_jepsen.doubles.entries import decode_operation, encode_entry
 
 texts = st.text(st.characters(), max_size=8)
 integers = st.integers(-(2**53), 2**53)

@@ -8,7 +8,7 @@ import tracemalloc
 import pytest
 
 from holdfast.table import operations
-from holdfast.table.formats.codec import decode_entry, encode_entry
+from holdfast.table.formats.codec import decode_entry
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.incarnations import begin_incarnation
 from holdfast.table.invariants import check_invariants
@@ -26,6 +26,7 @@ from holdfast.table.operations import (
 )
 from holdfast.table.outcomes import Applied, Granted
 from holdfast.table.queries.top import TopKeysSearch, trace_wait_chain
+from holdfast_jepsen.doubles.entries import encode_entry
 
 
 class Log:

@@ -92,14 +92,6 @@ _LEVEL_5_ATTEMPT_FIELDS: Final = 3
 _LEVEL_8_ATTEMPT_FIELDS: Final = 7
 
 
-def decode_operation(encoded: EncodedOperation | bytes) -> Operation:
-    """Decode an operation, returning `Malformed` for invalid bytes."""
-    try:
-        return _decode_operation(encoded)
-    except _DECODE_ERRORS:
-        return _decode_operation_or_malformed(encoded)
-
-
 def replace_undecodable_operation(encoded: EncodedOperation) -> EncodedOperation:
     """Return an encoded operation that every replica can decode, replacing invalid bytes with `Malformed`."""
     try:
@@ -152,17 +144,6 @@ def decode_lock_options(raw: object) -> Terms:
 
 
 # --- entries ----------------------------------------------------------------------------------------------------------
-
-
-def encode_entry(entry: Entry) -> bytes:
-    """Encode a log entry and its operations as msgpack."""
-    addressed = [
-        (node, boot, sequence, encode_operation(operation))
-        for (node, boot, sequence), operation in entry.operations
-    ]
-    return pack_entry_of_encoded_operations(
-        entry.level, entry.term, entry.elapsed_ms, addressed, entry.wall_ms
-    )
 
 
 def pack_entry_of_encoded_operations(

@@ -123,7 +123,7 @@ PROBES: Final[tuple[Probe, ...]] = (
         "a leader with queued operations begins a new term",
         LogEntryBatcher,
         "begin_term",
-        before=lambda batcher, term: batcher.queued_count,
+        before=lambda batcher, term: len(batcher._queue),
     ),
     Probe(
         "a node that is cut off gives up a waiter",

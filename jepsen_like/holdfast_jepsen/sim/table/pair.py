@@ -11,7 +11,7 @@ import msgspec
 from holdfast import wire
 from holdfast.portable import PortableRecord
 from holdfast.table.entities import VerificationPeriod
-from holdfast.table.formats.codec import decode_entry, encode_entry
+from holdfast.table.formats.codec import decode_entry
 from holdfast.table.incarnations import begin_incarnation, incarnation_of
 from holdfast.table.invariants import check_invariants
 from holdfast.table.limits.definitions import Limits
@@ -21,6 +21,7 @@ from holdfast.table.once.import_rules import WITH_RECORD, read_portable_record
 from holdfast.table.operations import Entry, OpenSession, Operation, Origin
 from holdfast.table.outcomes import ClosedBy, Completed, Granted, Imported, Outcome, Refused
 from holdfast_jepsen.checker.reference_model import find_unverifiable_listings
+from holdfast_jepsen.doubles.entries import encode_entry
 from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
 from holdfast_jepsen.model.reference import periods, restores, transfer
 from holdfast_jepsen.model.reference.machine import ReferenceModel

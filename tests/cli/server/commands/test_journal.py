@@ -9,7 +9,6 @@ import pytest
 from click.testing import CliRunner, Result
 
 from holdfast.cli.app import command
-from holdfast.table.formats.codec import encode_entry
 from holdfast.table.operations import Acquire, Entry, Origin
 from holdfast_coordinator.raft.core.messages import (
     ENTRY_APPLICATION,
@@ -18,6 +17,7 @@ from holdfast_coordinator.raft.core.messages import (
 )
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_jepsen.doubles.entries import encode_entry
 
 SESSION = "0123456789abcdef0123456789abcdef"
 

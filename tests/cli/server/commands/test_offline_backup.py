@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.table.formats.codec import encode_entry
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.limits.definitions import Limits, hash_limits
 from holdfast.table.operations import Acquire, Complete, Entry, OpenSession, Origin
@@ -18,6 +17,7 @@ from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION, ENTRY_NO_
 from holdfast_coordinator.raft.membership.evidence import Evidence, EvidenceFile
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_jepsen.doubles.entries import encode_entry
 from kit.command import run, run_for_json
 
 SESSION = "s" * 32

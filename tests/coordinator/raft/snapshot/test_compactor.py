@@ -16,7 +16,6 @@ from typing import Any
 import pytest
 from snapshot_lives import Life, ListHost, MemoryDisk, Nodes, replayer
 
-from holdfast.table.formats.codec import encode_entry
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Acquire, Entry, Origin, Release
@@ -49,6 +48,7 @@ from holdfast_coordinator.raft.storage.journal_reader import (
     EntriesUnavailable,
     read_committed_entries,
 )
+from holdfast_jepsen.doubles.entries import encode_entry
 from holdfast_jepsen.doubles.memory_cluster import VirtualClock
 from holdfast_jepsen.doubles.memory_disk import DiskOperation
 from kit.waiting import until
