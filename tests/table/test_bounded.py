@@ -19,7 +19,7 @@ from holdfast.table.operations import (
     Origin,
     Terms,
 )
-from holdfast.table.outcomes import ForceReleased, Outcome, Refused
+from holdfast.table.outcomes import ForceReleased, Refused, TableOutcome
 from holdfast_jepsen.doubles.entries import decode_operation
 
 ALICE, BOB = "a" * 32, "b" * 32
@@ -32,7 +32,7 @@ class Table:
         self.machine, self.level, self.sequence = Machine(Limits()), level, 0
         self.ask(OpenSession(ALICE, 60_000), OpenSession(BOB, 60_000))
 
-    def ask(self, *operations: Operation) -> list[Outcome]:
+    def ask(self, *operations: Operation) -> list[TableOutcome]:
         origins = [Origin("n1", 1, self.sequence + n) for n in range(1, len(operations) + 1)]
         self.sequence += len(operations)
         entry = Entry(1, 0, tuple(zip(origins, operations, strict=True)), level=self.level)
@@ -41,7 +41,7 @@ class Table:
         return [told[origin] for origin in origins]
 
 
-def refused(outcome: Outcome) -> Refused:
+def refused(outcome: TableOutcome) -> Refused:
     assert isinstance(outcome, Refused)
     return outcome
 

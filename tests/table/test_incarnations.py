@@ -31,7 +31,7 @@ from holdfast.table.operations import (
     SetVerification,
     Terms,
 )
-from holdfast.table.outcomes import Granted, Outcome, Refused
+from holdfast.table.outcomes import Granted, Refused, TableOutcome
 
 BASE = 1 << 40
 WALL_MS = 1_700_000_000_000
@@ -55,7 +55,7 @@ class Cluster:
         self.sequence = 0
         self.level = self.machine.state.level
 
-    def do(self, operation: Operation, elapsed_ms: int = 0) -> Outcome:
+    def do(self, operation: Operation, elapsed_ms: int = 0) -> TableOutcome:
         self.sequence += 1
         origin = Origin("n1", 1, self.sequence)
         entry = Entry(1, elapsed_ms, ((origin, operation),), WALL_MS, self.level)

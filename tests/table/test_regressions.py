@@ -25,11 +25,18 @@ from holdfast.table.operations import (
     Resolve,
     Terms,
 )
-from holdfast.table.outcomes import Completed, ForceReleased, Granted, Outcome, Refused, Renewed
+from holdfast.table.outcomes import (
+    Completed,
+    ForceReleased,
+    Granted,
+    Refused,
+    Renewed,
+    TableOutcome,
+)
 from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
 
 
-def answers(machine: Machine, *operations: Operation) -> Iterator[Outcome]:
+def answers(machine: Machine, *operations: Operation) -> Iterator[TableOutcome]:
     """The last outcome of each, one entry an operation, from wherever this machine stands."""
     for operation in operations:
         origin = Origin("n1", 1, machine.last_sequence("n1", 1) + 1)
@@ -38,7 +45,7 @@ def answers(machine: Machine, *operations: Operation) -> Iterator[Outcome]:
         yield next(outcome for to, outcome in outcomes if to == origin)
 
 
-def ask(machine: Machine, *operations: Operation) -> Outcome:
+def ask(machine: Machine, *operations: Operation) -> TableOutcome:
     *_, last = answers(machine, *operations)
     return last
 

@@ -63,7 +63,7 @@ from holdfast.table.operations import (
     Terms,
     Withdraw,
 )
-from holdfast.table.outcomes import ClosedView, Outcome, Previous, Refused, StoredCheckpoint
+from holdfast.table.outcomes import ClosedView, Previous, Refused, StoredCheckpoint, TableOutcome
 from holdfast.wire import NO_ATTEMPT_DETAILS, DoubtView
 from holdfast_jepsen.doubles.entries import encode_entry
 
@@ -191,7 +191,7 @@ def write_value(value: Any) -> str:
     return str(value)
 
 
-def write_outcome(outcome: Outcome) -> str:
+def write_outcome(outcome: TableOutcome) -> str:
     if isinstance(outcome, Refused):
         words = [f"refused {outcome.code}"]
         words += [f"ended={outcome.ended}"] if outcome.ended else []

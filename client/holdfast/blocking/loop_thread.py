@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     from holdfast.locking.core import ClientCore
     from holdfast.settings import Settings
 
-    Outcome = tuple[Any, BaseException | None]
-    OutcomeQueue = SimpleQueue[Outcome] | HubResult[Outcome]
+    ResultOrError = tuple[Any, BaseException | None]
+    ResultQueue = SimpleQueue[ResultOrError] | HubResult[ResultOrError]
 
 log: logging.Logger = logging.getLogger("holdfast")
 
@@ -74,7 +74,7 @@ class LoopThread:
         self._end_reason = CLOSED_MESSAGE
         self._runs_on: threading.Thread | None = None
         self._thread: threading.Thread | NativeThread
-        self._new_queue: Callable[[], OutcomeQueue] = SimpleQueue
+        self._new_queue: Callable[[], ResultQueue] = SimpleQueue
         prepare = functools.partial(self._create_client, settings, ports)
         if is_patched_by_gevent():
             self._start_under_gevent(prepare)
@@ -305,7 +305,7 @@ def start_loop_thread(settings: Settings, ports: Ports) -> LoopThread:
     return thread
 
 
-def _wait_in_slices(done: OutcomeQueue) -> Outcome:
+def _wait_in_slices(done: ResultQueue) -> ResultOrError:
     """Wait for an item from `done` in short intervals, because on Windows Python handles Ctrl-C only after a wait returns."""
     while True:
         try:
@@ -349,11 +349,11 @@ class CrossThreadCall:
         work: Coroutine[Any, Any, Any],
         undo_result: Callable[[Any], object],
         calls: set[CrossThreadCall],
-        new_queue: Callable[[], OutcomeQueue] = SimpleQueue,
+        new_queue: Callable[[], ResultQueue] = SimpleQueue,
     ) -> None:
         """Prepare a call that removes itself from the set of pending `calls` when it ends."""
         # Result and error. A queue, because waiting for it holds no lock that the loop would need to put something in.
-        self.done: OutcomeQueue = new_queue()
+        self.done: ResultQueue = new_queue()
         self.sender: object = None
         self._work = work
         self._undo_result = undo_result

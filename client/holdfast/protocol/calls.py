@@ -40,7 +40,7 @@ class WriteCallDefinition:
 
     body: type[msgspec.Struct]
     operation: Callable[[Any, Callable[[], str], Limits], Operation]
-    success: type[outcomes.Outcome]
+    success: type[outcomes.TableOutcome]
     answer: Callable[[Any], msgspec.Struct]
     status: int = 200
 
@@ -159,7 +159,9 @@ def check_field_types(request: Request) -> Request:
         bodies.raise_validation_problem(str(error))
 
 
-def problem_for_outcome(outcome: outcomes.Outcome, session_ref: Callable[[str], str]) -> Problem:
+def problem_for_outcome(
+    outcome: outcomes.TableOutcome, session_ref: Callable[[str], str]
+) -> Problem:
     """Convert an unsuccessful table outcome to the error response for the caller."""
     if isinstance(outcome, outcomes.Refused):
         return problem_from_refusal(outcome, session_ref)

@@ -188,7 +188,7 @@ class StoreTransport:
                 return single_node_status(self._store.name, await self._store.read_clock_ms())
         return cast("ResponseBody", await self._run_record_call(request))
 
-    async def _run_operation(self, operation: Operation) -> outcomes.Outcome:
+    async def _run_operation(self, operation: Operation) -> outcomes.TableOutcome:
         store = self._store
         match operation:
             case OpenSession(session, ttl_ms, owner):
@@ -212,7 +212,7 @@ class StoreTransport:
                 raise _invalid_request_id_error()
             case Checkpoint():
                 self._raise_unsupported(f"keeps no checkpoints: {STILL_HELD_MESSAGE}")
-        return cast("outcomes.Outcome", await self._run_record_call(operation))
+        return cast("outcomes.TableOutcome", await self._run_record_call(operation))
 
     async def _run_record_call(self, call: Operation | Request) -> object:
         if isinstance(call, tuple(_RECORD_CALLS)):
@@ -253,7 +253,7 @@ def convert_acquire(operation: Acquire) -> StoreAcquireRequest | None:
 
 
 def build_outcome_body(
-    call: WriteCallDefinition, outcome: outcomes.Outcome, *, is_attempt: bool = False
+    call: WriteCallDefinition, outcome: outcomes.TableOutcome, *, is_attempt: bool = False
 ) -> ResponseBody:
     """Build the response body for the successful `outcome` of `call`. A grant is only wrapped, to avoid serializing it."""
     if type(outcome) is outcomes.Granted:

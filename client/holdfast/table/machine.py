@@ -43,7 +43,7 @@ from holdfast.table.limits.definitions import ELAPSED_MS_MAX, Limits
 from holdfast.table.once import done_records, doubts, generations, import_rules
 from holdfast.table.once.closed_views import build_closed_key_view
 from holdfast.table.operations import Entry, Malformed, Operation, Origin, RenewSession
-from holdfast.table.outcomes import ClosedBy, ClosedView, Explanation, LockView, Outcome
+from holdfast.table.outcomes import ClosedBy, ClosedView, Explanation, LockView, TableOutcome
 from holdfast.table.queries import views
 from holdfast.table.queries.scanning import IN_USE, KeyFilter, KeyPageScan, closed_key_filter
 from holdfast.table.redis import lease_rules, redis_migration, redis_rules
@@ -131,13 +131,13 @@ class Machine:
     def __init__(self, limits: Limits = Limits()) -> None:  # noqa: B008 -- frozen
         self.state = State(limits)
 
-    def apply(self, entry: Entry) -> list[tuple[Origin, Outcome]]:
+    def apply(self, entry: Entry) -> list[tuple[Origin, TableOutcome]]:
         """Apply one log entry and return its outcomes in order, each with the origin that receives it."""
         out: OutcomeList = []
         run_all_steps(self.apply_in_steps(entry, out))
         return out
 
-    def apply_in_steps(self, entry: Entry, out: list[tuple[Origin, Outcome]]) -> Steps:
+    def apply_in_steps(self, entry: Entry, out: list[tuple[Origin, TableOutcome]]) -> Steps:
         """Apply one log entry in steps of a few microseconds, appending outcomes to `out`.
 
         The machine must not be read until the iterator is exhausted.

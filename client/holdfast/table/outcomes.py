@@ -297,7 +297,7 @@ class Overloaded(Refused, frozen=True, gc=False):
     retry_after_ms: int = 0
 
 
-Outcome = (
+TableOutcome = (
     SessionOpened
     | Renewed
     | Closed

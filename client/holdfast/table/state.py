@@ -29,10 +29,10 @@ from holdfast.table.history import HoldAndSessionEndHistory
 from holdfast.table.limits.definitions import NODE_CHARS_MAX, ORIGINS_MAX, Limits
 from holdfast.table.once.open_keys import OpenKeyIndex
 from holdfast.table.operations import Origin
-from holdfast.table.outcomes import Outcome, StoredCheckpoint, StoredClosedBy
+from holdfast.table.outcomes import StoredCheckpoint, StoredClosedBy, TableOutcome
 from holdfast.table.redis.redis_keys import RedisKeyspace
 
-OutcomeList = list[tuple[Origin, Outcome]]
+OutcomeList = list[tuple[Origin, TableOutcome]]
 
 
 @dataclass(slots=True, eq=False)

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from holdfast.table.containers.steps import Steps
     from holdfast.table.operations import Origin
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
 
 STEPS_PER_TURN: Final = 512
 """The number of apply steps per event loop iteration: about 5 ms. A typical entry needs at most 130."""
@@ -135,7 +135,9 @@ class LockTableReplica:
         self.last_apply_seconds = (self._ended_ns - self._entry_began_ns) / 1e9
         return True
 
-    def apply_entry_in_steps(self, entry: Entry, outcomes: list[tuple[Origin, Outcome]]) -> Steps:
+    def apply_entry_in_steps(
+        self, entry: Entry, outcomes: list[tuple[Origin, TableOutcome]]
+    ) -> Steps:
         """Apply an entry to the lock table step by step, keeping the table unreadable until the last step."""
         self._is_readable, self.has_deadlines = False, True
         if self.level < STORED_RECORDS_LEVEL <= entry.level:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from holdfast.table.outcomes import Outcome, Queued, Renewed
+from holdfast.table.outcomes import Queued, Renewed, TableOutcome
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -66,7 +66,7 @@ class BatchDelay:
         self._timer: asyncio.TimerHandle | None = None
         self._has_waited = False
 
-    def expect_follow_up_requests(self, outcomes: Sequence[tuple[Origin, Outcome]]) -> None:
+    def expect_follow_up_requests(self, outcomes: Sequence[tuple[Origin, TableOutcome]]) -> None:
         """Count the callers served by an applied entry, whose next requests are now expected."""
         if len(outcomes) >= EXPECTED_CALLERS_MIN:
             for _, outcome in outcomes:

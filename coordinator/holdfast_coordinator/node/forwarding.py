@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast.table.operations import Operation
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
     from holdfast_coordinator.node.batcher import LogEntryBatcher
     from holdfast_coordinator.node.submissions import SubmissionTracker
     from holdfast_coordinator.node.types import Unknown
@@ -136,7 +136,9 @@ class OperationForwarder:
         message = (MESSAGE_VERSION, self._engine.boot_number, first, operations[:count])
         return count if self._engine.send_to_peer(leader, _encode_message(message)) else 0
 
-    def submit_internal_operation(self, operation: Operation) -> asyncio.Future[Outcome | Unknown]:
+    def submit_internal_operation(
+        self, operation: Operation
+    ) -> asyncio.Future[TableOutcome | Unknown]:
         """Submit an internal operation, which bypasses admission control and waits indefinitely for a leader.
 
         Internal operations are still bounded, because each submission causes at most two.

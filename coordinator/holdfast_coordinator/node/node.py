@@ -36,7 +36,7 @@ from holdfast.table.formats.levels import (
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Acquire, Barrier, Operation, Origin, RenewSession
-from holdfast.table.outcomes import Detached, Outcome, Passed, Queued, Refused
+from holdfast.table.outcomes import Detached, Passed, Queued, Refused, TableOutcome
 from holdfast_coordinator.node import peer_levels
 from holdfast_coordinator.node.admission import AdmissionController
 from holdfast_coordinator.node.applied_table import STEPS_PER_TURN, LockTableReplica
@@ -99,7 +99,7 @@ class NodeHooks:
 
     on_apply_time: Callable[[float], None] | None = None
     """Receives the seconds taken to apply each entry."""
-    on_outcomes: Callable[[list[tuple[Origin, Outcome]]], None] | None = None
+    on_outcomes: Callable[[list[tuple[Origin, TableOutcome]]], None] | None = None
     """Receives all outcomes of each entry, including those without a waiting caller."""
     on_damage: Callable[[], None] | None = None
     """Runs when the record store is found damaged, once the waiting callers have been answered."""
@@ -238,7 +238,7 @@ class Node:
 
     # -- callers ---------------------------------------------------------------------------------------
 
-    async def submit(self, operation: Operation, tenant: str = "") -> Outcome | Unknown:
+    async def submit(self, operation: Operation, tenant: str = "") -> TableOutcome | Unknown:
         """Replicate an operation and return its final outcome.
 
         `Refused` is definite; after `Unknown` the operation may still take effect. Cancel the call if the caller
@@ -479,7 +479,7 @@ class Node:
             )
             raise EngineFailure(f"log entry {index} {why_not}")
         level = self._table.level
-        outcomes: list[tuple[Origin, Outcome]] = []
+        outcomes: list[tuple[Origin, TableOutcome]] = []
         yield from self._table.apply_entry_in_steps(entry, outcomes)
         if self._table.level > level:
             log.info("format_level_raised", format_level=self._table.level, index=index)

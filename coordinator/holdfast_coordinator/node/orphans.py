@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable, Collection, Iterable
 
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
     from holdfast_coordinator.node.applied_table import LockTableReplica
     from holdfast_coordinator.node.forwarding import OperationForwarder
     from holdfast_coordinator.node.submissions import OrphanedAcquire, SubmissionTracker
@@ -70,7 +70,7 @@ class OrphanCleaner:
         self._table = table
         self._forwarding = forwarding
         self._disconnected_since_ns: dict[str, int] = {}
-        self._withdrawals: list[asyncio.Future[Outcome | Unknown]] = []
+        self._withdrawals: list[asyncio.Future[TableOutcome | Unknown]] = []
 
     def release_or_withdraw(self, orphan: OrphanedAcquire | None) -> None:
         """Release the grant or withdraw the waiter that a disconnected caller left, if any."""

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from holdfast.table.operations import Acquire, Barrier, Operation
-from holdfast.table.outcomes import Granted, Outcome, Passed, Queued, Refused
+from holdfast.table.outcomes import Granted, Passed, Queued, Refused, TableOutcome
 from holdfast_coordinator.node.types import Submission, Unknown
 
 NO_LEADER_AFTER_MS: Final = 2_000
@@ -49,19 +49,19 @@ class FutureSubmission(Submission):
     def __init__(self, operation: Operation, admitted_ns: int) -> None:
         super().__init__(operation, admitted_ns)
         loop = asyncio.get_running_loop()
-        self.future: asyncio.Future[Outcome | Unknown] = loop.create_future()
+        self.future: asyncio.Future[TableOutcome | Unknown] = loop.create_future()
 
     @property
     def is_answered(self) -> bool:  # type: ignore[override]  # derived from the future
         """Whether the caller's future is resolved or cancelled."""
         return self.future.done()
 
-    def respond(self, outcome: Outcome | Unknown) -> None:
+    def respond(self, outcome: TableOutcome | Unknown) -> None:
         """Resolve the caller's future with `outcome`."""
         self.future.set_result(outcome)
 
     @property
-    def delivered_outcome(self) -> Outcome | Unknown | None:
+    def delivered_outcome(self) -> TableOutcome | Unknown | None:
         """The delivered outcome, or None if the future is pending or cancelled."""
         future = self.future
         return future.result() if future.done() and not future.cancelled() else None
@@ -152,7 +152,7 @@ class SubmissionTracker:
                 return first, operations
 
     def record_outcome(
-        self, sequence: int, outcome: Outcome, *, is_takeover: bool = False
+        self, sequence: int, outcome: TableOutcome, *, is_takeover: bool = False
     ) -> OrphanedAcquire | None:
         """Record the outcome of operation `sequence`, and deliver it to the caller if it is final.
 

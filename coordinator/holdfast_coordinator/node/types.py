@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from holdfast.table.machine import Machine
     from holdfast.table.operations import Operation
-    from holdfast.table.outcomes import Outcome, Refused
+    from holdfast.table.outcomes import Refused, TableOutcome
     from holdfast_coordinator.node.diagnostics.report import NodeReport
 
 __all__ = [
@@ -66,17 +66,17 @@ class Submission:
         self.sequence = 0
         self.abandoned = False
 
-    def respond(self, outcome: Outcome | Unknown) -> None:
+    def respond(self, outcome: TableOutcome | Unknown) -> None:
         """Deliver the outcome to the caller; called at most once, and must be fast and not raise."""
         raise NotImplementedError
 
-    def respond_if_pending(self, outcome: Outcome | Unknown) -> None:
+    def respond_if_pending(self, outcome: TableOutcome | Unknown) -> None:
         """Deliver the outcome unless the caller already has a response or has disconnected."""
         if not self.is_answered:
             self.respond(outcome)
 
     @property
-    def delivered_outcome(self) -> Outcome | Unknown | None:
+    def delivered_outcome(self) -> TableOutcome | Unknown | None:
         """The outcome that was or is being delivered to the caller, or None."""
         return None
 
@@ -211,7 +211,7 @@ class NodePort(Protocol):
     def lag_ms(self) -> int | None:
         """The milliseconds since this node had last applied all committed entries, or None if it never has."""
 
-    async def submit(self, operation: Operation, tenant: str = "") -> Outcome | Unknown:
+    async def submit(self, operation: Operation, tenant: str = "") -> TableOutcome | Unknown:
         """Replicate an operation on behalf of `tenant` and return its final outcome.
 
         A `no_leader` or `overloaded` refusal means that the operation had no effect; after `Unknown`, it may have had one.

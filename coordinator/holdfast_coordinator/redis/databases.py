@@ -20,7 +20,7 @@ from holdfast_coordinator.redis.errors import RequestRefused
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
     from holdfast.table.state import State
     from holdfast_coordinator.config.types import RedisDatabases
     from holdfast_coordinator.node.types import NodePort, Unknown
@@ -44,13 +44,13 @@ class _Proposal(Submission):
     """A submitted operation whose outcome goes to a callback."""
 
     def __init__(
-        self, operation: SetRedisDatabases, on_outcome: Callable[[Outcome | Unknown], None]
+        self, operation: SetRedisDatabases, on_outcome: Callable[[TableOutcome | Unknown], None]
     ) -> None:
         super().__init__(operation)
         self.is_answered = False
         self._on_outcome = on_outcome
 
-    def respond(self, outcome: Outcome | Unknown) -> None:
+    def respond(self, outcome: TableOutcome | Unknown) -> None:
         self.is_answered = True
         self._on_outcome(outcome)
 
@@ -99,7 +99,7 @@ class DatabaseMode:
         since_ms = max(self._last_use_ms.values(), default=0) - IN_USE_MS
         return tuple(sorted(each for each, at_ms in self._last_use_ms.items() if at_ms > since_ms))
 
-    def _handle_outcome(self, outcome: Outcome | Unknown) -> None:
+    def _handle_outcome(self, outcome: TableOutcome | Unknown) -> None:
         """Repeat the proposal later, unless it was applied or the port has stopped."""
         if self._configured is None:
             return

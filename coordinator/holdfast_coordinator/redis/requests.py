@@ -35,7 +35,7 @@ from holdfast_coordinator.redis.scripts import ScriptRunner
 from holdfast_coordinator.redis.view import Caller, KeyspaceView
 
 if TYPE_CHECKING:
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
     from holdfast_coordinator.http.server.metrics import Metrics
     from holdfast_coordinator.http.server.rate_limits import RateLimiter
     from holdfast_coordinator.node.types import NodePort
@@ -171,7 +171,7 @@ class PendingCommands(Submission):
             self._record_acquire_latency("cancelled")
             self._services.node.abandon(self)
 
-    def respond(self, outcome: Outcome | Unknown) -> None:
+    def respond(self, outcome: TableOutcome | Unknown) -> None:
         """Handle the outcome of a submitted operation by replying, failing or retrying."""
         self.is_answered = True
         self._services.batcher.returning.count += 1

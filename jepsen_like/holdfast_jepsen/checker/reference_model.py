@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from holdfast.table.limits.definitions import Limits
     from holdfast.table.machine import LockTableStatistics, Machine
     from holdfast.table.operations import Entry, Origin
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
 
 SWEEP_INTERVAL_ENTRIES: Final = 16
 """The number of log entries between removals of finished requests from the reference model."""
@@ -32,7 +32,7 @@ EXPLAIN_INTERVAL_ENTRIES: Final = 32
 
 
 def find_unverifiable_listings(
-    entry: Entry, outcomes: Sequence[tuple[Origin, Outcome]], table: Machine
+    entry: Entry, outcomes: Sequence[tuple[Origin, TableOutcome]], table: Machine
 ) -> frozenset[Origin]:
     """Return the ids of the Redis transactions in a just-applied log entry that were refused because they could not be validated.
 
@@ -68,13 +68,17 @@ class ReferenceModelChecker:
             deletions_per_ms=done_records.EXPIRIES_PER_MS,
         )
         self._finds_all_deadlocks = finds_circles
-        self._outcomes: dict[int, list[tuple[Origin, Outcome]]] = {}
+        self._outcomes: dict[int, list[tuple[Origin, TableOutcome]]] = {}
         """The outcomes of each log index on the node that applied it first."""
         self._compared_revision = 0
         self._keys: dict[str, None] = {}
 
     def check_entry(
-        self, index: int, payload: bytes, outcomes: Sequence[tuple[Origin, Outcome]], table: Machine
+        self,
+        index: int,
+        payload: bytes,
+        outcomes: Sequence[tuple[Origin, TableOutcome]],
+        table: Machine,
     ) -> Iterator[str]:
         """Yield a violation message for each way in which a just-applied entry's outcomes or state differ from the model."""
         found = list(outcomes)

@@ -16,7 +16,7 @@ from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Barrier, Entry, Operation, Origin, Withdraw
-from holdfast.table.outcomes import Outcome, Queued, Refused
+from holdfast.table.outcomes import Queued, Refused, TableOutcome
 from holdfast_coordinator.http import HttpServer, start_http
 from holdfast_coordinator.node.diagnostics.report import NodeReport, ProcessHealth
 from holdfast_coordinator.node.types import (
@@ -58,14 +58,14 @@ class FakeNode:
         self.changes: list[tuple[object, ...]] = []
         """Of members, as they were asked for."""
         self.read_refusal: Refused | Unknown | None = None
-        self.answers: list[Outcome | Unknown | BaseException] = []
+        self.answers: list[TableOutcome | Unknown | BaseException] = []
         self.withdrawn: list[Origin] = []
         self.submitted: list[Operation] = []
         self.queued = asyncio.Event()
         self.withdrew = asyncio.Event()
         self._waits_end_at_once = waits_end_at_once
         self._sequence = 0
-        self._waiting: dict[Origin, asyncio.Future[Outcome]] = {}
+        self._waiting: dict[Origin, asyncio.Future[TableOutcome]] = {}
         self._streamed: dict[Origin, Submission] = {}
         self._told: list[Callable[[], None]] = []
         self.wall_ms = 1_700_000_000_000
@@ -74,7 +74,7 @@ class FakeNode:
     def overload_retry_after_ms(self, tenant: str = "") -> int | None:
         return 1_234 if self.is_full and tenant not in self.with_room else None
 
-    async def submit(self, operation: Operation, tenant: str = "") -> Outcome | Unknown:
+    async def submit(self, operation: Operation, tenant: str = "") -> TableOutcome | Unknown:
         self.submitted.append(operation)
         if self.answers:
             answer = self.answers.pop(0)
@@ -245,7 +245,7 @@ class FakeNode:
 
     def _apply(
         self, operations: tuple[tuple[Origin, Operation], ...], elapsed_ms: int = 0
-    ) -> dict[Origin, Outcome]:
+    ) -> dict[Origin, TableOutcome]:
         outcomes = dict(
             self.machine.apply(Entry(1, elapsed_ms, operations, self.wall_ms, self.level))
         )

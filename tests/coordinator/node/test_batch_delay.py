@@ -9,7 +9,7 @@ import pytest
 
 from holdfast.table.formats.codec import decode_entry, encode_operation
 from holdfast.table.operations import Barrier, Origin
-from holdfast.table.outcomes import Outcome, Passed, Queued, Renewed
+from holdfast.table.outcomes import Passed, Queued, Renewed, TableOutcome
 from holdfast_coordinator.node.batch_delay import (
     BATCH_TARGET_OPERATIONS,
     EXPECTED_CALLERS_MIN,
@@ -25,7 +25,10 @@ MANY = 3 * EXPECTED_CALLERS_MIN
 AN_HOUR_NS = 3_600 * 10**9
 
 
-def outcomes(count: int, outcome: Outcome = Passed()) -> Sequence[tuple[Origin, Outcome]]:  # noqa: B008 - frozen
+def outcomes(
+    count: int,
+    outcome: TableOutcome = Passed(),  # noqa: B008
+) -> Sequence[tuple[Origin, TableOutcome]]:
     return [(Origin("n1", 1, number), outcome) for number in range(count)]
 
 
@@ -109,7 +112,7 @@ async def test_batch_is_not_delayed_when_only_a_few_clients_are_active(leader: L
 
 @pytest.mark.parametrize("outcome", [Renewed(1_000), Queued(1)])
 async def test_renewals_and_queued_acquires_do_not_cause_a_batch_delay(
-    leader: Leader, outcome: Outcome
+    leader: Leader, outcome: TableOutcome
 ) -> None:
     """Renewals come when they are due, and a waiter does not ask again."""
     leader.batch_delay.expect_follow_up_requests(outcomes(MANY, outcome))

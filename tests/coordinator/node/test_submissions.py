@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.table.operations import Acquire, Barrier, Operation, Release
-from holdfast.table.outcomes import Granted, Outcome, Passed, Queued, Refused, Released
+from holdfast.table.outcomes import Granted, Passed, Queued, Refused, Released, TableOutcome
 from holdfast_coordinator.node.submissions import (
     NO_LEADER_AFTER_MS,
     UNKNOWN_AFTER_MS,
@@ -116,7 +116,7 @@ class TestACallerThatHasGone:
         ],
     )
     async def test_grant_without_request_id_is_released_if_its_client_already_disconnected(
-        self, operation: Operation, outcome: Outcome, is_given_back: bool
+        self, operation: Operation, outcome: TableOutcome, is_given_back: bool
     ) -> None:
         """Nothing can be said yet; the node learns of the grant later."""
         books = Books()

@@ -22,7 +22,7 @@ from holdfast.table.operations import (
     RedisTransaction,
     RedisWrite,
 )
-from holdfast.table.outcomes import Outcome, Refused
+from holdfast.table.outcomes import Refused, TableOutcome
 from holdfast_coordinator.http import Metrics
 from holdfast_coordinator.http.server.rate_limits import RateLimiter
 from holdfast_coordinator.local_cluster import LocalCluster
@@ -55,7 +55,7 @@ class OneNode:
     def __init__(self, limits: Limits = Limits(), level: int = HIGHEST_LEVEL) -> None:  # noqa: B008 - frozen
         self._machine = Machine(limits)
         self.level = level
-        self.failure: Outcome | Unknown | None = None
+        self.failure: TableOutcome | Unknown | None = None
         """The outcome of every submission, which is then not applied."""
         self.before: list[Operation] = []
         self.before_write: list[Operation] = []
@@ -73,7 +73,7 @@ class OneNode:
             raise HalfAppliedError
         return self._machine
 
-    def apply(self, operation: Operation, elapsed_ms: int = 0) -> Outcome:
+    def apply(self, operation: Operation, elapsed_ms: int = 0) -> TableOutcome:
         self._sequence += 1
         origin = Origin("n1", 1, self._sequence)
         entry = Entry(1, elapsed_ms, ((origin, operation),), level=self.level)
@@ -105,7 +105,7 @@ class OneNode:
         await until(lambda: self.is_table_readable)
         return self.machine
 
-    async def submit(self, operation: Operation, tenant: str = "") -> Outcome:
+    async def submit(self, operation: Operation, tenant: str = "") -> TableOutcome:
         return self.apply(operation)
 
     def submit_all(self, submissions: Sequence[Submission], tenant: str = "") -> None:

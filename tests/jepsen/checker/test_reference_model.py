@@ -7,11 +7,11 @@ import pytest
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Acquire, Entry, Origin, Release
-from holdfast.table.outcomes import Outcome, Refused
+from holdfast.table.outcomes import Refused, TableOutcome
 from holdfast_jepsen.checker.reference_model import ReferenceModelChecker
 from holdfast_jepsen.doubles.entries import encode_entry
 
-Answers = list[tuple[Origin, Outcome]]
+Answers = list[tuple[Origin, TableOutcome]]
 
 
 class Log:

@@ -23,7 +23,7 @@ from holdfast.table.outcomes import Granted, Previous, Refused, Renewed
 from holdfast.testing.clock import START_SECONDS, VirtualClock, VirtualTime
 
 if TYPE_CHECKING:
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
 
 ONE, TWO, THREE = "session-number-1", "session-number-2", "session-number-3"
 
@@ -48,7 +48,7 @@ def ask(session: str, *keys: str, number: int | None = 1, wait: float = 0.0) -> 
     return Acquire(keys, session, wait_ms=int(wait * 1000), request_id=number)
 
 
-def waits(outcome: Outcome | QueuedAcquire) -> QueuedAcquire:
+def waits(outcome: TableOutcome | QueuedAcquire) -> QueuedAcquire:
     assert isinstance(outcome, QueuedAcquire)
     return outcome
 

@@ -20,7 +20,7 @@ from holdfast.table.operations import (
     Release,
     Terms,
 )
-from holdfast.table.outcomes import Outcome
+from holdfast.table.outcomes import TableOutcome
 
 MANY = 3_000
 HOLDER, WAITER = "h" * 32, "w" * 32
@@ -106,7 +106,7 @@ def test_large_entry_is_applied_in_bounded_steps_with_same_result(name: str) -> 
     expected = other.apply(entry)
 
     totals = log.machine.state.totals
-    outcomes: list[tuple[Origin, Outcome]] = []
+    outcomes: list[tuple[Origin, TableOutcome]] = []
 
     def done() -> tuple[int, int]:
         return len(outcomes), totals.grants + totals.releases + totals.expired_holds

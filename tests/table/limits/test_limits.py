@@ -31,13 +31,13 @@ from holdfast.table.outcomes import (
     Completed,
     Granted,
     LockView,
-    Outcome,
     Previous,
     Queued,
     Refused,
     Renewed,
     SessionOpened,
     StoredCheckpoint,
+    TableOutcome,
 )
 
 SMALL = Limits(
@@ -63,7 +63,7 @@ class Desk:
         self.machine = Machine(limits)
         self.last = 0
 
-    def ask(self, operation: Operation, elapsed_ms: int = 0) -> Outcome:
+    def ask(self, operation: Operation, elapsed_ms: int = 0) -> TableOutcome:
         self.last += 1
         origin = Origin("n1", 1, self.last)
         outcomes = self.machine.apply(Entry(1, elapsed_ms, ((origin, operation),)))

@@ -17,7 +17,7 @@ from holdfast.table.operations import (
     ReplaceHold,
     SetLease,
 )
-from holdfast.table.outcomes import Granted, Outcome, Queued, Refused, Renewed
+from holdfast.table.outcomes import Granted, Queued, Refused, Renewed, TableOutcome
 
 
 class Table:
@@ -27,7 +27,7 @@ class Table:
         self.machine = Machine()
         self.sequence = 0
 
-    def ask(self, operation: Operation, elapsed_ms: int = 0) -> Outcome:
+    def ask(self, operation: Operation, elapsed_ms: int = 0) -> TableOutcome:
         self.sequence += 1
         origin = Origin("n1", 1, self.sequence)
         entry = Entry(1, elapsed_ms, ((origin, operation),), level=HIGHEST_LEVEL)

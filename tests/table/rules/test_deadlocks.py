@@ -17,14 +17,14 @@ import pytest
 from holdfast.table.invariants import check_invariants
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Acquire, Entry, OpenSession, Operation, Origin, Release, Terms
-from holdfast.table.outcomes import Outcome, Queued, Refused
+from holdfast.table.outcomes import Queued, Refused, TableOutcome
 from holdfast.table.rules import deadlocks as blocking
 
 KEYS = ("a", "b", "c", "d", "e")
 EXCLUSIVE, SHARED, ONE_PERMIT = Terms(), Terms("shared"), Terms("shared", 1)
 
 
-def ask(machine: Machine, operation: Operation) -> Outcome:
+def ask(machine: Machine, operation: Operation) -> TableOutcome:
     origin = Origin("n1", 1, machine.last_sequence("n1", 1) + 1)
     outcomes = machine.apply(Entry(1, 0, ((origin, operation),)))
     return next(outcome for to, outcome in outcomes if to == origin)

@@ -24,7 +24,15 @@ from holdfast.table.operations import (
     Resolve,
     Terms,
 )
-from holdfast.table.outcomes import Granted, Outcome, Queued, Refused, Released, Renewed, Resolved
+from holdfast.table.outcomes import (
+    Granted,
+    Queued,
+    Refused,
+    Released,
+    Renewed,
+    Resolved,
+    TableOutcome,
+)
 
 ALICE, BOB, OWN = "a" * 32, "b" * 32, "c" * 32
 
@@ -34,12 +42,12 @@ class Table:
 
     def __init__(self, limits: Limits = Limits()) -> None:  # noqa: B008 - frozen
         self.machine, self.sequence = Machine(limits), 0
-        self.others: list[Outcome] = []
+        self.others: list[TableOutcome] = []
         """What was said to those who waited."""
         self.ask(OpenSession(ALICE, 10_000, "alice"))
         self.ask(OpenSession(BOB, 10_000))
 
-    def ask(self, operation: Operation, elapsed_ms: int = 0) -> Outcome:
+    def ask(self, operation: Operation, elapsed_ms: int = 0) -> TableOutcome:
         self.sequence += 1
         origin = Origin("n1", 1, self.sequence)
         outcomes = self.machine.apply(

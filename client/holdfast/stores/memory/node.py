@@ -30,7 +30,7 @@ from holdfast.table.operations import (
     ReleaseWithOutcome,
     Withdraw,
 )
-from holdfast.table.outcomes import Granted, Imported, Outcome, Queued, Refused
+from holdfast.table.outcomes import Granted, Imported, Queued, Refused, TableOutcome
 from holdfast.wire import INTEGER_MAX, MS_PER_SECOND
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class QueuedAcquire:
 
     sequence: int
     operation: Operation
-    outcome: Outcome | None = None
+    outcome: TableOutcome | None = None
     wake: Wakeup = field(default_factory=Wakeup)
 
 
@@ -106,7 +106,7 @@ class MemoryNode:
 
     # -- callers
 
-    def submit(self, operation: Operation, *, waits: bool = True) -> Outcome | QueuedAcquire:
+    def submit(self, operation: Operation, *, waits: bool = True) -> TableOutcome | QueuedAcquire:
         """Apply an operation and return its outcome, or a `QueuedAcquire` for `wait_for_outcome`, which needs a running loop.
 
         Without `waits`, a queued acquire returns `Queued`, and a retry with the same request id must take over the wait.
@@ -128,7 +128,7 @@ class MemoryNode:
                 return True
         return False
 
-    async def wait_for_outcome(self, waiting: QueuedAcquire) -> Outcome:
+    async def wait_for_outcome(self, waiting: QueuedAcquire) -> TableOutcome:
         """Wait for the outcome of a queued acquire. Cancellation withdraws the acquire."""
         try:
             await waiting.wake.wait()
@@ -188,7 +188,7 @@ class MemoryNode:
 
     # -- called with the mutex held
 
-    def _submit(self, operation: Operation) -> Outcome:
+    def _submit(self, operation: Operation) -> TableOutcome:
         state, counter = self._machine.state, self.counter
         # Reserve a token for this operation and for each waiter, so that later grants cannot fail.
         if counter is not None:
@@ -202,12 +202,14 @@ class MemoryNode:
             counter.reserve_tokens(state.last_token + len(state.waiters) + 1)
         return outcome
 
-    def _apply_entry(self, elapsed_ms: int, operation: Operation | None = None) -> Outcome | None:
+    def _apply_entry(
+        self, elapsed_ms: int, operation: Operation | None = None
+    ) -> TableOutcome | None:
         """Apply one log entry with the elapsed time and an optional operation, and return that operation's outcome."""
         machine, sequence = self._machine, self._sequence
         operations = () if operation is None else ((Origin(NODE_NAME, BOOT, sequence), operation),)
         last_revision = machine.event_log.last_revision
-        own: Outcome | None = None
+        own: TableOutcome | None = None
         entry = Entry(TERM, elapsed_ms, operations, self._wall_ms(), HIGHEST_LEVEL)
         for origin, outcome in machine.apply(entry):
             if operation is not None and origin.sequence == sequence:

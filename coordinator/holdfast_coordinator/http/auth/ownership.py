@@ -23,7 +23,7 @@ from holdfast_coordinator.access import Right
 
 if TYPE_CHECKING:
     from holdfast.table.operations import Operation
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
     from holdfast_coordinator.access import Identity
 
 _SESSION_OPERATION_TYPES: Final = (
@@ -68,7 +68,9 @@ def scope_session_id(identity: Identity, operation: O) -> O:
     return cast("O", replace(cast("Any", operation), session=session))
 
 
-def unscope_session_id(identity: Identity, operation: Operation, outcome: Outcome) -> Outcome:
+def unscope_session_id(
+    identity: Identity, operation: Operation, outcome: TableOutcome
+) -> TableOutcome:
     """Return the outcome with the session id that the client sent in `operation`, hiding the internal id."""
     if (
         identity.name is None

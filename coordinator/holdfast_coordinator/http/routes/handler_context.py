@@ -24,7 +24,7 @@ from holdfast.protocol.views import ConfigReloadedView
 from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.operations import Acquire
-from holdfast.table.outcomes import Granted, Outcome
+from holdfast.table.outcomes import Granted, TableOutcome
 from holdfast.table.rules.validation import relax_for_retry
 from holdfast.wire import Code
 from holdfast_coordinator.config import HistorySettings
@@ -64,7 +64,7 @@ _encode_json = msgspec.json.Encoder().encode
 _encode_msgpack = msgspec.msgpack.Encoder().encode
 
 B = TypeVar("B")
-O = TypeVar("O", bound=Outcome)  # noqa: E741 - an outcome
+O = TypeVar("O", bound=TableOutcome)  # noqa: E741 - an outcome
 T = TypeVar("T")
 S = TypeVar("S", bound=msgspec.Struct)
 P = TypeVar("P", bound="IncrementalScan")
@@ -168,7 +168,7 @@ class HandlerContext:
         submission.respond(msgspec.structs.replace(granted, session=scoped.session))
         self.node.abandon(submission)
 
-    def convert_to_problem(self, identity: Identity, outcome: Outcome | Unknown) -> Problem:
+    def convert_to_problem(self, identity: Identity, outcome: TableOutcome | Unknown) -> Problem:
         """Convert an unsuccessful outcome to an API error, hiding keys that `identity` may not see."""
         if isinstance(outcome, Unknown):
             return Problem(Code.UNKNOWN_OUTCOME, outcome.detail)

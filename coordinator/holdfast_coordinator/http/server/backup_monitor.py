@@ -16,7 +16,7 @@ import msgspec
 from holdfast.protocol.cluster.node_report import BackupSummary
 from holdfast.table.once import doubt_summary
 from holdfast.table.operations import CloseSession, OpenSession, RenewSession
-from holdfast.table.outcomes import Outcome, SessionOpened
+from holdfast.table.outcomes import SessionOpened, TableOutcome
 from holdfast.wire import MS_PER_SECOND
 from holdfast_coordinator.http.server.doubt_monitor import SummaryMonitor
 
@@ -69,7 +69,7 @@ class BackupMonitor(SummaryMonitor[_Heartbeats]):
         now_ms = (await self._node.table_for_diagnostics()).cluster_time_ms
         return BackupSummary(max(0, now_ms - times_ms[0]) if times_ms else None)
 
-    async def write_heartbeat(self) -> Outcome | Unknown:
+    async def write_heartbeat(self) -> TableOutcome | Unknown:
         """Record a backup by opening a session whose id contains the current time. Return the outcome of `OpenSession`."""
         earlier = (await self.read_summary()).times_ms
         machine = await self._node.table_for_diagnostics()

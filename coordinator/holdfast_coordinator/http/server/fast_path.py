@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from aiohttp import StreamReader
 
     from holdfast.table.operations import Operation
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
     from holdfast_coordinator.access import AccessRules
     from holdfast_coordinator.http.routes.handler_context import HandlerContext
     from holdfast_coordinator.http.server.rate_limits import RateLimiter
@@ -274,7 +274,7 @@ class FastPathRequest(Submission):
         self._route = route
         self._identity = identity
         self._wants_msgpack = wants_msgpack
-        self._outcome: Outcome | Unknown | None = None
+        self._outcome: TableOutcome | Unknown | None = None
         self._started_at = fast_path.context.metrics.now()
 
     def submit(self) -> None:
@@ -289,11 +289,11 @@ class FastPathRequest(Submission):
             self._record_and_send_response(*self._log_and_encode_internal_error(error))
 
     @property
-    def delivered_outcome(self) -> Outcome | Unknown | None:
+    def delivered_outcome(self) -> TableOutcome | Unknown | None:
         """The outcome that the node has delivered for this request, or None while pending."""
         return self._outcome
 
-    def respond(self, outcome: Outcome | Unknown) -> None:
+    def respond(self, outcome: TableOutcome | Unknown) -> None:
         """Send the operation's outcome to the client as an HTTP response."""
         self.is_answered = True
         self._outcome = outcome
@@ -312,7 +312,7 @@ class FastPathRequest(Submission):
         self._record_completion("cancelled", CLIENT_CLOSED_STATUS)
         self._fast_path.context.node.abandon(self)
 
-    def _encode_outcome(self, outcome: Outcome | Unknown) -> _RequestResult:
+    def _encode_outcome(self, outcome: TableOutcome | Unknown) -> _RequestResult:
         definition = self._route.definition
         if not isinstance(outcome, definition.success):
             return self._encode_error_response(

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from holdfast.protocol import fields, stream_entries, stream_wire
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.table.operations import Acquire, CloseSession, RenewSession, ReopenSession
-from holdfast.table.outcomes import Granted, Outcome, Renewed
+from holdfast.table.outcomes import Granted, Renewed, TableOutcome
 from holdfast.wire import Code
 from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.auth.ownership import derive_scoped_session_id, scope_session_id
@@ -102,10 +102,10 @@ class _StreamRequest(Submission):
     started_at: float
     connection: StreamConnection
     number: int
-    outcome: Outcome | Unknown
+    outcome: TableOutcome | Unknown
     """The operation's result, set only on success."""
 
-    def respond(self, outcome: Outcome | Unknown) -> None:
+    def respond(self, outcome: TableOutcome | Unknown) -> None:
         self.is_answered = True
         connection = self.connection
         if type(outcome) in frames.SUCCESS_OUTCOME_TYPES:
@@ -305,7 +305,7 @@ class StreamConnection:
 
     # Responses
 
-    def queue_failure_response(self, call: _StreamRequest, outcome: Outcome | Unknown) -> None:
+    def queue_failure_response(self, call: _StreamRequest, outcome: TableOutcome | Unknown) -> None:
         """Queue the error response for an unsuccessful operation and record its metrics."""
         self._pending_requests.discard(call)
         metrics = self._shared.context.metrics

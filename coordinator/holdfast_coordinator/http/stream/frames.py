@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 
     from holdfast.table.limits.definitions import Limits
     from holdfast.table.operations import Operation
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
     from holdfast_coordinator.node.types import ClusterStatus, Unknown
 
 CALL_NUMBER_MAX: Final = 2**63 - 1
@@ -222,7 +222,7 @@ SUCCESS_OUTCOME_TYPES: Final = frozenset({Granted, Released, *_RESPONSE_BUILDERS
 
 
 def build_success_response(
-    call: int, outcome: Outcome | Unknown, operation: Operation | None = None
+    call: int, outcome: TableOutcome | Unknown, operation: Operation | None = None
 ) -> Entry | None:
     """Build the WebSocket response to request number `call` from its `outcome`, or return None if the operation failed."""
     if type(outcome) is Released:

@@ -11,11 +11,11 @@ from holdfast_jepsen.model.reference.records import refused
 
 if TYPE_CHECKING:
     from holdfast.table.operations import SetLimits
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
     from holdfast_jepsen.model.reference.table import Table
 
 
-def set_limits(table: Table, op: SetLimits) -> Outcome:
+def set_limits(table: Table, op: SetLimits) -> TableOutcome:
     """Set the given limits and replace the quotas, or refuse with a conflict if the request's revision is stale."""
     values: dict[str, Any] = dict(op.values)
     names = {each.name for each in fields(Limits)} - {"quotas"}

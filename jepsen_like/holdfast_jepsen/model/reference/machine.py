@@ -48,13 +48,13 @@ from holdfast.table.outcomes import (
     Completed,
     ForceReleased,
     Marked,
-    Outcome,
     Passed,
     Refused,
     Released,
     Renewed,
     SessionOpened,
     StoredCheckpoint,
+    TableOutcome,
     VerificationChanged,
     Withdrawn,
 )
@@ -132,7 +132,7 @@ class ReferenceModel(Table):
     unverifiable: frozenset[Origin] = frozenset()
     """Redis transactions in the next entry that the real table refused because their key listing predates its event log."""
 
-    def apply(self, entry: Entry) -> list[tuple[Origin, Outcome]]:
+    def apply(self, entry: Entry) -> list[tuple[Origin, TableOutcome]]:
         """Apply one log entry, and return the resulting outcomes, each with the id of the proposal that it answers."""
         self.out, self.deadlocks = [], {}
         before = self.now
@@ -339,7 +339,7 @@ class ReferenceModel(Table):
 
     # --- sessions -----------------------------------------------------------------------------------------------------
 
-    def open_session(self, name: str, ttl: int, owner: str | None) -> Outcome:
+    def open_session(self, name: str, ttl: int, owner: str | None) -> TableOutcome:
         """Open a session. If a client has already opened it with the same TTL, treat the request as a retry and succeed."""
         session = self.session(name)
         if session is not None:
@@ -355,7 +355,7 @@ class ReferenceModel(Table):
         self.sessions.append(ModelSession(name, ttl, False, self.now + ttl, owner))
         return SessionOpened(name, ttl, ttl, True)
 
-    def renew_session(self, name: str) -> Outcome:
+    def renew_session(self, name: str) -> TableOutcome:
         """Extend a session's lease by its TTL, and report the session's force-released tokens."""
         session = self.session(name)
         if session is None:
@@ -392,7 +392,7 @@ class ReferenceModel(Table):
 
     def release(
         self, name: str, token: int, outcome: str | None = None, error: str | None = None
-    ) -> Outcome:
+    ) -> TableOutcome:
         """Release a hold. Releasing it again succeeds; a hold that ended in another way is refused with `not_held`."""
         request = self.find_hold(name, token)
         if request is not None:
@@ -435,7 +435,7 @@ class ReferenceModel(Table):
                 done.digest = attempts.digest_of_hold(request)
                 self.close(done)
 
-    def replay_completion(self, op: Complete) -> Outcome:
+    def replay_completion(self, op: Complete) -> TableOutcome:
         """Return the outcome of a `Complete` request whose hold has ended: success if it is a retry, otherwise a refusal."""
         ended = self.find_ending(op.session, op.token)
         if ended != "completed":
@@ -449,7 +449,7 @@ class ReferenceModel(Table):
             self.count("complete repeated after a reopening")
         return Completed(op.token, 0)
 
-    def mark(self, op: MarkAttempt) -> Outcome:
+    def mark(self, op: MarkAttempt) -> TableOutcome:
         """Record a mark, which is an attempt's progress report. The mark `not_done` ends the doubt left by earlier attempts."""
         hold = self.find_hold(op.session, op.token)
         if hold is None:
@@ -470,7 +470,7 @@ class ReferenceModel(Table):
             hold.doubt = None
         return Marked(op.token)
 
-    def checkpoint(self, op: Checkpoint) -> Outcome:
+    def checkpoint(self, op: Checkpoint) -> TableOutcome:
         """Store an exclusive holder's progress note (checkpoint) on its keys.
 
         If a limit would be exceeded, first evict the checkpoints that failed holders left behind.
@@ -520,7 +520,7 @@ class ReferenceModel(Table):
             return refused("conflict")
         return request
 
-    def set_lease(self, op: SetLease) -> Outcome:
+    def set_lease(self, op: SetLease) -> TableOutcome:
         """Restart the lease of a hold with a new TTL, unless the request expects a different current deadline.
 
         The hold must be exclusive and have an implicit session, that is, one created for it alone.
@@ -536,7 +536,7 @@ class ReferenceModel(Table):
         session.ttl, session.deadline = op.ttl_ms, self.now + op.ttl_ms
         return Renewed(op.ttl_ms)
 
-    def replace_hold(self, op: ReplaceHold) -> Outcome:
+    def replace_hold(self, op: ReplaceHold) -> TableOutcome:
         """Release a hold and atomically grant its keys to a new session created for that purpose, ahead of any waiters."""
         request = self.find_implicit_hold(op.session, op.token)
         if isinstance(request, Refused):
@@ -560,7 +560,7 @@ class ReferenceModel(Table):
 
     # --- operators ----------------------------------------------------------------------------------------------------
 
-    def set_verification(self, op: SetVerification) -> Outcome:
+    def set_verification(self, op: SetVerification) -> TableOutcome:
         """Start or shorten the verification period of the keys below a prefix."""
         order = periods.read_request(op, self.token + 1, self.now)
         if refusal := self.check_room_for_order(order):
@@ -593,7 +593,7 @@ class ReferenceModel(Table):
                 self.session_of(request).forced.append(request.token)
                 self.remove_if_implicit(request, "forced")
 
-    def replay_force_release(self, op: ForceRelease) -> Outcome:
+    def replay_force_release(self, op: ForceRelease) -> TableOutcome:
         """Return the outcome of a forced release that finds no current hold on its key.
 
         It succeeds as a retry if a hold with the same token and key was force-released earlier, and is refused otherwise.

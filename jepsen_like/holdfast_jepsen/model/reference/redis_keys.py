@@ -13,7 +13,7 @@ from holdfast_jepsen.model.reference.records import ModelRedisKey, ModelRequest,
 
 if TYPE_CHECKING:
     from holdfast.table.operations import RedisRead, RedisTransaction, RedisWrite
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
     from holdfast_jepsen.model.reference.table import Table
 
 LEVEL = 6
@@ -48,7 +48,7 @@ def _is_current(table: Table, read: RedisRead) -> bool:
     return was_free and version_of(table, read.key) == read.version
 
 
-def apply_transaction(table: Table, op: RedisTransaction) -> Outcome:
+def apply_transaction(table: Table, op: RedisTransaction) -> TableOutcome:
     """Apply all writes of a Redis transaction, or refuse it if a read is stale, a key is not writable or a limit is exceeded."""
     value_bytes_max = (256 if table.level >= LARGE_VALUES_LEVEL else 4) * 1024
     if any(len(each.value or b"") > value_bytes_max for each in op.writes):

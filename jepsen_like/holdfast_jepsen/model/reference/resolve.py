@@ -18,11 +18,11 @@ from holdfast_jepsen.model.reference.table import STORE_LEVEL
 
 if TYPE_CHECKING:
     from holdfast.table.operations import ResolveDone
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
     from holdfast_jepsen.model.reference.table import Table
 
 
-def reopen(table: Table, op: Resolve) -> Outcome:
+def reopen(table: Table, op: Resolve) -> TableOutcome:
     """Apply an operator's request to reopen a key that the ended hold `op.token` left blocked or marked as ended uncleanly."""
     new_idempotency_key = isinstance(op, ResolveWithNewIdempotencyKey)
     is_full = len(table.generations) >= table.limits.in_doubt_max
@@ -59,7 +59,7 @@ def reopen_as_not_done(table: Table, doubt: ModelClosure, owner: str | None) -> 
     _log(table, op, doubt.ended)
 
 
-def mark_done(table: Table, op: ResolveDone) -> Outcome:
+def mark_done(table: Table, op: ResolveDone) -> TableOutcome:
     """Mark a key as done with an operator's result, if the hold `op.token` left the key blocked or its work unfinished."""
     closure = table.closure(op.key)
     if closure is not None and closure.result == op.result and closure.token >= op.token:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from holdfast.table.entities import VerificationPeriod
 from holdfast.table.operations import OpenSession, RenewSession, ReopenSession, ReopenWithSilence
-from holdfast.table.outcomes import Outcome, Renewed, SessionOpened
+from holdfast.table.outcomes import Renewed, SessionOpened, TableOutcome
 from holdfast_jepsen.model.reference import periods
 
 if TYPE_CHECKING:
@@ -19,7 +19,9 @@ LEVEL: Final = 9
 STRAY_LEVEL: Final = 10
 
 
-def add_cluster_id(table: Table, op: OpenSession | RenewSession, outcome: Outcome) -> Outcome:
+def add_cluster_id(
+    table: Table, op: OpenSession | RenewSession, outcome: TableOutcome
+) -> TableOutcome:
     """Add this cluster's id to the outcome of a session open or renewal, and handle a client that names a different cluster."""
     if table.level < LEVEL or not isinstance(outcome, SessionOpened | Renewed):
         return outcome

@@ -15,10 +15,10 @@ from holdfast.table.outcomes import (
     ClosedView,
     Granted,
     Holder,
-    Outcome,
     Previous,
     Refused,
     StoredCheckpoint,
+    TableOutcome,
 )
 from holdfast.wire import AttemptDetails
 from holdfast_jepsen.model.reference import attempts, doubts, periods
@@ -89,7 +89,7 @@ class Table:
     endings: list[ModelRequest] = field(default_factory=list)
     event_log: list[EventRecord] = field(default_factory=list)
     totals: dict[str, int] = field(default_factory=dict)
-    out: list[tuple[Origin, Outcome]] = field(default_factory=list)
+    out: list[tuple[Origin, TableOutcome]] = field(default_factory=list)
     deadlocks: dict[Origin, tuple[list[WaitEdge], ModelRequest]] = field(default_factory=dict)
     """The wait-for graph and the refused request of each deadlock in the current entry."""
     not_searched: frozenset[Origin] = frozenset()
@@ -112,7 +112,7 @@ class Table:
         is_exceeded = len(listed.keys() - {""}) > self.periods_max
         return refused("limit_reached", limit="verification_periods") if is_exceeded else None
 
-    def emit(self, origin: Origin | None, outcome: Outcome) -> None:
+    def emit(self, origin: Origin | None, outcome: TableOutcome) -> None:
         """Append an outcome to the output of the current log entry, addressed to the proposal with the id `origin`."""
         assert origin is not None
         self.out.append((origin, outcome))

@@ -19,7 +19,7 @@ from holdfast_jepsen.model.reference.records import ModelClosure, ModelHoldEnd, 
 
 if TYPE_CHECKING:
     from holdfast.table.operations import ImportRecords
-    from holdfast.table.outcomes import Outcome, Refused
+    from holdfast.table.outcomes import Refused, TableOutcome
     from holdfast_jepsen.model.reference.table import Table
 
 
@@ -59,7 +59,7 @@ def _export_closure(closure: ModelClosure, now: int) -> PortableRecord:
     return PortableRecord(closure.key, closure.digest, doubt=PortableDoubt(**fields))
 
 
-def import_records(table: Table, op: ImportRecords) -> Outcome:
+def import_records(table: Table, op: ImportRecords) -> TableOutcome:
     """Apply all records of a batch that are not in conflict with the table, or refuse the batch."""
     token = _choose_token(table, max([op.floor, *(each.generation or 0 for each in op.records)]))
     conflicts = {each.key: _find_obstacle(table, each) for each in op.records}

@@ -14,8 +14,8 @@ from holdfast.table.outcomes import (
     ClosedView,
     Explanation,
     LockView,
-    Outcome,
     Refused,
+    TableOutcome,
     WaiterView,
 )
 from holdfast_jepsen.model.reference.doubts import find_kept_arguments
@@ -26,12 +26,12 @@ if TYPE_CHECKING:
     from holdfast_jepsen.model.reference.records import ModelRequest
 
 
-def group_outcomes(outcomes: list[tuple[Origin, Outcome]]) -> dict[Origin, list[Outcome]]:
+def group_outcomes(outcomes: list[tuple[Origin, TableOutcome]]) -> dict[Origin, list[TableOutcome]]:
     """Group outcomes by the proposal that they answer, keeping their order, and normalize refusals for comparison.
 
     Refusals lose their message text. They also lose any deadlock cycle, which is checked separately because several may be valid.
     """
-    by_origin: dict[Origin, list[Outcome]] = {}
+    by_origin: dict[Origin, list[TableOutcome]] = {}
     for origin, outcome in outcomes:
         received = by_origin.setdefault(origin, [])
         if isinstance(outcome, Refused):

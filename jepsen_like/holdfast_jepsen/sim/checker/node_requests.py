@@ -24,7 +24,7 @@ from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
     from holdfast.table.operations import Operation
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
     from holdfast.table.state import State
     from holdfast_jepsen.sim.cluster import Cluster
     from holdfast_jepsen.sim.node.server import Server
@@ -88,7 +88,7 @@ class NodeRequestChecker:
         """Record that a caller has disconnected before the response."""
         call.ended_at = self._world.now
 
-    def check_response(self, call: Call, outcome: Outcome | Unknown) -> None:
+    def check_response(self, call: Call, outcome: TableOutcome | Unknown) -> None:
         """Check and record the response to a call."""
         server, operation, now = call.server, call.operation, self._world.now
         call.ended_at = now

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from holdfast.table.operations import Origin
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
     from holdfast_coordinator.raft.membership.configuration import Configuration
     from holdfast_jepsen.checker.reference_model import ReferenceModelChecker
     from holdfast_jepsen.sim.node.interfaces import Engine, Machine
@@ -495,7 +495,7 @@ class RaftInvariants:
                 f"{server.name} is in another state after entry {index} than others"
             )
 
-    def on_wait(self, origin: Origin, outcome: Outcome, now: int) -> None:
+    def on_wait(self, origin: Origin, outcome: TableOutcome, now: int) -> None:
         """Record when a request starts or stops waiting for a lock, given its outcome on the first node that applies it."""
         if isinstance(outcome, Queued):
             self.waiting_since[origin] = now

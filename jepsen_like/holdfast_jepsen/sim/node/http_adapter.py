@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from holdfast.table.limits.definitions import Limits
     from holdfast.table.machine import Machine
     from holdfast.table.operations import Operation
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
     from holdfast_coordinator.node.node import Node
     from holdfast_coordinator.node.types import Unknown
 
@@ -99,7 +99,7 @@ class HttpAdapter:
         return stream_frames.build_operation(cast("Any", entry), self._limits)
 
     def encode_response(
-        self, operation: Operation, outcome: Outcome | Unknown, *, is_frame: bool
+        self, operation: Operation, outcome: TableOutcome | Unknown, *, is_frame: bool
     ) -> bytes:
         """Encode an operation's outcome as a WebSocket frame, or for plain HTTP as the JSON array `[status, body]`."""
         if is_frame:

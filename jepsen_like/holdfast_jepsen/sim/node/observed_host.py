@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from holdfast.table.formats.stored_records import StoredRecords
     from holdfast.table.operations import Origin
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
     from holdfast_coordinator.node.node import Node
     from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants
     from holdfast_jepsen.sim.node.interfaces import Machine
@@ -102,7 +102,7 @@ class ObservedHost:
             state = *state, machine.state_hash()
         self._invariants.on_applied(self._server, index, state)
 
-    def _check_outcomes(self, outcomes: Sequence[tuple[Origin, Outcome]]) -> None:
+    def _check_outcomes(self, outcomes: Sequence[tuple[Origin, TableOutcome]]) -> None:
         """Check the outcomes of an applied log entry against the reference model.
 
         If this node is the first to apply the entry, also report its granted and waiting lock requests to the invariant checker.
@@ -137,7 +137,7 @@ class ObservedHost:
         return attempt.lookup or (attempt.verify and hold.verification is not None)
 
     def _new_redis_grants(
-        self, outcomes: Sequence[tuple[Origin, Outcome]], after: int
+        self, outcomes: Sequence[tuple[Origin, TableOutcome]], after: int
     ) -> list[EventRecord] | None:
         """Return the events of the locks that the current log entry granted to Redis clients.
 

@@ -19,7 +19,7 @@ from holdfast.table.machine import Machine
 from holdfast.table.once import attempts, done_records, generations, verification
 from holdfast.table.once.import_rules import WITH_RECORD, read_portable_record
 from holdfast.table.operations import Entry, OpenSession, Operation, Origin
-from holdfast.table.outcomes import ClosedBy, Completed, Granted, Imported, Outcome, Refused
+from holdfast.table.outcomes import ClosedBy, Completed, Granted, Imported, Refused, TableOutcome
 from holdfast_jepsen.checker.reference_model import find_unverifiable_listings
 from holdfast_jepsen.doubles.entries import encode_entry
 from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
@@ -52,7 +52,7 @@ def expect(what: str, shown: object, expected: object) -> None:
         raise Mismatch(f"{what}: {shown} instead of {expected}")
 
 
-def kinds_of(outcome: Outcome) -> list[str]:
+def kinds_of(outcome: TableOutcome) -> list[str]:
     """Return the labels under which an outcome is counted: its type or error code, and its notable fields."""
     kinds = [type(outcome).__name__]
     if isinstance(outcome, Refused):

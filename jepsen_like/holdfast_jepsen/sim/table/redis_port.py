@@ -43,7 +43,7 @@ from holdfast_jepsen.workload.redis_port import UNKNOWN_OUTCOME_ERROR, RedisErro
 
 if TYPE_CHECKING:
     from holdfast.table.operations import Operation
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
     from holdfast_coordinator.redis.requests import SharedRequestServices
     from holdfast_jepsen.history.redis_requests import Words
 
@@ -143,7 +143,7 @@ class _Run:
                 return [SetLimits(state.limits_revision, (keys_max,), ())]
         return []
 
-    def _observe(self, operation: Operation | None, outcomes: list[Outcome]) -> None:
+    def _observe(self, operation: Operation | None, outcomes: list[TableOutcome]) -> None:
         state, keys = self.log.machine.state, {}
         for name, each in state.occupants.items():
             if isinstance(each, RedisKey):

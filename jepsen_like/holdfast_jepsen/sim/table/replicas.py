@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from holdfast.table.limits.definitions import Limits
     from holdfast.table.operations import Operation
-    from holdfast.table.outcomes import Outcome
+    from holdfast.table.outcomes import TableOutcome
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.world import World
 
@@ -46,7 +46,7 @@ class SharedLog:
         self.level = HIGHEST_LEVEL
         self.leader: str | None = None
         self.nodes: list[LaggingNode] = []
-        self.on_appended: Callable[[Operation | None, list[Outcome]], None] = lambda *_: None
+        self.on_appended: Callable[[Operation | None, list[TableOutcome]], None] = lambda *_: None
         self._sequence = 0
 
     def after_ms(self, delay_ms: int, callback: Callable[..., object], *args: object) -> None:
@@ -122,7 +122,7 @@ class LaggingNode:
         self._listeners.append(callback)
         return lambda: self._listeners.remove(callback)
 
-    async def submit(self, operation: Operation) -> Outcome | Unknown:
+    async def submit(self, operation: Operation) -> TableOutcome | Unknown:
         """Submit an operation and return its outcome."""
         submission = _AwaitedSubmission(operation)
         self.submit_all([submission])
@@ -169,7 +169,9 @@ class LaggingNode:
         if self.position < len(self._log.entries):
             self.schedule_apply()
 
-    def _respond(self, waiting: Submission, proposal: Proposal, outcome: Outcome | Unknown) -> None:
+    def _respond(
+        self, waiting: Submission, proposal: Proposal, outcome: TableOutcome | Unknown
+    ) -> None:
         outer, self.responding = self.responding, proposal
         waiting.respond_if_pending(outcome)
         self.responding = outer
@@ -181,8 +183,10 @@ class _AwaitedSubmission(Submission):
     def __init__(self, operation: Operation) -> None:
         super().__init__(operation)
         self.is_answered = False
-        self.outcome: asyncio.Future[Outcome | Unknown] = asyncio.get_running_loop().create_future()
+        self.outcome: asyncio.Future[TableOutcome | Unknown] = (
+            asyncio.get_running_loop().create_future()
+        )
 
-    def respond(self, outcome: Outcome | Unknown) -> None:
+    def respond(self, outcome: TableOutcome | Unknown) -> None:
         self.is_answered = True
         self.outcome.set_result(outcome)

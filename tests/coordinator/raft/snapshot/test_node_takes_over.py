@@ -8,7 +8,7 @@ import pytest
 
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Acquire, OpenSession, Operation, Release
-from holdfast.table.outcomes import Granted, Outcome, Released, SessionOpened
+from holdfast.table.outcomes import Granted, Released, SessionOpened, TableOutcome
 from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.node.orphans import REPEAT_GRACE_MS
 from holdfast_coordinator.node.types import Unknown
@@ -35,10 +35,10 @@ class Cluster:
             await asyncio.sleep(0)
             self.log.deliver_append_and_apply()
 
-    def ask(self, name: str, operation: Operation) -> asyncio.Future[Outcome | Unknown]:
+    def ask(self, name: str, operation: Operation) -> asyncio.Future[TableOutcome | Unknown]:
         return asyncio.ensure_future(self.nodes[name].submit(operation))
 
-    async def asked(self, name: str, operation: Operation) -> Outcome | Unknown:
+    async def asked(self, name: str, operation: Operation) -> TableOutcome | Unknown:
         task = self.ask(name, operation)
         await self.settle()
         return await task
