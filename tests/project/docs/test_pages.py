@@ -54,7 +54,8 @@ def test_links_lead_to_headings(page: Path) -> None:
     assert [
         f"{link}#{anchor}"
         for link, anchor in SECTION_LINK.findall(page.read_text())
-        if anchor not in anchors(page.parent / link if link else page)
+        if not anchor.startswith("holdfast.")  # `make docs` generates and checks these anchors
+        and anchor not in anchors(page.parent / link if link else page)
     ] == []
 
 
