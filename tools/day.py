@@ -1,18 +1,14 @@
-"""A day in the life of a cluster, with everything that happens to one in years: `make day`, as root.
+"""Run a cluster through years' worth of maintenance operations under a payment load: `make day`, as root.
 
-    python tools/day.py                 # three nodes in three network namespaces, the workers in a fourth
-    python tools/day.py --keep DIR      # leaves what was written there: configurations, logs, data, backup
+    python tools/day.py                 # each node in its own network namespace, and the workers in another
+    python tools/day.py --keep DIR      # keep the configurations, logs, data and backup in DIR
 
-HTTPS, mutual TLS between the nodes, identities and rights are on. Workers collect payments through the ledger all day long, each
-message twice, and a night watch holds one lock from the morning to the restore. In the order of the day: a rolling restart, the
-leader is killed, a node comes back on another machine, certificates are rotated, a backup is made, the cluster is upgraded node
-by node to the next format level, a limit is raised, the cluster secret is rotated, the cluster grows to five nodes, loses two of
-them at once, leaves the last machine of the morning, and the backup is restored into a second cluster. After each step its longest
-time without a grant is printed. Exit code 0: no lock was lost, no payment was collected twice or not at all, the books balance;
-else 1.
+HTTPS, mutual TLS between the nodes, identities and rights are enabled. Workers collect payments through the ledger, and receive
+each message twice. Another client holds one lock during all the operations, which `STEPS` lists. Finally the backup is restored
+into a second cluster. The exit code is 0 if no lock was lost, every payment was collected exactly once, and the ledger balances.
 
-Nothing outside of the namespaces is touched, and they end with the run. Each node runs under a user of its own where others
-can read the interpreter and the directory, else as root, which is said.
+Nothing outside the namespaces is changed, and they are removed at the end. Each node runs as a separate user if other users can
+read the interpreter and the directory. Otherwise the nodes run as root, and the program reports that.
 """
 
 from __future__ import annotations
@@ -26,7 +22,6 @@ import os
 import secrets
 import shutil
 import signal
-import ssl
 import subprocess
 import sys
 import tempfile
@@ -36,82 +31,67 @@ from typing import TYPE_CHECKING, Any, Final
 
 import aiohttp
 import trustme
+from long_runs import (
+    WAIT_SECONDS_MAX,
+    CheckFailed,
+    LockLoad,
+    NodeApi,
+    log,
+    now,
+    report_verdict,
+    require,
+    run_command,
+    wait_until,
+)
 
 import holdfast
 from holdfast.errors import HoldfastError
 from holdfast.fencing import Stale
 from holdfast.table.formats.levels import HIGHEST_LEVEL
-from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
+from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_jepsen.live.net.namespaces import NamespaceNetwork, unavailable_reason
 from holdfast_ledger import Duplicate, Ledger
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Sequence
 
 NODES: Final = ("n1", "n2", "n3")
 JOINING: Final = ("n4", "n5")
-LAST: Final = "n6"
-MACHINES: Final = (*NODES, "spare", *JOINING, LAST, "m1", "m2", "m3")
-"""The spare is where n3 comes back. The second cluster is on m1 to m3."""
+LAST_TO_JOIN: Final = "n6"
+MACHINES: Final = (*NODES, "spare", *JOINING, LAST_TO_JOIN, "m1", "m2", "m3")
+"""The names of the network namespaces. Node n3 moves to "spare", and the second cluster runs on m1 to m3."""
 FIRST_USER: Final = 61_001
-WORKERS: Final = 6
 CUSTOMERS: Final = 12
-NIGHT_WATCH: Final = "night/watch"
 THINK_SECONDS: Final = 0.1
-"""Between two messages of a worker: what starts should not have to fight for the processor."""
-WITHIN_SECONDS: Final = 60.0
-"""Any wait; a machine may be busy."""
-EPOCH = "epoch: {epoch}\n"
-LEVEL = "format_level_max: 1\n"
+"""A worker's pause between two messages, which leaves CPU time for nodes that are starting."""
+PINNED_LEVEL = "format_level_max: 1\n"
 DONE_MAX: Final = 5
-"""The limit on done records in the morning, small enough to reach."""
+"""The initial limit on done records, which is small enough for the run to reach."""
 
 
-class Failed(Exception):
-    """Something was not as it must be."""
-
-
-def say(sentence: str) -> None:
-    sys.stdout.write(sentence + "\n")
-    sys.stdout.flush()
-
-
-def now() -> float:
-    return asyncio.get_running_loop().time()
-
-
-async def until(what: str, true: Callable[[], Awaitable[bool]]) -> None:
-    end = now() + WITHIN_SECONDS
-    while not await true():
-        if now() > end:
-            raise Failed(f"{what}: not within {WITHIN_SECONDS:.0f} s")
-        await asyncio.sleep(0.05)
-
-
-class Day(LocalCluster):
-    """Two clusters, their papers, and what happens to them."""
+class MaintainedCluster(LocalCluster):
+    """A cluster whose nodes each have a simulated machine: a network namespace, a directory and a user."""
 
     def __init__(self, directory: Path, network: NamespaceNetwork) -> None:
         self.network = network
-        self.places = {name: name for name in NODES}
-        """Node to machine."""
+        self.machines = {name: name for name in NODES}
+        """The machine on which each node runs."""
         self.nodes_ca, self.http_ca = trustme.CA(), trustme.CA()
-        self.worker, self.operator = secrets.token_urlsafe(32), secrets.token_urlsafe(32)
+        self.worker_token = secrets.token_urlsafe(32)
+        self.operator_token = secrets.token_urlsafe(32)
         self.secret = secrets.token_hex(32)
         self.secondary_secret: str | None = None
         self.done_max = DONE_MAX
         self.has_users = _others_can_run_python(directory)
         self.http_ca.cert_pem.write_to_path(directory / "http-ca.pem")
         self.tls = holdfast.tls_context(ca_file=directory / "http-ca.pem")
-        super().__init__(directory, nodes=len((*NODES, *JOINING, LAST)), tls=self.tls)
-
-    # -- papers ------------------------------------------------------------------------------------------------------------
+        super().__init__(directory, nodes=len((*NODES, *JOINING, LAST_TO_JOIN)), tls=self.tls)
 
     def write_config(
         self, node: str, *, epoch: int = 0, level: str = "", incarnation: int = 0
     ) -> Path:
-        """The cluster.yml on the machine of `node`: a directory of its own, as on a machine of its own."""
-        machine = self.places[node]
+        """Write cluster.yml and the secrets into the directory of the machine of `node`, and return the path of cluster.yml."""
+        machine = self.machines[node]
         home = self.home(machine)
         lines = [
             "cluster: payments",
@@ -122,17 +102,17 @@ class Day(LocalCluster):
             f"incarnation: {incarnation}",
             "nodes:",
         ]
-        for name, place in self.places.items():
-            host = self.network.client_address(place).rpartition(":")[0]
+        for name, host_machine in self.machines.items():
+            host = self.network.client_address(host_machine).rpartition(":")[0]
             lines.append(f"  - {{name: {name}, http: '{host}:7601', raft: '{host}:7701'}}")
         lines += [
             "raft_tls: {ca: raft-ca.pem, certificate: raft.pem, key: raft.key}",
             "http_tls: {certificate: http.pem, key: http.key}",
             "access:",
             "  identities:",
-            f"    - {{name: workers, bearer_sha256: [{_digest(self.worker)}],",
-            "       may: [{rights: [acquire, read], prefixes: [payments/, night/]}]}",
-            f"    - {{name: operator, bearer_sha256: [{_digest(self.operator)}],",
+            f"    - {{name: workers, bearer_sha256: [{_digest(self.worker_token)}],",
+            "       may: [{rights: [acquire, read], prefixes: [payments/, long/]}]}",
+            f"    - {{name: operator, bearer_sha256: [{_digest(self.operator_token)}],",
             "       may: [{rights: [read, force]}, {rights: [admin]}]}",
         ]
         (home / "secret").write_text(self.secret)
@@ -143,21 +123,21 @@ class Day(LocalCluster):
             lines.append(f"secondary_secret_file: {home}/secondary-secret")
         path = home / "cluster.yml"
         path.write_text("\n".join(lines) + "\n" + level)
-        self._give(home, machine)
+        self._set_owner(home, machine)
         return path
 
-    def furnish(self, node: str) -> None:
-        """A machine for `node`: the secret and its certificates."""
-        home = self.home(self.places[node])
+    def provision(self, node: str) -> None:
+        """Create the directory of the machine of `node`, with the cluster secret and the certificates."""
+        home = self.home(self.machines[node])
         home.mkdir()
         (home / "secret").write_text(self.secret)
         self.nodes_ca.cert_pem.write_to_path(home / "raft-ca.pem")
-        self.certify(node)
+        self.issue_certificates(node)
 
-    def certify(self, node: str) -> None:
-        """New certificates for both sides of a node, in the place of the old ones."""
-        home = self.home(self.places[node])
-        host = self.network.client_address(self.places[node]).rpartition(":")[0]
+    def issue_certificates(self, node: str) -> None:
+        """Issue new Raft and HTTP certificates for a node, and replace its old ones."""
+        home = self.home(self.machines[node])
+        host = self.network.client_address(self.machines[node]).rpartition(":")[0]
         for name, leaf in (
             ("raft", self.nodes_ca.issue_cert(node)),
             ("http", self.http_ca.issue_cert(host)),
@@ -166,26 +146,24 @@ class Day(LocalCluster):
                 fresh = home / f"{name}.{end}.new"
                 blob.write_to_path(fresh)
                 fresh.chmod(0o600)
-            self._give(home, self.places[node])
+            self._set_owner(home, self.machines[node])
             for end in ("key", "pem"):
                 (home / f"{name}.{end}.new").rename(home / f"{name}.{end}")
 
     def home(self, machine: str) -> Path:
         return self.directory / machine
 
-    def _give(self, home: Path, machine: str) -> None:
-        """All of it to the machine's own user, and to nobody else."""
+    def _set_owner(self, home: Path, machine: str) -> None:
+        """Make the machine's user the owner of all files in `home`, and the only reader of the secret."""
         (home / "secret").chmod(0o600)
         if self.has_users:
             user = FIRST_USER + MACHINES.index(machine)
             for path in (home, *home.rglob("*")):
                 os.chown(path, user, user)
 
-    # -- processes ---------------------------------------------------------------------------------------------------------
-
     def build_command(self, name: str) -> Sequence[str]:
-        """Run the node in its machine's namespace and directory, as that machine's user."""
-        machine = self.places[name]
+        """Return a command that runs the node in its machine's namespace and directory, as that machine's user."""
+        machine = self.machines[name]
         user = FIRST_USER + MACHINES.index(machine)
         as_user = (
             ("--reuid", str(user), "--regid", str(user), "--clear-groups") if self.has_users else ()
@@ -198,145 +176,85 @@ class Day(LocalCluster):
     async def bootstrap(self) -> None:
         await self._spawn_nodes_and_wait_ready(NODES, "--bootstrap")
 
-    async def end(self, node: str, number: signal.Signals = signal.SIGTERM) -> None:
-        await asyncio.wait_for(self.kill(node, number), WITHIN_SECONDS)
+    async def stop_node(self, node: str, number: signal.Signals = signal.SIGTERM) -> None:
+        await asyncio.wait_for(self.kill(node, number), WAIT_SECONDS_MAX)
 
-    async def command(self, *arguments: str, exit_codes: tuple[int, ...] = (0,)) -> str:
-        """What one `holdfast` of the operator prints. Raises Failed."""
-        shown = {
-            "HOLDFAST_BEARER": self.operator,
-            "HOLDFAST_CA_FILE": str(self.directory / "http-ca.pem"),
-        }
-        process = await asyncio.create_subprocess_exec(
+    async def run_holdfast(self, *arguments: str, exit_codes: tuple[int, ...] = (0,)) -> str:
+        """Run `holdfast` with the operator's credentials, and return its output."""
+        return await run_command(
             *(sys.executable, "-m", "holdfast", *arguments),
-            env=os.environ | shown,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.STDOUT,
+            exit_codes=exit_codes,
+            HOLDFAST_BEARER=self.operator_token,
+            HOLDFAST_CA_FILE=str(self.directory / "http-ca.pem"),
         )
-        output, _ = await process.communicate()
-        if process.returncode not in exit_codes:
-            raise Failed(
-                f"holdfast {' '.join(arguments)}: exit {process.returncode}: {output.decode()}"
-            )
-        return output.decode()
 
     async def reload(self) -> None:
-        """Write the present settings to every machine, and make the nodes read them."""
-        for node in self.places:
+        """Write the current settings to every machine, and make the nodes read them."""
+        for node in self.machines:
             self.write_config(node, epoch=1)
-        await self.command("reload", "--endpoints", self.endpoints)
+        await self.run_holdfast("reload", "--endpoints", self.endpoints)
 
-    async def advice(self, *checks: str) -> list[str]:
+    async def read_doctor_advice(self, *checks: str) -> list[str]:
         """Return the advice of `holdfast doctor` for those of the given checks that it does not pass."""
-        asked = ("doctor", "--json", "--seconds", "0.1", "--endpoints", self.endpoints)
-        # A busy machine may fail other checks, such as that of the disk.
-        findings = json.loads(await self.command(*asked, exit_codes=(0, 1)))["findings"]
+        options = ("doctor", "--json", "--seconds", "0.1", "--endpoints", self.endpoints)
+        # Exit code 1 is allowed, because unrelated checks such as disk latency may fail on a busy machine.
+        findings = json.loads(await self.run_holdfast(*options, exit_codes=(0, 1)))["findings"]
         return [f["advice"] for f in findings if f["check"] in checks and f["severity"] != "ok"]
 
-    # -- asking ------------------------------------------------------------------------------------------------------------
-
     def url(self, name: str) -> str:
-        return f"https://{self.network.client_address(self.places[name])}"
+        return f"https://{self.network.client_address(self.machines[name])}"
 
     @property
     def endpoints(self) -> str:
-        return ",".join(self.url(node) for node in self.places)
+        return ",".join(self.url(node) for node in self.machines)
 
-    async def get(self, node: str, path: str) -> dict[str, Any] | None:
-        headers = {"Authorization": f"Bearer {self.operator}"}
-        timeout = aiohttp.ClientTimeout(total=2.0)
-        try:
-            async with (
-                aiohttp.ClientSession(
-                    timeout=timeout, connector=aiohttp.TCPConnector(ssl=self.tls)
-                ) as http,
-                http.get(self.url(node) + path, headers=headers) as response,
-            ):
-                body: dict[str, Any] = await response.json(content_type=None)
-                return body if response.status == 200 else None
-        except (aiohttp.ClientError, TimeoutError, OSError):
-            return None
+    async def read_from_nodes(self, path: str) -> list[dict[str, Any]]:
+        """Send a GET request to every running node as the operator, and return the bodies of the responses."""
+        headers = {"Authorization": f"Bearer {self.operator_token}"}
+        connector = aiohttp.TCPConnector(ssl=self.tls)
+        async with NodeApi(self, headers=headers, connector=connector) as api:
+            return [await api.get(node, path) for node in self.running]
 
-    async def leader(self) -> str:
-        found = ""
+    async def find_leader(self) -> str | None:
+        leaders = (status["leader"] for status in await self.read_from_nodes("/v1/cluster"))
+        return next((each for each in leaders if each in self.running), None)
 
-        async def known() -> bool:
-            nonlocal found
-            for node in self.running:
-                status = await self.get(node, "/v1/cluster")
-                if status is not None and status["leader"] in self.running:
-                    found = status["leader"]
-                    return True
-            return False
-
-        await until("somebody leads", known)
-        return found
-
-    async def serial(self, node: str) -> bytes:
-        """A hash of the certificate that a new connection to this node gets."""
-        host, _, port = self.network.client_address(self.places[node]).rpartition(":")
+    async def fetch_certificate(self, node: str) -> bytes:
+        """Return the certificate that a node presents to a new HTTPS connection."""
+        host, _, port = self.network.client_address(self.machines[node]).rpartition(":")
         _, writer = await asyncio.open_connection(host, int(port), ssl=self.tls)
-        transport: Any = writer.transport
-        shown: ssl.SSLObject = transport.get_extra_info("ssl_object")
-        certificate = shown.getpeercert(binary_form=True) or b""
+        certificate: bytes = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
         writer.close()
-        return hashlib.sha256(certificate).digest()
+        return certificate
 
 
-class Work:
-    """Payments, and whoever collects them: every message twice."""
+class PaymentLoad(LockLoad):
+    """A lock load whose workers capture payments in the ledger. Every message is delivered twice."""
 
-    def __init__(self, day: Day, ledger: Ledger) -> None:
-        self.day, self.ledger = day, ledger
-        self.granted_at: list[float] = []
-        self.highest = 0
+    workers = 6
+
+    def __init__(self, cluster: MaintainedCluster, ledger: Ledger) -> None:
+        super().__init__(
+            cluster.endpoints, token=cluster.worker_token, tls=cluster.tls, timeout=60.0
+        )
+        self.ledger = ledger
         self.captured: set[str] = set()
         self.duplicates = self.stale = 0
-        self.lost: list[str] = []
         self._messages = (f"payment-{number:06d}" for number in itertools.count(1) for _ in (1, 2))
-        self._stop = asyncio.Event()
-        self.watch: holdfast.Grant | None = None
 
-    def connect(self, owner: str) -> holdfast.AsyncClient:
-        return holdfast.connect(
-            self.day.endpoints,
-            token=self.day.worker,
-            tls=self.day.tls,
-            ttl=20.0,
-            timeout=60.0,
-            owner=owner,
-        )
+    async def _work(self) -> None:
+        payment = next(self._messages)
+        while not self._is_stopping:
+            if await self._collect(payment):
+                await asyncio.sleep(THINK_SECONDS)
+                payment = next(self._messages)
 
-    async def run(self) -> None:
-        async with self.connect("workers") as client, asyncio.TaskGroup() as group:
-            for _ in range(WORKERS):
-                group.create_task(self._work(client))
-
-    async def hold_the_night_watch(self, told: asyncio.Event, over: asyncio.Event) -> None:
-        async with self.connect("night watch") as client, client.lock(NIGHT_WATCH) as grant:
-            self.watch = grant
-            told.set()
-            await over.wait()
-
-    def stop(self) -> None:
-        self._stop.set()
-
-    async def _work(self, client: holdfast.AsyncClient) -> None:
-        for payment in self._messages:
-            while not await self._collect(client, payment):
-                if self._stop.is_set():
-                    return
-            if self._stop.is_set():
-                return
-            await asyncio.sleep(THINK_SECONDS)
-
-    async def _collect(self, client: holdfast.AsyncClient, payment: str) -> bool:
-        """Whether the message is done with."""
+    async def _collect(self, payment: str) -> bool:
+        """Try to capture a payment, and return whether it is now in the ledger."""
         key = f"payments/customer-{int(payment[-6:]) % CUSTOMERS}"
         try:
-            async with client.lock(key, wait=30.0) as grant:
-                self.granted_at.append(now())
-                self.highest = max(self.highest, grant.token)
+            async with self.client.lock(key, wait=30.0) as grant:
+                self._record_grant(grant)
                 await asyncio.to_thread(self._capture, key, payment, grant.token)
         except Duplicate:
             self.duplicates += 1
@@ -344,7 +262,7 @@ class Work:
             self.stale += 1
             return False
         except HoldfastError as error:
-            self.lost.append(f"{payment}: {type(error).__name__}: {error}")
+            self.losses.append(f"{payment}: {type(error).__name__}: {error}")
             return False
         self.captured.add(payment)
         return True
@@ -361,8 +279,7 @@ def _digest(token: str) -> str:
 
 
 def _others_can_run_python(directory: Path) -> bool:
-    """Whether a user without any rights can enter the directory, and run what the nodes run, and what those start to take a
-    snapshot."""
+    """Return whether an unprivileged user can enter `directory`, run this interpreter, and start a subprocess with it."""
     user = str(FIRST_USER)
     program = (
         "import os, subprocess, sys; os.stat(os.path.join(sys.argv[1], '.')); "
@@ -370,172 +287,165 @@ def _others_can_run_python(directory: Path) -> bool:
     )
     command = ("setpriv", "--reuid", user, "--regid", user, "--clear-groups",
                sys.executable, "-c", program, directory)  # fmt: skip
-    found = subprocess.run(command, capture_output=True, check=False)  # noqa: S603 - our own
+    found = subprocess.run(command, capture_output=True, check=False)  # noqa: S603 - a fixed command
     return found.returncode == 0
 
 
-# -- the steps -----------------------------------------------------------------------------------------------------------------
-
-
-async def rolling_restart(day: Day) -> None:
+async def rolling_restart(cluster: MaintainedCluster) -> None:
     for node in NODES:
-        await day.end(node)
-        await day.start(node)
+        await cluster.stop_node(node)
+        await cluster.start(node)
 
 
-async def kill_the_leader(day: Day) -> None:
-    leader = await day.leader()
-    await day.end(leader, signal.SIGKILL)
-    await day.start(leader)
+async def kill_the_leader(cluster: MaintainedCluster) -> None:
+    leader = await wait_until("a node leads", cluster.find_leader)
+    await cluster.stop_node(leader, signal.SIGKILL)
+    await cluster.start(leader)
 
 
-async def replace_a_node(day: Day) -> None:
-    """n3's machine is gone; it comes back on the spare one."""
-    await day.end("n3", signal.SIGKILL)
-    shutil.rmtree(day.home("n3"))
-    day.places["n3"] = "spare"
-    day.furnish("n3")
-    paths = [day.write_config(node, epoch=1, level=LEVEL) for node in NODES]
-    command = asyncio.ensure_future(day.command("replace-node", "n3", "--config", str(paths[0])))
-    await day.start_without_waiting("n3")
+async def replace_a_node(cluster: MaintainedCluster) -> None:
+    """Destroy the machine of n3, and replace the node on the spare machine."""
+    await cluster.stop_node("n3", signal.SIGKILL)
+    shutil.rmtree(cluster.home("n3"))
+    cluster.machines["n3"] = "spare"
+    cluster.provision("n3")
+    paths = [cluster.write_config(node, epoch=1, level=PINNED_LEVEL) for node in NODES]
+    command = asyncio.ensure_future(
+        cluster.run_holdfast("replace-node", "n3", "--config", str(paths[0]))
+    )
+    await cluster.start_without_waiting("n3")
     await command
-    await day.wait_ready("n3")
+    await cluster.wait_ready("n3")
 
 
-async def rotate_certificates(day: Day) -> None:
+async def rotate_certificates(cluster: MaintainedCluster) -> None:
     for node in NODES:
-        before = await day.serial(node)
-        day.certify(node)
+        before = await cluster.fetch_certificate(node)
+        cluster.issue_certificates(node)
 
-        async def is_shown(node: str = node, before: bytes = before) -> bool:
-            return await day.serial(node) != before
+        async def is_presented(node: str = node, before: bytes = before) -> bool:
+            return await cluster.fetch_certificate(node) != before
 
-        await until(f"{node} shows its new certificate", is_shown)
-    # Connections between the nodes go on with what they began with; those of a node that starts again are all new.
-    await day.end("n1")
-    await day.start("n1")
-
-
-async def back_up(day: Day) -> None:
-    file = str(day.directory / "the.backup")
-    await day.command("backup", "--endpoints", day.endpoints, file)
-    await day.command("backup", "verify", file)
+        await wait_until(f"{node} shows its new certificate", is_presented)
+    # Open connections keep their old certificates, so restart a node to test new connections between the nodes.
+    await cluster.stop_node("n1")
+    await cluster.start("n1")
 
 
-async def rolling_upgrade(day: Day) -> None:
-    """The nodes were held at format level 1, as if they were of the release before."""
+async def back_up(cluster: MaintainedCluster) -> None:
+    file = str(cluster.directory / "the.backup")
+    await cluster.run_holdfast("backup", "--endpoints", cluster.endpoints, file)
+    await cluster.run_holdfast("backup", "verify", file)
+
+
+async def rolling_upgrade(cluster: MaintainedCluster) -> None:
+    """Simulate an upgrade: restart each node without `format_level_max: 1`, and wait for the format level to rise."""
     for node in NODES:
-        await day.end(node)
-        day.write_config(node, epoch=1)
-        await day.start(node)
+        await cluster.stop_node(node)
+        cluster.write_config(node, epoch=1)
+        await cluster.start(node)
 
     async def is_raised() -> bool:
-        reports = [await day.get(node, "/v1/cluster/node") for node in NODES]
-        return all(
-            each is not None and each["format_levels"]["current"] == HIGHEST_LEVEL
-            for each in reports
-        )
+        reports = await cluster.read_from_nodes("/v1/cluster/node")
+        return all(each["format_levels"]["current"] == HIGHEST_LEVEL for each in reports)
 
-    await until(f"the format level is {HIGHEST_LEVEL} everywhere", is_raised)
+    await wait_until(f"the format level is {HIGHEST_LEVEL} everywhere", is_raised)
 
 
-async def raise_a_limit(day: Day) -> None:
-    """Fill 80 % of `done_max`, run the command that `doctor` gives, pass the former limit, and update the files."""
+async def raise_a_limit(cluster: MaintainedCluster) -> None:
+    """Fill 80 % of `done_max`, raise it with the command that `doctor` advises, exceed the old limit, and update cluster.yml."""
 
     async def complete(numbers: range) -> None:
-        async with holdfast.connect(day.endpoints, token=day.worker, tls=day.tls) as client:
+        async with holdfast.connect(
+            cluster.endpoints, token=cluster.worker_token, tls=cluster.tls
+        ) as client:
             for number in numbers:
                 async with client.lock(f"payments/done-{number}") as grant:
                     await grant.complete("paid", retain=3600)
 
     await complete(range(DONE_MAX - 1))
-    advice = await day.advice("done records")
+    advice = await cluster.read_doctor_advice("done records")
     if len(advice) != 1:
-        raise Failed(f"doctor does not warn of done_max once: {advice}")
+        raise CheckFailed(f"doctor does not warn of done_max once: {advice}")
     words = advice[0].rpartition(": holdfast ")[2].split()
-    await day.command(*words, "--yes", "--endpoints", day.endpoints)
+    await cluster.run_holdfast(*words, "--yes", "--endpoints", cluster.endpoints)
     await complete(range(DONE_MAX - 1, DONE_MAX + 1))
-    day.done_max = int(words[-1].removeprefix("done_max="))
-    await day.reload()
+    cluster.done_max = int(words[-1].removeprefix("done_max="))
+    await cluster.reload()
 
 
-async def rotate_the_secret(day: Day) -> None:
-    """Accept the new secret, switch to it, and drop the old one. The nodes that join later know only the new one."""
-    old, new = day.secret, secrets.token_hex(32)
-    for day.secret, day.secondary_secret in ((old, new), (new, old), (new, None)):
-        await day.reload()
-        if day.secondary_secret == old and (
-            advice := await day.advice("done records", "cluster.yml", "settings", "secret")
+async def rotate_the_secret(cluster: MaintainedCluster) -> None:
+    """Make the nodes accept a new cluster secret, switch to it, and drop the old one. Later nodes get only the new one."""
+    old, new = cluster.secret, secrets.token_hex(32)
+    for cluster.secret, cluster.secondary_secret in ((old, new), (new, old), (new, None)):
+        await cluster.reload()
+        if cluster.secondary_secret == old and (
+            advice := await cluster.read_doctor_advice(
+                "done records", "cluster.yml", "settings", "secret"
+            )
         ):
-            raise Failed(f"doctor warns during the rotation: {advice}")
+            raise CheckFailed(f"doctor warns during the rotation: {advice}")
 
 
-async def grow(day: Day) -> None:
-    """From three nodes to five."""
+async def grow(cluster: MaintainedCluster) -> None:
+    """Grow the cluster from three nodes to five."""
     for node in JOINING:
-        await join(day, node)
+        await join(cluster, node)
 
 
-async def join(day: Day, node: str) -> None:
-    """A machine of its own, an empty directory, and a vote."""
-    day.places[node] = node
-    day.furnish(node)
-    path = day.write_config(node, epoch=1)
-    await day.start_without_waiting(node)
-    asked = ("--config", str(path), "--endpoints", day.endpoints)
-    await day.command("members", "add", node, *asked)
+async def join(cluster: MaintainedCluster, node: str) -> None:
+    """Start `node` on a new machine with an empty data directory, and add it as a voting member."""
+    cluster.machines[node] = node
+    cluster.provision(node)
+    path = cluster.write_config(node, epoch=1)
+    await cluster.start_without_waiting(node)
+    options = ("--config", str(path), "--endpoints", cluster.endpoints)
+    await cluster.run_holdfast("members", "add", node, *options)
 
 
-async def lose_two(day: Day) -> None:
-    """At the same moment, and for good: the others go on without them."""
+async def lose_two_nodes(cluster: MaintainedCluster) -> None:
+    """Kill two of the five nodes at once, and remove them from the cluster."""
     lost = ("n1", "n2")
-    await asyncio.gather(*(day.end(node, signal.SIGKILL) for node in lost))
+    await asyncio.gather(*(cluster.stop_node(node, signal.SIGKILL) for node in lost))
     for node in lost:
-        del day.places[node]
+        del cluster.machines[node]
     for node in lost:
-        await day.command("members", "remove", node, "--endpoints", day.endpoints)
+        await cluster.run_holdfast("members", "remove", node, "--endpoints", cluster.endpoints)
 
 
-async def leave_the_last_founder(day: Day) -> None:
-    """Then the cluster is on three machines none of which was there in the morning."""
-    await join(day, LAST)
-    await day.command("members", "remove", "n3", "--endpoints", day.endpoints)
-    await day.end("n3", signal.SIGTERM)
-    del day.places["n3"]
+async def replace_the_last_founder(cluster: MaintainedCluster) -> None:
+    """Replace n3 with a new node, so that none of the original nodes remains in the cluster."""
+    await join(cluster, LAST_TO_JOIN)
+    await cluster.run_holdfast("members", "remove", "n3", "--endpoints", cluster.endpoints)
+    await cluster.stop_node("n3", signal.SIGTERM)
+    del cluster.machines["n3"]
 
 
-async def restore(day: Day, work: Work) -> None:
-    """Into a second cluster, on other machines. The first one is stopped."""
-    for node in day.running:
-        await day.end(node)
-    day.places = {"n1": "m1", "n2": "m2", "n3": "m3"}
+async def restore(cluster: MaintainedCluster, ledger: Ledger, highest_token: int) -> None:
+    """Stop the cluster, restore its backup on other machines, and verify that new tokens exceed `highest_token`."""
+    for node in cluster.running:
+        await cluster.stop_node(node)
+    cluster.machines = {"n1": "m1", "n2": "m2", "n3": "m3"}
     for node in NODES:
-        day.furnish(node)
-        path = day.write_config(node, incarnation=1)
-        await day.command(
-            "restore",
-            str(day.directory / "the.backup"),
-            "--config",
-            str(path),
-            "--holds",
-            "drop",
-            "--node",
-            node,
-        )
-        day.write_config(node, incarnation=1)
-    await day.start(*NODES)
+        cluster.provision(node)
+        path = cluster.write_config(node, incarnation=1)
+        options = ("--config", str(path), "--holds", "drop", "--node", node)
+        await cluster.run_holdfast("restore", str(cluster.directory / "the.backup"), *options)
+        cluster.write_config(node, incarnation=1)  # gives the restored files to the node's user
+    await cluster.start(*NODES)
     async with (
-        work.connect("after the restore") as client,
+        holdfast.connect(
+            cluster.endpoints, token=cluster.worker_token, tls=cluster.tls, ttl=20.0, timeout=60.0
+        ) as client,
         client.lock("payments/customer-1", wait=30.0) as grant,
     ):
-        if grant.token <= work.highest:
-            raise Failed(f"token {grant.token} is not above {work.highest}")
-        work.ledger.raise_floor("payments/customer-1", grant.token)
+        require(grant.token > highest_token, f"token {grant.token} exceeds {highest_token}")
+        ledger.raise_floor(grant.key, grant.token)
         try:
-            work.ledger.raise_floor("payments/customer-1", work.highest)
+            ledger.raise_floor(grant.key, highest_token)
         except Stale:
             return
-        raise Failed("the ledger took a token of before the restore")
+        raise CheckFailed("the ledger accepted a token from before the restore")
 
 
 STEPS: Final = (
@@ -548,61 +458,33 @@ STEPS: Final = (
     ("limit raised", raise_a_limit),
     ("cluster secret rotated", rotate_the_secret),
     ("from three nodes to five", grow),
-    ("two lost at once, and removed", lose_two),
-    ("the last founder replaced by n6", leave_the_last_founder),
+    ("two lost at once, and removed", lose_two_nodes),
+    ("the last founder replaced by n6", replace_the_last_founder),
 )
 
 
-async def a_day(day: Day, ledger: Ledger) -> list[str]:
-    """What went wrong."""
+async def run_steps(cluster: MaintainedCluster, ledger: Ledger) -> None:
+    """Run all steps under load, restore the backup, and verify the ledger."""
     for node in NODES:
-        day.furnish(node)
-        day.write_config(node, level=LEVEL)
-    await day.bootstrap()
-    work = Work(day, ledger)
-    watching, morning = asyncio.Event(), asyncio.Event()
-    watch = asyncio.ensure_future(work.hold_the_night_watch(watching, morning))
-    working = asyncio.ensure_future(work.run())
-    try:
-        await asyncio.wait_for(watching.wait(), WITHIN_SECONDS)
-        wrong = await until_the_night(day, work)
-        work.stop()
-        await asyncio.wait_for(working, WITHIN_SECONDS)
-        morning.set()
-        await asyncio.wait_for(watch, WITHIN_SECONDS)
-    finally:
-        # Whoever calls a node after this process has left its namespace would call an address of the world outside.
-        for task in (watch, working):
-            task.cancel()
-        await asyncio.gather(watch, working, return_exceptions=True)
-    begun = now()
-    await restore(day, work)
-    say(f"{'restore into a second cluster':<36} {now() - begun:6.1f}s {1:>7}  (stopped for it)")
-    books = ledger.check_balanced()
-    if books.captures != len(work.captured):
-        wrong.append(
-            f"{len(work.captured)} payments were collected, the books have {books.captures}"
-        )
-    say(
-        f"{books.captures} payments once each, {work.duplicates} duplicates refused, "
-        f"{work.stale} stale writes refused, {len(work.lost)} locks lost"
+        cluster.provision(node)
+        cluster.write_config(node, level=PINNED_LEVEL)
+    await cluster.bootstrap()
+    # The load must end before this process leaves its namespace, or it would send requests to the host's network.
+    async with PaymentLoad(cluster, ledger).run() as load:
+        for name, step in STEPS:
+            async with load.measure(name, grants_after=0):
+                await step(cluster)
+    start = now()
+    await restore(cluster, ledger, max(load.last_tokens.values()))
+    log(f"{'restore into a second cluster':<36} {now() - start:6.1f} s (load stopped)")
+    captures = ledger.check_balanced().captures
+    require(
+        captures == len(load.captured),
+        f"the ledger's {captures} captures match the {len(load.captured)} payments",
     )
-    return wrong + work.lost
-
-
-async def until_the_night(day: Day, work: Work) -> list[str]:
-    """The steps while the cluster serves; what went wrong in them."""
-    wrong: list[str] = []
-    say(f"{'step':<36} {'took':>7} {'grants':>7}  longest without a grant")
-    for name, step in STEPS:
-        begun, count = now(), len(work.granted_at)
-        await step(day)
-        at = begun, *work.granted_at[count:], now()
-        gap = max(later - earlier for earlier, later in itertools.pairwise(at))
-        say(f"{name:<36} {at[-1] - begun:6.1f}s {len(at) - 2:>7}  {gap * 1000:,.0f} ms")
-        if work.watch is None or work.watch.is_lost:
-            wrong.append(f"{name}: the night watch lost its lock")
-    return wrong
+    log(
+        f"{load.duplicates} duplicates refused, {load.stale} stale writes refused, {len(load.losses)} locks lost"
+    )
 
 
 async def main(keep: Path | None) -> int:
@@ -613,21 +495,14 @@ async def main(keep: Path | None) -> int:
         directory.mkdir(parents=True, exist_ok=True)
         directory.chmod(0o755)
         network = await stack.enter_async_context(NamespaceNetwork(MACHINES))
-        day = Day(directory, network)
-        stack.push_async_callback(day.stop)
-        ledger = Ledger(directory / "ledger.db")
-        stack.callback(ledger.close)
-        if not day.has_users:
-            say(
-                "The nodes run as root: other users cannot read this interpreter, or this directory."
+        cluster = MaintainedCluster(directory, network)
+        stack.push_async_callback(cluster.stop)
+        ledger = stack.enter_context(Ledger(directory / "ledger.db"))
+        if not cluster.has_users:
+            log(
+                "The nodes run as root, because other users cannot read the interpreter or directory."
             )
-        try:
-            wrong = await a_day(day, ledger)
-        except (Failed, LocalClusterError) as failed:
-            wrong = [str(failed)]
-        for sentence in wrong:
-            say(f"WRONG: {sentence}")
-        return 1 if wrong else 0
+        return await report_verdict(run_steps(cluster, ledger))
 
 
 if __name__ == "__main__":
@@ -635,10 +510,10 @@ if __name__ == "__main__":
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
-        "--keep", type=Path, metavar="DIR", help="leave everything that was written there"
+        "--keep", type=Path, metavar="DIR", help="keep all files of the run in this directory"
     )
-    given = parser.parse_args()
+    options = parser.parse_args()
     if (reason := unavailable_reason()) is not None:
-        sys.stderr.write(f"day: this machine has no network namespaces for it: {reason}\n")
+        sys.stderr.write(f"day: cannot create network namespaces: {reason}\n")
         sys.exit(2)
-    sys.exit(asyncio.run(main(given.keep)))
+    sys.exit(asyncio.run(main(options.keep)))

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# What a newcomer goes through, timed: install into a new environment, then start a cluster, take a lock and see the demo in an
-# empty folder. Prints a line for each step and ends with 1 when one fails.
+# Times a new user's first steps: install into a new environment, start a cluster, acquire a lock, and run the demo in an empty
+# folder. Prints one line for each step, and exits with a non-zero code if a step fails.
 #
-#   tools/first_minute.sh [clone|wheel|sdist|git]...      without a word: wheel
+#   tools/first_minute.sh [clone|wheel|sdist|git]...      the installation methods to test; the default is wheel
 #
-# As root the cluster runs in a network of its own, so that its ports are free. Everything is in a temporary folder, removed at the end.
+# As root, the cluster runs in its own network namespace, so that its ports are free. All files go into a temporary folder.
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 python=${PYTHON:-python3}
@@ -12,7 +12,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 export PIP_DISABLE_PIP_VERSION_CHECK=1
 
-# The steps that need no package index. Arguments: the command, an empty folder.
+# A script with the steps after the installation. Its arguments are the path of `holdfast` and an empty folder.
 cat > "$work/steps" <<'STEPS'
 set -euo pipefail
 say() { printf '  %-34s %6.1f s  %s\n' "$1" "$(echo "$EPOCHREALTIME - $began" | bc)" "${2:-}"; }
@@ -22,8 +22,8 @@ began=$EPOCHREALTIME
 for _ in $(seq 600); do grep -q '^ready' ../up.log && break; kill -0 $up || { cat ../up.log; exit 1; }; sleep 0.05; done
 say "holdfast up, until it is ready"
 began=$EPOCHREALTIME
-told=$("$holdfast" lock first -- echo "I hold the lock")
-[ "$told" = "I hold the lock" ]
+output=$("$holdfast" lock first -- echo "I hold the lock")
+[ "$output" = "I hold the lock" ]
 say "the first lock"
 kill -INT $up; wait $up
 began=$EPOCHREALTIME
@@ -31,7 +31,7 @@ began=$EPOCHREALTIME
 say "holdfast demo"
 STEPS
 
-alone() {
+run_isolated() {
   if [ "$(id -u)" = 0 ] && unshare --net true 2>/dev/null; then
     unshare --net sh -c 'ip link set lo up && exec "$@"' sh "$@"
   else "$@"; fi
@@ -47,7 +47,7 @@ for way in "${@:-wheel}"; do
            "$here/build/bin/python" -m build --sdist --outdir "$here" "$root" > "$here/log" 2>&1 || { cat "$here/log"; exit 1; }
            what=$(echo "$here"/*.tar.gz)$extras ;;
     git) what="holdfast-locks$extras @ git+file://localhost$root" ;;
-    *) echo "there is no way '$way'; there are clone, wheel, sdist and git" >&2; exit 2 ;;
+    *) echo "unknown installation method '$way'; use clone, wheel, sdist or git" >&2; exit 2 ;;
   esac
   echo "$way:"
   began=$EPOCHREALTIME
@@ -57,5 +57,5 @@ for way in "${@:-wheel}"; do
     venv=$here/venv; "$python" -m venv "$venv"; "$venv/bin/pip" install --quiet "$what"
   fi
   printf '  %-34s %6.1f s  %s MB\n' "install" "$(echo "$EPOCHREALTIME - $began" | bc)" "$(du -sm "$venv" | cut -f1)"
-  alone bash "$work/steps" "$venv/bin/holdfast" "$here/empty"
+  run_isolated bash "$work/steps" "$venv/bin/holdfast" "$here/empty"
 done

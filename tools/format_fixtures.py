@@ -1,18 +1,18 @@
-"""What this version writes, kept for the tests of all later versions: tests/fixtures/formats/level-N.
+"""Write the fixtures in tests/fixtures/formats/level-N, which test that later versions can read this version's formats.
 
     python tools/format_fixtures.py [--level N] [--out tests/fixtures/formats]
 
-Run it once for a release that brings a new format level, and keep what it makes; never run it again for an older
-level. (Level 1 was made by the last version that knew no other.) What it makes:
+Run it once for a release that adds a format level, and commit the output. Never regenerate the files of an older level.
+(Level 1 was written by the last version that supported only that level.) The files are:
 
-    entries.json    log entries with every operation in them, and the hash of the state that they lead to
-    snapshot.bin    that state, as the machine writes it
-    frames.json     what two nodes say to each other: hello, proof, verdict, each kind of message, forwarded operations
+    entries.json    log entries with every kind of operation, and the hash of the resulting state
+    snapshot.bin    a snapshot of that state
+    frames.json     the frames between two nodes: the handshake, each kind of message, and forwarded operations
     cluster.tar.gz  the data directories of three real nodes that ran, took snapshots and were stopped while locks were held
-    cluster.json    what was held there; from level 7 on, `stored/` has records in the store and `journal/` newer ones
-    backup.gz       from level 7 on: a backup of that cluster, which carries its store
+    cluster.json    the locks held in that cluster; from level 7 on, `stored/` has records in the store and `journal/` newer ones
+    backup.gz       from level 7 on: a backup of that cluster, including its record store
 
-Everything but the data directories and the backup is the same each time.
+The output is deterministic, except for the data directories and the backup.
 """
 
 from __future__ import annotations
@@ -100,17 +100,17 @@ OUT: Final = Path(__file__).parents[1] / "tests" / "fixtures" / "formats"
 CLUSTER: Final = "kept"
 SECRET: Final = b"the secret of the kept frames"
 DAY_MS: Final = 86_400_000
-"""The longest lease: cluster time stands still while no node runs, so it lasts in the fixture for ever."""
+"""The longest allowed lease. It never expires in a fixture, because cluster time stands still while no node runs."""
 HELD: Final = 40
-"""Holds at the end, and some hundred entries before: a snapshot and a journal behind it."""
+"""The number of locks held when the nodes stop. Several hundred entries precede them, so each node has a snapshot and a journal."""
 SETTINGS: Final = "snapshots: {after_entries: 60, keep_entries: 10}"
 SNAPSHOT_WITHIN_SECONDS: Final = 60.0
 TRIES: Final = 20
-"""The number of tries of a request or a change of members, a second apart."""
+"""The maximum number of attempts, one second apart, for a request or a membership change."""
 
 
 def operations() -> list[Operation]:
-    """Every kind, in an order in which each does something."""
+    """Return an operation of every kind, ordered so that each has an effect."""
     a, b, c = ("a" * 32, "b" * 32, "c" * 32)
     semaphore = Terms("shared", limit=3)
     in_doubt = Terms(on_unclean="refuse")
@@ -146,7 +146,7 @@ def operations() -> list[Operation]:
 
 
 def attempt_operations(last_token: int) -> list[Operation]:
-    """Return the operations of level 5, which leave every new kind of record in the state."""
+    """Return the operations of level 5, which create every kind of record that this level adds."""
     session = "g" * 32
 
     def attempt(*keys: str, wait_ms: int = 0) -> Acquire:
@@ -175,7 +175,7 @@ def attempt_operations(last_token: int) -> list[Operation]:
 
 
 def doubt_operations(last_token: int) -> list[Operation]:
-    """Return the operations of level 8, which leave every new kind of record in the state."""
+    """Return the operations of level 8, which create every kind of record that this level adds."""
     session = "h" * 32
 
     def attempt(key: str, **fields: Any) -> Acquire:
@@ -207,7 +207,7 @@ def doubt_operations(last_token: int) -> list[Operation]:
 
 
 def transfer_operations() -> list[Operation]:
-    """Return the verification periods and imports of level 8. The tokens end in a later incarnation."""
+    """Return the verification periods and imports of level 8. The last tokens belong to a later incarnation."""
     session = "i" * 32
     doubt = PortableDoubt(
         "released", 9_000, "worker-i", "t3", 1_600_000_000_000, "Timeout", '{"amount":5}', DAY_MS,
@@ -232,14 +232,14 @@ def transfer_operations() -> list[Operation]:
         attempt("checked/verifying", verify=True),
         attempt("checked/unverified", verify=False),
         attempt("checked/exempt/1", verify=True),
-        attempt("once/recovering", verify=True),  # waits
+        attempt("once/recovering", verify=True),  # stays queued
         ImportRecords(records, 1_000, "moved/", "on-call"),
         ImportRecords((settled,), 18 * 10**12, "moved/", "on-call"),
     ]
 
 
 def payment_operations(last_token: int) -> list[Operation]:
-    """Return the operations of level 9, which leave every new kind of record in the state."""
+    """Return the operations of level 9, which create every kind of record that this level adds."""
     session = "j" * 32
 
     def attempt(*keys: str, reopen: bool = False) -> Acquire:
@@ -261,7 +261,7 @@ def payment_operations(last_token: int) -> list[Operation]:
         MarkWithNote(session, last_token + 4, "pending", 0, "reversed"),
         attempt("pay/awaited"),
         Complete(session, last_token + 5, '"ch_2"', DAY_MS),
-        attempt("pay/awaited", "payments/9", reopen=True),  # waits beside the result
+        attempt("pay/awaited", "payments/9", reopen=True),  # waits while the result is stored
         ImportRecords((PortableRecord("pay/moved", "digest", doubt=doubt),), 0, "pay/", "on-call"),
         ReopenSession(session, 60_000, "worker-j", "0" * 32, ("replaced/",)),
     ]
@@ -290,7 +290,7 @@ def takeover_operations(last_token: int) -> list[Operation]:
 
 
 def stray_operations() -> list[Operation]:
-    """Return more operations of level 10, which leave a stray session and the stored texts of both refusals."""
+    """Return more operations of level 10, which store a session of another cluster's client and the texts of both refusals."""
     session = "l" * 32
     attempts = [
         Acquire(
@@ -306,7 +306,7 @@ def stray_operations() -> list[Operation]:
 
 
 def redis_operations() -> list[Operation]:
-    """Return the operations of level 6, which leave every new kind of record in the state."""
+    """Return the operations of level 6, which create every kind of record that this level adds."""
     writes = (
         RedisWrite("redis/timed", b"\x00\xff", DAY_MS),
         RedisWrite("redis/endless", b"me"),
@@ -336,7 +336,7 @@ def limit_operations(revision: int) -> list[Operation]:
 
 
 def entries(level: int) -> list[bytes]:
-    """A few operations each; then time passes, and sessions expire."""
+    """Return log entries with a few operations each, followed by entries in which time passes and sessions expire."""
     made, sequence, kinds = [], 0, operations()
     for begin in range(0, len(kinds), 4):
         addressed = []
@@ -390,7 +390,7 @@ def machine_after(made: list[bytes]) -> Machine:
 
 
 def peer_frames(level: int) -> dict[str, str]:
-    """Of a connection on which n1 dials n2, and of every kind of message that this level has."""
+    """Return the handshake frames of a connection from n1 to n2, and a frame for every kind of message of this level."""
     dialer = frames.encode_hello(
         CLUSTER, "n1", "n2", b"\1" * 32, HandshakeIdentity(b"d" * 16, b"l" * 16)
     )
@@ -446,7 +446,7 @@ def peer_frames(level: int) -> dict[str, str]:
 
 
 async def data_directories(directory: Path, level: int) -> dict[str, Any]:
-    """Run three nodes, hold locks, and stop them. What was held."""
+    """Run three nodes, acquire locks, stop the nodes, and return a description of the held locks."""
     settings = f"{SETTINGS}\nformat_level_max: {level}"
     async with (
         LocalCluster(
@@ -463,7 +463,7 @@ async def data_directories(directory: Path, level: int) -> dict[str, Any]:
                     return answer
                 if (
                     answer["code"] != "no_leader"
-                ):  # a definite refusal, usual after a change of members
+                ):  # a definite refusal, which is common after a membership change
                     break
                 await asyncio.sleep(1)
             raise RuntimeError(f"{path}: {answer}")
@@ -515,7 +515,7 @@ async def data_directories(directory: Path, level: int) -> dict[str, Any]:
 async def _leave_records(
     post: Callable[..., Awaitable[dict[str, Any]]], session: str, prefix: str
 ) -> None:
-    """Leave a done record and an unclean end under `prefix`."""
+    """Create a done record and an unclean end under `prefix`."""
     done = {"result": f"result of {prefix}", "retain_ms": DAY_MS}
     for name, call, fields in (
         ("done", "complete", done),
@@ -536,7 +536,7 @@ async def _leave_pending_key(post: Callable[..., Awaitable[dict[str, Any]]], ses
 
 
 async def _leave_payments(post: Callable[..., Awaitable[dict[str, Any]]], session: str) -> None:
-    """Leave a recorded outcome, and an attempt that has reopened its key."""
+    """Create a recorded payment outcome, and an attempt that has reopened its key."""
 
     async def acquire(key: str) -> dict[str, Any]:
         attempt = {"digest": "digest", "payment": True, "reopen": True}
@@ -552,7 +552,7 @@ async def _leave_payments(post: Callable[..., Awaitable[dict[str, Any]]], sessio
 
 
 async def _leave_periods(post: Callable[..., Awaitable[dict[str, Any]]], session: str) -> None:
-    """Leave imported records, the periods of an import and of an operator, and an attempt that verifies."""
+    """Create imported records, verification periods started by an import and by an operator, and a verifying attempt."""
     records = [
         {"key": "moved/done", "digest": "digest", "result": "2", "retain_ms": DAY_MS},
         {"key": "moved/doubt", "digest": "digest", "doubt": {"ended": "expired"}},
@@ -566,11 +566,13 @@ async def _leave_periods(post: Callable[..., Awaitable[dict[str, Any]]], session
 
 
 async def _leave_and_join(cluster: LocalCluster, name: str) -> None:
-    """So the log, and the snapshots, say who belongs. It votes again when this returns."""
+    """Remove a node and add it again as a voter, so that the log and the snapshots contain membership changes."""
     others = ",".join(cluster.url(other) for other in cluster.names if other != name)
     config = ("--config", str(cluster.config_path))
     for arguments in (("remove", name), ("add", name, *config)):
-        for _ in range(TRIES):  # until the level is reached, and the last change is committed
+        for _ in range(
+            TRIES
+        ):  # refused until the format level has risen and the last change is committed
             command = (
                 sys.executable,
                 "-m",
@@ -585,9 +587,8 @@ async def _leave_and_join(cluster: LocalCluster, name: str) -> None:
             await asyncio.sleep(1)
         else:
             raise RuntimeError(f"members {arguments[0]} did not succeed")
-    await cluster.wait_ready(
-        name
-    )  # the command returns before the node has applied its own admission
+    # `members add` returns before the added node has applied the membership change.
+    await cluster.wait_ready(name)
 
 
 def _has_snapshot(cluster: LocalCluster, name: str) -> bool:
@@ -598,7 +599,7 @@ def _has_snapshot(cluster: LocalCluster, name: str) -> bool:
 
 
 def pack_directories(directory: Path) -> bytes:
-    """Without what belongs to a running process."""
+    """Return the data directories as a gzipped tar archive, without their lock files."""
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w:gz") as archive:
         for path in sorted((directory / "data").rglob("*")):

@@ -1,26 +1,20 @@
-"""kill -9 of nodes under load, again and again, and a check of everything that was acknowledged.
+"""Kill nodes under load repeatedly with SIGKILL, and verify that no acknowledged write is lost.
 
     python tools/kill_loop.py [--kills 200] [--all] [--compaction] [--power] [--minutes 20] [--seed 1]
 
-Three real node processes on loopback. Several clients take and release locks over HTTP, each through
-whichever node answers, and ask again under the same request id until they know the outcome. They also
-complete payments, leave some in doubt, reopen some, and end holds uncleanly. A random
-node is killed (`--all`: all three in the same moment; 50 times unless told otherwise) and started
-again. After each start the clients pause, and this is checked:
+Three node processes run on loopback. Several clients acquire and release locks over HTTP through random nodes, and repeat each
+request until they know its outcome. They also complete payments, leave some in doubt, reopen some, and end holds uncleanly.
+A random node, or with `--all` every node, is killed and restarted. After each restart the clients pause for these checks:
 
-* the lock table, read through the node that has just started, is what the clients were told, to the
-  token: no acknowledged grant and no acknowledged release is lost, and nothing is there that nobody has;
-* so are the done records with their results, the keys in doubt, and the unclean ends;
-* every grant had a token above all that were acknowledged before its request was sent;
-* at equal applied indices the states of the three nodes have equal hashes.
+* The lock table, read through the restarted node, has exactly the acknowledged grants, with their tokens.
+* The done records and their results, the keys in doubt and the unclean ends are also exactly those that were acknowledged.
+* Every grant had a higher token than all grants that were acknowledged before its request was sent.
+* At equal applied indices, the three nodes have equal state hashes.
 
-`--compaction` has the nodes take a snapshot every second or two, and makes half of the kills hit a
-node that is writing one; the records then move through the store on disk. `--power` makes each kill a
-power cut, which loses all unsynced writes (it needs `make setup`).
+`--compaction` makes the nodes write a snapshot every second or two, which moves records into the store on disk, and aims half of
+the kills at a node that is writing one. `--power` makes each kill also discard all unsynced writes (it needs `make setup`).
 
-One line a kill, then the verdict; the exit code is 0 if nothing was wrong,
-1 if something was, 2 if the time was over before the last kill. The data and the logs of the nodes are kept
-if something was wrong.
+The exit code is 0 if all checks passed, 1 if one failed, and 2 if time ran out. After a failure, the data and logs are kept.
 """
 
 from __future__ import annotations
@@ -32,58 +26,44 @@ import random
 import shutil
 import sys
 import tempfile
-import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
-import aiohttp
+from long_runs import DAY_MS, CheckFailed, NodeApi, log, now, report_verdict, wait_until
 
-from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
-
-T = TypeVar("T")
+from holdfast_coordinator.local_cluster import LocalCluster
 
 CLIENTS = 6
 TTL_MS = 3_600_000
-"""Nothing expires while this runs: what ends, ends because a client said so."""
-RETAIN_MS = 86_400_000
+"""A lease that outlasts the run, so that a hold ends only when a client releases it."""
 OWN_KEYS = 25
-"""Of each client, for itself: their grants and releases must be exactly what it was told."""
+"""The number of keys that only one client uses, so that an acquire of them must never be refused."""
 SHARED_KEYS = 4
-"""For all clients: one holder each."""
-ASK_SECONDS = 5.0
-"""One HTTP call. A waiter is answered within `WAIT_MS`."""
+"""The number of keys for which all clients compete."""
 WAIT_MS = 200
-RETRY_SECONDS = 0.05
-OUTCOME_SECONDS_MAX = 60.0
-"""A request without an outcome for so long means that the cluster does not recover."""
 THINK_SECONDS = 0.02
-"""The longest pause of a client between two requests: what starts should not have to fight for the processor."""
+"""The longest pause of a client between two requests. The pauses leave CPU time for nodes that are starting."""
 LOAD_SECONDS = (0.05, 0.25)
-"""Before a kill, and between a kill and the next start."""
+"""The range of the random delay before a kill, and between a kill and the restart."""
 COMPACTING_SECONDS_MAX = 4.0
-"""How long a kill waits for its victim to write a snapshot."""
+"""The longest time that a kill waits for the chosen node to start writing a snapshot."""
 COMPACTION = "snapshots: {after_entries: 200, keep_entries: 10}"
-PAGE = 1_000
 PAYMENT_SHARE = 0.2
 """The share of steps that make or reopen a payment."""
 JOB_SHARE = 0.1
-"""The share of steps that end a hold of one of the client's `JOB_KEYS`, uncleanly in most cases."""
+"""The share of steps that acquire one of the client's `JOB_KEYS` and release it, in most cases uncleanly."""
 JOB_KEYS = 8
 POWERED_NODE = (sys.executable, "-m", "holdfast_jepsen.live.node", '{"has_power": true}')
 
 
-class Wrong(Exception):
-    """A promise was broken; the message says which."""
-
-
 @dataclass
-class Told:
-    """What the clients have been told; the cluster must agree whenever nothing is under way."""
+class Acknowledged:
+    """The writes that the cluster has acknowledged. Its state must match them whenever no request is in flight."""
 
     held: dict[str, int] = field(default_factory=dict)
-    """Key to token. A release that was asked for is no longer in it."""
+    """The token of each held key. A key is removed as soon as its release is sent."""
     closed: dict[str, tuple[str, int, str | None]] = field(default_factory=dict)
     """The state, token and result of each payment that is done or in doubt."""
     jobs: dict[str, tuple[int, bool]] = field(default_factory=dict)
@@ -91,47 +71,47 @@ class Told:
     highest_token: int = 0
     grants: int = 0
     releases: int = 0
-    repeats: int = 0
 
-    def granted(self, key: str, token: int, above: int) -> None:
+    def record_grant(self, key: str, token: int, above: int) -> None:
+        """Record a grant, and raise `CheckFailed` if the key is held or the token does not exceed `above`."""
         if token <= above:
-            raise Wrong(f"{key}: token {token} after token {above} had been acknowledged")
+            raise CheckFailed(f"{key}: token {token} after token {above} had been acknowledged")
         if key in self.held:
-            raise Wrong(f"{key}: granted as {token} while {self.held[key]} holds it")
+            raise CheckFailed(f"{key}: granted as {token} while {self.held[key]} holds it")
         self.held[key] = token
         self.highest_token = max(self.highest_token, token)
         self.grants += 1
 
 
 class Client:
-    """One session, one request at a time. Every request is asked until its outcome is known."""
+    """A client with one session, which sends one request at a time and records what the cluster acknowledged."""
 
-    def __init__(
-        self,
-        number: int,
-        urls: list[str],
-        http: aiohttp.ClientSession,
-        told: Told,
-        rng: random.Random,
-    ) -> None:
+    def __init__(self, number: int, api: NodeApi, acked: Acknowledged, rng: random.Random) -> None:
         self.session = f"kill-loop-client-{number:016d}-of-this-run"
-        self._urls = urls
-        self._http = http
-        self._told = told
+        self.busy = asyncio.Lock()
+        """The mutex that the client holds during each step. Acquiring it pauses the client."""
+        self._api = api
+        self._acked = acked
         self._rng = rng
         self._request_id = 0
-        self._mine: dict[str, int] = {}
+        self._held: dict[str, int] = {}
         self._own = [f"own/{number}/{each}" for each in range(OWN_KEYS)]
         self._jobs = [f"job/{number}/{each}" for each in range(JOB_KEYS)]
         self._payment_prefix = f"payment/{number}/"
         self._payments: list[str] = []
         self._shared = [f"shared/{each}" for each in range(SHARED_KEYS)]
 
-    async def open(self) -> None:
-        await self._outcome("/v1/sessions", {"session": self.session, "ttl_ms": TTL_MS})
+    async def run(self) -> None:
+        """Open the session, and run random steps until cancelled."""
+        async with self.busy:
+            await self._api.post("/v1/sessions", {"session": self.session, "ttl_ms": TTL_MS})
+        while True:
+            async with self.busy:
+                await self._step()
+            await asyncio.sleep(THINK_SECONDS * self._rng.random())
 
-    async def step(self) -> None:
-        """Make or reopen a payment, run a job, or take or release a lock."""
+    async def _step(self) -> None:
+        """Make or reopen a payment, run a job, or acquire or release a lock."""
         chance = self._rng.random()
         if chance < PAYMENT_SHARE:
             await (self._reopen() if self._payments and self._rng.random() < 0.15 else self._pay())
@@ -143,37 +123,34 @@ class Client:
     async def _pay(self) -> None:
         key = f"{self._payment_prefix}{self._request_id}"
         await self._acquire(key, attempt={"digest": "amount"})
-        token, result = self._mine[key], f'{{"receipt":{self._rng.getrandbits(256)}}}'
+        token, result = self._held[key], f'{{"receipt":{self._rng.getrandbits(256)}}}'
         if self._rng.random() < 0.9:
-            await self._release(key, "complete", result=result, retain_ms=RETAIN_MS)
-            self._told.closed[key] = ("done", token, result)
+            await self._release(key, "complete", result=result, retain_ms=DAY_MS)
+            self._acked.closed[key] = ("done", token, result)
         else:
             await self._release(key, outcome="failed")
-            self._told.closed[key] = ("in_doubt", token, None)
+            self._acked.closed[key] = ("in_doubt", token, None)
         self._payments.append(key)
 
     async def _reopen(self) -> None:
-        """Delete the record of an earlier payment, which must not come back."""
+        """Delete the record of an earlier payment. Later checks fail if the record reappears."""
         key = self._payments.pop(self._rng.randrange(len(self._payments)))
-        _, token, _ = self._told.closed.pop(key)
+        _, token, _ = self._acked.closed.pop(key)
         body = {"key": key, "token": token, "reason": "refunded", "operator": "kill loop"}
-        await self._outcome("/v1/locks/resolve", body)
+        await self._api.post("/v1/locks/resolve", body, may_conflict=True)
 
     async def _run_job(self, key: str) -> None:
         await self._acquire(key)
-        token, is_unclean = self._mine[key], self._rng.random() < 0.8
+        token, is_unclean = self._held[key], self._rng.random() < 0.8
         await (self._release(key, outcome="unclean") if is_unclean else self._release(key))
-        self._told.jobs[key] = (token, is_unclean)
+        self._acked.jobs[key] = (token, is_unclean)
 
     async def _toggle_lock(self) -> None:
         key = self._rng.choice(self._own if self._rng.random() < 0.7 else self._shared)
-        if key in self._mine:
+        if key in self._held:
             await self._release(key)
         else:
             await self._acquire(key)
-
-    async def think(self) -> None:
-        await asyncio.sleep(THINK_SECONDS * self._rng.random())
 
     async def _acquire(self, key: str, **terms: Any) -> None:
         self._request_id += 1
@@ -185,293 +162,157 @@ class Client:
             "wait_ms": self._rng.choice((0, WAIT_MS)),
             **terms,
         }
-        above = self._told.highest_token
-        status, answer = await self._outcome("/v1/locks/acquire", body)
-        if status == 200:
-            self._told.granted(key, answer["token"], above)
-            self._mine[key] = answer["token"]
-        elif key not in self._shared:
-            raise Wrong(f"{key}: nobody else asks for it, and yet it is {answer.get('code')}")
+        above = self._acked.highest_token
+        response = await self._api.post("/v1/locks/acquire", body, may_conflict=key in self._shared)
+        if "code" not in response:
+            self._acked.record_grant(key, response["token"], above)
+            self._held[key] = response["token"]
 
     async def _release(self, key: str, call: str = "release", **fields: Any) -> None:
-        token = self._mine.pop(key)
-        del self._told.held[key]
-        status, answer = await self._outcome(
-            f"/v1/locks/{call}", {"token": token, "session": self.session, **fields}
-        )
-        if status != 200:
-            raise Wrong(f"{key}: token {token} was granted, and now it is {answer.get('code')}")
-        self._told.releases += 1
-
-    async def _outcome(self, path: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
-        """(status, body) once the outcome is known: done, or definitely refused."""
-        end = time.perf_counter() + OUTCOME_SECONDS_MAX
-        while time.perf_counter() < end:
-            url = self._rng.choice(self._urls)
-            try:
-                async with self._http.post(url + path, json=body) as response:
-                    answer = await response.json(content_type=None)
-                if response.status < 500:
-                    if response.status not in (200, 201, 409):
-                        raise Wrong(f"{path}: {response.status} {answer}")
-                    return response.status, answer
-            except (aiohttp.ClientError, TimeoutError, OSError):
-                pass  # no answer: unknown, and asked again
-            self._told.repeats += 1
-            await asyncio.sleep(RETRY_SECONDS * self._rng.random())
-        raise Wrong(f"{path}: no outcome within {OUTCOME_SECONDS_MAX:g} s")
+        body = {"token": self._held.pop(key), "session": self.session, **fields}
+        del self._acked.held[key]
+        await self._api.post(f"/v1/locks/{call}", body)
+        self._acked.releases += 1
 
 
-class Load:
-    """The clients, running or paused between two requests."""
+class Checker:
+    """Compares the state of the nodes with what was acknowledged. No request may be in flight meanwhile."""
 
-    def __init__(self, clients: list[Client]) -> None:
-        self._clients = clients
-        self._go = asyncio.Event()
-        self._paused = [asyncio.Event() for _ in clients]
-        self._tasks: list[asyncio.Task[None]] = []
+    def __init__(self, api: NodeApi, acked: Acknowledged) -> None:
+        self._api = api
+        self._acked = acked
 
-    def begin(self) -> None:
-        self._go.set()
-        self._tasks = [
-            asyncio.create_task(self._run(client, paused))
-            for client, paused in zip(self._clients, self._paused, strict=True)
-        ]
+    async def verify_locks(self, node: str) -> None:
+        self._compare(node, self._acked.held, await self._read_holders(node))
 
-    async def _run(self, client: Client, paused: asyncio.Event) -> None:
+    async def verify_records(self, node: str) -> None:
+        self._compare(node, self._acked.closed | self._acked.jobs, await self._read_records(node))
+
+    async def verify_state_hashes(self) -> None:
+        """Wait until all nodes have applied the same index, and raise `CheckFailed` if their states differ at any index."""
+
+        async def have_converged() -> bool:
+            api, nodes = self._api, self._api.cluster.names
+            reads = (api.get(node, "/v1/cluster", state_hash="true") for node in nodes)
+            states = {(s["applied_index"], s["state_hash"]) for s in await asyncio.gather(*reads)}
+            if len(dict(states)) < len(states):
+                raise CheckFailed(f"states differ at the same index: {sorted(states)}")
+            return len(states) == 1
+
+        await wait_until("the nodes have applied the same index", have_converged)
+
+    async def _read_all_pages(self, node: str, listing: str) -> list[dict[str, Any]]:
+        items, query = [], {"limit": "1000"}
         while True:
-            if not self._go.is_set():
-                paused.set()
-                await self._go.wait()
-                paused.clear()
-            await client.step()
-            await client.think()
-
-    async def watch(self, what: Awaitable[Any]) -> Any:
-        """Do something while the load runs; a client that finds something wrong ends it."""
-        doing = asyncio.ensure_future(what)
-        try:
-            done, _ = await asyncio.wait({doing, *self._tasks}, return_when=asyncio.FIRST_COMPLETED)
-            for task in done - {doing}:
-                task.result()
-            return await doing
-        finally:
-            doing.cancel()
-
-    async def pause(self) -> None:
-        """No request is under way afterwards."""
-        self._go.clear()
-        await self.watch(asyncio.gather(*(paused.wait() for paused in self._paused)))
-
-    def go_on(self) -> None:
-        for paused in self._paused:
-            paused.clear()
-        self._go.set()
-
-    async def end(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-
-
-class Checks:
-    """What must be so whenever nothing is under way."""
-
-    def __init__(self, cluster: LocalCluster, http: aiohttp.ClientSession, told: Told) -> None:
-        self._cluster = cluster
-        self._http = http
-        self._told = told
-
-    async def all_through(self, node: str) -> None:
-        await self._nothing_lost(node)
-        await self._no_record_lost(node)
-        await self._equal_hashes()
-
-    async def leader(self) -> str | None:
-        for name in self._cluster.running:
-            with contextlib.suppress(aiohttp.ClientError, TimeoutError):
-                leader: str | None = (await self._get(name, "/v1/cluster"))["leader"]
-                return leader
-        return None
-
-    async def _get(self, node: str, path: str, **query: str) -> dict[str, Any]:
-        async with self._http.get(self._cluster.url(node) + path, params=query) as response:
-            answer: dict[str, Any] = await response.json(content_type=None)
-            if response.status == 503:
-                raise aiohttp.ClientError(str(answer))  # definite, and worth another try
-            if response.status != 200:
-                raise Wrong(f"{path} at {node}: {response.status} {answer}")
-            return answer
-
-    async def _table(self, node: str) -> dict[str, int]:
-        table: dict[str, int] = {}
-        query = {"limit": str(PAGE)}
-        while True:
-            page = await self._get(node, "/v1/locks", **query)
-            for lock in page["locks"]:
-                if len(lock["holders"]) > 1:
-                    raise Wrong(f"{lock['key']} has {len(lock['holders'])} holders")
-                for holder in lock["holders"]:
-                    table[lock["key"]] = holder["token"]
+            page = await self._api.get(node, f"/v1/{listing}", **query)
+            items += page[listing]
             if page["next"] is None:
-                return table
+                return items
             query["after"] = page["next"]
 
-    async def _records(self, node: str) -> dict[str, tuple[Any, ...]]:
+    async def _read_holders(self, node: str) -> dict[str, int]:
+        locks = await self._read_all_pages(node, "locks")
+        if shared := [lock["key"] for lock in locks if len(lock["holders"]) > 1]:
+            raise CheckFailed(f"these keys have several holders: {shared}")
+        return {lock["key"]: holder["token"] for lock in locks for holder in lock["holders"]}
+
+    async def _read_records(self, node: str) -> dict[str, tuple[Any, ...]]:
         """Read all closed keys, and the last hold of each job."""
-        records: dict[str, tuple[Any, ...]] = {}
-        query = {"limit": str(PAGE)}
-        while True:
-            page = await self._get(node, "/v1/closed", **query)
-            records |= {c["key"]: (c["by"], c["token"], c["result"]) for c in page["closed"]}
-            if page["next"] is None:
-                break
-            query["after"] = page["next"]
-        for key in self._told.jobs:
-            if previous := (await self._get(node, "/v1/locks", key=key))["previous"]:
+        closed = await self._read_all_pages(node, "closed")
+        records = {each["key"]: (each["by"], each["token"], each["result"]) for each in closed}
+        for key in self._acked.jobs:
+            if previous := (await self._api.get(node, "/v1/locks", key=key))["previous"]:
                 records[key] = (previous["token"], previous.get("failed", False))
         return records
 
-    async def _read(self, node: str, read: Callable[[str], Awaitable[T]]) -> T:
-        """Retry a read until the node serves it."""
-        end = time.perf_counter() + OUTCOME_SECONDS_MAX
-        while True:
-            try:
-                return await read(node)
-            except (aiohttp.ClientError, TimeoutError):
-                if time.perf_counter() > end:
-                    raise Wrong(f"{node} answers no read for {OUTCOME_SECONDS_MAX:g} s") from None
-                await asyncio.sleep(RETRY_SECONDS)
-
-    async def _nothing_lost(self, node: str) -> None:
-        self._compare(node, self._told.held, await self._read(node, self._table))
-
-    async def _no_record_lost(self, node: str) -> None:
-        told = {**self._told.closed, **self._told.jobs}
-        self._compare(node, told, await self._read(node, self._records))
-
-    def _compare(self, node: str, told: dict[str, Any], table: dict[str, Any]) -> None:
-        lost = {key: token for key, token in told.items() if table.get(key) != token}
-        more = {key: token for key, token in table.items() if told.get(key) != token}
-        if lost or more:
-            raise Wrong(f"read through {node}: acknowledged {lost}, and there is {more}")
-
-    async def _equal_hashes(self) -> None:
-        end = time.perf_counter() + OUTCOME_SECONDS_MAX
-        seen: list[tuple[int, str]] = []
-        while time.perf_counter() < end:
-            try:
-                answers = await asyncio.gather(
-                    *(
-                        self._get(name, "/v1/cluster", state_hash="true")
-                        for name in self._cluster.names
-                    )
-                )
-            except (aiohttp.ClientError, TimeoutError):
-                await asyncio.sleep(RETRY_SECONDS)
-                continue
-            seen = [(each["applied_index"], each["state_hash"]) for each in answers]
-            by_index: dict[int, set[str]] = {}
-            for index, state_hash in seen:
-                by_index.setdefault(index, set()).add(state_hash)
-            if any(len(hashes) > 1 for hashes in by_index.values()):
-                raise Wrong(f"states differ at the same index: {seen}")
-            if len(by_index) == 1:
-                return
-        raise Wrong(f"the nodes do not come to the same index: {seen}")
-
-
-@dataclass
-class Tally:
-    """For the last line."""
-
-    kills: int = 0
-    leaders: int = 0
-    while_compacting: int = 0
+    def _compare(self, node: str, expected: dict[str, Any], found: dict[str, Any]) -> None:
+        lost = {key: value for key, value in expected.items() if found.get(key) != value}
+        extra = {key: value for key, value in found.items() if expected.get(key) != value}
+        if lost or extra:
+            raise CheckFailed(f"read through {node}: acknowledged {lost}, but found {extra}")
 
 
 class KillLoop:
-    """One run."""
+    """One run of kills and checks, with the counters for its summary."""
 
-    def __init__(
-        self, options: argparse.Namespace, cluster: LocalCluster, http: aiohttp.ClientSession
-    ) -> None:
-        self.told = Told()
-        self.tally = Tally()
-        self._options = options
-        self._cluster = cluster
+    def __init__(self, options: argparse.Namespace, api: NodeApi) -> None:
+        self._acked = Acknowledged()
+        self._kills = self._leader_kills = self._snapshot_kills = 0
+        self._options, self._api, self._cluster = options, api, api.cluster
         self._rng = random.Random(options.seed)  # noqa: S311 - a schedule, not a secret
-        urls = [cluster.url(name) for name in cluster.names]
         self._clients = [
-            Client(number, urls, http, self.told, random.Random(f"{options.seed}/{number}"))  # noqa: S311
+            Client(number, api, self._acked, random.Random(f"{options.seed}/{number}"))  # noqa: S311
             for number in range(CLIENTS)
         ]
-        self._load = Load(self._clients)
-        self._checks = Checks(cluster, http, self.told)
 
-    async def run(self, say: Callable[[str], None]) -> None:
-        """All kills. Raises `Wrong`."""
-        await asyncio.gather(*(client.open() for client in self._clients))
-        self._load.begin()
-        try:
-            if self._options.compaction and self._options.power:  # so that every cut hits a store
-                await self._load.watch(self._until_each_has_a_snapshot())
-            for number in range(1, self._options.kills + 1):
-                begun = time.perf_counter()
-                victims = await self._one(number)
-                seconds = time.perf_counter() - begun
-                told = self.told
-                say(
-                    f"{number:4}/{self._options.kills}  killed {'+'.join(victims)}  {seconds:4.1f} s  "
-                    f"{told.grants} grants, {told.releases} releases, {told.repeats} asked again, "
-                    f"{len(told.held)} held, {len(told.closed)} payments"
-                )
+    async def run(self) -> None:
+        """Run the clients and perform all kills. Raise `CheckFailed`, in an exception group, if a check fails."""
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(client.run()) for client in self._clients]
+            # A power cut tests the record store only if the node already has one.
+            if self._options.compaction and self._options.power:
+                await self._wait_for_snapshots()
+            while self._kills < self._options.kills:
+                victims = await self._kill_and_restart()
+                await self._pause_and_verify(self._rng.choice(victims))
+                if not self._options.quiet:
+                    log(f"killed {'+'.join(victims)}: {self.summarize()}")
+            # The kills may have interrupted every snapshot so far, so verify that each node can still complete one.
             if self._options.compaction:
-                await self._load.watch(self._until_each_has_a_snapshot())
-                await self._load.pause()
-                for name in self._cluster.names:
-                    await self._checks.all_through(name)
-        finally:
-            await self._load.end()
+                await self._wait_for_snapshots()
+                await self._pause_and_verify(*self._cluster.names)
+            for task in tasks:
+                task.cancel()
 
-    async def _one(self, number: int) -> tuple[str, ...]:
-        cluster, load = self._cluster, self._load
-        names = cluster.names
-        victims = names if self._options.all else (self._rng.choice(names),)
-        await load.watch(asyncio.sleep(self._rng.uniform(*LOAD_SECONDS)))
-        leader = await self._checks.leader()
-        if self._options.compaction and number % 2:
-            await load.watch(self._until_compacting(victims[0]))
-        compacting = any(self._is_compacting(name) for name in victims)
+    def summarize(self) -> str:
+        acked = self._acked
+        return (
+            f"{self._kills} kills ({self._leader_kills} with the leader, {self._snapshot_kills} while a snapshot was written), "
+            f"{acked.grants} grants, {acked.releases} releases, {len(acked.closed)} payments, "
+            f"{self._api.retries} retries, highest token {acked.highest_token}"
+        )
+
+    async def _kill_and_restart(self) -> tuple[str, ...]:
+        cluster = self._cluster
+        victims = cluster.names if self._options.all else (self._rng.choice(cluster.names),)
+        await asyncio.sleep(self._rng.uniform(*LOAD_SECONDS))
+        leader = (await self._api.get("n1", "/v1/cluster"))["leader"]
+        if self._options.compaction and self._kills % 2 == 0:
+            await self._wait_until_compacting(victims[0])
+        self._snapshot_kills += any(self._is_compacting(name) for name in victims)
         await asyncio.gather(*(cluster.kill(name) for name in victims))
-        self.tally.kills += 1
-        self.tally.leaders += leader in victims
-        self.tally.while_compacting += compacting
+        self._kills += 1
+        self._leader_kills += leader in victims
         if not self._options.all:
-            await load.watch(asyncio.sleep(self._rng.uniform(*LOAD_SECONDS)))
-        await load.watch(cluster.start(*victims))
-        await load.pause()
-        await self._checks.all_through(self._rng.choice(victims))
-        load.go_on()
+            await asyncio.sleep(self._rng.uniform(*LOAD_SECONDS))
+        await cluster.start(*victims)
         return victims
+
+    async def _pause_and_verify(self, *nodes: str) -> None:
+        checker = Checker(self._api, self._acked)
+        async with contextlib.AsyncExitStack() as paused:
+            for client in self._clients:
+                await paused.enter_async_context(client.busy)
+            for node in nodes:
+                await checker.verify_locks(node)
+                await checker.verify_records(node)
+            await checker.verify_state_hashes()
 
     def _is_compacting(self, name: str) -> bool:
         return any(self._cluster.data_dir(name).glob("snapshot-*.tmp"))
 
-    async def _until_compacting(self, name: str) -> None:
-        end = time.perf_counter() + COMPACTING_SECONDS_MAX
-        while not self._is_compacting(name) and time.perf_counter() < end:  # noqa: ASYNC110
+    async def _wait_until_compacting(self, name: str) -> None:
+        end = now() + COMPACTING_SECONDS_MAX
+        while not self._is_compacting(name) and now() < end:  # noqa: ASYNC110
             await asyncio.sleep(0.005)
         await asyncio.sleep(self._rng.uniform(0, 0.05))
 
-    async def _until_each_has_a_snapshot(self) -> None:
-        """Every kill may have met a node whose snapshot was not whole. That each still takes them shows
-        under the load after them."""
+    async def _wait_for_snapshots(self) -> None:
         while not all(self._has_snapshot(name) for name in self._cluster.names):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
 
     def _has_snapshot(self, name: str) -> bool:
-        """Return whether a node has committed a snapshot that has a store."""
+        """Return whether a node has committed a snapshot together with its record store."""
         directory = self._cluster.data_dir(name)
         stores = [each.name for each in directory.glob("store-*") if each.suffix != ".tmp"]
         return any((directory / each.replace("store", "snapshot")).exists() for each in stores)
@@ -484,42 +325,19 @@ class PoweredCluster(LocalCluster):
         return (*POWERED_NODE, *self.build_arguments(name, self.config_path))
 
 
-async def kill_loop(options: argparse.Namespace, directory: Path) -> int:
-    """The exit code."""
-    settings = COMPACTION if options.compaction else ""
-    say = _say if not options.quiet else _keep_silent
-    begun = time.perf_counter()
-    timeout = aiohttp.ClientTimeout(total=ASK_SECONDS)
-    verdict, code = "nothing was lost", 0
-    async with (
-        aiohttp.ClientSession(timeout=timeout) as http,
-        (PoweredCluster if options.power else LocalCluster)(
-            directory, settings=settings
-        ) as cluster,
-    ):
-        loop = KillLoop(options, cluster, http)
+async def run_kill_loop(options: argparse.Namespace, directory: Path) -> int:
+    """Run the loop on a new cluster, log the verdict, and return the exit code."""
+    start, cluster_class = now(), PoweredCluster if options.power else LocalCluster
+    cluster = cluster_class(directory, settings=COMPACTION if options.compaction else "")
+    async with cluster, NodeApi(cluster) as api:
+        loop = KillLoop(options, api)
         try:
-            async with asyncio.timeout(options.minutes * 60):
-                await loop.run(say)
+            code = await asyncio.wait_for(report_verdict(loop.run()), options.minutes * 60)
         except TimeoutError:
-            verdict, code = f"not finished within {options.minutes:g} minutes", 2
-        except (Wrong, LocalClusterError) as wrong:
-            verdict, code = f"WRONG: {wrong}", 1
-    told, tally = loop.told, loop.tally
-    _say(
-        f"{verdict}. {tally.kills} kills ({tally.leaders} with the leader, {tally.while_compacting} while a snapshot "
-        f"was written), {told.grants} grants, {told.releases} releases, {len(told.closed)} payments, "
-        f"{told.repeats} asked again, highest token {told.highest_token}, {time.perf_counter() - begun:.0f} s"
-    )
+            code = 2
+    verdict = ("nothing was lost", "A CHECK FAILED", "time ran out")[code]
+    log(f"{verdict}. {loop.summarize()}, {now() - start:.0f} s")
     return code
-
-
-def _say(line: str) -> None:
-    print(line, flush=True)
-
-
-def _keep_silent(line: str) -> None:
-    del line
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -527,28 +345,26 @@ def main(arguments: list[str] | None = None) -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--kills", type=int, help="default: 200, with --all 50")
-    parser.add_argument(
-        "--all", action="store_true", help="kill all three nodes in the same moment"
-    )
-    parser.add_argument("--compaction", action="store_true", help="snapshots all the time")
+    parser.add_argument("--all", action="store_true", help="kill all three nodes at once")
+    parser.add_argument("--compaction", action="store_true", help="write snapshots continuously")
     parser.add_argument("--power", action="store_true", help="a kill also loses unsynced writes")
     parser.add_argument(
         "--minutes", type=float, default=20.0, help="end after this time (exit code 2)"
     )
     parser.add_argument(
-        "--seed", type=int, default=1, help="of the schedule (processes add their own luck)"
+        "--seed", type=int, default=1, help="seed of the schedule; timing still varies"
     )
-    parser.add_argument("--directory", type=Path, help="for data and logs; kept")
-    parser.add_argument("--quiet", action="store_true", help="the verdict alone")
+    parser.add_argument("--directory", type=Path, help="keep data and logs in this directory")
+    parser.add_argument("--quiet", action="store_true", help="print only the verdict")
     options = parser.parse_args(arguments)
     if options.kills is None:
         options.kills = 50 if options.all else 200
     directory = options.directory or Path(tempfile.mkdtemp(prefix="holdfast-kill-loop-"))
-    code = asyncio.run(kill_loop(options, directory))
+    code = asyncio.run(run_kill_loop(options, directory))
     if options.directory is None and code != 1:
         shutil.rmtree(directory)
     elif code == 1:
-        _say(f"data and logs: {directory}")
+        log(f"data and logs: {directory}")
     return code
 
 

@@ -1,4 +1,4 @@
-"""Install Holdfast with the lowest versions that pyproject.toml declares, and use it: `make lowest`."""
+"""Install Holdfast with the lowest versions that pyproject.toml declares, and smoke-test it: `make lowest`."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def run(*command: str) -> None:
 
 
 def main() -> None:
-    if len(sys.argv) > 1:  # inside the new environment
+    if len(sys.argv) > 1:  # this is the second run, inside the new environment
         asyncio.run(exercise(Path(sys.argv[1])))
         return
     with tempfile.TemporaryDirectory() as directory:

@@ -1,8 +1,8 @@
 """Collect the public surface of the installed version, and compare it with that of another.
 
 A surface has seven parts: the import paths of Python, the Python calls, the command line, the HTTP API, the settings of
-cluster.yml, the commands of the Redis port, and the format levels. Each part maps a thing (a function, a command, a body) to what
-it consists of (arguments, options, fields), and each of those to a `Need`.
+cluster.yml, the commands of the Redis port, and the format levels. Each part maps an item (a function, a command, a body) to its
+members (arguments, options, fields), and each member to a `Need`.
 
 `version_record.py` keeps the surface of each version in tests/fixtures/surface; `first.json` is that of commit b3ce5fc.
 `tests/client/test_surface.py` compares the present version with every kept file.
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
 Need: TypeAlias = Literal["there", "optional", "required", "always"]
-"""`required`: a program has to give it. `optional`: it may. `always`: every response has it. `there`: it exists."""
+"""Callers must pass a `required` member, may pass an `optional` one, and always receive an `always` one. Others are `there`."""
 Part: TypeAlias = dict[str, dict[str, Need]]
 Surface: TypeAlias = dict[str, Part]
 
@@ -48,15 +48,15 @@ MODULES: Final = (
     "holdfast.verifying",
     "holdfast_ledger",
 )
-"""The modules that the pages import from."""
+"""The public modules, from which the manual's examples import."""
 
 ENTERED: Final = ("__aenter__", "__enter__", "__aiter__", "__iter__", "__call__")
 OBJECT_DEPTH_MAX: Final = 5
-"""Objects in objects: the schema of an explanation refers to itself."""
+"""The limit on nested objects. It is needed because the schema of an explanation is recursive."""
 
 
 def surface(paths: Iterable[str] = ()) -> Surface:
-    """That of the version which is installed. `paths`: modules of an earlier release, to be imported too."""
+    """Return the surface of the installed version. `paths` names further modules to import, from an earlier release."""
     names = {module: _names(module) for module in MODULES}
     return {
         "import": _imports(names, paths),
@@ -70,11 +70,11 @@ def surface(paths: Iterable[str] = ()) -> Surface:
 
 
 def broken(old: Surface, new: Surface) -> list[str]:
-    """What a program written against `old` may use, and can no longer. One sentence for each."""
+    """Return a message for each change in `new` that breaks a program written against `old`."""
     found = []
     for part, things in old.items():
         if part == "format":
-            continue  # programs do not use levels, and a release may drop the lowest
+            continue  # callers do not depend on format levels, and a release may drop the lowest
         for thing, pieces in things.items():
             now = new[part].get(thing)
             if now is None:
@@ -115,7 +115,7 @@ def _lines(found: Surface) -> Iterator[str]:
 
 
 def _names(module: str) -> list[str]:
-    """The public names of a module: its `__all__`, or what it defines itself."""
+    """Return the public names of a module: its `__all__`, or else the names that it defines."""
     loaded = importlib.import_module(module)
     listed = getattr(loaded, "__all__", None)
     if listed is not None:
@@ -130,8 +130,10 @@ def _names(module: str) -> list[str]:
 
 
 def _imports(names: dict[str, list[str]], paths: Iterable[str]) -> Part:
-    """Where public names can be imported from. That includes the modules that define the names of `holdfast`: editors and type
-    checkers write `from holdfast.errors import NotAcquired`."""
+    """Return the modules from which each public name can be imported.
+
+    The defining modules count too, because editors generate imports such as `from holdfast.errors import NotAcquired`.
+    """
     found: Part = {module: dict.fromkeys(its, "there") for module, its in names.items()}
     for name in names["holdfast"]:
         value = getattr(importlib.import_module("holdfast"), name)
@@ -169,7 +171,7 @@ def _own(value: type) -> list[type]:
 
 
 def _members(value: type) -> dict[str, Need]:
-    """Attributes and methods, and the classes that `except` and `isinstance` know it by."""
+    """Return the attributes and methods of a class, and its base classes, on which `except` and `isinstance` depend."""
     known = [*_own(value)[1:], *(each for each in value.__mro__ if each.__module__ == "builtins")]
     members: dict[str, Need] = {
         f"is a {each.__name__}": "there"
@@ -191,11 +193,11 @@ def _methods(value: type, path: str) -> Iterator[tuple[str, dict[str, Need]]]:
 
 
 def _arguments(call: Any) -> dict[str, Need]:
-    """By name, and by position where that is possible: the call `connect("memory://")` names nothing."""
+    """Return the parameters of a function by name, and also by position if callers can pass them positionally."""
     arguments: dict[str, Need] = {}
     try:
         signature = inspect.signature(call)
-    except ValueError:  # a built-in without a signature
+    except ValueError:  # some built-in functions have no signature
         return arguments
     for number, each in enumerate(signature.parameters.values()):
         need: Need = "optional" if each.default is not each.empty else "required"
@@ -221,7 +223,7 @@ def _commands() -> Iterator[tuple[str, dict[str, Need]]]:
 
 
 def _command(command: click.Command, path: str) -> Iterator[tuple[str, dict[str, Need]]]:
-    """Options with their choices and their environment variables, and arguments."""
+    """Describe the arguments and options of a command, with the choices and environment variables of the options."""
     found: dict[str, Need] = {}
     for each in command.params:
         need: Need = "required" if each.required else "optional"
@@ -242,7 +244,7 @@ def _command(command: click.Command, path: str) -> Iterator[tuple[str, dict[str,
 
 
 def _merged(found: Iterator[tuple[str, dict[str, Need]]]) -> Part:
-    """Bodies that are described more than once, as every refusal is, have the fields of all descriptions."""
+    """Merge the fields of bodies that are described more than once, such as error responses."""
     part: Part = {}
     for thing, pieces in found:
         part.setdefault(thing, {}).update(pieces)
@@ -250,7 +252,7 @@ def _merged(found: Iterator[tuple[str, dict[str, Need]]]) -> Part:
 
 
 def _http() -> Iterator[tuple[str, dict[str, Need]]]:
-    """From openapi.yaml, which the tests hold the coordinator to."""
+    """Yield the surface of the HTTP API from openapi.yaml. Other tests check that the server matches that file."""
     files = importlib.resources.files("holdfast_coordinator.http")
     specification = yaml.load((files / "openapi.yaml").read_text(), yaml.CSafeLoader)
 
@@ -265,7 +267,7 @@ def _http() -> Iterator[tuple[str, dict[str, Need]]]:
     def objects(
         content: dict[str, Any], path: str, given: Need, else_: Need, depth: int = 0
     ) -> Iterator[tuple[str, dict[str, Need]]]:
-        """Each object in a body, with its fields."""
+        """Yield each object in a request or response body, with its fields."""
         schema = resolved(content)
         if depth > OBJECT_DEPTH_MAX:
             return
@@ -324,7 +326,7 @@ def _settings() -> Iterator[tuple[str, dict[str, Need]]]:
 
 
 def _section(kind: Any, path: str) -> Iterator[tuple[str, dict[str, Need]]]:
-    """`kind`: the type of a setting, in which there may be sections."""
+    """Yield every section of cluster.yml that is nested in the type `kind`, with its settings."""
     for part in getattr(kind, "__args__", ()):
         yield from _section(part, path)
     if inspect.isclass(kind) and issubclass(kind, msgspec.Struct):
@@ -341,7 +343,7 @@ def _section(kind: Any, path: str) -> Iterator[tuple[str, dict[str, Need]]]:
 
 
 def _redis_commands() -> Part:
-    """The commands in the port's tables, and those that the dispatcher handles itself."""
+    """Return the commands of the Redis port: those in its tables, and those that its dispatcher handles itself."""
     from holdfast_coordinator.redis import connection, handshake
     from holdfast_coordinator.redis.commands import command_table
 
@@ -357,7 +359,7 @@ def _format_levels() -> Part:
 
 
 def written(found: Surface) -> str:
-    """As JSON with a line for each thing, so that people can read it and compare two."""
+    """Format a surface as JSON with one line for each item, so that diffs are readable."""
     parts = []
     for part, things in found.items():
         lines = [f"  {json.dumps(name)}: {json.dumps(things[name])}" for name in sorted(things)]

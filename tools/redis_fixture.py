@@ -1,12 +1,12 @@
-"""The keys that this version writes to Redis, kept for the tests of all later versions: tests/fixtures/redis/NAME.json.
+"""Write tests/fixtures/redis/NAME.json, which tests that later versions can read this version's Redis keys.
 
     python tools/redis_fixture.py NAME [--out tests/fixtures/redis]
 
-Run it once for a release that changes the keys, and keep what it makes. It starts a server of its own. In the file:
+Run it once for a release that changes the keys, and commit the output. It starts its own Redis server. The file has:
 
-    written_at_ms   the server's clock, from which the instants in the keys count
-    keys            each with its type, its value and what is left of its TTL
-    told            what the calls that wrote them have answered
+    written_at_ms   the server's time of writing, to which the timestamps in the keys relate
+    keys            each key with its type, value and remaining TTL
+    told            the responses to the calls that wrote the keys
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ KEEPER, WAITER, MORTAL, CLOSED = ("a" * 32, "b" * 32, "c" * 32, "d" * 32)
 
 
 async def written(url: str) -> dict[str, Any]:
-    """Use the store in every way that leaves something behind, and return what it has answered."""
+    """Make every kind of call that stores data in Redis, and return the responses."""
     transport = create_store_transport(parse_store_address(url), BootClock(), lambda: 0.5)
     told: dict[str, Any] = {}
 
@@ -62,7 +62,7 @@ async def written(url: str) -> dict[str, Any]:
     await acquire(KEEPER, 3, "kept/größe", "kept/two", note="several")
     await acquire(WAITER, 1, "kept/one", note="refused")
     while (await ask("/locks/read", key="kept/expired"))["holders"]:
-        pass  # each round is a call to the server
+        pass  # poll until the lease expires; each read waits for the server
     waiting = asyncio.create_task(acquire(WAITER, 2, "kept/one", wait_ms=wire.WAIT_MS_MAX))
     while not (await ask("/locks/read", key="kept/one"))["queue_length"]:
         pass
@@ -73,7 +73,7 @@ async def written(url: str) -> dict[str, Any]:
 
 
 def dumped(client: redis.Redis) -> dict[str, Any]:
-    """Every key, by its type."""
+    """Return every Redis key with its type, value and remaining TTL."""
     readers: dict[str, Any] = {
         "string": client.get,
         "hash": client.hgetall,

@@ -1,14 +1,14 @@
-"""The SQL tables as a release makes them, kept for the tests of all later versions: tests/fixtures/sql/NAME.
+"""Write tests/fixtures/sql/NAME, which tests that later versions can read this version's SQL tables.
 
     python tools/sql_fixtures.py NAME [--out tests/fixtures/sql]
     python tools/sql_fixtures.py NAME --ledger-only --out tests/fixtures/ledger
 
-Run it with the release whose tables are to be kept, once, and never change what it made. (`first` was made by commit b3ce5fc,
+Run it once with the release whose tables you want to keep, and never edit the output. (`first` was made by commit b3ce5fc,
 `second` by 4c5322a and `third` by cc0b7a0, each with its `client/` in PYTHONPATH.)
 
-It makes the store of locks and the payment ledger, each as a SQLite file (`*.db.gz`) and as the text
-that pg_dump writes (`*.sql`). The locks are held by a session that lasts for ever, so that a test can ask for them in any year.
-`--ledger-only` leaves out the store, and also dumps the ledger on MySQL and MariaDB. (`0.3.0` was made so by commit 24f6d67d.)
+It writes the lock store and the payment ledger, each as a SQLite file (`*.db.gz`) and as the text
+that pg_dump writes (`*.sql`). The locks are held by a session that practically never expires.
+`--ledger-only` omits the store, and also dumps the ledger on MySQL and MariaDB. (`0.3.0` was made this way by commit 24f6d67d.)
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ if TYPE_CHECKING:
 
 OUT: Final = Path(__file__).parents[1] / "tests" / "fixtures" / "sql"
 FOR_EVER_MS: Final = 10**14
-"""Three thousand years."""
+"""A lease of three thousand years, so that the locks in a fixture never expire."""
 HOLDER: Final = "a-session-that-is-kept"
 OTHER: Final = "another-session-of-then"
 CRASHED: Final = "a-session-that-crashed"
 
 
 def fill_store(url: str) -> None:
-    """Holds that last, holds that were released, a request that waits, one that was refused, done records and doubts."""
+    """Fill the store with held and released locks, a waiting request, a refused request, done records and keys in doubt."""
     engine = create_engine(url)
     if engine.dialect.name == "sqlite":
         _as_the_client_does(engine)
@@ -83,7 +83,7 @@ def fill_store(url: str) -> None:
 
 
 def _call_once(url: str) -> None:
-    """Leave one payment done and one in doubt, with the digests of the decorator."""
+    """Create one done payment and one in doubt through `once`, so that the records have real payload digests."""
     with holdfast.connect_sync(url) as client:
 
         @client.once("payments/{payment}")
@@ -115,7 +115,7 @@ def _as_the_client_does(engine: Engine) -> None:
 
 
 def fill_ledger(url: str) -> None:
-    """Two captures, one of them refunded in part, and a floor without a payment."""
+    """Fill the ledger with two captures, a partial refund, and a fencing floor for a key without a payment."""
     with Ledger(url) as ledger:
         for fence, payment in ((7, "p-1"), (9, "p-2")):
             ledger.capture(
@@ -156,7 +156,7 @@ def _dump(server: PostgresServer, url: str) -> str:
         [server._binaries / "pg_dump", "--inserts", "--no-owner", "--no-privileges", where],
         capture_output=True, text=True, check=True, **{**server._quiet, "stdin": None},
     )  # fmt: skip
-    # Left out: what is for psql, what names the version of pg_dump, and settings of the session, which other versions may not know.
+    # Omit psql meta-commands, pg_dump's version comments, and session settings, which other PostgreSQL versions may reject.
     settings = ("\\", "--", "SET ", "SELECT pg_catalog.set_config")
     lines = [each for each in made.stdout.splitlines() if each and not each.startswith(settings)]
     return "\n".join(lines) + "\n"

@@ -2,8 +2,8 @@
 
     python tools/upgrade_steps.py COMMIT [--go-back]
 
-Each of three nodes gets a virtual environment with the wheel of COMMIT. Under the load of `mixed_versions.py`, the page's shell
-blocks run with this machine's paths and addresses; this program stands in for `systemctl`. It needs git, curl and a package index.
+Each of three nodes gets a virtual environment with the wheel of COMMIT. Under the load of `long_runs.py`, the page's shell
+blocks run with this machine's paths and addresses; this program simulates `systemctl`. It needs git, curl and a package index.
 
 The exit code is 0 if every node ends at the new version and format level, `doctor` notices the mixed cluster on the way, and no
 lock or record is lost.
@@ -24,8 +24,19 @@ from pathlib import Path
 from signal import Signals
 from typing import Any, Final, NamedTuple
 
-import aiohttp
-from mixed_versions import SETTINGS, WITHIN_SECONDS, Records, Worker, say
+from long_runs import (
+    FREQUENT_SNAPSHOTS,
+    WAIT_SECONDS_MAX,
+    CheckFailed,
+    LockLoad,
+    NodeApi,
+    RecordLoad,
+    log,
+    report_verdict,
+    require,
+    run_command,
+    wait_until,
+)
 
 import holdfast
 from holdfast.table.formats.levels import HIGHEST_LEVEL
@@ -33,16 +44,12 @@ from holdfast_coordinator.local_cluster import LocalCluster
 
 ROOT: Final = Path(__file__).parents[1]
 PAGE: Final = ROOT / "docs" / "operations" / "upgrading.md"
-COMMAND_SECONDS_MAX: Final = 900.0
-"""Enough for pip on a busy machine."""
-
-
-class StepFailed(Exception):
-    """A command failed, or its effect is not the one that the page promises."""
+COMMAND_SECONDS_MAX: Final = "900"
+"""The time limit of one shell command, long enough for pip on a busy machine."""
 
 
 class Steps(NamedTuple):
-    """The lines of the page's shell blocks, in their order."""
+    """The commands in the four shell blocks of upgrading.md, in the order of the page."""
 
     build: list[str]
     trial: list[str]
@@ -55,38 +62,22 @@ def read_steps() -> Steps:
     return Steps(*(block.splitlines() for block in blocks))
 
 
-def require(is_true: object, promise: str) -> None:
-    """Report a promise of the page that holds, or raise `StepFailed`."""
-    if not is_true:
-        raise StepFailed(f"it is not true that {promise}")
-    say(f"ok: {promise}")
-
-
 async def run_shell(line: str, directory: Path, **variables: str) -> str:
-    """Run a shell command and return its output, or raise `StepFailed`."""
-    say(f"$ {line}")
-    process = await asyncio.create_subprocess_exec(
-        *("timeout", str(COMMAND_SECONDS_MAX), "sh", "-c", line),
-        cwd=directory,
-        env=os.environ | variables,
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.STDOUT,
+    """Log and run a shell command, and return its output."""
+    log(f"$ {line}")
+    return await run_command(
+        "timeout", COMMAND_SECONDS_MAX, "sh", "-c", line, cwd=directory, **variables
     )
-    output = (await process.communicate())[0].decode(errors="replace")
-    if process.returncode:
-        raise StepFailed(f"`{line}` exited with {process.returncode}:\n{output}")
-    return output
 
 
 class InstalledCluster(LocalCluster):
     """Three nodes, each of which runs the `holdfast` of its own virtual environment."""
 
     def __init__(self, directory: Path) -> None:
-        super().__init__(directory, settings=f"{SETTINGS}\nsecret_file: cluster.secret")
+        super().__init__(directory, settings=f"{FREQUENT_SNAPSHOTS}\nsecret_file: cluster.secret")
         (directory / "cluster.secret").touch(0o600)
         (directory / "cluster.secret").write_text(os.urandom(32).hex())
-        (directory / "nodes-ca.pem").touch()  # curl wants the file, but does not read it for http
+        (directory / "nodes-ca.pem").touch()  # curl requires this file even for plain HTTP
 
     def build_command(self, name: str) -> Sequence[str]:
         program = self.directory / f"opt-{name}" / "bin" / "holdfast"
@@ -101,7 +92,7 @@ class InstalledCluster(LocalCluster):
             elif line == "systemctl start holdfast@n1":
                 await self.start_without_waiting(name)
             elif "systemctl" in line:
-                raise StepFailed(f"`{line}` is not simulated: add it to InstalledCluster.follow")
+                raise CheckFailed(f"`{line}` is not simulated: add it to InstalledCluster.follow")
             else:
                 local = line.replace("/opt/holdfast", f"./opt-{name}").replace("/etc/holdfast", ".")
                 local = local.replace("https://n1.example:7601", self.url(name))
@@ -110,7 +101,7 @@ class InstalledCluster(LocalCluster):
 
 
 async def build_wheels(commit: str, steps: Steps, directory: Path) -> str:
-    """Put the wheels of `commit` and of this checkout into `directory`, and return the name of the former."""
+    """Put the wheels of `commit` and of this checkout into `directory`, and return the file name of the older wheel."""
     old, new = directory / "old", directory / "new"
     for source, export in (
         (old, f"git archive {shlex.quote(commit)}"),
@@ -125,42 +116,39 @@ async def build_wheels(commit: str, steps: Steps, directory: Path) -> str:
     return next(old.glob("*.whl")).name
 
 
-async def wait_for_level(client: holdfast.AsyncClient, level: int | None) -> dict[str, Any]:
-    """Return each node's report once all are at `level`; by default, the highest that they support."""
-    async with asyncio.timeout(WITHIN_SECONDS):
-        while True:
-            answers = await client.reports()
-            reports = [r.raw for r in answers.values() if isinstance(r, holdfast.NodeReport)]
-            levels = [report["format_levels"] for report in reports]
-            if len(reports) == len(answers) and all(
-                each["current"] == (level or each["max"]) for each in levels
-            ):
-                return {report["node"]: report for report in reports}
-            await asyncio.sleep(0.1)
+async def wait_for_level(api: NodeApi, level: int | None) -> dict[str, Any]:
+    """Wait until all nodes are at `level`, by default the highest that they support, and return the report of n1."""
+
+    async def read_report() -> dict[str, Any] | None:
+        reports = [await api.get(name, "/v1/cluster/node") for name in api.cluster.names]
+        levels = [report["format_levels"] for report in reports]
+        return reports[0] if all(n["current"] == (level or n["max"]) for n in levels) else None
+
+    return await wait_until("the format level has risen", read_report, 2 * WAIT_SECONDS_MAX)
 
 
 async def upgrade_nodes(
-    cluster: InstalledCluster, steps: Steps, leader: str, worker: Worker
+    cluster: InstalledCluster, steps: Steps, leader: str, load: LockLoad
 ) -> None:
-    """Follow the page for each node, the leader last."""
+    """Run the page's commands for each node, and for the leader last."""
     for number, name in enumerate(sorted(cluster.names, key=lambda each: each == leader)):
-        await cluster.follow(steps.replace, name)
-        say(f"{name} is upgraded; grants were at most {await worker.some_more():.2f} s apart")
+        async with load.measure(f"{name} upgraded"):
+            await cluster.follow(steps.replace, name)
         if number == 0:
             found = await cluster.follow(steps.finish, name)
-            require("nodes run different versions" in found, "doctor names the mixed cluster")
+            require("nodes run different versions" in found, "doctor reports the mixed versions")
 
 
-async def go_back_and_forth(
-    cluster: InstalledCluster, steps: Steps, old_wheel: str, worker: Worker
+async def downgrade_and_upgrade(
+    cluster: InstalledCluster, steps: Steps, old_wheel: str, load: LockLoad
 ) -> None:
-    """Return one node of a pinned cluster to the old wheel, upgrade it again, and remove the pin."""
+    """Downgrade one node while `format_level_max` is set, upgrade it again, and remove that setting."""
     name = cluster.names[0]
     backwards = [re.sub(r"holdfast_locks-\S+\.whl", old_wheel, line) for line in steps.replace]
     await cluster.follow(backwards, name)
     found = await cluster.follow(steps.finish, cluster.names[1])
     require("nodes run different versions" in found, f"{name} serves with the old version again")
-    await worker.some_more()
+    await load.wait_for_grants()
     await cluster.follow(steps.replace, name)
     pinned = cluster.config_path.read_text()
     cluster.config_path.write_text(re.sub(r"format_level_max: .*\n", "", pinned))
@@ -177,55 +165,34 @@ async def upgrade(commit: str, directory: Path, *, go_back: bool) -> None:
     )
     for name in cluster.names:
         await cluster.follow([install], name)
-    lost: list[holdfast.Grant] = []
-    async with (
-        cluster,
-        aiohttp.ClientSession() as http,
-        holdfast.connect(cluster.endpoints, ttl=20.0, on_lost=lost.append) as client,
-        client.lock("held through it all") as grant,
-        asyncio.TaskGroup() as tasks,
-    ):
-        before = (await wait_for_level(client, None))["n1"]
+    async with cluster, NodeApi(cluster) as api, LockLoad(cluster.endpoints).run() as load:
+        before = await wait_for_level(api, None)
         old_level = before["format_levels"]["current"]
-        say(f"{commit} runs as version {before['version']} at format level {old_level}")
-        await cluster.follow(steps.trial, "n1")  # once, because the nodes share a machine
-        worker, records = Worker(client), Records(cluster, http)
-        load = [
-            tasks.create_task(each) for each in (worker.work(), records.leave_until_cancelled())
-        ]
-        await worker.some_more()
-        require(records.expected, "the old version has records")
-        if go_back:
-            with cluster.config_path.open("a") as config:
-                config.write(f"format_level_max: {old_level}\n")
-        await upgrade_nodes(cluster, steps, before["leader"], worker)
-        if go_back:
-            await go_back_and_forth(cluster, steps, old_wheel, worker)
-        await wait_for_level(client, HIGHEST_LEVEL)
-        await worker.some_more()
-        for task in load:
-            task.cancel()
-        await verify_outcome(cluster, steps, records)
-        async with http.get(f"{cluster.url('n1')}/v1/locks", params={"key": grant.key}) as response:
-            holders = [each["token"] for each in (await response.json())["holders"]]
-        require(not lost and holders == [grant.token], "the lock from before is still held")
-        require(worker.tokens == sorted(set(worker.tokens)), "tokens only rose")
-
-
-async def verify_outcome(cluster: InstalledCluster, steps: Steps, records: Records) -> None:
-    """Check the last `doctor`, and that each node knows every record after a restart."""
-    found = await cluster.follow(steps.finish, cluster.names[0])
-    say(found.rstrip())
-    for promise in (
-        f"all nodes run version {holdfast.__version__}",
-        f"the log uses format level {HIGHEST_LEVEL}",
-    ):
-        require(promise in found, promise)
-    for name in cluster.names:
-        await cluster.kill(name)
-        await cluster.start(name)
-        is_whole = await records.verify(cluster.url(name), list(records.expected), name)
-        require(is_whole, f"{name} has every record after a restart")
+        log(f"{commit} runs as version {before['version']} at format level {old_level}")
+        await cluster.follow(steps.trial, "n1")  # only once, because the nodes share a machine
+        async with RecordLoad(api).run() as records:
+            await load.wait_for_grants()
+            require(records.expected, "the old version has records")
+            if go_back:
+                with cluster.config_path.open("a") as config:
+                    config.write(f"format_level_max: {old_level}\n")
+            await upgrade_nodes(cluster, steps, before["leader"], load)
+            if go_back:
+                await downgrade_and_upgrade(cluster, steps, old_wheel, load)
+            await wait_for_level(api, HIGHEST_LEVEL)
+            await load.wait_for_grants()
+        await load.stop_workers()
+        log(found := await cluster.follow(steps.finish, "n1"))
+        for claim in (
+            f"all nodes run version {holdfast.__version__}",
+            f"the log uses format level {HIGHEST_LEVEL}",
+        ):
+            require(claim in found, claim)
+        await records.verify_after_restarts()
+        holders = (await api.get("n1", "/v1/locks", key=load.long_grant.key))["holders"]
+        tokens = [each["token"] for each in holders]
+        require(tokens == [load.long_grant.token], "the lock from before the upgrade is still held")
+    log("no lock was lost, and tokens only rose")
 
 
 def main() -> int:
@@ -237,16 +204,11 @@ def main() -> int:
     options = parser.parse_args()
     for name in [each for each in os.environ if each.startswith(("HOLDFAST_", "PYTHONPATH"))]:
         del os.environ[name]
-    # The page's `pip` and `python3` are those of this environment.
+    # Make the page's commands use the `pip` and `python3` of this environment.
     os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    status = 0
     with tempfile.TemporaryDirectory() as directory:
-        try:
-            asyncio.run(upgrade(options.commit, Path(directory), go_back=options.go_back))
-        except* StepFailed as failures:
-            say(f"FAILED: {failures.exceptions[0]}")
-            status = 1
-    return status
+        run = upgrade(options.commit, Path(directory), go_back=options.go_back)
+        return asyncio.run(report_verdict(run))
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""Tie the version number to the format level and the public surface.
+"""Ensure that the version number rises whenever the format level or the public surface changes.
 
     python tools/version_record.py check     # the fast tier runs this too
     python tools/version_record.py update    # record a change of the unreleased version
-    python tools/version_record.py release   # record the version for the last time
+    python tools/version_record.py release   # record the version and mark it as released
 
 Each version has a record, tests/fixtures/surface/VERSION.json, and a heading in CHANGELOG.md. Only the newest heading may say
 "(unreleased)". Every other one is followed by the digest of its record.

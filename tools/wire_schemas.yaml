@@ -1,6 +1,6 @@
-# The input of wire_types.py. A new message needs a line here; a new field does not.
+# The input of wire_types.py. Add a line here for each new message type. New fields are picked up automatically.
 
-# The published name of each message, and its msgspec type. A type that is not listed is written out where it is used.
+# The published name of each message, and its msgspec type. A type that is not listed is inlined wherever it is used.
 # Only the schemas of `open_responses` allow additional properties.
 messages:
   requests:

@@ -58,7 +58,7 @@ def read_docstrings(module: str) -> dict[tuple[str, str], str]:
 
 def describe(struct: type, field: str | None = None) -> Schema:
     """Return the `description` keyword of a struct or of one field, or no keyword if there is no docstring."""
-    # `GrantView` is assembled at run time, and has no source of its own.
+    # `GrantView` is created at run time, so it has no source code from which to read docstrings.
     owners = (LockGrantView, wire.AttemptDetails) if struct is GrantView else struct.__mro__
     for owner in itertools.takewhile(lambda each: each is not msgspec.Struct, owners):
         docstrings = read_docstrings(owner.__module__)
@@ -198,7 +198,7 @@ class SchemaBuilder:
         target = self._aliases.get(name, schema)
         if "null" in list_types(target) or NULL in target.get("oneOf", target.get("anyOf", ())):
             return schema
-        # A response keeps its reference to a type that has a description.
+        # In a response, keep the `$ref` to a type that has its own description.
         is_described = "description" in target and self._group.endswith("responses")
         if name in CATALOG["optional"] and not is_described:
             bounds = {key: value for key, value in target.items() if key != "description"}

@@ -28,5 +28,5 @@ def test_simulated_day_of_cluster_maintenance_loses_no_lock_and_duplicates_no_pa
     done = subprocess.run(command, capture_output=True, text=True, timeout=390, check=False)  # noqa: S603 - our own program
     assert done.returncode == 0, done.stdout + done.stderr
     assert "0 locks lost" in done.stdout
-    told = [line for line in done.stdout.splitlines() if line.endswith((" ms", "(stopped for it)"))]
+    told = [line for line in done.stdout.splitlines() if line.endswith((" ms", "(load stopped)"))]
     assert len(told) == STEPS

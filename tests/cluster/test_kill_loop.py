@@ -8,7 +8,7 @@ import re
 import subprocess
 import sys
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
@@ -36,12 +36,12 @@ def tool() -> ModuleType:
 def test_checker_detects_non_increasing_token_and_double_grant(
     tool: ModuleType,
 ) -> None:
-    told = tool.Told()
-    told.granted("a", 5, above=4)
-    with pytest.raises(tool.Wrong, match="token 5 after token 5"):
-        told.granted("b", 5, above=5)
-    with pytest.raises(tool.Wrong, match="granted as 6 while 5 holds it"):
-        told.granted("a", 6, above=5)
+    acked = tool.Acknowledged()
+    acked.record_grant("a", 5, above=4)
+    with pytest.raises(tool.CheckFailed, match="token 5 after token 5"):
+        acked.record_grant("b", 5, above=5)
+    with pytest.raises(tool.CheckFailed, match="granted as 6 while 5 holds it"):
+        acked.record_grant("a", 6, above=5)
 
 
 @pytest.mark.parametrize(
@@ -53,10 +53,10 @@ def test_checker_detects_lock_table_differing_from_acknowledged_grants(
     async def read(_self: Any, _node: str) -> dict[str, int]:
         return table
 
-    monkeypatch.setattr(tool.Checks, "_table", read)
-    told = tool.Told(held={"a": 5})
-    with pytest.raises(tool.Wrong, match="read through n1"):
-        asyncio.run(tool.Checks(None, None, told)._nothing_lost("n1"))
+    monkeypatch.setattr(tool.Checker, "_read_holders", read)
+    acked = tool.Acknowledged(held={"a": 5})
+    with pytest.raises(tool.CheckFailed, match="read through n1"):
+        asyncio.run(tool.Checker(None, acked).verify_locks("n1"))
 
 
 @pytest.mark.parametrize(
@@ -72,28 +72,23 @@ def test_checker_detects_lock_table_differing_from_acknowledged_grants(
 def test_checker_detects_stored_job_results_that_differ_from_acknowledged_ones(
     tool: ModuleType, change: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told = tool.Told(closed={"paid": ("done", 5, "receipt")}, jobs={"job": (6, True)})
+    acked = tool.Acknowledged(closed={"paid": ("done", 5, "receipt")}, jobs={"job": (6, True)})
 
     async def read(_self: Any, _node: str) -> dict[str, Any]:
-        return {key: each for key, each in (told.closed | told.jobs | change).items() if each}
+        return {key: each for key, each in (acked.closed | acked.jobs | change).items() if each}
 
-    monkeypatch.setattr(tool.Checks, "_records", read)
-    with pytest.raises(tool.Wrong, match=f"read through n1.*{next(iter(change))}"):
-        asyncio.run(tool.Checks(None, None, told)._no_record_lost("n1"))
+    monkeypatch.setattr(tool.Checker, "_read_records", read)
+    with pytest.raises(tool.CheckFailed, match=f"read through n1.*{next(iter(change))}"):
+        asyncio.run(tool.Checker(None, acked).verify_records("n1"))
 
 
-def test_checker_detects_diverged_states_at_same_index(
-    tool: ModuleType, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def get(_self: Any, node: str, _path: str, **_query: str) -> dict[str, Any]:
+def test_checker_detects_diverged_states_at_same_index(tool: ModuleType) -> None:
+    async def get(node: str, _path: str, **_query: str) -> dict[str, Any]:
         return {"applied_index": 9, "state_hash": "other" if node == "n3" else "same"}
 
-    class Cluster:
-        names = ("n1", "n2", "n3")
-
-    monkeypatch.setattr(tool.Checks, "_get", get)
-    with pytest.raises(tool.Wrong, match="states differ"):
-        asyncio.run(tool.Checks(Cluster(), None, tool.Told())._equal_hashes())
+    api = SimpleNamespace(get=get, cluster=SimpleNamespace(names=("n1", "n2", "n3")))
+    with pytest.raises(tool.CheckFailed, match="states differ"):
+        asyncio.run(tool.Checker(api, tool.Acknowledged()).verify_state_hashes())
 
 
 def run(*options: str) -> str:

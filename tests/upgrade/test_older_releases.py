@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import aiohttp
 import pytest
-from mixed_versions import Mixed
+from mixed_versions import MixedCluster
 
 import holdfast
 from holdfast import Declined, Paid, Reversed
@@ -261,7 +261,7 @@ async def test_payment_is_refused_during_a_rolling_upgrade_from_0_2_and_works_af
 ) -> None:
     """Old and new nodes refuse it, and the import of its record, before anything is sent. A lock is held throughout."""
     source, moved = checkout("0.2.0"), await record_elsewhere("moved")
-    cluster = Mixed(tmp_path, source)
+    cluster = MixedCluster(tmp_path, source)
 
     async def expect_refusals(name: str) -> None:
         async with holdfast.connect(cluster.url(name), timeout=60.0) as client:
@@ -307,7 +307,7 @@ async def test_rolling_upgrade_from_0_3_lists_due_keys_throughout_and_then_settl
     node_processes: None, checkout: Callable[[str], Path], tmp_path: Path
 ) -> None:
     """While an older node is left, every node refuses the reopening, so the replicas stay equal."""
-    cluster = Mixed(tmp_path, checkout("0.3.0"), "limits: {in_doubt_max: 2}")
+    cluster = MixedCluster(tmp_path, checkout("0.3.0"), "limits: {in_doubt_max: 2}")
     async with cluster, holdfast.connect(cluster.endpoints, timeout=60.0) as client:
         await until(lambda: f'"format_level": {PAYMENTS_LEVEL}' in cluster.log("n1"))
         shop = Shop(client)
@@ -336,7 +336,7 @@ async def test_rolling_upgrade_from_0_3_lists_due_keys_throughout_and_then_settl
             await shop.collect("new", AMOUNT)
 
 
-class MixedOnSlowDisk(Mixed):
+class MixedOnSlowDisk(MixedCluster):
     """Two nodes of this version and one of an older release. The syncs of n1 can be delayed."""
 
     def __init__(self, directory: Path, checkout: Path) -> None:

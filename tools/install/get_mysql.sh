@@ -1,5 +1,5 @@
 #!/bin/sh
-# Gets the two servers that the MySQL tests start: conda-forge's MySQL into .venv/lib/mysql, and Debian's MariaDB with Galera into
+# Installs the two servers that the MySQL tests start: conda-forge's MySQL into .venv/lib/mysql, and Debian's MariaDB with Galera into
 # .venv/lib/mariadb. MariaDB is only unpacked, because its package would start a server.
 set -eu
 lib=$(cd "$(dirname "$0")/../.." && pwd)/${VENV:-.venv}/lib
@@ -8,8 +8,8 @@ if [ ! -x "$lib/mariadb/sbin/mariadbd" ]; then
   trap 'rm -rf "$packages"' EXIT
   cd "$packages"
   wanted="mariadb-server-core mariadb-client-core mariadb-client galera-4"
-  # The list of packages may be missing or old.
-  # shellcheck disable=SC2086 # a list of names
+  # If the download fails, apt's package lists may be missing or outdated, so update them and retry.
+  # shellcheck disable=SC2086 # word splitting of the package names is intended
   apt-get download -qq $wanted 2>/dev/null || { apt-get update -qq && apt-get download -qq $wanted; }
   # shellcheck disable=SC2086
   apt-get install --simulate --no-install-recommends $wanted | sed -n 's/^Inst \(lib[^ ]*\) .*/\1/p' | xargs -r apt-get download -qq

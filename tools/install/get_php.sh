@@ -6,7 +6,7 @@ target=$(cd "$(dirname "$0")/../.." && pwd)/${VENV:-.venv}/lib/php
 packages=$(mktemp -d)
 trap 'rm -rf "$packages"' EXIT
 cd "$packages"
-# The list of packages may be missing or old.
+# If the download fails, apt's package lists may be missing or outdated, so update them and retry.
 apt-get download -qq php-cli 2>/dev/null || { apt-get update -qq && apt-get download -qq php-cli; }
 php=$(dpkg-deb --field php-cli_*.deb Depends | sed 's/-cli.*//')
 apt-get download -qq "$php-cli" "$php-redis" "$php-igbinary"

@@ -7,7 +7,7 @@ target=$(cd "$(dirname "$0")/../.." && pwd)/${VENV:-.venv}/lib/proxies
 packages=$(mktemp -d)
 trap 'rm -rf "$packages"' EXIT
 cd "$packages"
-# The list of packages may be missing or old.
+# If the download fails, apt's package lists may be missing or outdated, so update them and retry.
 apt-get download -qq nginx libnginx-mod-stream haproxy 2>/dev/null || { apt-get update -qq && apt-get download -qq nginx libnginx-mod-stream haproxy; }
 apt-get install --simulate --no-install-recommends nginx haproxy | sed -n 's/^Inst \(lib[^ ]*\) .*/\1/p' | xargs -r apt-get download -qq
 for each in ./*.deb; do dpkg-deb --extract "$each" .; done

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Installs the RabbitMQ that tests/contrib starts, with its Erlang, into .venv/rabbitmq: 3.13 from conda-forge or, without micromamba,
-# mamba or conda, the files of Debian's packages. Installing those packages would start a server.
+# Installs RabbitMQ and Erlang into .venv/rabbitmq, for tests/contrib. It uses RabbitMQ 3.13 from conda-forge if micromamba, mamba
+# or conda is available. Otherwise it unpacks Debian's packages, because installing them would start a server.
 set -eu
 cd "$(dirname "$0")/../.."
 prefix=$(cd "${VENV:-.venv}" && pwd)/rabbitmq
@@ -19,9 +19,9 @@ command -v apt-get >/dev/null || { echo "cannot install RabbitMQ: install microm
 packages=$(mktemp -d)
 trap 'rm -rf "$packages"' EXIT
 cd "$packages"
-# The list of packages may be missing or old.
+# If the download fails, apt's package lists may be missing or outdated, so update them and retry.
 apt-get download -qq rabbitmq-server 2>/dev/null || { apt-get update -qq && apt-get download -qq rabbitmq-server; }
-# shellcheck disable=SC2046 # a list of names
+# shellcheck disable=SC2046 # word splitting of the package names is intended
 apt-get download -qq $(apt-cache depends --recurse --important rabbitmq-server | grep '^erlang-' | grep -v hipe)
 for each in ./*.deb; do dpkg-deb --extract "$each" .; done
 rm -rf "$prefix"

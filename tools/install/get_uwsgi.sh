@@ -14,7 +14,7 @@ if ! command -v apt-get >/dev/null || [ "$(readlink -f "$venv/bin/python")" != "
   install -m 0755 bin/uwsgi "$target/uwsgi"
   exit 0
 fi
-# The list of packages may be missing or old.
+# If the download fails, apt's package lists may be missing or outdated, so update them and retry.
 apt-get download -qq uwsgi-core uwsgi-plugin-python3 2>/dev/null || { apt-get update -qq && apt-get download -qq uwsgi-core uwsgi-plugin-python3; }
 apt-get install --simulate --no-install-recommends uwsgi-plugin-python3 | sed -n 's/^Inst \(lib[^ ]*\) .*/\1/p' | xargs -r apt-get download -qq
 for each in ./*.deb; do dpkg-deb --extract "$each" .; done

@@ -1,9 +1,9 @@
-"""Makes the pictures of docs/operations/console.md: a cluster with trouble in it, and what the console shows of it.
+"""Take the screenshots for docs/operations/console.md, on a cluster with deadlocks, stuck holders and keys in doubt.
 
     .venv/bin/python tools/pages/console_pictures.py [DIRECTORY]
 
-Needs Chromium and takes a minute. With DIRECTORY, every screen is put there instead, in light and dark and as on a phone, for
-people who change the console.
+It needs Chromium and takes a minute. With DIRECTORY, it instead saves screenshots of every screen there, in the light theme, the
+dark theme and at phone size, for reviewing changes to the console.
 """
 
 from __future__ import annotations
@@ -52,10 +52,10 @@ DOCUMENTED: Final = {
     "console-late-write": ("late-write", (1000, 600), "light"),
     "console-closed": ("closed", (1120, 720), "light"),
 }
-"""File in docs/, screen, size and scheme."""
+"""For each image in docs/: the screen, the viewport size and the colour scheme."""
 
 FROZEN_TTL_MS: Final = 80_000
-"""Half of it must pass until the frozen program counts as silent."""
+"""The lease of the simulated frozen client. The console shows that client as silent after half of this time."""
 
 
 async def trouble(scene: Scene) -> None:

@@ -36,7 +36,7 @@ BOUNDS: Final = {
     "default": "default",
 }
 JSON_INTEGER_MAX: Final = 2**53 - 1
-"""The bound of every integer, which the reference does not repeat for each field."""
+"""The upper bound of every integer in the API. The reference omits it from the descriptions of fields."""
 
 Schema = dict[str, Any]
 
