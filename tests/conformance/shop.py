@@ -14,8 +14,7 @@ from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.stores.sql.calls import acquires, session_calls
 from holdfast.stores.sql.connections.database import Database
 from holdfast.stores.sql.rows.reserved_rows import read_marker
-
-from .payments import Provider
+from kit.providers import OnceProvider
 
 OPERATOR = {"operator": "on-call", "reason": "checked"}
 
@@ -25,7 +24,7 @@ class Shop(contextlib.ExitStack):
 
     def __init__(self, caplog):
         super().__init__()
-        self.provider, self.fence, self._caplog = Provider(), 0, caplog
+        self.provider, self.fence, self._caplog = OnceProvider(), 0, caplog
         caplog.set_level(logging.INFO, "holdfast")  # the level of a period that is a precaution
 
     def clear_log(self):

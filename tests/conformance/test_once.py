@@ -42,7 +42,7 @@ class Receipt:
 
 
 @dataclass
-class Provider:
+class ReceiptProvider:
     """A provider without idempotency keys. The next calls raise `errors`; all but `Declined` come after the charge."""
 
     errors: list[Exception] = field(default_factory=list)
@@ -95,7 +95,7 @@ async def test_final_error_that_is_written_with_spaces_declines_the_key(
     spaced = ' { "$holdfast": [ "$error", "Declined", {}]}'
     monkeypatch.setattr(FinalErrorCodec, "encode", lambda *_: spaced)
     with pytest.raises(Declined):
-        await site.once(style, Provider([Declined()]).charge, final=Declined)(key, 5)
+        await site.once(style, ReceiptProvider([Declined()]).charge, final=Declined)(key, 5)
     (closed,) = (await site.hf.closures(key)).closed
     assert (closed.by, closed.result) == ("declined", '{"$holdfast":["$error","Declined", {}]}')
 
@@ -122,7 +122,7 @@ async def test_concurrent_duplicate_calls_wait_and_get_the_result_of_a_single_ch
     site: Site, style: str, key: str, error: type[Exception] | None
 ) -> None:
     """Whether the first call succeeds, is declined or fails, its waiters end up with one receipt."""
-    provider, stall = Provider([error()] if error else []), Stall()
+    provider, stall = ReceiptProvider([error()] if error else []), Stall()
     options: dict[str, Any] = {"recover": provider.find, "no_effect": (Declined,)}
     first = await stall.start(site.once(style, provider.charge, stall, **options)(key, 5))
     duplicates = asyncio.gather(
@@ -141,7 +141,7 @@ async def test_duplicate_call_times_out_without_disturbing_first_call(
     site: Site, style: str, key: str
 ) -> None:
     """The timeout does not disturb the first call."""
-    provider, stall = Provider(), Stall()
+    provider, stall = ReceiptProvider(), Stall()
     first = await stall.start(site.once(style, provider.charge, stall)(key, 5))
     duplicate = asyncio.create_task(site.once(style, provider.charge, wait=0.05)(key, 5))
     await until(lambda: site.hf.read_lock(key), lambda lock: lock.queue_length or duplicate.done())
@@ -155,7 +155,7 @@ async def test_duplicate_call_times_out_without_disturbing_first_call(
 
 async def test_different_arguments_raise_payload_mismatch(site: Site, style: str, key: str) -> None:
     """This holds for keys in doubt and done. Keyword calls match, and `payload` selects the arguments."""
-    provider = Provider([ConnectionError()])
+    provider = ReceiptProvider([ConnectionError()])
     collect = site.once(style, provider.charge, recover=provider.find)
     with pytest.raises(ConnectionError):
         await collect(key, 5)
@@ -172,7 +172,7 @@ async def test_exception_declared_as_no_effect_lets_the_next_call_run_the_functi
     site: Site, style: str, key: str
 ) -> None:
     """Neither doubt nor digest remains."""
-    provider = Provider([Declined()])
+    provider = ReceiptProvider([Declined()])
     collect = site.once(style, provider.charge, no_effect=(Declined,))
     with pytest.raises(Declined):
         await collect(key, 5)
@@ -184,7 +184,7 @@ async def test_retry_of_a_failed_call_raises_in_doubt_until_an_operator_resolves
     site: Site, style: str, key: str
 ) -> None:
     """An operator reopens the key, and after the next failure supplies the result. The `lock` key stays usable."""
-    provider = Provider([ConnectionError(), ConnectionError()])
+    provider = ReceiptProvider([ConnectionError(), ConnectionError()])
     collect = site.once(style, provider.charge, lock="{payment}/customer")
     for result in (None, '{"charge": 9, "amount": 5}'):
         with pytest.raises(ConnectionError):
@@ -247,7 +247,7 @@ async def test_next_call_recovers_the_result_of_a_cancelled_call_without_chargin
     site: Site, key: str
 ) -> None:
     """The task is cancelled after the charge."""
-    provider, stall = Provider(), Stall()
+    provider, stall = ReceiptProvider(), Stall()
     call = await stall.start(site.once("async", provider.charge, stall)(key, 5))
     call.cancel()
     with pytest.raises(asyncio.CancelledError):
@@ -258,7 +258,7 @@ async def test_next_call_recovers_the_result_of_a_cancelled_call_without_chargin
 
 async def test_results_and_leases_expire_but_in_doubt_state_persists(site: Site, key: str) -> None:
     """A stalled worker loses its lease and cannot replace the recovered result. Meanwhile `retain` passes for two other keys."""
-    provider = Provider([ConnectionError()])
+    provider = ReceiptProvider([ConnectionError()])
     brief = site.once("async", provider.charge, retain=1.0)
     with pytest.raises(ConnectionError):
         await brief(f"{key}/doubt", 5)
@@ -312,7 +312,7 @@ async def test_decorated_function_does_not_run_when_result_storage_is_full(
 ) -> None:
     """The lock table has reached `done_max`, or the database's disk is full. Stored results stay available."""
     monkeypatch.setattr(memory_node, "Limits", lambda: Limits(done_max=2))
-    provider = Provider()
+    provider = ReceiptProvider()
     async with contextlib.AsyncExitStack() as stack:
         if store == "cluster":
             small = request.getfixturevalue("new_cluster")(

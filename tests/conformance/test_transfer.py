@@ -11,8 +11,8 @@ from msgspec.structs import replace
 import holdfast
 from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.stores.memory.counter_file import CounterFile
+from kit.providers import OnceProvider
 
-from .payments import Provider
 from .sites import Site, Stall
 
 STORES = ("memory", "sqlite", "postgres", "mysql", "mariadb", "cluster")
@@ -144,7 +144,7 @@ async def test_import_reports_each_conflict_and_replaces_only_a_doubt_of_its_own
 
 
 async def test_running_attempt_is_exported_as_a_doubt_and_a_running_lookup_not_at_all(site, key):
-    provider, in_body, in_lookup = Provider(), Stall(), Stall()
+    provider, in_body, in_lookup = OnceProvider(), Stall(), Stall()
     looking = site.once(
         "async", provider.charge, recover=provider.find, recover_stall=in_lookup, verify="always"
     )
@@ -172,7 +172,7 @@ async def test_empty_import_raises_the_fences_and_starts_a_period_for_its_prefix
 
 
 async def test_key_that_is_imported_during_its_first_call_has_one_result(site, key):
-    provider, keys = Provider(), [f"{key}/{number}" for number in range(8)]
+    provider, keys = OnceProvider(), [f"{key}/{number}" for number in range(8)]
     pay = site.once("async", provider.charge)
     first, outcomes, second = await asyncio.gather(
         asyncio.gather(*map(pay, keys[::2])),

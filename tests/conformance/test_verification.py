@@ -8,9 +8,8 @@ import pytest
 
 import holdfast
 from holdfast.table.once.verification import PERIODS_MAX
+from kit.providers import OnceProvider
 from kit.waiting import until
-
-from .payments import Provider
 
 STORES = ("memory", "sqlite", "postgres", "mysql", "mariadb", "cluster")
 OPERATOR = {"operator": "on-call", "reason": "restored größe"}
@@ -30,7 +29,7 @@ async def hf(clients, key):
 async def test_verify_looks_before_a_first_attempt_only_in_a_period_unless_it_is_always(
     site, hf, style, key
 ):
-    provider = Provider(charges=[f"{key}/lost", f"{key}/renamed"])
+    provider = OnceProvider(charges=[f"{key}/lost", f"{key}/renamed"])
     verifying = site.once(style, provider.charge, recover=provider.find, verify=True)
     always = site.once(style, provider.charge, recover=provider.find, verify="always")
     assert (await verifying(f"{key}/before"), await always(f"{key}/renamed")) == (3, 2)
@@ -46,7 +45,7 @@ async def test_verify_looks_before_a_first_attempt_only_in_a_period_unless_it_is
 async def test_function_without_verify_runs_as_before_and_warns_once_per_period(
     site, hf, key, caplog
 ):
-    provider = Provider()
+    provider = OnceProvider()
     pay = site.once("async", provider.charge, recover=provider.find)
     await pay(f"{key}/before")
     for period in (1, 2):
@@ -59,7 +58,7 @@ async def test_function_without_verify_runs_as_before_and_warns_once_per_period(
 
 
 async def test_failed_lookup_leaves_no_doubt_but_a_failed_body_after_it_does(site, hf, key):
-    provider = Provider(search_errors=[ConnectionError()])
+    provider = OnceProvider(search_errors=[ConnectionError()])
 
     def time_out(payment):
         raise TimeoutError
@@ -98,7 +97,7 @@ async def test_repeated_grant_keeps_its_period_and_an_abandoned_lookup_leaves_no
 
 
 async def test_longest_prefix_decides_and_a_period_ends_by_itself(site, hf, key):
-    provider = Provider()
+    provider = OnceProvider()
     pay = site.once("async", provider.charge, recover=provider.find, verify=True)
     await hf.start_verification(f"{key}/eu", **OPERATOR)
     await hf.start_verification(f"{key}/eu", duration=1, **OPERATOR)

@@ -19,8 +19,8 @@ from sqlalchemy.orm import scoped_session, sessionmaker
 import holdfast
 from holdfast.contrib.celery import client_of
 from kit.payments import PAID, Shop
+from kit.providers import PaymentProvider
 from kit.waiting import block_until
-from project.docs.page_provider import Provider
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -145,7 +145,7 @@ def test_documented_session_example_books_the_charge_after_a_rollback(
     programs: dict[str, dict[str, Any]],
 ) -> None:
     page, engine = programs["Transactions"], create_engine("sqlite://")
-    provider = page["provider"] = Provider()
+    provider = page["provider"] = PaymentProvider()
     with page["hf"], page["Session"](bind=engine) as session:
         session.execute(text("CREATE TABLE paid (id text PRIMARY KEY)"))
         session.commit()

@@ -20,8 +20,8 @@ from fastapi import Header
 from fastapi.testclient import TestClient
 
 import holdfast
+from kit.providers import PaymentProvider
 from kit.waiting import block_until
-from project.docs.page_provider import Provider
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -68,7 +68,7 @@ class Shop:
         self.address, self.stack = address, stack
         self.faults: dict[str, Any] = {}
         """What happens, once, at a failure point of the provider."""
-        self.provider = Provider(lambda point: self.faults.pop(point, lambda: None)())
+        self.provider = PaymentProvider(lambda point: self.faults.pop(point, lambda: None)())
 
     def start_replica(self) -> TestClient:
         """Start the page's endpoint on the README's handler."""

@@ -29,7 +29,7 @@ class Appending(PaymentShop):
         self.rows.append((order, amount))
 
 
-class AsyncProvider:
+class NestedAsyncSdk:
     """Has its methods one attribute deep, as in `api.charges.create`."""
 
     class Charges:
@@ -49,7 +49,7 @@ class AsyncProvider:
 
 def check_async_payment(client: holdfast.AsyncClient, *, has_key: bool) -> None:
     shop = PaymentShop()
-    api = AsyncProvider(shop)
+    api = NestedAsyncSdk(shop)
 
     async def find(order: str, amount: int) -> holdfast.Outcome | None:
         charge = await api.charges.search(order)

@@ -6,13 +6,13 @@ import os
 
 from aiohttp.test_utils import TestServer
 
-from typescript.stripe_provider import Provider, build_order
+from kit.stripe_provider import StripeProvider, build_order
 
 
 async def test_worker_finishes_its_jobs_on_sigterm_and_uses_up_no_attempt(
     project, run_program, endpoint, redis_url
 ):
-    provider, is_charging, is_stopped = Provider(), asyncio.Event(), asyncio.Event()
+    provider, is_charging, is_stopped = StripeProvider(), asyncio.Event(), asyncio.Event()
 
     async def wait_for_stop(_):
         is_charging.set()

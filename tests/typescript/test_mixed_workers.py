@@ -15,7 +15,7 @@ import sys
 from aiohttp.test_utils import TestServer
 
 import holdfast
-from typescript.stripe_provider import AMOUNT, Provider, build_order
+from kit.stripe_provider import AMOUNT, StripeProvider, build_order
 
 OTHER = {"node": "python", "python": "node"}
 DELIVERIES_MAX = 20
@@ -183,7 +183,7 @@ async def test_each_language_recovers_the_other_and_every_payment_is_charged_onc
     run_program(project, "node_modules/.bin/esbuild", "worker.mjs", *options)
     assert "class StripeCardError" not in bundle.read_text()
     commands = {"node": ("node", bundle), "python": (sys.executable, project / "worker.py")}
-    provider, workers = Provider(), {}
+    provider, workers = StripeProvider(), {}
 
     async def kill_worker(language):
         workers[language].kill()

@@ -22,7 +22,7 @@ SLOWLY = {"rate": 1}
 """A pass also ends its pauses by real time, so short ones would race with the virtual clock."""
 
 
-class Provider:
+class TimedHandler:
     """A payment handler, and a provider whose lookups take `seconds`, and fail or hang for the payments that a test chooses."""
 
     def __init__(self, cluster, hf, template):
@@ -88,7 +88,7 @@ class Shop:
         return self.clients[-1]
 
     def add(self, template="a/{payment}", hf=None):
-        return Provider(self.cluster, hf or self.hf, template)
+        return TimedHandler(self.cluster, hf or self.hf, template)
 
     def start(self, *providers, **options):
         """Start a running reconciler, as the command does."""

@@ -7,7 +7,6 @@ import gzip
 import json
 import re
 import shutil
-from collections import Counter
 from pathlib import Path
 
 import aiohttp
@@ -19,6 +18,7 @@ import holdfast
 from holdfast.cli.app import command
 from holdfast.portable import PortableDoubt, PortableRecord
 from kit.nodes import leader_of
+from kit.providers import OnceProvider
 from kit.waiting import until
 
 pytestmark = pytest.mark.timeout(240)
@@ -28,25 +28,19 @@ POSTGRESQL_FLOOR = 18 * 10**12
 PERIOD_LINE = "verification_period_running"
 
 
-class Provider:
-    """A provider that charges for every request, and can list its charges."""
-
-    def __init__(self):
-        self.charges = Counter()
-        self.lookups = 0
-
-    async def charge(self, order: int) -> str:
-        self.charges[order] += 1
+async def deliver(provider, cluster, orders, *, verify=True):
+    async def charge(order: int) -> str:
+        provider.charge(order)
         return f"receipt {order}"
 
-    async def find(self, order: int) -> str | holdfast.NotDone:
-        self.lookups += 1
-        return f"receipt {order}" if self.charges[order] else holdfast.NOT_DONE
+    async def find(order: int) -> str | holdfast.NotDone:
+        return (
+            holdfast.NOT_DONE if provider.find(order) is holdfast.NOT_DONE else f"receipt {order}"
+        )
 
-    async def deliver(self, cluster, orders, *, verify=True):
-        async with holdfast.connect(cluster.endpoints) as client:
-            pay = client.once("pay/{order}", recover=self.find, verify=verify)(self.charge)
-            assert [await pay(each) for each in orders] == [f"receipt {each}" for each in orders]
+    async with holdfast.connect(cluster.endpoints) as client:
+        pay = client.once("pay/{order}", recover=find, verify=verify)(charge)
+        assert [await pay(each) for each in orders] == [f"receipt {each}" for each in orders]
 
 
 async def run(*arguments, exit_code=0):
@@ -79,18 +73,18 @@ async def restore(cluster, *source):
 
 async def test_redelivery_after_each_kind_of_restore_charges_nobody_twice(tmp_path, new_cluster):
     """The last delivery is the control: without `verify`, a payment whose record was lost is charged again."""
-    provider, file = Provider(), tmp_path / "the.backup"
+    provider, file = OnceProvider(), tmp_path / "the.backup"
     async with new_cluster(tmp_path / "cluster", nodes=1) as cluster:
-        await provider.deliver(cluster, range(3))
+        await deliver(provider, cluster, range(3))
         await run("backup", "--endpoints", cluster.endpoints, file)
-        await provider.deliver(cluster, range(6))
-        assert provider.lookups == 0
+        await deliver(provider, cluster, range(6))
+        assert len(provider.searches) == 0
         assert PERIOD_LINE not in cluster.log("n1")
 
         await lose_data(cluster, 1)
         await restore(cluster, file, "--holds", "drop")
-        await provider.deliver(cluster, range(8))
-        assert provider.lookups == 5
+        await deliver(provider, cluster, range(8))
+        assert len(provider.searches) == 5
         await until(lambda: PERIOD_LINE in cluster.log("n1"))
 
         async with holdfast.connect(cluster.endpoints) as client:
@@ -98,24 +92,24 @@ async def test_redelivery_after_each_kind_of_restore_charges_nobody_twice(tmp_pa
         await until(lambda: "verification_period_ended" in cluster.log("n1"))
         await cluster.kill("n1")
         await run("backup", "--data-dir", cluster.data_dir("n1"), tmp_path / "survivor.backup")
-        provider.charges[8] += 1  # by the majority, after this node was cut off
+        provider.charge(8)  # by the majority, after this node was cut off
         await lose_data(cluster, 2)
         await restore(cluster, tmp_path / "survivor.backup", "--holds", "keep")
-        await provider.deliver(cluster, range(10))
+        await deliver(provider, cluster, range(10))
 
         await lose_data(cluster, 3)
         await restore(cluster, "--without-backup")
-        await provider.deliver(cluster, range(1, 12))
-        assert provider.charges == Counter(range(12))
-        await provider.deliver(cluster, [0], verify=False)
-        assert provider.charges[0] == 2
+        await deliver(provider, cluster, range(1, 12))
+        assert sorted(provider.charges) == list(range(12))
+        await deliver(provider, cluster, [0], verify=False)
+        assert provider.charges.count(0) == 2
 
 
 async def test_verifying_function_does_not_run_on_a_level_7_backup_before_its_period_begins(
     tmp_path, new_cluster
 ):
-    provider, file = Provider(), tmp_path / "the.backup"
-    provider.charges[0] += 1
+    provider, file = OnceProvider(), tmp_path / "the.backup"
+    provider.charge(0)
     file.write_bytes(gzip.decompress(LEVEL_7_BACKUP.read_bytes()))
 
     def restore_before_start(config):
@@ -127,12 +121,12 @@ async def test_verifying_function_does_not_run_on_a_level_7_backup_before_its_pe
         nodes=1, settings=settings, before_start=restore_before_start
     ) as cluster:
         with pytest.raises(holdfast.Unsuitable, match="format level 8"):
-            await provider.deliver(cluster, [0])
+            await deliver(provider, cluster, [0])
         await cluster.kill("n1")
         set_option(cluster, "format_level_max", 8)
         await cluster.start_without_waiting("n1")
-        await provider.deliver(cluster, range(2))  # arrives while the level rises
-        assert provider.charges == Counter(range(2))
+        await deliver(provider, cluster, range(2))  # arrives while the level rises
+        assert sorted(provider.charges) == list(range(2))
 
 
 async def test_import_survives_snapshots_restarts_a_leader_change_and_a_restore(
@@ -143,8 +137,8 @@ async def test_import_survives_snapshots_restarts_a_leader_change_and_a_restore(
         PortableRecord(f"pay/{each}", None, f'"receipt {each}"', 3_600_000) for each in range(400)
     ]
     records.append(PortableRecord("pay/doubt", doubt=PortableDoubt("expired", owner="old worker")))
-    provider, file = Provider(), tmp_path / "the.backup"
-    provider.charges.update(range(402))
+    provider, file = OnceProvider(), tmp_path / "the.backup"
+    provider.charges.extend(range(402))
 
     async def check_import(cluster, cause, token_min):
         async with holdfast.connect(cluster.endpoints) as client:
@@ -186,5 +180,5 @@ async def test_import_survives_snapshots_restarts_a_leader_change_and_a_restore(
         set_option(cluster, "incarnation", 18)
         await restore(cluster, file, "--holds", "drop")
         await check_import(cluster, "restore", 18 << 40)
-        await provider.deliver(cluster, range(398, 403))
-        assert provider.charges == Counter(range(403))
+        await deliver(provider, cluster, range(398, 403))
+        assert sorted(provider.charges) == list(range(403))

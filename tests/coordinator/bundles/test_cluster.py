@@ -27,6 +27,7 @@ from holdfast_jepsen.live.cluster import die_with_parent_prefix
 from holdfast_jepsen.live.net import namespaces
 from holdfast_ledger import Ledger
 from kit.command import holdfast_command, run_for_json
+from kit.providers import PaymentProvider
 from kit.waiting import block_until, is_listening, until
 
 README = (Path(__file__).parents[3] / "README.md").read_text()
@@ -104,20 +105,17 @@ class Machines:
             shutil.rmtree(self.folder / name)
 
 
-class Provider:
-    """Records charges, and loses the response to each for a payment whose name begins with "lost"."""
-
-    def __init__(self):
-        self.charges = []
+class LossyProvider(PaymentProvider):
+    """Loses the response to each charge of a payment whose name begins with "lost"."""
 
     def charge(self, payment, amount, idempotency_key):
-        self.charges.append({"id": f"ch-{payment}", "payment": payment, "status": "succeeded"})
+        charge = super().charge(payment, amount)
         if payment.startswith("lost"):
             raise TimeoutError(idempotency_key)
-        return self.charges[-1]
+        return charge
 
-    def find(self, payment):
-        return next((each for each in self.charges if each["payment"] == payment), None)
+    def build_id(self, payment):
+        return f"ch-{payment}"
 
 
 def source(bundle, monkeypatch):
@@ -135,7 +133,7 @@ def define_handler(hf, provider, ledger):
 
 
 def work_as_the_guide_does():
-    provider = Provider()
+    provider = LossyProvider()
     with holdfast.connect_sync(timeout=60) as hf, Ledger("sqlite://") as ledger:
         collect = define_handler(hf, provider, ledger)
         assert collect("p", "ann", 5) == collect("p", "ann", 5) == holdfast.Paid("ch-p")
@@ -145,7 +143,7 @@ def work_as_the_guide_does():
         assert hf.settle(collect, "lost-1", "ann", 7) == holdfast.Paid("ch-lost-1")
         assert list(hf.reconcile(collect, older_than=0).settled) == ["payments/lost-2/collect"]
         assert ledger.balances()["revenue", "EUR"] == 5 + 7 + 7
-    assert [each["payment"] for each in provider.charges] == ["p", "lost-1", "lost-2"]
+    assert [each["payment"] for each in provider.transfers] == ["p", "lost-1", "lost-2"]
 
 
 async def list_problems():
@@ -205,7 +203,7 @@ async def test_bundles_give_a_healthy_cluster_that_grows_and_renews(tmp_path, mo
 
 @pytest.mark.usefixtures("node_processes", "external_programs")
 def test_nobody_is_charged_twice_after_the_loss_of_all_machines(tmp_path, monkeypatch):
-    bundles, uploaded, provider = tmp_path / "bundles", tmp_path / "uploaded", Provider()
+    bundles, uploaded, provider = tmp_path / "bundles", tmp_path / "uploaded", LossyProvider()
     update = bundles / "update-1"
 
     def found():
@@ -269,7 +267,7 @@ def test_nobody_is_charged_twice_after_the_loss_of_all_machines(tmp_path, monkey
             # Without a provider, only the restored record can give this outcome.
             assert define_handler(hf, None, ledger)("a", "ann", 5) == holdfast.Paid("ch-a")
         deliver("a", "b", "c")
-    assert [each["payment"] for each in provider.charges] == [
+    assert [each["payment"] for each in provider.transfers] == [
         "a",
         "fee-a",
         "b",

@@ -18,13 +18,13 @@ from typing import Any
 
 import pytest
 from page_handlers import Handler, find_handlers
-from page_provider import AsyncProvider, Provider
 from sqlalchemy import StaticPool, create_engine
 from sqlalchemy import text as sql_text
 from sqlalchemy.orm import Session, scoped_session
 
 import holdfast
 from holdfast_ledger import Ledger, RefundRefused
+from kit.providers import AsyncPaymentProvider, PaymentProvider
 
 ROOT = Path(__file__).parents[3]
 PAGES = {
@@ -59,7 +59,7 @@ class Trial:
         self.injected: BaseException | None = None
         self.payments = 0
         self.is_refusing = False
-        self.provider = Provider(self.failure_point)
+        self.provider = PaymentProvider(self.failure_point)
         self.ledger = stack.enter_context(Ledger("sqlite://"))
         self.runner = stack.enter_context(asyncio.Runner())
         address = f"memory://{uuid.uuid4().hex}"
@@ -83,7 +83,7 @@ class Trial:
             "hf": hf,
             "ADDRESS": address,
             "ledger": self.ledger,
-            "provider": AsyncProvider(self.provider) if handler.is_async else self.provider,
+            "provider": AsyncPaymentProvider(self.provider) if handler.is_async else self.provider,
             "Session": scoped_session(lambda: self.session),
             "failure_point": self.failure_point,
         }

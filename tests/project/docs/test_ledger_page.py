@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from page_provider import Provider
+
+from kit.providers import PaymentProvider
 
 PAGE = Path(__file__).parents[3] / "docs" / "guide" / "ledger.md"
 
@@ -34,7 +35,7 @@ def test_ledger_guide_code_prints_documented_output_twice_in_one_folder(
 
 def run_page(capsys: pytest.CaptureFixture[str]) -> None:
     """Neither the duplicate nor the excessive refund may reach the provider."""
-    provider = Provider()
+    provider = PaymentProvider()
     names: dict[str, Any] = {"__name__": "page", "provider": provider}
     code = compile(joined("python"), PAGE.name, "exec", dont_inherit=True)
     try:

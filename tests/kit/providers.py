@@ -1,16 +1,42 @@
-"""The `provider` that the pages assume. It ignores idempotency keys, as if each had expired."""
+"""Fake payment providers. They ignore idempotency keys, so their records show every repeated charge."""
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
+
+import holdfast
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-class Provider:
-    """Records every charge and refund. `failure_point` is called before and after money moves.
+@dataclass
+class OnceProvider:
+    """A provider for `once` that records `charges` and `searches`. A search raises the next of `search_errors`, if there is one."""
 
+    charges: list[str] = field(default_factory=list)
+    searches: list[str] = field(default_factory=list)
+    search_errors: list[Exception] = field(default_factory=list)
+
+    def charge(self, payment: str) -> int:
+        self.charges.append(payment)
+        return len(self.charges)
+
+    def find(self, payment: str) -> int | holdfast.NotDone:
+        self.searches.append(payment)
+        if self.search_errors:
+            raise self.search_errors.pop(0)
+        return self.charges.index(payment) + 1 if payment in self.charges else holdfast.NOT_DONE
+
+    def handler(self, client: Any, *, verify: bool = True) -> Any:
+        return client.once("{payment}", recover=self.find, verify=verify)(self.charge)
+
+
+class PaymentProvider:
+    """The `provider` of the manual's `payment` handlers, which records every charge and refund.
+
+    `failure_point` is called before and after money moves.
     It records and returns a failed transfer for the next request of each payment in `refusing`.
     A charge has `first_status` until `decide_charges`.
     """
@@ -56,6 +82,9 @@ class Provider:
         )
         return sum(-each["amount"] if each["part"] else each["amount"] for each in moved)
 
+    def build_id(self, payment: str) -> str:
+        return f"psp-{len(self.transfers) + 1}"
+
     def _transfer(
         self, payment: str, status: str = "succeeded", **fields: object
     ) -> dict[str, Any]:
@@ -63,16 +92,16 @@ class Provider:
         if payment in self.refusing and status != "processing":
             self.refusing.remove(payment)
             status, fields["code"] = "failed", "card_declined"
-        name = f"psp-{len(self.transfers) + 1}"
+        name = self.build_id(payment)
         self.transfers.append({"id": name, "payment": payment, "status": status, **fields})
         self._failure_point("after the provider moved money")
         return dict(self.transfers[-1])
 
 
-class AsyncProvider:
-    """Makes the methods of a `Provider` awaitable."""
+class AsyncPaymentProvider:
+    """Makes the methods of a `PaymentProvider` awaitable."""
 
-    def __init__(self, provider: Provider) -> None:
+    def __init__(self, provider: PaymentProvider) -> None:
         self._provider = provider
 
     def __getattr__(self, name: str) -> Any:

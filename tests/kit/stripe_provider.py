@@ -25,7 +25,7 @@ def build_order(payment):
     return {"payment": payment, "customer": f"cus_{payment}", "method": method, "amount": AMOUNT}
 
 
-class Provider:
+class StripeProvider:
     """Serves one account. `faults` has a coroutine function for each further fault, which runs after the charge."""
 
     def __init__(self):
