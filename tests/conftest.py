@@ -1,7 +1,7 @@
-"""What every folder of tests may use: the servers that tests bring by themselves (`postgres_url`, `redis_url`).
+"""Fixtures and settings for all tests, including the servers behind `postgres_url` and `redis_url`.
 
-Rule: neither time nor the tests before decide what Hypothesis does. An example may take as long as it takes. Hypothesis would also
-draw constants from the source of every module that is loaded: other ones in each run, since the tests are shared out as it comes.
+Rule: neither timing nor earlier tests may influence Hypothesis. Examples therefore have no deadline. Hypothesis also
+must not draw constants from the source of loaded modules, because the tests are distributed differently in each run.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ providers._get_local_constants = lambda: providers._local_constants
 
 @pytest.fixture
 def without_lease_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let a SQL store grant at once after a loss of data. tests/conformance/test_lost_leases.py has the pause."""
+    """Turn off a SQL store's pause after a data loss, which tests/conformance/test_lost_leases.py tests."""
     monkeypatch.setattr("holdfast.stores.sql.calls.lost_leases._find_pause_left", lambda *_: 0)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Keep the garbage collector from visiting all modules and test items again and again."""
+    """Disable the garbage collector during test collection, and then freeze the collected objects to save CPU time."""
     gc.disable()
     try:
         return (yield)

@@ -1,4 +1,4 @@
-"""What the tests of the command share: a way for a child process to say that it has come to some point."""
+"""Shared fixtures of the CLI tests: named pipes through which a child process reports its progress."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ HEARD_WITHIN_SECONDS = 50
 
 
 class Line:
-    """A named pipe that children write lines to. `never` is one that nobody ever writes to, for a child that should stand still."""
+    """Two named pipes: child processes write progress lines to `path`, and block by reading from `never`."""
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / "said"
@@ -37,7 +37,7 @@ class Line:
         return {**os.environ, "SAID": str(self.path), "NEVER": str(self.never)}
 
     async def said(self) -> str:
-        """What a child writes next."""
+        """Wait for the next line that a child process writes to the pipe, and return it."""
         loop = asyncio.get_running_loop()
         readable: asyncio.Future[None] = loop.create_future()
         loop.add_reader(self._reader, lambda: readable.done() or readable.set_result(None))

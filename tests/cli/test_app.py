@@ -1,4 +1,4 @@
-"""The rest of the command: help, looking at the cluster, starting nodes, and what is said when something is missing or wrong."""
+"""Tests of the `holdfast` command: missing extras, `status`, `ls`, `show`, starting nodes, and error messages."""
 
 from __future__ import annotations
 
@@ -42,7 +42,6 @@ def in_new_process(code: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize("missing", ["click", "rich"])
 def test_missing_cli_extra_prints_install_hint(missing: str) -> None:
-    """No traceback for somebody who has installed the client only."""
     hide = f"import importlib.util as u; f = u.find_spec; u.find_spec = lambda n: None if n == {missing!r} else f(n); "
     result = in_new_process(hide + "from holdfast.__main__ import main; main()")
     assert result.returncode == 2
@@ -52,7 +51,6 @@ def test_missing_cli_extra_prints_install_hint(missing: str) -> None:
 
 
 def test_missing_server_extra_prints_install_hint(tmp_path: Path) -> None:
-    """`up` in a base install names the extra."""
     file = tmp_path / "cluster.yml"
     file.write_text(CLUSTER % (7601, 7701))
     hide = "import sys; sys.modules['holdfast_coordinator'] = None; "
@@ -64,7 +62,6 @@ def test_missing_server_extra_prints_install_hint(tmp_path: Path) -> None:
 
 
 def test_library_import_loads_no_server_or_cli_modules() -> None:
-    """`import holdfast` in a base install needs nothing of the extras."""
     code = (
         "import sys; import holdfast; "
         "print([n for n in ('holdfast_coordinator', 'pysyncobj', 'click', 'rich', 'sqlalchemy') if n in sys.modules])"
@@ -73,7 +70,6 @@ def test_library_import_loads_no_server_or_cli_modules() -> None:
 
 
 def test_version_option_prints_package_version() -> None:
-    """As the distribution has it."""
     assert holdfast.__version__ in invoke("--version").output
 
 
@@ -151,7 +147,6 @@ def with_client(monkeypatch: pytest.MonkeyPatch, **answers: Any) -> FakeClient:
 
 
 def test_status_shows_every_endpoint(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who leads, who answers, who does not."""
     views = {NODE_1: cluster_info(leader="n1"), NODE_2: holdfast.Unreachable("connection refused")}
     with_client(monkeypatch, statuses=views)
     result = invoke("status")
@@ -167,7 +162,6 @@ def test_status_shows_every_endpoint(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_status_shows_unpolled_members_and_non_member_nodes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """One address is enough to see the whole cluster."""
     leader = cluster_info(leader="n1")
     other = holdfast.NodeInfo("n4", "http://127.0.0.1:4", "127.0.0.1:5", "unreachable", None)
     views = {
@@ -184,14 +178,13 @@ def test_status_shows_unpolled_members_and_non_member_nodes(
 def test_status_exits_69_when_cluster_cannot_grant(
     monkeypatch: pytest.MonkeyPatch, view: Any
 ) -> None:
-    """A script that waits for the cluster can wait for exit code 0."""
+    """Scripts can wait for a cluster by polling `holdfast status` until it exits with 0."""
     with_client(monkeypatch, statuses={NODE_1: view})
     assert invoke("status").exit_code == 69
     assert invoke("status", "--json").exit_code == 69
 
 
 def test_ls_filters_by_prefix_and_prints_paging_hint(monkeypatch: pytest.MonkeyPatch) -> None:
-    """And says where to go on if there is more."""
     page = holdfast.LockPage(locks=(lock_info("pay/1"),), next="pay/1", raw={"locks": []})
     client = with_client(monkeypatch, list_locks=page)
     result = invoke("ls", "pay/", "--limit", "1", "--after", "pay/0")
@@ -203,7 +196,6 @@ def test_ls_filters_by_prefix_and_prints_paging_hint(monkeypatch: pytest.MonkeyP
 
 
 def test_show_prints_holder_and_waiters_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In the order in which they will get it."""
     with_client(monkeypatch, read_lock=lock_info("pay/1"))
     output = " ".join(invoke("show", "pay/1").output.split())
     assert "held with token 17 by web-3 (session ab12), for another 4.2 s" in output
@@ -214,13 +206,11 @@ def test_show_prints_holder_and_waiters_in_order(monkeypatch: pytest.MonkeyPatch
 
 
 def test_show_does_not_interpret_markup_in_key(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What looks like markup in a key is no markup."""
     with_client(monkeypatch, read_lock=lock_info("[red]x[/red]", held=False))
     assert "[red]x[/red]: nobody" in invoke("show", "[red]x[/red]").output
 
 
 def test_show_exits_69_when_cluster_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With the reason on standard error and nothing on standard output."""
     with_client(monkeypatch, read_lock=holdfast.Unreachable("no node responded"))
     result = invoke("show", "k")
     assert result.exit_code == 69
@@ -229,7 +219,6 @@ def test_show_exits_69_when_cluster_is_unreachable(monkeypatch: pytest.MonkeyPat
 
 
 def test_invalid_endpoint_url_exits_2() -> None:
-    """A typing mistake is told before anything is asked."""
     assert invoke("status", "--endpoints", "ftp://127.0.0.1").exit_code == 2
 
 
@@ -250,7 +239,6 @@ def cluster_file(tmp_path: Path) -> Path:
 def test_up_serve_and_config_check_exit_2_on_a_node_address_with_an_invalid_port(
     tmp_path: Path,
 ) -> None:
-    """Exit code 2, with the place in the file and the value."""
     file = tmp_path / "cluster.yml"
     file.write_text(CLUSTER.replace("%d", "no-port"))
     for words in (["up"], ["config", "check"], ["serve", "--node", "n1"]):
@@ -261,14 +249,12 @@ def test_up_serve_and_config_check_exit_2_on_a_node_address_with_an_invalid_port
 
 
 def test_serve_rejects_node_missing_from_config(cluster_file: Path) -> None:
-    """And says which there are."""
     result = invoke("serve", "--node", "n9", "--config", str(cluster_file))
     assert result.exit_code == 2
     assert "n1" in result.stderr
 
 
 def test_up_with_a_port_in_use_starts_nothing(tmp_path: Path) -> None:
-    """A clear sentence and a non-zero exit, before any process is there."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -284,7 +270,6 @@ def test_up_with_a_port_in_use_starts_nothing(tmp_path: Path) -> None:
 def test_demo_forwards_options_and_returns_exit_code(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """And its result is the exit code."""
     asked: dict[str, Any] = {}
 
     def demo(**options: Any) -> int:

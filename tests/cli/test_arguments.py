@@ -1,4 +1,4 @@
-"""What is typed in another encoding than UTF-8, durations that are none, and options in the wrong place."""
+"""Tests of invalid CLI arguments: text that is not UTF-8, invalid durations and misplaced options."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ LATIN_1 = os.fsdecode("Köln".encode("latin-1"))
     ids=lambda words: words[0],
 )
 def test_non_utf8_argument_exits_2_with_message(words: list[str]) -> None:
-    """Exit code 2: with `lock`, 1 would mean that the key is held."""
+    """The exit code must be 2, because `holdfast lock` uses 1 to mean that the key is held."""
     result = CliRunner().invoke(command, words)
     assert result.exit_code == 2
     assert r"K\xf6ln" in result.stderr
@@ -43,7 +43,6 @@ def test_non_utf8_argument_exits_2_with_message(words: list[str]) -> None:
 
 
 def test_command_run_under_a_lock_accepts_non_utf8_arguments(tmp_path: os.PathLike[str]) -> None:
-    """A file has the name that it has."""
     store = f"sqlite:///{os.fspath(tmp_path)}/locks.db"
     name = os.fspath(tmp_path) + "/" + LATIN_1
     result = CliRunner().invoke(command, ["lock", "--endpoints", store, "k", "--", "touch", name])
@@ -68,14 +67,14 @@ def test_command_run_under_a_lock_accepts_non_utf8_arguments(tmp_path: os.PathLi
     ids=" ".join,
 )
 def test_invalid_duration_is_rejected_with_example(words: list[str]) -> None:
-    """Exit code 2: with `lock`, 1 would mean that the key is held."""
+    """The exit code must be 2, because `holdfast lock` uses 1 to mean that the key is held."""
     result = CliRunner().invoke(command, words)
     assert result.exit_code == 2
     assert "is not a number of seconds, such as 30 or 0.5" in result.stderr
 
 
 def test_oversized_grace_period_is_rejected() -> None:
-    """The watchdog's shell would fail at such a number, and kill the command at once."""
+    """The watchdog's shell script would fail on a huge grace period and kill the command immediately."""
     result = CliRunner().invoke(command, ["lock", "--grace", "1e300", "k", "--", "true"])
     assert result.exit_code == 2
     assert "--grace" in result.stderr
@@ -90,7 +89,7 @@ def test_option_before_subcommand_gets_placement_hint(typed: list[str]) -> None:
 
 @pytest.mark.parametrize("words", [["lock", "--wiat", "5"], ["lock", "-x"], ["elect", "-n"]])
 def test_unknown_option_is_not_parsed_as_lock_key(words: list[str], tmp_path: Path) -> None:
-    """Else the program would run under a lock that nobody else takes."""
+    """If a mistyped option became the key, the command would run under a lock that no other process takes."""
     store = f"sqlite:///{tmp_path}/locks.db"
     result = CliRunner().invoke(command, [*words, "true"], env={"HOLDFAST_ENDPOINTS": store})
     assert result.exit_code == 2

@@ -1,4 +1,4 @@
-"""What others wrote is read by people: nothing of it is obeyed by their terminals, and no line is forged."""
+"""Tests that the CLI escapes untrusted text, so that it cannot control the terminal or forge output lines."""
 
 from __future__ import annotations
 
@@ -36,7 +36,6 @@ def test_printable_unicode_is_not_escaped() -> None:
 
 
 def test_cli_output_escapes_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
-    """A lock whose owner, context and checkpoint would clear the screen; and the same as JSON."""
     holder = {"token": 1, "session_ref": "r", "owner": EVIL, "context": EVIL, "mode": "exclusive"}
     raw = {"key": "k", "holders": [holder], "checkpoint": {"token": 1, "value": EVIL}}
     lines = list(format_lock(parse_lock_info(raw)))
@@ -51,7 +50,6 @@ def test_cli_output_escapes_control_characters(capsys: pytest.CaptureFixture[str
 
 
 def test_lock_conflict_message_escapes_holder_fields(capsys: pytest.CaptureFixture[str]) -> None:
-    """`holdfast lock -n` tells who holds the key; a checkpoint or a result is told in the same way."""
     holder = holdfast.Holder(1, "r", EVIL, "exclusive", 4.2)
     print_notice(
         lock_runner.describe_conflict("k", holdfast.NotAcquired("held", holders=(holder,)))
@@ -62,7 +60,6 @@ def test_lock_conflict_message_escapes_holder_fields(capsys: pytest.CaptureFixtu
 
 
 def test_doctor_escapes_text_reported_by_nodes(capsys: pytest.CaptureFixture[str]) -> None:
-    """Names, files and reasons come from the nodes."""
     doctor._print_finding(Finding("answers", "bad", (EVIL,), EVIL, EVIL))
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) == 2

@@ -1,4 +1,4 @@
-"""What every command says of itself, on a terminal of the usual width, and how Ctrl-C ends one."""
+"""Tests of every command's help text, and of the CLI's handling of Ctrl-C and output errors."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ RUN_SOMETHING = (
 def commands(
     each: click.Command = command, *words: str
 ) -> Iterator[tuple[tuple[str, ...], click.Command]]:
-    """Every command below one, with the words that lead to it."""
+    """Yield a command and all its subcommands recursively, each with the words that invoke it."""
     yield words, each
     if isinstance(each, click.Group):
         for name, below in each.commands.items():
@@ -41,7 +41,6 @@ def shown(words: tuple[str, ...], width: int) -> str:
 
 @pytest.mark.parametrize("words", [words for words, _ in commands()], ids=" ".join)
 def test_help_fits_into_80_columns(words: tuple[str, ...]) -> None:
-    """No line is longer, and no word, option or address is broken in two."""
     narrow = shown(words, 80)
     assert max(len(line) for line in narrow.splitlines()) <= 80
     assert narrow.split() == shown(words, 1000).split()
@@ -49,13 +48,10 @@ def test_help_fits_into_80_columns(words: tuple[str, ...]) -> None:
 
 @pytest.mark.parametrize("words", RUN_SOMETHING)
 def test_help_lists_exit_codes_for_commands_that_run_processes(words: str) -> None:
-    """Scripts depend on them."""
     assert "Exit codes:" in shown(tuple(words.split()), 80)
 
 
 def test_ctrl_c_exits_130_without_output(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What goes on until somebody ends it says nothing then, and ends like a command that a signal has ended."""
-
     def interrupted(endpoints: str) -> None:
         raise KeyboardInterrupt
 
@@ -67,8 +63,6 @@ def test_ctrl_c_exits_130_without_output(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_full_disk_on_output_prints_error_without_traceback(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """No traceback for `holdfast ls > file`."""
-
     def full(endpoints: str) -> None:
         raise OSError(errno.ENOSPC, "No space left on device", "file")
 
@@ -78,7 +72,7 @@ def test_full_disk_on_output_prints_error_without_traceback(
 
 
 def test_printing_does_not_raise_when_stdout_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`holdfast ls >&-`, for the exit code alone: Python has no standard output then."""
+    """With `holdfast ls >&-`, Python sets `sys.stdout` to None."""
     with monkeypatch.context() as patched:
         for name in ("stdout", "__stdout__"):
             patched.setattr(sys, name, None)

@@ -1,4 +1,4 @@
-"""A mistyped option in a store's address is a usage error, not an outage."""
+"""Tests that a mistyped option in a store's address is reported as a usage error, not as an outage."""
 
 from __future__ import annotations
 

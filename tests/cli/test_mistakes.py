@@ -1,4 +1,4 @@
-"""Usual slips at the command line: an unset variable in a key, a mistyped SQLite file, and a guessed command."""
+"""Tests of common command-line mistakes: an unset variable in a key, a mistyped SQLite file and a guessed command."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""In every command, `-` is a standard stream or is refused."""
+"""Tests that every command either treats the file name `-` as a standard stream or rejects it."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""A scripted cluster on real sockets, and a clock that moves only when a test says so.
+"""Fixtures of the client tests: a scriptable fake cluster on real sockets, and a manually advanced clock.
 
 Rule: nothing here sleeps. The fake answers at once, or when a test sets an event; time passes by `clock.advance`.
 """
@@ -62,7 +62,7 @@ SOMEBODY_ELSE = "somebody-elses-session"
 
 
 class ManualClock:
-    """Time that a test moves. Use it on one event loop."""
+    """A clock that moves only when a test calls `advance`. Use it on a single event loop."""
 
     def __init__(self) -> None:
         self._now = 1000.0
@@ -90,7 +90,7 @@ class ManualClock:
                 self._timeouts.remove(mine)
 
     def advance(self, seconds: float) -> None:
-        """Let time pass; whoever is due is woken."""
+        """Move the clock forward, and trigger the sleeps and timeouts that are due."""
         self._now += seconds
         due = [each for each in self._sleepers if each[0] <= self._now or each[1].done()]
         self._sleepers = [each for each in self._sleepers if each not in due]
@@ -104,7 +104,7 @@ class ManualClock:
 
 @dataclass
 class Step:
-    """What the fake does with one request instead of simply answering it."""
+    """Scripted behaviour of the fake cluster for one request, such as a refusal, a delay or a lost response."""
 
     node: int | None = None
     refuse: str | None = None
@@ -118,7 +118,7 @@ class Step:
 
 @dataclass
 class Seen:
-    """One request that reached the fake."""
+    """A request that the fake cluster received."""
 
     node: int
     path: str
@@ -127,7 +127,7 @@ class Seen:
 
 
 class FakeCluster:
-    """Three nodes with one lock table, which is the real one. Time is the test's: nothing expires unless `expire` is called."""
+    """Three fake nodes that share one real lock table. Sessions expire only when a test calls `expire`."""
 
     def __init__(self) -> None:
         self._node = MemoryNode(
@@ -144,7 +144,7 @@ class FakeCluster:
 
     @property
     def sessions(self) -> dict[str, int]:
-        """The open ones of clients, with their TTL in milliseconds."""
+        """The TTL in milliseconds of each open session by id, excluding the session that `take` uses."""
         return self._node.query_table(
             lambda machine: {
                 each.id: each.ttl_ms
@@ -155,7 +155,7 @@ class FakeCluster:
 
     @property
     def holds(self) -> dict[str, tuple[int, str]]:
-        """Key to token and session."""
+        """The token and session id of the holder of each held key."""
         return self._node.query_table(
             lambda machine: {
                 key: (hold.token, hold.session)
@@ -166,22 +166,21 @@ class FakeCluster:
 
     @property
     def waiters(self) -> list[Waiter]:
-        """In their order."""
         return self._node.query_table(lambda machine: list(machine.state.waiters.values()))
 
     @property
     def last_token(self) -> int:
-        """The newest grant's."""
+        """The token of the most recent grant."""
         return self._node.query_table(lambda machine: machine.last_token)
 
     # -- for tests
 
     def script(self, call: str, *steps: Step) -> None:
-        """What happens to the next requests of `call` ("locks/acquire", ...)."""
+        """Queue `steps` as the behaviour for the next requests to the route `call`, such as "locks/acquire"."""
         self._steps.setdefault(call, deque()).extend(steps)
 
     def gate(self) -> asyncio.Event:
-        """An event to hold a request with; opened at the end of the test in any case."""
+        """Return an event that can delay a request; it is set at the end of the test at the latest."""
         self._gates.append(asyncio.Event())
         return self._gates[-1]
 
@@ -189,24 +188,24 @@ class FakeCluster:
         return [each for each in self.seen if each.path == call]
 
     def expire(self, session: str | None = None) -> None:
-        """The cluster ends a session (all of them)."""
+        """Expire the given session, or all client sessions if none is given."""
         for each in [session] if session else list(self.sessions):
             self._node.expire_session(each)
 
     def time_out(self, waiter: Waiter) -> None:
-        """The wait ends in vain."""
+        """Remove a waiter from its queue without a grant, as if its wait had timed out."""
         assert waiter.request_id is not None
         self._node.submit(Cancel(waiter.session, waiter.request_id))
 
     def take(self, key: str) -> int:
-        """Somebody else gets the lock."""
+        """Acquire `key` as another client, and return the token."""
         self._node.submit(OpenSession(SOMEBODY_ELSE, wire.TTL_MS_MAX))
         granted = self._node.submit(Acquire((key,), SOMEBODY_ELSE, owner="other"))
         assert isinstance(granted, Granted), granted
         return granted.token
 
     def give(self, key: str) -> int:
-        """Whoever holds it, releases it; returns the token."""
+        """Release `key` on behalf of its current holder, and return the token."""
         token, session = self.holds[key]
         self._node.submit(Release(session, token))
         return token
@@ -303,7 +302,7 @@ def _reply(request: web.Request, status: int, body: dict[str, Any]) -> web.Respo
 
 @dataclass
 class Kit:
-    """What most tests need: a cluster, a clock, and clients of them."""
+    """A fake cluster, a manual clock, and the clients that a test creates for them."""
 
     cluster: FakeCluster
     clock: ManualClock
@@ -356,7 +355,7 @@ async def kit(cluster: FakeCluster, clock: ManualClock) -> AsyncIterator[Kit]:
 
 @pytest.fixture
 def threaded_cluster() -> Iterator[FakeCluster]:
-    """The same cluster on a thread of its own, for blocking callers. Its state may be read from any thread."""
+    """Run a `FakeCluster` on its own thread, for tests of the blocking client. Any thread may read its state."""
     fake = FakeCluster()
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)

@@ -1,4 +1,4 @@
-"""`connect()` without an address, which takes it and the credentials from the environment."""
+"""Tests of `connect()` without arguments, which reads the address and credentials from the environment."""
 
 from __future__ import annotations
 

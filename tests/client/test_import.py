@@ -1,4 +1,4 @@
-"""What `import holdfast` costs and shows."""
+"""Tests of which modules `import holdfast` loads and which names it exports."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def loaded(statement: str) -> set[str]:
 
 
 def test_creating_clients_imports_no_server_modules() -> None:
-    """The base install is aiohttp, msgpack, msgspec and websockets; neither API needs more."""
+    """Both clients must work with the base install, which has only aiohttp, msgpack, msgspec and websockets."""
     modules = loaded(
         "import holdfast\nfrom holdfast import connect, connect_sync\n"
         "connect('127.0.0.1:7601'); connect('memory://'); connect_sync('127.0.0.1:7601').close()"
@@ -93,7 +93,6 @@ def test_blocking_client_of_a_cluster_imports_its_transport_before_the_first_cal
 
 
 def test_importing_exceptions_loads_no_network_library() -> None:
-    """Whoever only catches `holdfast.NotAcquired` pays for nothing."""
     assert "aiohttp" not in loaded("import holdfast\nholdfast.NotAcquired")
 
 
@@ -106,13 +105,12 @@ def test_client_of_a_cluster_decodes_responses_without_loading_the_lock_table() 
 
 
 def test_the_help_of_the_command_loads_no_network_library() -> None:
-    """It is half of what a start costs, and each press of Tab is a start."""
+    """Network libraries take half of the CLI's startup time, and shell completion starts the CLI on every Tab."""
     modules = loaded("from holdfast.cli.app import command; list(command.commands.values())")
     assert not modules & {"aiohttp", "yaml", "pysyncobj", "sqlalchemy"}
 
 
 def test_every_name_in_dunder_all_is_importable() -> None:
-    """`__all__` tells the truth, lazily or not; anything else is an AttributeError."""
     for name in holdfast.__all__:
         assert getattr(holdfast, name) is not None
         assert name in dir(holdfast)
@@ -122,7 +120,10 @@ def test_every_name_in_dunder_all_is_importable() -> None:
 
 @pytest.mark.slow
 def test_no_message_type_is_analyzed_after_its_import():
-    """A thread that decodes a type while another thread analyzes it crashes in msgspec. An analysis runs Python code."""
+    """msgspec crashes if one thread decodes a type while another analyzes it, so all types must be analyzed at import.
+
+    The test detects a late analysis by the Python code that it runs.
+    """
     program = """
 import contextlib, importlib, pkgutil, sys, msgspec, holdfast.protocol as protocol
 late = set()

@@ -1,4 +1,4 @@
-"""No module imports itself through others, not even for types: each can be read, and moved, after those that it names."""
+"""Tests that the packages have no import cycles, not even in imports that exist only for type checking."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import grimp
 
 
 def circles(imports: dict[str, set[str]]) -> list[str]:
-    """Each circle as `a -> b -> a`. Changes `imports`."""
+    """Return each cycle in the graph `imports` as `a -> b -> a`, modifying the graph in the process."""
     found = []
     while True:
         try:
@@ -22,7 +22,6 @@ def circles(imports: dict[str, set[str]]) -> list[str]:
 
 
 def test_cycle_detector_finds_indirect_cycle() -> None:
-    """However long it is."""
     assert circles({"a": {"b"}, "b": {"c"}, "c": {"a"}, "d": {"a"}}) in (
         ["a -> b -> c -> a"],
         ["b -> c -> a -> b"],
@@ -31,7 +30,7 @@ def test_cycle_detector_finds_indirect_cycle() -> None:
 
 
 def test_modules_have_no_import_cycles() -> None:
-    """Imports for type checkers count too."""
+    """Imports under `TYPE_CHECKING` also count as part of a cycle."""
     graph = grimp.build_graph(
         "holdfast", "holdfast_coordinator", "holdfast_ledger", "holdfast_jepsen", cache_dir=None
     )

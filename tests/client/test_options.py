@@ -1,4 +1,4 @@
-"""The options of a lock stand in one place: type checkers, `help()` and both clients take them from there."""
+"""Tests that type hints, `help()` and both clients agree on the lock options, and of the errors for wrong options."""
 
 from __future__ import annotations
 
@@ -16,13 +16,12 @@ CLIENTS = (holdfast.AsyncClient, holdfast.Client)
 
 
 def test_lock_keywords_match_lock_options_fields() -> None:
-    """`LockKeywords` is what type checkers read, `LockOptions` what is checked and sent."""
+    """Type checkers read `LockKeywords`, while the client validates and sends `LockOptions`, so the two must agree."""
     assert {each.name for each in fields(LockOptions)} == set(LockKeywords.__annotations__)
 
 
 @pytest.mark.parametrize("client", CLIENTS)
 def test_help_shows_every_option(client: Any) -> None:
-    """With its default and its meaning, and not as `**keywords`."""
     shown = inspect.signature(client.lock).parameters
     for each in fields(LockOptions):
         assert shown[each.name].default == each.default
@@ -30,7 +29,6 @@ def test_help_shows_every_option(client: Any) -> None:
 
 
 def test_unknown_option_error_lists_valid_options() -> None:
-    """With those that do, by every call that takes them."""
     with holdfast.connect_sync("memory://") as client:
         for call in (client.lock, client.shared, client.election("k").campaign, client.locked):
             arguments = () if call.__name__ == "campaign" else ("k",)
@@ -43,7 +41,6 @@ def test_unknown_option_error_lists_valid_options() -> None:
     [("timeout", "max_hold"), ("blocking", "wait=0"), ("blocking_timeout", "wait")],
 )
 def test_redis_py_option_error_names_equivalent_option(option: str, instead: str) -> None:
-    """Of redis-py's, which many know."""
     with (
         holdfast.connect_sync("memory://") as client,
         pytest.raises(TypeError, match=rf"no option '{option}'.*\. Write {instead}"),
@@ -52,7 +49,6 @@ def test_redis_py_option_error_names_equivalent_option(option: str, instead: str
 
 
 def test_none_as_address_and_plain_with_on_async_client_each_raise_type_error() -> None:
-    """A variable that is not set, and `with` where `async with` belongs."""
     for connect in (holdfast.connect, holdfast.connect_sync):
         with pytest.raises(TypeError, match="None: is the variable set"):
             connect(None)  # type: ignore[arg-type]
@@ -62,7 +58,7 @@ def test_none_as_address_and_plain_with_on_async_client_each_raise_type_error() 
 
 @pytest.mark.parametrize("path", sorted(_moved.MOVED))
 def test_old_import_path_aliases_current_module(path: str) -> None:
-    """The same object, so that `except` and `isinstance` agree wherever a class was imported from."""
+    """An old import path must give the same module object, so that `except` and `isinstance` work with either path."""
     namespace: dict[str, Any] = {}
     exec(f"import {path} as old, {_moved.MOVED[path]} as new", namespace)  # noqa: S102 - two names of ours
     assert namespace["old"] is namespace["new"]

@@ -1,4 +1,4 @@
-"""docs/guide/client.md: every piece of code on the page runs, in order, against a real store."""
+"""Tests that every code block of docs/guide/client.md runs, in order, against a real store."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ BLOCKS = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
 
 
 class Recorder:
-    """Whatever the page calls, it notes."""
+    """A stub that accepts any method call and records it in `calls`."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[str, Any]] = []
@@ -39,7 +39,7 @@ class Recorder:
 
 @pytest.fixture(autouse=True)
 def sigterm() -> Iterator[None]:
-    """The page takes SIGTERM over; whoever comes next finds it as it was."""
+    """Restore the SIGTERM handler after the test, because the guide's code replaces it."""
     before = signal.getsignal(signal.SIGTERM)
     yield
     signal.signal(signal.SIGTERM, before)
@@ -48,7 +48,6 @@ def sigterm() -> Iterator[None]:
 def test_every_code_block_of_client_guide_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """And does what it says: two holds, a capture with a higher fence, an upload, batches, two charges."""
     monkeypatch.chdir(tmp_path)
     ledger, storage, stored, charge = Recorder(), Recorder(), [], AsyncMock()
     names: dict[str, Any] = {}
@@ -71,7 +70,6 @@ def test_every_code_block_of_client_guide_runs(
 
 
 def test_names_in_client_guide_exist_in_library() -> None:
-    """Every exception and function that it names is a name of the library."""
     named = set(re.findall(r"`(?:holdfast\.)?([A-Z]\w+)`", PAGE.read_text()))
     for name in named - {"None", "SystemExit", "RuntimeError", "TypeError"}:
         assert hasattr(holdfast, name), name

@@ -1,4 +1,4 @@
-"""What goes to another process as an argument or a result: clients as their settings, errors as they are, and holds not at all."""
+"""Tests of pickling: clients are pickled as their settings, errors keep their data, and held locks are refused."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ TOKEN = "a-token-of-a-test"  # noqa: S105
 
 
 def told(grant: holdfast.Grant) -> None:
-    """A callback of a module, which another process finds as well."""
+    """Do nothing; this callback is defined at module level so that it can be pickled."""
 
 
 def there_and_back(value: Any) -> Any:
@@ -36,10 +36,9 @@ def there_and_back(value: Any) -> Any:
 
 @pytest.mark.parametrize("of", [holdfast.connect, holdfast.connect_sync])
 class TestClients:
-    """Of both APIs."""
+    """Tests of pickling the async and the blocking client."""
 
     def test_client_is_pickled_as_its_settings(self, of: Any, tmp_path: Path) -> None:
-        """Credentials and callbacks included; TLS is made again from its files."""
         trustme.CA().cert_pem.write_to_path(tmp_path / "ca.pem")
         tls = holdfast.tls_context(ca_file=tmp_path / "ca.pem")
         hf = of(
@@ -59,7 +58,6 @@ class TestClients:
         assert there_and_back(hf.lock("k", wait=3.0))._options == hf.lock("k", wait=3.0)._options
 
     def test_pickling_client_with_memory_store_or_custom_ssl_context_raises(self, of: Any) -> None:
-        """With what to do."""
         with pytest.raises(TypeError, match=r"stays in its process.*sqlite:///"):
             pickle.dumps(of("memory://"))
         by_hand = ssl.create_default_context()
@@ -68,7 +66,6 @@ class TestClients:
 
 
 def test_lock_and_fence_can_be_pickled_but_grant_cannot(threaded_cluster: Any) -> None:
-    """Its lock, its grant; the fence is what travels."""
     with holdfast.connect_sync(threaded_cluster.urls) as hf:
         lock = hf.lock("k")
         with lock as grant:
@@ -82,7 +79,6 @@ def test_lock_and_fence_can_be_pickled_but_grant_cannot(threaded_cluster: Any) -
 
 
 def test_copied_client_is_independent(threaded_cluster: Any) -> None:
-    """`copy.copy` goes the same way."""
     with holdfast.connect_sync(threaded_cluster.urls) as hf, copy.copy(hf) as other:
         assert hf.acquire_lock("k")
         assert other.acquire_lock("k") is False
@@ -98,7 +94,7 @@ SAMPLE_ARGUMENTS = {
 
 
 def errors() -> list[Exception]:
-    """One of each kind that the library and the ledger have."""
+    """Return one instance of every exception class of the library and the ledger."""
     for package in (holdfast, holdfast_ledger):
         for module in pkgutil.iter_modules(package.__path__):
             if module.name not in ("__main__", "pytest_plugin"):
@@ -120,7 +116,7 @@ def errors() -> list[Exception]:
 
 
 def test_exceptions_survive_pickling() -> None:
-    """A pool of processes waits for ever for a result that cannot be unpickled."""
+    """A process pool hangs forever if a worker's exception cannot be unpickled."""
     found = errors()
     assert len(found) > 20
     for error in found:
@@ -132,7 +128,6 @@ def test_exceptions_survive_pickling() -> None:
 
 
 def test_unpickled_blocking_client_runs_callbacks_on_a_thread(threaded_cluster: Any) -> None:
-    """`on_lost` of a blocking client may block, wherever the client has gone."""
     hf = there_and_back(holdfast.connect_sync(threaded_cluster.urls, on_lost=told))
     with ThreadPoolExecutor(1) as pool, hf:
         assert pool.submit(hf.acquire_lock, "k").result(10)

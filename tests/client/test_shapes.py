@@ -1,4 +1,7 @@
-"""The table "Program shapes" of docs/reference/client.md: one program per row. `make newest` runs them on the newest Python."""
+"""Tests that run one program for each row of the table "Program shapes" in docs/reference/client.md.
+
+`make newest` runs them on the newest Python.
+"""
 
 from __future__ import annotations
 
@@ -148,13 +151,12 @@ url = sys.argv[1]
 
 
 def lines() -> Iterator[str]:
-    """What stands in the first column."""
+    """Yield the first cell of each row of the table "Program shapes"."""
     table = PAGE.read_text().partition("## Program shapes")[2].partition("\n## ")[0]
     yield from re.findall(r"^\| (?!program |---)(.+?) \|", table, re.MULTILINE)
 
 
 def test_every_usage_pattern_listed_in_the_docs_has_a_test_program() -> None:
-    """And every program its line."""
     assert [program_of(line) for line in lines()] == list(PROGRAMS)
 
 
@@ -168,7 +170,6 @@ def program_of(line: str) -> str | None:
 def test_each_documented_usage_pattern_runs_and_leaves_no_lock_held(
     shape: str, threaded_cluster: Any, tmp_path: Path
 ) -> None:
-    """It does what the line says, ends by itself, and leaves no lock behind."""
     program = tmp_path / "program.py"
     program.write_text(BEGIN + PROGRAMS[shape])
     ran = subprocess.run(  # noqa: S603 - our own program

@@ -1,4 +1,4 @@
-"""Programs that were written against an earlier release keep working: its names, arguments, flags, routes, fields and settings."""
+"""Tests that the names, arguments, flags, routes, fields and settings of earlier releases still exist."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ surface, broken = tool["surface"], tool["broken"]
 
 @pytest.mark.parametrize("path", KEPT, ids=lambda path: path.stem)
 def test_public_api_of_earlier_releases_is_still_present(path: Path) -> None:
-    """Each break is named. A break is mended in the product, never in the kept file."""
+    """If this test fails, fix the product; never edit the file that records the earlier release's API."""
     kept = json.loads(path.read_text())
     assert broken(kept, surface(kept["import"])) == []
 
@@ -28,7 +28,6 @@ def changed(**pieces: Any) -> dict[str, Any]:
 
 
 def test_api_check_detects_every_kind_of_breaking_change() -> None:
-    """Something that is gone, an argument that has to be given now, and a field that a response may lack."""
     old = changed(ttl="optional", node="always", owner="optional", endpoints="required")
     new = changed(ttl="required", node="there", endpoints="optional", cluster="required")
     assert broken(old, new) == [
@@ -41,7 +40,6 @@ def test_api_check_detects_every_kind_of_breaking_change() -> None:
 
 
 def test_api_check_accepts_compatible_additions() -> None:
-    """A further function, and an argument that may be left out."""
     old = changed(ttl="optional")
     new = changed(ttl="optional", color="optional")
     new["python"]["reconnect()"] = {"endpoints": "required"}

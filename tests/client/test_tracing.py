@@ -1,4 +1,4 @@
-"""Spans as the OpenTelemetry SDK exports them."""
+"""Tests of the client's tracing spans, as exported by the OpenTelemetry SDK."""
 
 import asyncio
 import subprocess

@@ -1,4 +1,4 @@
-"""The types of the public API, as a user's type checker sees them: complete, and what the documents say."""
+"""Tests that the type hints of the public API are complete, and that pyright accepts correct usage and flags misuse."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ INTERNAL = ("holdfast.stores.", "holdfast.cli.", "holdfast.table.", "holdfast.pr
 
 
 def pyright(*arguments: str, cwd: Path = ROOT) -> dict[str, Any]:
-    """What pyright says, as JSON. It looks for packages along PYTHONPATH, and does not follow the .pth of an editable install."""
+    """Run pyright and return its JSON report. PYTHONPATH is set because pyright ignores the .pth of an editable install."""
     path = os.pathsep.join([str(ROOT / "client"), sysconfig.get_paths()["purelib"]])
     told = subprocess.run(  # noqa: S603 - a tool of ours
         [sys.executable, "-m", "pyright", "--outputjson", *arguments],
@@ -36,7 +36,6 @@ def pyright(*arguments: str, cwd: Path = ROOT) -> dict[str, Any]:
 @pytest.mark.timeout(180)
 @pytest.mark.usefixtures("external_programs")
 def test_every_public_symbol_has_a_known_type() -> None:
-    """`pyright --verifytypes holdfast`: nothing unknown, nothing left to inference."""
     told = pyright("--verifytypes", "holdfast", "--ignoreexternal")["typeCompleteness"]
     symbols = [each for each in told["symbols"] if each["isExported"]]
     assert told["pyTypedPath"], "py.typed is not there"
@@ -142,7 +141,6 @@ async def misuses() -> None:
 @pytest.mark.timeout(180)
 @pytest.mark.usefixtures("external_programs")
 def test_pyright_accepts_correct_usage_and_flags_each_misuse(tmp_path: Path) -> None:
-    """A user's correct code has no errors under pyright; each misuse has one, on its line."""
     (tmp_path / "uses.py").write_text(USES)
     (tmp_path / "misuses.py").write_text(MISUSES)
     found = pyright(".", cwd=tmp_path)["generalDiagnostics"]

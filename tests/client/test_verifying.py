@@ -1,4 +1,4 @@
-"""An exported event log is checked without the cluster: against what the server itself writes, whole and damaged in every line."""
+"""Tests of the offline verification of an exported event log, using intact and damaged exports from the server's code."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OPEN = 3
 
 @pytest.fixture(scope="module")
 def event_log() -> EventLog:
-    """Two full blocks and a bit, with every kind of record."""
+    """Return an event log with two full blocks and a partial one, containing every kind of record."""
     event_log = EventLog(10, 10_000_000)
     for number in range(BLOCKS * EVENT_BLOCK_RECORDS + OPEN):
         token = number // 2 + 1
@@ -42,12 +42,10 @@ def lines(event_log: EventLog) -> list[bytes]:
 
 
 def test_hashed_fields_match_event_record_fields() -> None:
-    """In the order in which the cluster hashes them."""
     assert tuple(name for name in EventRecord._fields if name != "revision") == HASHED_FIELDS
 
 
 def test_unmodified_server_export_verifies(lines: list[bytes], event_log: EventLog) -> None:
-    """Every record is counted, and those that no hash covers yet are said to be."""
     found = verify(lines)
     assert (found.blocks, found.uncovered) == (BLOCKS, OPEN)
     assert (found.first_revision, found.last_revision) == (1, event_log.last_revision)
@@ -58,7 +56,6 @@ def test_unmodified_server_export_verifies(lines: list[bytes], event_log: EventL
 def test_later_export_continues_hash_chain_of_older_one(
     lines: list[bytes], event_log: EventLog
 ) -> None:
-    """Its first `before` is the hash that the older one ended that block with."""
     later = verify(b"".join(export_event_log(event_log, "c", EVENT_BLOCK_RECORDS)).splitlines())
     assert later.first_revision == EVENT_BLOCK_RECORDS + 1
     assert later.before == json.loads(lines[1])["hash"]
@@ -66,7 +63,6 @@ def test_later_export_continues_hash_chain_of_older_one(
 
 
 def test_changed_dropped_or_duplicated_line_fails_verification(lines: list[bytes]) -> None:
-    """Each of them, one after the other; and the error names the block from which on nothing is to be believed."""
     covered = 2 + BLOCKS * (EVENT_BLOCK_RECORDS + 1)
     for number in range(1, covered - 1, 17):
         for damaged in (
@@ -91,7 +87,7 @@ def test_changed_dropped_or_duplicated_line_fails_verification(lines: list[bytes
 def test_export_resaved_by_editor_still_verifies(
     lines: list[bytes], tmp_path: Path, saved: Callable[[str], bytes]
 ) -> None:
-    """The hashes are those of the records, and not of the bytes around them."""
+    """The hashes cover the records, not the file's encoding or line endings."""
     path = tmp_path / "trail.jsonl"
     path.write_bytes(saved(b"".join(lines).decode()))
     with open_text_file(path) as read:
@@ -101,7 +97,7 @@ def test_export_resaved_by_editor_still_verifies(
 
 
 def test_duplicate_json_field_fails_verification(lines: list[bytes]) -> None:
-    """The hash covers one of the two, and a reader may be shown the other."""
+    """If a field appears twice, the hash covers one value while a JSON reader may show the other."""
     lines[2] = lines[2].replace(b'"owner":', b'"owner":"x","owner":')
     with pytest.raises(Tampered, match="line 3, block 1: the field 'owner' appears twice"):
         verify(lines)
@@ -124,7 +120,6 @@ CHANGES: list[tuple[str, Any]] = [
 def test_tampered_record_fails_verification_and_error_names_its_block(
     lines: list[bytes], name: str, value: Any
 ) -> None:
-    """Whatever member of it was changed, taken away or put in."""
     number = 2 + EVENT_BLOCK_RECORDS + 2  # the second record of the second block: an end
     record = json.loads(lines[number])
     assert record["kind"] == "ended"
@@ -151,13 +146,12 @@ def test_tampered_record_fails_verification_and_error_names_its_block(
 def test_truncated_extended_or_foreign_file_fails_verification(
     lines: list[bytes], damage: Any
 ) -> None:
-    """Cut off, continued, or not ours at all."""
     with pytest.raises(Tampered):
         verify(damage(lines))
 
 
 def test_rehashed_forgery_has_different_head_hash(lines: list[bytes]) -> None:
-    """Who computes every hash anew makes a file that fits together; the head that was noted elsewhere tells."""
+    """A forger who recomputes all hashes gets a consistent file, which only a separately recorded head hash exposes."""
     from holdfast.verifying import _block_hash
 
     forged = [json.loads(line) for line in lines]

@@ -1,4 +1,7 @@
-"""A cluster of three processes for a whole module, on an event loop of the module's own: its tests may kill nodes of it."""
+"""Fixtures for a three-process cluster that is shared by one test module and runs on that module's event loop.
+
+The module's tests may kill nodes of the cluster.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The client library against three real coordinator processes, in both of its faces."""
+"""Tests of the client library against three real coordinator processes."""
 
 from __future__ import annotations
 
@@ -19,8 +19,12 @@ KEY = "1234collectPayment"
 async def test_held_lock_survives_a_leader_kill_and_the_next_holder_gets_a_higher_token(
     new_cluster: ClusterFactory,
 ) -> None:
-    """time 0: a client holds the lock and another waits; time 1: the leader is killed; time 2: the first releases, the other is
-    granted, and neither has noticed more than a delay."""
+    """Both clients must notice nothing but a delay when the leader dies.
+
+    time 0: one client holds the lock, and another waits for it
+    time 1: the leader is killed
+    time 2: the first client releases the lock, and the second gets it
+    """
     async with (
         new_cluster() as cluster,
         holdfast.connect(cluster.endpoints, ttl=60.0, timeout=60.0) as first,
@@ -45,7 +49,6 @@ async def test_held_lock_survives_a_leader_kill_and_the_next_holder_gets_a_highe
 async def test_task_holding_a_lock_past_max_hold_is_cancelled_and_next_holder_sees_expired(
     new_cluster: ClusterFactory,
 ) -> None:
-    """`max_hold` passes: the body is cancelled, nothing is renewed any more, and the next holder is told `expired`."""
     async with (
         new_cluster() as cluster,
         holdfast.connect(cluster.endpoints, ttl=3.0) as hung,

@@ -1,5 +1,8 @@
-"""A day in the life of a cluster: restarts, a killed leader, a replaced node, new certificates, backup, upgrade, a higher limit,
-a new secret, two more nodes, two lost, the last founder replaced, restore."""
+"""Tests that a cluster survives a sequence of maintenance operations, by running tools/day.py.
+
+The steps are restarts, a killed leader, a replaced node, new certificates, a backup, an upgrade, a higher limit, a new
+secret, two added nodes, two lost nodes, the replacement of the last founding node, and a restore.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ STEPS = 12
 def test_simulated_day_of_cluster_maintenance_loses_no_lock_and_duplicates_no_payment(
     tmp_path: Path,
 ) -> None:
-    """With HTTPS, mutual TLS between the nodes, identities and rights, each node in a namespace of its own."""
+    """The cluster uses HTTPS, mutual TLS between nodes and access control, with each node in its own namespace."""
     if (reason := unavailable_reason()) is not None:
         cannot_run("namespaces", reason)
     command = [sys.executable, str(DAY), "--keep", str(tmp_path / "day")]

@@ -1,4 +1,4 @@
-"""Commands report a node that refuses their credential, or with which TLS fails, as such and not as an outage."""
+"""Tests that commands report a refused credential or a TLS failure as such, and not as an outage."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Three real processes that speak HTTPS and ask for identities."""
+"""Tests of three real nodes that serve HTTPS and require authentication."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def issue(ca: trustme.CA, path: Path, name: str) -> None:
 
 
 async def answer(environ: dict[str, str], *arguments: str) -> str:
-    """What a command that may be repeated printed, once it got an answer."""
+    """Run a `holdfast` command, retrying while the cluster is unreachable, and return its output."""
     for _ in range(TRIES):
         exit_code, said = await holdfast_command(*arguments, environ=environ)
         if exit_code != UNREACHABLE:
@@ -52,7 +52,7 @@ async def answer(environ: dict[str, str], *arguments: str) -> str:
 
 
 def gets_a_stream_of_its_own(endpoints: str, tls: object) -> bool:
-    """Lock until the calling thread has had a response on its own TLS connection."""
+    """Acquire locks repeatedly, and return whether the calling thread eventually gets its own TLS stream."""
     with holdfast.connect_sync(endpoints, tls=tls, ttl=60, timeout=40) as worker:
         for _ in range(200):
             with worker.lock("payments/blocking"):
@@ -65,8 +65,10 @@ def gets_a_stream_of_its_own(endpoints: str, tls: object) -> bool:
 async def test_https_clients_survive_failover_and_certificate_rotation(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
-    """A worker locks by its certificate, keeps its lock while the leader is killed, and is seen by an operator with a bearer token,
-    who forces it out. Then every node has a certificate of another CA, without a restart. Whoever is nobody gets nothing."""
+    """A worker with a client certificate keeps its lock across a leader kill, until an operator with a token forces it out.
+
+    Then all nodes switch to certificates of another CA without a restart. Unauthenticated callers are refused.
+    """
     ca, callers, newer = trustme.CA(), trustme.CA(), trustme.CA()
     (tmp_path / "tls").mkdir()
     callers.cert_pem.write_to_path(tmp_path / "callers.pem")

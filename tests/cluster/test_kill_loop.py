@@ -1,4 +1,4 @@
-"""The kill loop itself, short: `tools/kill_loop.py` runs it as long as anybody likes."""
+"""Tests of `tools/kill_loop.py`, including short runs in which it kills real nodes under load."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ KILL_LOOP = Path(__file__).parents[2] / "tools" / "kill_loop.py"
 
 
 def marked(test: Any) -> Any:
-    """Starts real processes, and may take its time on a busy machine."""
+    """Mark a test as one that starts real node processes and needs a long timeout."""
     return pytest.mark.usefixtures("node_processes")(pytest.mark.timeout(270)(test))
 
 
 @pytest.fixture(scope="module")
 def tool() -> ModuleType:
-    """The program as a module; it is in no package."""
+    """Load `tools/kill_loop.py`, which is in no package, as a module."""
     spec = importlib.util.spec_from_file_location("kill_loop", KILL_LOOP)
     assert spec is not None
     assert spec.loader is not None
@@ -92,7 +92,7 @@ def test_checker_detects_diverged_states_at_same_index(tool: ModuleType) -> None
 
 
 def run(*options: str) -> str:
-    """The verdict of a run in which nothing was wrong."""
+    """Run the kill loop, assert that it succeeded, and return its verdict."""
     done = subprocess.run(  # noqa: S603 - our own program
         [sys.executable, str(KILL_LOOP), "--quiet", "--minutes", "4", *options],
         capture_output=True,
@@ -106,8 +106,11 @@ def run(*options: str) -> str:
 
 @marked
 def test_killing_nodes_during_log_compaction_loses_no_acknowledged_write() -> None:
-    """kill -9 of random nodes under load, while they write snapshots all the time; after each start every acknowledged grant,
-    release, done record and unclean end is there, tokens have risen, and the three states have one hash."""
+    """Random nodes get SIGKILL under load while they write snapshots continuously.
+
+    After each restart, all acknowledged grants, releases, done records and unclean ends must be present, tokens must have
+    risen, and the three nodes must have the same state hash.
+    """
     verdict = run("--kills", "8", "--compaction")
     assert verdict.startswith("nothing was lost. 8 kills")
     compacting = re.search(r"(\d+) while a snapshot was written", verdict)
@@ -118,6 +121,6 @@ def test_killing_nodes_during_log_compaction_loses_no_acknowledged_write() -> No
 
 @marked
 def test_simultaneous_power_loss_on_all_nodes_loses_no_acknowledged_write() -> None:
-    """What was acknowledged rests on the synced part of the disks alone: journals, snapshots and stores."""
+    """After a power loss on all nodes, only the synced parts of the journals, snapshots and record stores remain."""
     verdict = run("--kills", "3", "--all", "--power", "--compaction")
     assert verdict.startswith("nothing was lost. 3 kills")

@@ -1,4 +1,4 @@
-"""Nodes that a program has started end with it, also when it is killed and can end nothing any more."""
+"""Tests that nodes exit with the program that started them, even if that program is killed."""
 
 from __future__ import annotations
 
@@ -33,7 +33,6 @@ asyncio.run(main())
 
 @pytest.mark.usefixtures("node_processes")
 async def test_nodes_exit_when_parent_process_is_killed(tmp_path: Path) -> None:
-    """`holdfast demo` that is killed leaves no cluster behind."""
     program = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", PROGRAM, str(tmp_path)), stdout=asyncio.subprocess.PIPE
     )

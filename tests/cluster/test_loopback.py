@@ -1,4 +1,4 @@
-"""A node can listen on 127.0.0.1 beside its own address, which `kubectl port-forward` needs."""
+"""Tests that a node can listen on 127.0.0.1 as well as its own address, which `kubectl port-forward` needs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A placeholder secret and a pending restart, as the operator of real nodes sees them."""
+"""Tests of how real nodes report a placeholder secret and a pending restart to the operator."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pages of docs/ about each primitive: every piece of their code runs, in order, against three real processes."""
+"""Tests that the code on the documentation page of each lock primitive runs, in order, against three real nodes."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 def code_of(page: str) -> list[str]:
-    """The pieces of a page, each with as many lines before it as on the page, so that a failure names the line."""
+    """Return the Python code blocks of a documentation page, padded so that tracebacks show the page's line numbers."""
     text = next(DOCS.rglob(f"{page}.md")).read_text()
     found = re.finditer(r"```python\n(.*?)```", text, re.DOTALL)
     return ["\n" * text.count("\n", 0, each.start(1)) + each.group(1) for each in found]
@@ -57,7 +57,7 @@ def code_of(page: str) -> list[str]:
 async def dead_process(
     endpoints: str, key: str, checkpoint: str, **terms: Any
 ) -> AsyncIterator[None]:
-    """A process has died while it held the lock: nothing renews or closes its session."""
+    """Let a subprocess acquire `key` and die, so that nothing renews or closes its session."""
     told = (endpoints, key, checkpoint, json.dumps(terms))
     process = await asyncio.create_subprocess_exec(sys.executable, "-c", DYING, *told)
     assert await process.wait() == DIED
@@ -67,7 +67,7 @@ async def dead_process(
 async def run_page(
     page: str, endpoints: str, dead: Callable[..., AbstractAsyncContextManager[None]] = dead_process
 ) -> None:
-    """`dead`: makes a holder that died."""
+    """Run the code blocks of a documentation page; `dead` is a context manager that simulates a crashed holder."""
 
     async def crash(key: str, checkpoint: str = "", **terms: Any) -> None:
         async with (
@@ -101,6 +101,5 @@ async def run_page(
 def test_documentation_examples_run_against_real_cluster(
     page: str, runner: asyncio.Runner, cluster: LocalCluster, tmp_path: Path
 ) -> None:
-    """All of its code, against a cluster that other pages have used as well."""
     assert len(code_of(page)) >= 2
     runner.run(run_page(page, cluster.endpoints))

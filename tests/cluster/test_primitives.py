@@ -1,4 +1,4 @@
-"""The whole lock service through the client against three real processes: what the pages do not show, and the blocking face."""
+"""Tests of the blocking client, deadlock detection, watches and force releases against three real nodes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ pytestmark = pytest.mark.timeout(240)
 def test_sync_client_supports_shared_locks_semaphores_elections_watches_and_history(
     cluster: LocalCluster,
 ) -> None:
-    """Shared, semaphore, checkpoint, done record, election, watch, history, export, explain, operator: each by a plain call."""
     with (
         holdfast.connect_sync(cluster.endpoints, owner="one") as one,
         holdfast.connect_sync(cluster.endpoints, owner="two") as two,
@@ -65,7 +64,7 @@ def test_sync_client_supports_shared_locks_semaphores_elections_watches_and_hist
 
 
 def test_deadlock_between_two_threads_is_detected(cluster: LocalCluster) -> None:
-    """One client, one session: the cluster tells the threads apart by their names."""
+    """Both threads share one client and one session, so the cluster must tell them apart by their context names."""
     both = threading.Barrier(2)
     with holdfast.connect_sync(cluster.endpoints) as hf, ThreadPoolExecutor(2) as threads:
 
@@ -88,7 +87,12 @@ def test_deadlock_between_two_threads_is_detected(cluster: LocalCluster) -> None
 def test_two_tasks_with_the_same_context_string_are_not_reported_as_deadlocked(
     cluster: LocalCluster, runner: asyncio.Runner
 ) -> None:
-    """time 0: A holds k, B holds j, both say "collect"; time 1: A waits for j, which is no circle: B goes on and A gets it."""
+    """Two tasks that both pass `context="collect"` must remain separate callers for deadlock detection.
+
+    time 0: task A holds k, and task B holds j
+    time 1: A waits for j, which is not a cycle
+    time 2: B releases j, and A gets it
+    """
 
     async def story() -> int:
         async with holdfast.connect(cluster.endpoints) as hf:
@@ -115,8 +119,6 @@ def test_two_tasks_with_the_same_context_string_are_not_reported_as_deadlocked(
 def test_a_watch_survives_the_death_of_its_node(
     cluster: LocalCluster, runner: asyncio.Runner
 ) -> None:
-    """Every node is killed in turn while locks come and go: each event comes once, in order, and none is missing."""
-
     async def story() -> tuple[list[int], list[int]]:
         tokens: list[int] = []
         seen: list[int] = []
@@ -154,8 +156,6 @@ def test_a_watch_survives_the_death_of_its_node(
 def test_force_releasing_one_lock_does_not_affect_other_locks_of_the_same_session(
     cluster: LocalCluster, runner: asyncio.Runner
 ) -> None:
-    """One hold is lost, its body cancelled; the session and what else it holds go on, and the next holder has a greater token."""
-
     async def story() -> None:
         async with (
             holdfast.connect(cluster.endpoints, ttl=9) as worker,

@@ -1,4 +1,4 @@
-"""Access, the secret and the file's limits change while real nodes serve."""
+"""Tests of changing access rights, the cluster secret and limits while real nodes serve."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ async def rotate_the_secret(cluster: LocalCluster) -> None:
 async def test_changing_settings_of_a_running_cluster_loses_no_lock_and_causes_no_election(
     new_cluster: ClusterFactory,
 ) -> None:
-    """In the end a node joins with only the new secret, and with limits under which the log would replay differently."""
+    """At the end, a node joins that has only the new secret, and limits under which it would replay the log differently."""
     timing = "timing: {heartbeat_ms: 200, election_ms_min: 1000, election_ms_max: 1300}\n"
     settings = f"{timing}secret: {OLD}\n{access('ann', 'bob')}limits: {{sessions_max: 500}}"
     async with (

@@ -1,4 +1,4 @@
-"""The fast tier's end-to-end test: payments, the ledger and the Redis port on three real nodes that lose their leader."""
+"""End-to-end smoke test of payments, the ledger and the Redis port on three real nodes that lose their leader."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node that cannot listen exits with a code that service managers retry; a lasting error does not."""
+"""Tests that temporary startup failures exit with the retryable code 75, and permanent ones with code 2."""
 
 from __future__ import annotations
 

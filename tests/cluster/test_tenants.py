@@ -1,4 +1,4 @@
-"""One tenant asks for as much as it likes: the others are served, and nobody waits for longer than it said."""
+"""Tests that one tenant's flood of requests neither starves other tenants nor extends their waits."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def identity(name: str) -> str:
 
 
 async def waits(client: holdfast.AsyncClient, key: str) -> None:
-    """Until it is cancelled. In a task of its own, and so a caller of its own."""
+    """Wait for the held lock `key` until cancelled. Run this in its own task, so that it counts as a separate caller."""
     async with client.lock(key, wait=None):
         raise AssertionError(f"{key} is held")
 
@@ -55,9 +55,11 @@ async def vain_wait_seconds(client: holdfast.AsyncClient, key: str) -> float:
 async def test_tenant_flooding_acquires_does_not_starve_other_tenant(
     new_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`many` sends 2,000 acquires to a node that can commit nothing, until it is full and refuses some. It takes an acquire of
-    `few` all the same, and grants it as soon as there is a majority. A wait of 0.2 seconds then ends before the five seconds for
-    which a full node sends callers away."""
+    """Tenant `many` sends 2,000 acquires to a node that cannot commit, until the node is full and refuses some.
+
+    The node must still accept an acquire of tenant `few`, and grant it as soon as there is a majority. A wait of 0.2 s
+    must end before the five seconds for which a full node tells callers to back off.
+    """
     # The crowd stands for many clients, or for one without admission.
     monkeypatch.setattr(admission, "TABLE_CAPACITY", admission.Capacity(4 * CROWD, 4 * CROWD))
     monkeypatch.setattr(admission, "WAITERS_PER_KEY_MAX", 2 * CROWD)

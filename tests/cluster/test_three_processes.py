@@ -1,4 +1,4 @@
-"""Three real coordinator processes on loopback, asked as curl would ask: the promises that a user tries first."""
+"""Tests of the basic lock guarantees on three real coordinator processes, using plain HTTP requests."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WITHIN_SECONDS = 40.0
 
 
 class Caller:
-    """One HTTP caller; `ask` answers (status, body)."""
+    """A plain HTTP client of the test cluster; `ask` returns `(status, body)`."""
 
     def __init__(self, cluster: LocalCluster, http: aiohttp.ClientSession) -> None:
         self.cluster = cluster
@@ -44,7 +44,7 @@ class Caller:
             return body
 
     async def leader(self) -> str:
-        """The leader that a majority of the running nodes names."""
+        """Wait until a majority of the cluster's nodes name the same running node as leader, and return its name."""
         names = self.cluster.running
 
         async def find_leader() -> str | None:
@@ -70,7 +70,7 @@ async def caller(new_cluster: ClusterFactory) -> AsyncIterator[Caller]:
 
 
 async def granted_within(caller: Caller, node: str, seconds: float) -> dict[str, Any]:
-    """Ask until granted, as a client does that is told `no_leader` or `held`."""
+    """Retry an acquire at `node` until it is granted, for at most `seconds`, and return the grant."""
     _, grant = await until(
         lambda: caller.acquire(node, ttl_ms=20_000, wait_ms=1_000),
         lambda response: response[0] == 200,
@@ -91,7 +91,6 @@ async def test_first_acquire_gets_token_1_and_second_gets_409_held(caller: Calle
 async def test_waiter_is_granted_after_release_and_after_lease_expiry(
     caller: Caller,
 ) -> None:
-    """The second grant follows the release; the third follows the end of a lease that nobody renewed."""
     _, first = await caller.acquire("n1", ttl_ms=20_000)
     waiting = asyncio.ensure_future(caller.acquire("n2", ttl_ms=1_000, wait_ms=20_000))
     await until(lambda: caller.waiters("n3"))
@@ -105,7 +104,6 @@ async def test_waiter_is_granted_after_release_and_after_lease_expiry(
 
 
 async def test_grants_resume_with_higher_token_after_leader_sigkill(caller: Caller) -> None:
-    """The next grant comes through either surviving node, with a higher token; the dead node comes back."""
     leader = await caller.leader()
     _, before = await caller.acquire(leader, ttl_ms=20_000)
     assert await caller.release(leader, before) == 200
@@ -122,7 +120,6 @@ async def test_grants_resume_with_higher_token_after_leader_sigkill(caller: Call
 
 
 async def test_held_locks_survive_kill_and_restart_of_all_nodes(caller: Caller) -> None:
-    """All three are killed and started again: the lock is still held, and tokens go on rising."""
     _, grant = await caller.acquire("n1", ttl_ms=600_000)
     for name in caller.cluster.names:
         await caller.cluster.kill(name)
@@ -154,8 +151,13 @@ async def test_a_caller_that_disconnects_while_waiting_never_gets_the_lock(calle
 async def test_killing_node_of_waiter_leaves_no_orphaned_lock(
     caller: Caller,
 ) -> None:
-    """time 0: a caller waits at a follower; time 1: the follower is killed; time 2: the holder releases; time 3: whatever the
-    waiter was granted ends with its lease, or is withdrawn when its node is back."""
+    """A lock that is granted to a waiter whose node has died must not stay held.
+
+    time 0: a caller waits at a follower
+    time 1: the follower is killed
+    time 2: the holder releases the lock
+    time 3: any grant to the waiter expires with its lease, or is withdrawn when its node is back
+    """
     leader = await caller.leader()
     follower = next(name for name in caller.cluster.names if name != leader)
     _, grant = await caller.acquire(leader, ttl_ms=20_000)

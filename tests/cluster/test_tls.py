@@ -1,4 +1,4 @@
-"""Three real processes that speak TLS to each other."""
+"""Tests of three real nodes that use TLS for their Raft connections."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def issue(ca: trustme.CA, directory: Path, node: str, *, ends: datetime | None =
 
 
 async def acquire(http: aiohttp.ClientSession, url: str, key: str) -> int:
-    """The token of a grant; asked for until there is one."""
+    """Acquire `key`, retrying until it is granted, and return the token."""
     body = {"key": key, "ttl_ms": 20_000, "wait_ms": 1_000}
     return int((await acquire_with_retries(http, url, body))["token"])
 
@@ -34,8 +34,7 @@ async def acquire(http: aiohttp.ClientSession, url: str, key: str) -> int:
 async def test_tls_cluster_survives_a_leader_kill_and_node_with_expired_certificate_cannot_start(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
-    """Every node grants; the leader is killed, and the others go on; it comes back with an expired certificate and does not start,
-    and with a good one it does. No frame is ever rejected."""
+    """The killed leader restarts once it has a valid certificate again, and no node ever rejects a Raft frame."""
     ca = trustme.CA()
     (tmp_path / "tls").mkdir()
     ca.cert_pem.write_to_path(tmp_path / "ca.pem")

@@ -1,4 +1,4 @@
-"""What happened, as three real processes tell it: a watcher that outlives the node it watched, and one event log on all of them."""
+"""Tests of watches and history exports on three real nodes, across node failures."""
 
 from __future__ import annotations
 
@@ -35,14 +35,17 @@ async def http() -> AsyncIterator[aiohttp.ClientSession]:
 
 
 async def _acquired(http: aiohttp.ClientSession, url: str, key: str) -> dict[str, Any]:
-    """Granted, after as many calls as it takes while there is no leader."""
+    """Acquire `key`, retrying while there is no leader, and return the grant."""
     return await acquire_with_retries(http, url, {"key": key, "ttl_ms": 60_000})
 
 
 async def _follow(
     http: aiohttp.ClientSession, url: str, after: int, seen: asyncio.Queue[str]
 ) -> None:
-    """Put the ids of the events that follow into `seen`, first that of `at`, until the connection ends."""
+    """Watch the events after revision `after`, and put their ids into `seen` until the connection ends.
+
+    The first id is that of the initial `at` event.
+    """
     headers = {"Last-Event-ID": str(after)}
     async with http.get(f"{url}/v1/events", headers=headers) as response:
         assert response.status == 200
@@ -58,7 +61,6 @@ async def _follow(
 async def test_watch_resumes_on_another_node_after_node_is_killed(
     cluster: LocalCluster, http: aiohttp.ClientSession
 ) -> None:
-    """Every revision once and in order, across kill -9 of the node that it watched: the leader."""
     urls = {name: cluster.url(name) for name in cluster.names}
     await _acquired(http, urls["n2"], "k/0")
     leader = await leader_of(cluster, http)
@@ -82,7 +84,6 @@ async def test_watch_resumes_on_another_node_after_node_is_killed(
 async def test_history_export_is_identical_on_all_nodes_and_survives_full_restart(
     cluster: LocalCluster, http: aiohttp.ClientSession
 ) -> None:
-    """The export of each node, byte for byte; and what was done stays done when all of them have been killed at once."""
     urls = [cluster.url(name) for name in cluster.names]
     async with asyncio.timeout(SECONDS_MAX):
         grant = await _acquired(http, urls[0], "payments/77")

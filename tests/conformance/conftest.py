@@ -1,7 +1,7 @@
-"""One suite, every store: what a test gets, and the table that is printed at the end (store by store, test by test).
+"""Fixtures that run the conformance tests on every store, and the table of results that is printed at the end.
 
-Rule: a test speaks to a store only through the client, or through the client's transport where a call has to be repeated or left
-unfinished. Each has keys of its own, so the stores that are shared by the whole run need not be emptied.
+Rule: a test speaks to a store only through the client, or through the client's transport where a call has to be
+repeated or left unfinished. Each test has its own keys, so stores that the whole run shares need not be emptied.
 """
 
 from __future__ import annotations
@@ -51,7 +51,10 @@ TTL_SECONDS = 1.0
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Parametrize by store and style. Without `tryfirst`, their place in a test id would depend on when pytest loads this file."""
+    """Parametrize tests by store and style.
+
+    Without `tryfirst`, the order of the parameters in a test id would depend on when pytest loads this file.
+    """
     if "store" not in metafunc.fixturenames:
         return
     names = NETWORKED if "proxied" in metafunc.fixturenames else STORES
@@ -75,7 +78,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.fixture(scope="package")
 def cluster_endpoints(new_shared_cluster: ClusterFactory) -> Iterator[str]:
-    """One cluster for all modules of this folder."""
+    """Run one cluster for all modules of this folder, and yield its endpoints."""
     cluster = new_shared_cluster()
     with run_in_background(cluster):
         yield cluster.endpoints
@@ -83,7 +86,7 @@ def cluster_endpoints(new_shared_cluster: ClusterFactory) -> Iterator[str]:
 
 @pytest.fixture
 def address(store: str, request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    """What `connect` takes."""
+    """Return the address of the store under test, as passed to `holdfast.connect`."""
     if store == "testing":
         return ""
     if store == "memory":
@@ -97,7 +100,7 @@ def address(store: str, request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 @pytest.fixture
 def whole_table(store: str) -> str:
-    """Of a test for more than exclusive locks."""
+    """Restrict a test to the stores that support all lock types, not only exclusive locks."""
     return store
 
 
@@ -108,13 +111,13 @@ def promised(address: str) -> Capabilities:
 
 @pytest.fixture
 def key() -> str:
-    """A key of the test's own."""
+    """Return a random key that no other test uses."""
     return f"conformance/{secrets.token_hex(6)}"
 
 
 @pytest.fixture
 async def clients(address: str, store: str) -> AsyncIterator[Callable[..., holdfast.AsyncClient]]:
-    """`clients(ttl=..)` makes another client of the store under test; all are closed at the end."""
+    """Yield a function that creates a client of the store under test. All clients are closed after the test."""
     made: list[holdfast.AsyncClient] = []
 
     def client(where: str = address, **settings: Any) -> holdfast.AsyncClient:
@@ -140,7 +143,7 @@ def shop(caplog: pytest.LogCaptureFixture, without_lease_pause: None) -> Iterato
 
 @dataclass
 class Raw:
-    """Calls below the client: nobody renews, nobody repeats. `session` is a new one's id."""
+    """Sends requests directly through a client's transport, without renewals or retries. `session()` opens a session."""
 
     client: holdfast.AsyncClient
     numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
@@ -178,7 +181,7 @@ def raw(clients: Callable[..., holdfast.AsyncClient]) -> Raw:
 
 @pytest.fixture
 def queue_is(clients: Callable[..., holdfast.AsyncClient]) -> Callable[[str, int], Awaitable[None]]:
-    """`await queue_is(key, n)`: return when so many wait for the key."""
+    """Return an async function `queue_is(key, n)` that waits until the key has `n` waiters."""
     looker: list[holdfast.AsyncClient] = []
 
     async def wait(key: str, length: int) -> None:
@@ -195,7 +198,7 @@ def queue_is(clients: Callable[..., holdfast.AsyncClient]) -> Callable[[str, int
 
 @pytest.fixture
 def is_free(clients: Callable[..., holdfast.AsyncClient]) -> Callable[[str], Awaitable[None]]:
-    """`await is_free(key)`: return when nobody holds it and nobody waits."""
+    """Return an async function `is_free(key)` that waits until the key has no holder and no waiter."""
     looker: list[holdfast.AsyncClient] = []
 
     async def wait(key: str) -> None:

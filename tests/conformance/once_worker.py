@@ -1,7 +1,8 @@
 """A payment worker for `test_once_processes.py`: python once_worker.py ADDRESS STYLE BOOKS JOB KEY...
 
-The provider is the file BOOKS, with one line for each charge and no idempotency keys. The job `stall` charges, prints a line and
-waits for a signal. The job `race` starts on a line of input, delivers each key until it has a receipt, and prints the receipts.
+The file BOOKS stands for a provider without idempotency keys, and gets one line for each charge. The job `stall`
+charges, prints a line and waits for a signal. The job `race` waits for a line of input, processes each key until it
+has a receipt, and prints the receipts.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ REDELIVERED = (ConnectionError, holdfast.LockLost, holdfast.UnknownOutcome)
 
 
 def charge(key: str) -> str:
-    """Charge the card, and then fail as the end of the key says."""
+    """Record a charge, and then crash or raise if the key ends with `kill` or `timeout`."""
     receipt = f"charge-{holdfast.current_grant().fence}"
     with Path(BOOKS).open("a") as books:
         books.write(f"{key} {receipt}\n")

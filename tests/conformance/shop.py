@@ -1,4 +1,4 @@
-"""Workers that pay at a provider without idempotency keys, for the tests of stores that lose data."""
+"""Helpers for the tests of stores that lose data: workers that pay at a provider without idempotency keys."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ OPERATOR = {"operator": "on-call", "reason": "checked"}
 
 
 class Shop(contextlib.ExitStack):
-    """Workers that pay at one provider, and the highest fence that they have seen."""
+    """A group of workers that pay at one fake provider, and the highest fencing token that they have seen."""
 
     def __init__(self, caplog):
         super().__init__()
@@ -41,7 +41,7 @@ class Shop(contextlib.ExitStack):
             self.fence = grant.fence
 
     def assert_one_period(self, client, url, cause):
-        """Assert that no payment is repeated, and that no client starts the period again once it has been ended."""
+        """Assert that one verification period prevents repeated payments, and that no client restarts it after it is ended."""
         paid = self.provider.charges.copy()
         self.pay(client, *reversed(paid), "new")
         assert self.provider.charges == [*paid, "new"]
@@ -58,7 +58,7 @@ class Shop(contextlib.ExitStack):
 
 
 def lose(shop, url, back_up, harm, *, is_live):
-    """Pay before and after a backup, do harm, and return the same client or a new one."""
+    """Pay before and after `back_up`, call `harm`, and return the same client if `is_live`, or else a new one."""
     client = shop.connect(url)
     shop.pay(client, "first")
     back_up()
@@ -70,7 +70,7 @@ def lose(shop, url, back_up, harm, *, is_live):
 
 
 def find_pause(url):
-    """Let a new client ask once for a free key with a lease of an hour. Return from when its pause counts, or None."""
+    """Try one acquire, and return when the store's pause began: "the loss", "the detection", or None if there is none."""
     name = secrets.token_hex(16)
     request = StoreAcquireRequest(name, 1, (name,), 0, -1, None, None)
     with contextlib.closing(Database(parse_store_address(url))) as database:

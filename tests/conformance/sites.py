@@ -1,4 +1,4 @@
-"""A store with a blocking and an asynchronous worker, on which the tests of `once` run in both styles."""
+"""Helpers that run the tests of `once` on a store with both a blocking and an asynchronous worker."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PATIENCE_SECONDS = 20.0
 
 
 class Stall:
-    """Keeps a function from returning or raising until the test resumes it."""
+    """A gate that keeps a function from returning or raising until the test calls `resume`."""
 
     def __init__(self) -> None:
         self.reached: concurrent.futures.Future[None] = concurrent.futures.Future()
@@ -63,7 +63,7 @@ def in_style(style: str, function: Callable[..., Any], stall: Stall | None) -> C
 
 @dataclass
 class Handler:
-    """A `once` function and its client. Each call gives a coroutine, in either style."""
+    """A `once` function and its client. Calls return a coroutine, whether the function is blocking or async."""
 
     client: Any
     style: str
@@ -85,7 +85,7 @@ class Handler:
 
 
 class Site(contextlib.AsyncExitStack):
-    """A store and its clients. `hf` is the operator's client."""
+    """A store with a blocking and an async worker client, and the operator's client `hf`."""
 
     def __init__(self, store: str, address: str) -> None:
         super().__init__()
@@ -110,7 +110,7 @@ class Site(contextlib.AsyncExitStack):
     def once(
         self, style: str, body: Callable[..., Any], stall: Stall | None = None, **options: Any
     ) -> Handler:
-        """Decorate `body` in the given style. The test awaits the result in either style."""
+        """Decorate `body` with `once` on the blocking or async worker, and return a handler that the test can await."""
         if "recover" in options:
             options["recover"] = in_style(
                 style, options["recover"], options.pop("recover_stall", None)
@@ -119,7 +119,7 @@ class Site(contextlib.AsyncExitStack):
         return Handler(self.workers[style], style, decorate(in_style(style, body, stall)))
 
     async def elapse(self, seconds: float) -> None:
-        """Advance simulated time. On real stores the test then waits for the effect."""
+        """Advance simulated time. On a real store this does nothing, and the test must wait for the effect."""
         if self.simulated is not None:
             await self.simulated.advance(seconds)
 

@@ -1,4 +1,4 @@
-"""The requests below `once`: repeats after a lost response, stale holders, and agreement with the lock table."""
+"""Tests of the requests that `once` sends: retries, stale holders, and each store's agreement with the lock table."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.timeout(90)
 async def begin(
     raw: Raw, key: str, attempt: dict[str, Any], ttl: float = 60.0, **more: Any
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Start an attempt in a new session, and return the fields that name its hold, and its grant."""
+    """Start an attempt in a new session, and return the hold's session and token, and the body of the grant."""
     session = await raw.session(ttl)
     grant = await raw.acquire(session, key, request_id=1, attempt=attempt, **more)
     assert grant.status == 200, grant.body
@@ -104,7 +104,6 @@ async def test_attempt_that_has_waited_is_granted_with_the_idempotency_key(
 async def test_repeated_acquire_and_complete_requests_of_a_once_call_are_idempotent(
     raw: Raw, key: str
 ) -> None:
-    """Acquire and release repeat their responses. So does complete, even after its session has ended."""
     session, tokens = await raw.session(), [None]
     for number in (1, 2):
         first, again = [
@@ -130,7 +129,6 @@ async def test_repeated_acquire_and_complete_requests_of_a_once_call_are_idempot
 async def test_holder_whose_lease_expired_cannot_complete_or_reopen_its_in_doubt_key(
     raw: Raw, key: str
 ) -> None:
-    """After its lease, neither complete nor no_effect acts, with or without a successor."""
     other, stale = await raw.session(), await raw.session(ttl=1.0)
     hold = {"session": stale, "token": (await raw.acquire(stale, key, attempt=FIRST)).body["token"]}
     waited = (await raw.acquire(other, key, attempt=FIRST, wait_ms=15_000)).body
@@ -154,7 +152,6 @@ async def test_holder_whose_lease_expired_cannot_complete_or_reopen_its_in_doubt
 async def test_multi_key_waiter_gets_the_stored_result_without_waiting_for_its_other_key(
     raw: Raw, key: str, queue_is: QueueIs
 ) -> None:
-    """It also leaves the queue of that other key."""
     holder, waiter, customer = await raw.session(), await raw.session(), f"{key}/customer"
     await raw.acquire(holder, customer)
     token = (await raw.acquire(holder, key, attempt=FIRST)).body["token"]
@@ -170,7 +167,6 @@ async def test_multi_key_waiter_gets_the_stored_result_without_waiting_for_its_o
 async def test_completed_keys_are_listed_by_prefix_with_pagination(
     clients: Clients, key: str
 ) -> None:
-    """The prefix is literal, and only the keys that `complete` names are closed."""
     hf, closed = clients(), [f"{key}/{name}" for name in ("!", "%a", "%b", "%ä", "z")]
     async with hf.lock([*closed, f"{key}/%open"]) as grant:
         await grant.complete("r", retain=60, key=closed)
@@ -183,7 +179,7 @@ async def test_completed_keys_are_listed_by_prefix_with_pagination(
 
 
 async def test_doubt_keeps_its_first_attempt_and_counts_the_later_ones(raw: Raw, key: str) -> None:
-    """Only an attempt that may have run the body gives it a new token."""
+    """A doubt gets a new token only from a later attempt that may have run the function's body, not from a lookup."""
     token = await fail(raw, key, {**FIRST, "arguments": KEPT}, owner="first", context="task")
     first = await read_closed(raw, key)
     assert (first["owner"], first["context"], first["token"]) == ("first", "task", token)
@@ -232,7 +228,7 @@ async def test_lookup_of_an_unused_key_leaves_nothing_and_claims_no_digest(
 async def test_expired_lease_begins_a_doubt_only_if_the_body_may_have_run(
     raw: Raw, key: str, is_free: Callable[[str], Awaitable[None]]
 ) -> None:
-    """Four workers are killed: in a lookup of an unused key, in `recover`, in the body after it, and after `Pending`."""
+    """Four leases expire: in a lookup of an unused key, in `recover`, in the body after `recover`, and after `Pending`."""
     unused, recover, body, pending = keys = [f"{key}/{number}" for number in range(4)]
     tokens = {each: await fail(raw, each) for each in (recover, body)}
     marks = {unused: [], recover: ["lookup"], body: ["lookup", "body", "lookup"], pending: []}
@@ -274,7 +270,7 @@ async def leave_pending(raw: Raw, key: str, check_after_ms: int, **note: str) ->
 
 
 async def list_due(raw: Raw, prefix: str, due: str) -> list[str]:
-    """Follow the cursor through pages of one key, and return the sorted keys without `prefix`."""
+    """List the due closed keys under `prefix` with one key per page, and return them sorted, without the prefix."""
     found, after = [], None
     for _ in range(20):
         answer = await raw.call("/closed/read", prefix=prefix, due=due, limit=1, after=after)
@@ -365,7 +361,6 @@ async def test_mark_is_refused_for_a_plain_hold_and_not_done_for_a_running_body(
 async def test_generation_outlasts_later_attempts_and_reaches_a_repeated_grant(
     raw: Raw, key: str
 ) -> None:
-    """The repeat has every field of the grant, and conflicts if it differs in a new one."""
     generation = await fail(raw, key)
     assert await resolve(raw, key, generation, new_idempotency_key=True)
     assert await resolve(raw, key, await fail(raw, key))
@@ -395,7 +390,7 @@ async def test_waiter_with_another_digest_is_granted_after_a_lookup_without_effe
 
 
 def comparable(value: Any, tokens: list[int]) -> Any:
-    """Replace tokens by the order of their grants, and drop times and wording."""
+    """Normalize a response for comparison across stores: replace tokens by their grant order, and drop times and messages."""
     if not isinstance(value, dict):
         return value
     kept = ("code", "closed", "previous", "by", "ended", "failed", "result", "key")
@@ -452,7 +447,7 @@ async def random_history(raw: Raw, key: str, seed: int, steps: int) -> list[Any]
 async def test_store_answers_random_requests_exactly_like_the_in_memory_lock_table(
     raw: Raw, clients: Clients, key: str
 ) -> None:
-    """The SQL stores implement the rules a second time, so the table in memory is their reference."""
+    """The SQL stores reimplement the rules of the lock table, so the in-memory table serves as their reference."""
     reference = type(raw)(clients(f"memory://{key.replace('/', '-')}"))
     for seed in range(3):
         expected = await random_history(reference, f"{key}/{seed}", seed, 100)

@@ -1,4 +1,4 @@
-"""A client with more work than its store takes at a time finishes all of it, on every store."""
+"""Tests that a client finishes all its work when it has more calls than its store accepts at a time, on every store."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def small_capacity(monkeypatch):
 
 
 def choose_key(key, number):
-    """Return one hot key for every fourth call, and a key of its own for each other call."""
+    """Return one contended key for every fourth call, and a unique key for each other call."""
     return f"{key}/{number if number % 4 else 'hot'}"
 
 

@@ -1,6 +1,6 @@
-"""The contract for finishing work in doubt: `final`, `Pending`, `keep`, `settle` and `reconcile`, in both styles on every store.
+"""Tests of `final`, `Pending`, `keep`, `settle` and `reconcile`, for blocking and async functions on every store.
 
-`tests/client/once/test_reconcile.py` has what needs no store of each kind: ages, backoff, pacing and rebuilt arguments.
+`tests/client/once/test_reconcile.py` has the store-independent tests: ages, backoff, pacing and rebuilt arguments.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class RateLimited(Exception):
 
 @dataclass
 class Provider:
-    """`charge` returns or raises the next of `responses`, and `find` returns or raises `found`."""
+    """A fake provider whose `charge` returns or raises the next of `responses`, and whose `find` returns or raises `found`."""
 
     responses: list[Any] = field(default_factory=list)
     found: Any = holdfast.NOT_DONE
@@ -74,7 +74,7 @@ def provider() -> Provider:
 
 @pytest.fixture
 def handler(site: Site, style: str, key: str, provider: Provider):
-    """Return a function that decorates the provider's calls. The key of payment `p` is `{key}/p`."""
+    """Return a function that wraps the provider's calls in a `once` handler. The key of payment `p` is `{key}/p`."""
 
     def decorate(**options: Any) -> Handler:
         usual = {

@@ -1,4 +1,4 @@
-"""The ordinary mistakes around `acquire_lock` and `release_lock` let no second worker in, on any store."""
+"""Tests that common mistakes with `acquire_lock` and `release_lock` never let two workers hold a lock, on any store."""
 
 import asyncio
 import gc

@@ -1,4 +1,4 @@
-"""The ids of conformance tests do not depend on how the tests are selected."""
+"""Tests that the pytest ids of conformance tests do not depend on how the tests are selected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What every store does: one holder, tokens that rise, waiting, renewal, expiry, several keys."""
+"""Tests of basic locking on every store: mutual exclusion, rising tokens, waiting, renewal, expiry and multiple keys."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ ROUNDS = 4
 
 
 async def test_exclusive_lock_has_one_holder_under_contention(clients: Clients, key: str) -> None:
-    """However many tasks of however many clients want it, one is inside, and each has a higher token than the one before."""
     inside = 0
     tokens: list[int] = []
 
@@ -54,7 +53,6 @@ async def test_exclusive_lock_has_one_holder_under_contention(clients: Clients, 
 async def test_later_grant_has_a_higher_fencing_token_whatever_its_key_or_client(
     clients: Clients, key: str
 ) -> None:
-    """A later grant has the higher token, whichever key it is for and whoever gets it."""
     one, other = clients(), clients()
     tokens = []
     for number in range(6):
@@ -67,7 +65,6 @@ async def test_later_grant_has_a_higher_fencing_token_whatever_its_key_or_client
 async def test_non_waiting_acquire_of_held_key_fails_and_names_holder(
     clients: Clients, key: str
 ) -> None:
-    """Who does not wait learns who has it."""
     holder = clients(owner="worker-1")
     async with holder.lock(key) as grant:
         with pytest.raises(holdfast.NotAcquired) as refused:
@@ -82,7 +79,6 @@ async def test_non_waiting_acquire_of_held_key_fails_and_names_holder(
 async def test_a_waiter_is_granted_when_the_holder_releases(
     clients: Clients, key: str, queue_is: QueueIs
 ) -> None:
-    """Waiting ends with the release, with a higher token."""
     one, other = clients(), clients()
     assert await one.acquire_lock(key)
     first = one.grant_of(key)
@@ -98,7 +94,6 @@ async def test_a_waiter_is_granted_when_the_holder_releases(
 async def test_waiters_are_granted_in_the_order_of_their_arrival(
     clients: Clients, key: str, queue_is: QueueIs, promised: Capabilities
 ) -> None:
-    """Where fairness=queue is declared, nobody overtakes."""
     assert (
         promised.fairness is Fairness.QUEUE
     )  # every store says so; one that does not gets a test of its own
@@ -117,7 +112,6 @@ async def test_waiters_are_granted_in_the_order_of_their_arrival(
 async def test_non_waiting_acquire_does_not_overtake_waiters(
     clients: Clients, raw: Raw, key: str, queue_is: QueueIs
 ) -> None:
-    """A key that somebody waits for is refused to others, even in the moment in which it is free."""
     holder, waiter = clients(), clients()
     assert await holder.acquire_lock(key)
     waiting = asyncio.create_task(waiter.acquire_lock(key, wait=30.0))
@@ -132,7 +126,6 @@ async def test_non_waiting_acquire_does_not_overtake_waiters(
 async def test_wait_timeout_removes_waiter_from_queue(
     clients: Clients, key: str, is_free: IsFree
 ) -> None:
-    """The wait ends in time, definitely, and nothing stays in the queue."""
     holder, other = clients(), clients()
     assert await holder.acquire_lock(key)
     async with other.lock(f"{key}/first"):
@@ -148,7 +141,6 @@ async def test_wait_timeout_removes_waiter_from_queue(
 
 
 async def test_a_renewed_lock_outlives_its_ttl(clients: Clients, key: str) -> None:
-    """Whoever waits for longer than the TTL does so in vain: the holder is alive."""
     holder, other = clients(ttl=2.0), clients()
     async with holder.lock(key) as grant:
         assert not await other.acquire_lock(key, wait=2.5)
@@ -159,7 +151,6 @@ async def test_a_renewed_lock_outlives_its_ttl(clients: Clients, key: str) -> No
 async def test_expired_holder_loses_lock_and_successor_sees_expiry(
     clients: Clients, raw: Raw, key: str
 ) -> None:
-    """Nobody renews: the lease ends, the waiter gets the lock, and learns that work may be half done."""
     dead = await raw.session(ttl=1.0)
     granted = await raw.acquire(dead, key)
     assert granted.status == 200
@@ -175,8 +166,12 @@ async def test_expired_holder_loses_lock_and_successor_sees_expiry(
 async def test_crashed_waiter_blocks_queue_at_most_for_its_lease(
     clients: Clients, raw: Raw, key: str
 ) -> None:
-    """time 0: a waiter stands first in the queue, and its process dies (nobody renews); time 1: the holder releases; time 2: the
-    next waiter gets it."""
+    """A waiter whose process has died must not block the waiters behind it forever.
+
+    time 0: the process of the first waiter dies, so its session is no longer renewed
+    time 1: the holder releases the lock
+    time 2: the second waiter gets the lock
+    """
     holder = clients()
     assert await holder.acquire_lock(key)
     other = clients()
@@ -186,7 +181,7 @@ async def test_crashed_waiter_blocks_queue_at_most_for_its_lease(
     asking = asyncio.create_task(raw.acquire(dead, key, wait_ms=30_000))
 
     async def queue_has(length: int) -> None:
-        """Or the dead one is out of it already, on a busy machine."""
+        """Wait until the queue has `length` waiters, or the dead waiter has already left it on a slow machine."""
         await until(
             lambda: other.read_lock(key), lambda lock: lock.queue_length >= length or asking.done()
         )
@@ -202,7 +197,6 @@ async def test_crashed_waiter_blocks_queue_at_most_for_its_lease(
 
 
 async def test_multi_key_acquire_is_all_or_nothing(clients: Clients, key: str) -> None:
-    """One that is held refuses all; granted they share one token, and each tells what was before."""
     one, other = clients(), clients()
     a, b, c = f"{key}/a", f"{key}/b", f"{key}/c"
     async with one.lock(b) as held:
@@ -221,7 +215,6 @@ async def test_multi_key_acquire_is_all_or_nothing(clients: Clients, key: str) -
 
 
 async def test_several_keys_in_any_order_do_not_deadlock(clients: Clients, key: str) -> None:
-    """Two that want the same keys in opposite order get them one after the other."""
     a, b = f"{key}/a", f"{key}/b"
 
     async def work(client: holdfast.AsyncClient, keys: list[str]) -> None:
@@ -236,7 +229,6 @@ async def test_several_keys_in_any_order_do_not_deadlock(clients: Clients, key: 
 async def test_first_grant_has_no_previous_holder_and_the_next_reports_the_released_token(
     clients: Clients, key: str
 ) -> None:
-    """`previous` is None for a key that nobody had, then says how the last hold ended."""
     client = clients()
     async with client.lock(key) as first:
         assert first.previous is None
@@ -246,7 +238,6 @@ async def test_first_grant_has_no_previous_holder_and_the_next_reports_the_relea
 
 
 async def test_reentrant_acquire_is_refused(clients: Clients, raw: Raw, key: str) -> None:
-    """No re-entry, neither for a task nor within a session: it would wait for itself."""
     client = clients()
     assert await client.acquire_lock(key)
     assert not await client.acquire_lock(key)
@@ -256,7 +247,7 @@ async def test_reentrant_acquire_is_refused(clients: Clients, raw: Raw, key: str
 
 
 async def test_closing_client_releases_its_locks(clients: Clients, key: str) -> None:
-    """The next waits for no lease."""
+    """The holder's TTL is one hour, so the waiter can get the lock only if `aclose` releases it."""
     first = clients(ttl=3600.0)
     assert await first.acquire_lock(key)
     waiting = asyncio.create_task(clients().acquire_lock(key, wait=30.0))
@@ -265,7 +256,6 @@ async def test_closing_client_releases_its_locks(clients: Clients, key: str) -> 
 
 
 async def test_locks_are_listed_by_key_in_pages(clients: Clients, key: str) -> None:
-    """Only what is held or waited for, in the order of the keys."""
     client = clients()
     names = [f"{key}/{each}" for each in ("a", "b", "c", "ü")]
     for name in reversed(names):
@@ -281,12 +271,10 @@ async def test_locks_are_listed_by_key_in_pages(clients: Clients, key: str) -> N
 
 
 async def test_status_reports_leader_on_every_store(clients: Clients) -> None:
-    """`status` answers everywhere."""
     assert (await clients().status()).leader
 
 
 async def test_blocking_clients_exclude_each_other_across_threads(address: str, key: str) -> None:
-    """Two blocking clients and six threads: one holder at a time, on event loops of their own."""
     inside, errors = [0], []
 
     def work(client: holdfast.Client) -> None:

@@ -1,6 +1,7 @@
-"""A SQL store starts one verification period after each loss of records, before its next attempt, and none without a loss.
+"""Tests that a SQL store starts exactly one verification period after each loss of records, and none without a loss.
 
-The provider has no idempotency keys, so its books show every repeat. On PostgreSQL the workers have an ordinary role.
+The period must start before the store's next attempt. The fake provider has no idempotency keys, so its charges show
+every repeated payment. On PostgreSQL the workers use an unprivileged role.
 """
 
 from __future__ import annotations
@@ -160,7 +161,7 @@ def test_sqlite_doubt_ages_anew_after_a_loss_since_its_body_may_have_run_again(s
 
 
 def as_worker(url):
-    """Return the address of a database for an ordinary role, which may create tables."""
+    """Return the database's URL for an unprivileged role that may create tables."""
     role = "DO $$ BEGIN CREATE ROLE loss_worker LOGIN; EXCEPTION WHEN duplicate_object THEN END $$"
     execute(url, role, "GRANT ALL ON SCHEMA public TO loss_worker")
     return make_url(url).set(username="loss_worker").render_as_string()
@@ -259,7 +260,6 @@ def test_live_client_reports_the_loss_of_a_store_that_a_new_client_took_for_new(
 def test_role_that_may_not_set_the_sequence_gets_a_period_and_higher_fences_and_a_warning(
     postgres_url, shop, caplog
 ):
-    """The owner has made empty tables. An import cannot raise the tokens far, and says so."""
     url = as_worker(postgres_url)
     shop.assert_no_period(shop.connect(postgres_url))
     execute(
@@ -312,7 +312,7 @@ def stop_cleanly(server):
 
 @pytest.mark.parametrize("verify", [True, False], ids=["verify", "control"])
 def test_failover_to_a_lagging_replica_charges_twice_only_without_verify(shop, primary, verify):
-    """The worker's address names both servers. It is not restarted, and gets every order again."""
+    """The worker's URL lists both servers. The worker keeps running across the failover and receives every order again."""
     orders = [f"orders/{number}" for number in range(6)]
     url = as_worker(primary.new_database())
     with Standby(primary, FAST) as standby:
@@ -345,7 +345,7 @@ def test_database_that_is_replaced_by_its_copy_starts_one_period(shop, primary, 
 
 
 def test_lost_connection_starts_a_period_only_if_the_store_has_stepped_back(postgres_url, shop):
-    """A machine that is resumed from a snapshot has the same start time and marker, and an older sequence."""
+    """A database server that is resumed from a VM snapshot keeps its start time and marker; only its sequence is older."""
     cut = (
         "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
         " WHERE datname = current_database() AND pid <> pg_backend_pid()"
@@ -373,7 +373,7 @@ def test_standby_that_is_promoted_under_open_pooler_connections_starts_one_perio
 
 
 class BaseBackup(Standby):
-    """A copy by pg_basebackup that is started as a server of its own."""
+    """A copy made with pg_basebackup that is started as an independent server."""
 
     def _initialise(self):
         super()._initialise()
@@ -411,7 +411,7 @@ def test_logical_replica_starts_one_period_although_it_lacks_the_sequence(shop, 
 
 
 def test_clean_restart_starts_no_period_but_an_older_data_folder_does(shop, primary):
-    """Only the live client can know, and it does although a new one has moved the sequence first."""
+    """Only a client that was connected before can detect the older data, even after a new client has advanced the sequence."""
     url, data = as_worker(primary.new_database()), primary._directory / "data"
     shop.assert_no_period(client := shop.connect(url))
     stop_cleanly(primary)
@@ -429,7 +429,7 @@ def test_clean_restart_starts_no_period_but_an_older_data_folder_does(shop, prim
 
 @pytest.mark.parametrize("has_lost_commits", [False, True], ids=["crash", "disk_snapshot"])
 def test_recovery_at_the_same_address_starts_one_period(shop, primary, has_lost_commits):
-    """A new client cannot tell the two apart."""
+    """A new client cannot tell a plain crash recovery from a restored disk snapshot, so both start a verification period."""
     url, data = as_worker(primary.new_database()), primary._directory / "data"
 
     def back_up():
@@ -539,7 +539,7 @@ def test_pg_upgrade_starts_a_period_without_a_pause(external_programs):
 
 
 def test_standby_that_is_restarted_as_a_primary_starts_one_period(shop, primary):
-    """Without `pg_promote` it keeps its timeline."""
+    """A standby that becomes a primary without `pg_promote` keeps its PostgreSQL timeline, so the timeline reveals nothing."""
     shop.pay(client := shop.connect(url := as_worker(primary.new_database())), "first")
     with Standby(primary, FAST) as standby:
         shop.pay(client, "replicated")

@@ -1,4 +1,4 @@
-"""After a SQL store has lost data, it grants nothing until the holders that it may have forgotten have lost their locks."""
+"""Tests that a SQL store that has lost data grants no locks until all forgotten holders have given up theirs."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def drop_tables(address, *names):
 async def test_lock_that_the_store_has_lost_is_granted_only_after_its_holder_has_lost_it(
     address, clients, key
 ):
-    """The newcomer's own lease is shorter than the time until the holder's next renewal."""
+    """The new client's TTL ends before the old holder's next renewal, so a pause of only that TTL would be too short."""
     lost = []
     holder = clients(ttl=4.5, on_lost=lost.append)
     assert await holder.acquire_lock(key)
@@ -53,7 +53,7 @@ async def test_call_during_the_pause_raises_instead_of_reporting_a_holder_until_
 
 
 async def test_long_lease_of_another_session_does_not_lengthen_the_pause(address, clients, key):
-    """The waiter's `wait` covers the pause, although its `timeout` does not."""
+    """The acquire's `wait` is long enough for the store's pause after a data loss, although the client's `timeout` is not."""
     assert await clients(ttl=3600.0).acquire_lock(f"{key}/nightly")
     drop_tables(address, "queue")
     async with clients(ttl=2.5, timeout=2.0).lock(key, wait=30.0) as grant:

@@ -1,4 +1,4 @@
-"""MySQL and MariaDB start one verification period after each loss of records, and their fences keep rising."""
+"""Tests that MySQL and MariaDB start one verification period after each loss of records, and keep tokens rising."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def server(store, request, monkeypatch):
 
 
 def wait_for_next_second(server):
-    """Wait until a table would get later times than the existing ones."""
+    """Wait for the next second on the server's clock, so that new tables get later timestamps than existing ones."""
     ((now,),) = server.query("SELECT UNIX_TIMESTAMP()")
     margin = 0.02  # MariaDB takes the time from the file system, whose clock is coarse
     block_until(lambda: server.query("SELECT UNIX_TIMESTAMP(NOW(3))")[0][0] >= now + 1 + margin)
@@ -112,7 +112,7 @@ def test_doctor_prints_the_statement_that_drops_the_procedure_which_is_no_loss(
 
 
 def test_pause_after_maintenance_and_after_losses(server, store):
-    """One test has all cases, so that they wait together for the server's clock."""
+    """All cases are in one test, so that they share the wait for the database server's clock."""
     optimize = f"OPTIMIZE TABLE {', '.join(NAMES)};"
     dated = "the loss" if store == "mariadb" else "the detection"  # MySQL cannot date a RENAME
     cases = {
@@ -151,7 +151,7 @@ def test_pause_after_maintenance_and_after_losses(server, store):
 def test_loss_is_noticed_although_the_client_that_made_the_tables_again_has_died(
     server, address, shop, dropped
 ):
-    """The script has the statements of a client, without its check for lost data."""
+    """The SQL script recreates the tables as a client would, but omits the client's check for lost data."""
     harm = f"DROP TABLE {dropped};{mysql_tables.build_mysql_script([])}".encode()
     client = lose(
         shop, address, lambda: None, lambda: server.run_script(address, harm), is_live=False
@@ -179,7 +179,7 @@ def test_table_that_is_replaced_by_an_exact_older_copy_starts_one_period(
 def test_slow_restore_beside_a_running_client_ends_and_repeats_nothing(
     server, address, shop, monkeypatch
 ):
-    """The client must not create a table between the dump's DROP and CREATE."""
+    """A running client must not recreate a table between the DROP and CREATE statements of the dump being restored."""
     monkeypatch.setattr(mysql_tables, "POLLS_BEFORE_REPAIR", 200)
     shop.pay(client := shop.connect(address), "first")
     dump = server.dump(address).replace(

@@ -1,6 +1,6 @@
-"""The contract of `once`, for blocking and async functions on every store that supports it.
+"""Tests of the guarantees of `once`, for blocking and async functions on every store that supports it.
 
-`test_once_processes.py` adds signals and races between processes, and `test_attempts.py` the requests below the decorator.
+`test_once_processes.py` adds signals and races between processes, and `test_attempts.py` tests the raw requests.
 """
 
 from __future__ import annotations
@@ -64,8 +64,6 @@ class ReceiptProvider:
 async def test_once_holds_its_locks_while_the_function_runs_and_then_stores_the_result(
     site: Site, style: str, key: str
 ) -> None:
-    """The store knows the attempt while the body runs. Afterwards only the payment's key is closed."""
-
     def collect(payment: str, amount: int) -> tuple[int, str]:
         grant = holdfast.current_grant()
         return grant.fence, grant.idempotency_key
@@ -91,7 +89,7 @@ async def test_once_holds_its_locks_while_the_function_runs_and_then_stores_the_
 async def test_final_error_that_is_written_with_spaces_declines_the_key(
     site: Site, style: str, key: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each style of client completes on its own path."""
+    """The blocking and the async client complete an attempt through different code, so both are tested."""
     spaced = ' { "$holdfast": [ "$error", "Declined", {}]}'
     monkeypatch.setattr(FinalErrorCodec, "encode", lambda *_: spaced)
     with pytest.raises(Declined):
@@ -103,7 +101,7 @@ async def test_final_error_that_is_written_with_spaces_declines_the_key(
 async def test_duplicate_call_returns_the_stored_result_with_the_same_value_and_type(
     site: Site, style: str, key: str
 ) -> None:
-    """Falsy values count as results, and a client of the other style reads them too."""
+    """Falsy values must count as results, and blocking and async clients must read each other's results."""
     values: list[Any] = [None, 0, False, "", 1.0, {"größe": [1, None, "\0"]}, Receipt(1, 5)]
     pending = values.copy()
 
@@ -121,7 +119,6 @@ async def test_duplicate_call_returns_the_stored_result_with_the_same_value_and_
 async def test_concurrent_duplicate_calls_wait_and_get_the_result_of_a_single_charge(
     site: Site, style: str, key: str, error: type[Exception] | None
 ) -> None:
-    """Whether the first call succeeds, is declined or fails, its waiters end up with one receipt."""
     provider, stall = ReceiptProvider([error()] if error else []), Stall()
     options: dict[str, Any] = {"recover": provider.find, "no_effect": (Declined,)}
     first = await stall.start(site.once(style, provider.charge, stall, **options)(key, 5))
@@ -140,7 +137,6 @@ async def test_concurrent_duplicate_calls_wait_and_get_the_result_of_a_single_ch
 async def test_duplicate_call_times_out_without_disturbing_first_call(
     site: Site, style: str, key: str
 ) -> None:
-    """The timeout does not disturb the first call."""
     provider, stall = ReceiptProvider(), Stall()
     first = await stall.start(site.once(style, provider.charge, stall)(key, 5))
     duplicate = asyncio.create_task(site.once(style, provider.charge, wait=0.05)(key, 5))
@@ -154,7 +150,6 @@ async def test_duplicate_call_times_out_without_disturbing_first_call(
 
 
 async def test_different_arguments_raise_payload_mismatch(site: Site, style: str, key: str) -> None:
-    """This holds for keys in doubt and done. Keyword calls match, and `payload` selects the arguments."""
     provider = ReceiptProvider([ConnectionError()])
     collect = site.once(style, provider.charge, recover=provider.find)
     with pytest.raises(ConnectionError):
@@ -171,7 +166,6 @@ async def test_different_arguments_raise_payload_mismatch(site: Site, style: str
 async def test_exception_declared_as_no_effect_lets_the_next_call_run_the_function_again(
     site: Site, style: str, key: str
 ) -> None:
-    """Neither doubt nor digest remains."""
     provider = ReceiptProvider([Declined()])
     collect = site.once(style, provider.charge, no_effect=(Declined,))
     with pytest.raises(Declined):
@@ -183,7 +177,6 @@ async def test_exception_declared_as_no_effect_lets_the_next_call_run_the_functi
 async def test_retry_of_a_failed_call_raises_in_doubt_until_an_operator_resolves_the_key(
     site: Site, style: str, key: str
 ) -> None:
-    """An operator reopens the key, and after the next failure supplies the result. The `lock` key stays usable."""
     provider = ReceiptProvider([ConnectionError(), ConnectionError()])
     collect = site.once(style, provider.charge, lock="{payment}/customer")
     for result in (None, '{"charge": 9, "amount": 5}'):
@@ -206,7 +199,6 @@ async def test_retry_of_a_failed_call_raises_in_doubt_until_an_operator_resolves
 async def test_function_reruns_after_recover_returns_not_done_but_not_after_recover_raises(
     site: Site, style: str, key: str
 ) -> None:
-    """If `recover` raises, even one of `no_effect`, the doubt stays. `NOT_DONE` runs the body under the same grant."""
     errors, grants = [ConnectionError(), Declined()], []
 
     def step(payment: str) -> Any:
@@ -230,7 +222,6 @@ async def test_function_reruns_after_recover_returns_not_done_but_not_after_reco
 async def test_next_call_uses_the_recover_callback_after_a_result_could_not_be_stored(
     site: Site, style: str, key: str
 ) -> None:
-    """Neither an arbitrary object nor a result above the size limit lets the body run again."""
     results = {f"{key}/object": object(), f"{key}/large": "x" * 5000}
 
     def charge(payment: str) -> Any:
@@ -246,7 +237,6 @@ async def test_next_call_uses_the_recover_callback_after_a_result_could_not_be_s
 async def test_next_call_recovers_the_result_of_a_cancelled_call_without_charging_again(
     site: Site, key: str
 ) -> None:
-    """The task is cancelled after the charge."""
     provider, stall = ReceiptProvider(), Stall()
     call = await stall.start(site.once("async", provider.charge, stall)(key, 5))
     call.cancel()
@@ -257,7 +247,10 @@ async def test_next_call_recovers_the_result_of_a_cancelled_call_without_chargin
 
 
 async def test_results_and_leases_expire_but_in_doubt_state_persists(site: Site, key: str) -> None:
-    """A stalled worker loses its lease and cannot replace the recovered result. Meanwhile `retain` passes for two other keys."""
+    """A stalled worker loses its lease and must not overwrite the recovered result.
+
+    Meanwhile the `retain` time passes for two other keys: the done key is forgotten, and the key in doubt is not.
+    """
     provider = ReceiptProvider([ConnectionError()])
     brief = site.once("async", provider.charge, retain=1.0)
     with pytest.raises(ConnectionError):
@@ -284,7 +277,7 @@ async def test_results_and_leases_expire_but_in_doubt_state_persists(site: Site,
 
 
 def fill_postgres(address: str) -> None:
-    """Make the server report a full disk for every further record."""
+    """Make PostgreSQL report a full disk for every new record."""
     engine = create_engine(address)
     with engine.begin() as connection:
         connection.exec_driver_sql(
@@ -295,7 +288,7 @@ def fill_postgres(address: str) -> None:
 
 
 def fill_mysql(server: MysqlServer, address: str) -> None:
-    """Make the server report a full table for every further record."""
+    """Make MySQL report a full table for every new record."""
     refusal = "IF new.key <> '' THEN SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1114; END IF"
     server.query(
         f"CREATE TRIGGER no_room BEFORE INSERT ON holdfast_records FOR EACH ROW {refusal}", address
@@ -310,7 +303,7 @@ def limit_pages(connection: Any) -> None:
 async def test_decorated_function_does_not_run_when_result_storage_is_full(
     store: str, address: str, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
-    """The lock table has reached `done_max`, or the database's disk is full. Stored results stay available."""
+    """Storage is full when the lock table reaches `done_max` or the database's disk is full. Old results must stay readable."""
     monkeypatch.setattr(memory_node, "Limits", lambda: Limits(done_max=2))
     provider = ReceiptProvider()
     async with contextlib.AsyncExitStack() as stack:

@@ -1,4 +1,4 @@
-"""`once` in real worker processes on every store that processes can share, judged by the provider's books."""
+"""Tests of `once` in real worker processes, on every store that processes can share, using a file of charges."""
 
 from __future__ import annotations
 
@@ -62,7 +62,6 @@ async def start(address: str, books: Path) -> AsyncIterator[Start]:
 async def test_result_of_a_worker_killed_after_charging_is_recovered_without_a_second_charge(
     start: Start, clients: Clients, books: Path, key: str
 ) -> None:
-    """A worker ends after the charge. The key is in doubt, and another process recovers the same receipt."""
     hf = clients()
 
     async def collect(key: str) -> str:
@@ -98,7 +97,7 @@ async def test_result_of_a_worker_killed_after_charging_is_recovered_without_a_s
 async def test_racing_processes_charge_each_order_once(
     start: Start, clients: Clients, books: Path, key: str
 ) -> None:
-    """Three workers get every order. A third of the charges time out, and one kills its worker."""
+    """Three workers each receive every order. A third of the charges time out, and one charge kills its worker."""
     orders = [f"{key}/{number}/{'ok' if number % 3 else 'timeout'}" for number in range(24)]
     orders.insert(18, f"{key}/kill")
     styles = ("blocking", "async", "blocking")

@@ -1,6 +1,6 @@
-"""The contract of `payment`, in both styles on every store.
+"""Tests of the guarantees of `payment`, for blocking and async handlers on every store.
 
-`tests/client/once/test_payment.py` has what needs no store of each kind: ages, limits, lost records and the checks of a handler.
+`tests/client/once/test_payment.py` has the store-independent tests: ages, limits, lost records and handler validation.
 """
 
 from __future__ import annotations

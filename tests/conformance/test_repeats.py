@@ -1,4 +1,4 @@
-"""What every store does with repeats, releases of others' locks, cancellations, and requests that make no sense."""
+"""Tests of repeated requests, releases of other sessions' locks, cancellations and invalid requests, on every store."""
 
 from __future__ import annotations
 
@@ -22,7 +22,6 @@ pytestmark = pytest.mark.timeout(90)
 
 
 async def test_repeated_request_id_returns_same_grant(raw: Raw, key: str) -> None:
-    """Asked twice under one request id, granted once."""
     session = await raw.session()
     first = await raw.acquire(session, key, request_id=1)
     again = await raw.acquire(session, key, request_id=1)
@@ -32,7 +31,6 @@ async def test_repeated_request_id_returns_same_grant(raw: Raw, key: str) -> Non
 
 
 async def test_concurrent_requests_with_same_id_are_granted_once(raw: Raw, key: str) -> None:
-    """Four calls under one request id, on their way together."""
     session = await raw.session()
     answers = await asyncio.gather(*(raw.acquire(session, key, request_id=1) for _ in range(4)))
     tokens = {each.body["token"] for each in answers if each.status == 200}
@@ -44,7 +42,6 @@ async def test_concurrent_requests_with_same_id_are_granted_once(raw: Raw, key: 
 
 
 async def test_acquire_replayed_after_release_does_not_reacquire(raw: Raw, key: str) -> None:
-    """An old packet that comes late finds the hold ended, and the lock stays free."""
     session = await raw.session()
     token = (await raw.acquire(session, key, request_id=1)).body["token"]
     assert (await raw.release(session, token)).status == 200
@@ -54,7 +51,6 @@ async def test_acquire_replayed_after_release_does_not_reacquire(raw: Raw, key: 
 
 
 async def test_replayed_refused_acquire_stays_refused_after_key_is_free(raw: Raw, key: str) -> None:
-    """Refused stays refused, although the lock has become free."""
     one, other = await raw.session(), await raw.session()
     token = (await raw.acquire(one, key)).body["token"]
     assert (await raw.acquire(other, key, request_id=900)).body["code"] == "held"
@@ -66,7 +62,6 @@ async def test_replayed_refused_acquire_stays_refused_after_key_is_free(raw: Raw
 async def test_reusing_a_request_id_for_a_different_key_returns_conflict(
     raw: Raw, key: str
 ) -> None:
-    """A request id names one request."""
     session = await raw.session()
     assert (await raw.acquire(session, key, request_id=1)).status == 200
     assert (await raw.acquire(session, f"{key}/b", request_id=1)).body["code"] == "conflict"
@@ -75,7 +70,7 @@ async def test_reusing_a_request_id_for_a_different_key_returns_conflict(
 async def test_late_duplicate_of_a_request_the_client_has_acknowledged_is_not_executed(
     raw: Raw, key: str
 ) -> None:
-    """The client has said that it will not ask again; whatever still comes under that id is an old packet."""
+    """Once a client has marked a request id as settled, any request with that id can only be a delayed duplicate."""
     session = await raw.session()
     token = (await raw.acquire(session, key, request_id=1)).body["token"]
     assert (await raw.release(session, token)).status == 200
@@ -89,7 +84,6 @@ async def test_late_duplicate_of_a_request_the_client_has_acknowledged_is_not_ex
 
 
 async def test_repeated_acquire_keeps_queue_position(raw: Raw, key: str, queue_is: QueueIs) -> None:
-    """Asked again while it waits: one waiter, and the newest call is told."""
     holder, first, second = await raw.session(), await raw.session(), await raw.session()
     token = (await raw.acquire(holder, key)).body["token"]
     older = asyncio.create_task(raw.acquire(first, key, request_id=1, wait_ms=30_000))
@@ -109,7 +103,6 @@ async def test_repeated_acquire_keeps_queue_position(raw: Raw, key: str, queue_i
 
 
 async def test_release_by_other_session_has_no_effect(clients: Clients, raw: Raw, key: str) -> None:
-    """A token alone is no right to release."""
     holder = clients()
     async with holder.lock(key) as grant:
         refused = await raw.release(await raw.session(), grant.token)
@@ -122,7 +115,6 @@ async def test_release_by_other_session_has_no_effect(clients: Clients, raw: Raw
 async def test_repeated_release_succeeds_without_releasing_the_next_holders_lock(
     raw: Raw, key: str
 ) -> None:
-    """Also when somebody else has got the lock since, whose hold it leaves alone."""
     one, other = await raw.session(), await raw.session()
     token = (await raw.acquire(one, key)).body["token"]
     assert (await raw.release(one, token)).status == 200
@@ -135,7 +127,6 @@ async def test_repeated_release_succeeds_without_releasing_the_next_holders_lock
 async def test_cancelled_wait_leaves_no_waiter_or_lock(
     clients: Clients, key: str, queue_is: QueueIs, is_free: IsFree
 ) -> None:
-    """The task is cancelled while it waits: its waiter goes, and the lock is not given to nobody."""
     holder, other = clients(), clients()
     assert await holder.acquire_lock(key)
     waiting = asyncio.create_task(other.acquire_lock(key, wait=None))
@@ -151,7 +142,6 @@ async def test_cancelled_wait_leaves_no_waiter_or_lock(
 async def test_a_cancellation_at_any_moment_leaves_no_lock(
     clients: Clients, key: str, is_free: IsFree
 ) -> None:
-    """Cancelled after so many turns of the event loop, the acquire has either not happened or is taken back."""
     client = clients()
     assert await client.acquire_lock(f"{key}/warm")
     for turns in range(0, 60, 4):
@@ -166,7 +156,6 @@ async def test_a_cancellation_at_any_moment_leaves_no_lock(
 
 
 async def test_acquire_arriving_after_its_cancel_has_no_effect(raw: Raw, key: str) -> None:
-    """The withdrawal overtakes the acquire on the way."""
     session = await raw.session()
     assert (await raw.cancel(session, 1)).body["released"] is None
     late = await raw.acquire(session, key, request_id=1, wait_ms=1000)
@@ -175,7 +164,7 @@ async def test_acquire_arriving_after_its_cancel_has_no_effect(raw: Raw, key: st
 
 
 async def test_cancelling_an_already_granted_acquire_releases_the_lock(raw: Raw, key: str) -> None:
-    """The client never learned that it was granted."""
+    """A client cancels a granted acquire when the response with the grant never reached it."""
     session = await raw.session()
     token = (await raw.acquire(session, key, request_id=1)).body["token"]
     assert (await raw.cancel(session, 1)).body["released"] == token
@@ -186,7 +175,6 @@ async def test_cancelling_an_already_granted_acquire_releases_the_lock(raw: Raw,
 async def test_session_open_and_close_are_idempotent_and_id_is_not_reusable(
     raw: Raw, key: str
 ) -> None:
-    """Opening and closing may be repeated; another ttl is a conflict; an ended id is not opened again."""
     session = await raw.session(ttl=30.0)
     same = await raw.call("/sessions", session=session, ttl_ms=30_000)
     assert same.status in (200, 201)
@@ -220,7 +208,6 @@ async def test_session_open_and_close_are_idempotent_and_id_is_not_reusable(
 async def test_invalid_acquire_is_rejected_with_field_name(
     raw: Raw, field: str, body: dict[str, object]
 ) -> None:
-    """The answer says which field to mend."""
     session = await raw.session()
     answer = await raw.call("/locks/acquire", session=session, request_id=1, **body)
     assert answer.body["code"] == "bad_request"
@@ -230,7 +217,6 @@ async def test_invalid_acquire_is_rejected_with_field_name(
 async def test_grants_report_a_holders_failure_until_a_later_holder_finishes_successfully(
     raw: Raw, clients: Clients, key: str
 ) -> None:
-    """Grants that were cancelled or unused do not hide the failure; a clean hold does."""
     hf, session = clients(), await raw.session()
     with pytest.raises(ConnectionError):
         async with hf.lock(key) as failed:

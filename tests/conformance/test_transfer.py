@@ -1,4 +1,4 @@
-"""The export and import of records, on every store that supports `once`."""
+"""Tests of the export and import of records, on every store that supports `once`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Declined(Exception):
 
 @pytest.fixture
 async def site(site):
-    """Leave no period on the shared cluster."""
+    """Extend the `site` fixture to end any verification period on the shared cluster after the test."""
     yield site
     await site.hf.end_verification(**OPERATOR)
 
@@ -43,7 +43,7 @@ async def add(hf, prefix, *records, floor=0):
 
 
 async def export(hf, prefix):
-    """Read in small pages, and return the records and the floor."""
+    """Read all records under `prefix` in small pages, and return them with the store's token floor."""
     records, after = [], None
     for _ in range(20):
         page = await hf.read_records(prefix, limit=3, after=after)

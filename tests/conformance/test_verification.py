@@ -1,4 +1,7 @@
-"""Verification periods and `verify=`, on every store that supports `once`. `test_losses.py` has the periods that a store starts."""
+"""Tests of verification periods and `verify=`, on every store that supports `once`.
+
+`test_losses.py` tests the periods that a store starts by itself.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ pytestmark = pytest.mark.timeout(120)
 
 @pytest.fixture
 async def hf(clients, key):
-    """The operator's client. The keys of the test begin outside any period of the shared cluster."""
+    """Yield an operator's client, and end the shared cluster's verification period before and after the test."""
     client = clients()
     await client.end_verification(**OPERATOR)
     yield client
@@ -76,7 +79,7 @@ async def test_failed_lookup_leaves_no_doubt_but_a_failed_body_after_it_does(sit
 async def test_repeated_grant_keeps_its_period_and_an_abandoned_lookup_leaves_no_doubt(
     hf, raw, key
 ):
-    """The worker's session ends without a word about its attempts. Only that which began outside the period may have run."""
+    """The session closes with two unfinished attempts. Only the one granted outside the verification period may have run."""
     session, attempt = await raw.session(), {"digest": "d", "recover": True, "verify": True}
 
     async def read_period(name, request_id):

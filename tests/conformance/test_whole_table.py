@@ -1,6 +1,6 @@
-"""What is more than an exclusive lock, in the memory of a process and in a cluster alike: they run one lock table.
+"""Tests of the features beyond exclusive locks, on `memory://` and on a cluster, which run the same lock table.
 
-Shared locks and semaphores, checkpoints and results, keys after an unclean end, operators, elections, events, history.
+They cover shared locks, semaphores, checkpoints, results, unclean ends, operator calls, elections, events and history.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.timeout(90), pytest.mark.usefixtures("whole_table")]
 
 
 async def dies_with(raw: Raw, key: str, **terms: Any) -> int:
-    """A holder that nobody renews takes the lock; returns its token. Its lease is the shortest that there is."""
+    """Acquire `key` with the shortest possible lease, never renew it, and return the token."""
     granted = await raw.call("/locks/acquire", key=key, ttl_ms=1_000, **terms)
     assert granted.status == 200, granted
     return int(granted.body["token"])
@@ -38,7 +38,6 @@ async def dies_with(raw: Raw, key: str, **terms: Any) -> int:
 async def test_readers_share_and_a_writer_waits_for_all(
     clients: Clients, key: str, queue_is: QueueIs
 ) -> None:
-    """Readers of one phase have one fence; who asks while a writer waits, waits behind it."""
     one, other, writer = clients(), clients(), clients()
     async with one.shared(key) as first, other.shared(key) as second:
         assert first.token < second.token
@@ -56,7 +55,6 @@ async def test_readers_share_and_a_writer_waits_for_all(
 
 
 async def test_a_semaphore_has_as_many_holders_as_permits(clients: Clients, key: str) -> None:
-    """The third of two is refused; the limit belongs to the key while it is in use."""
     one, other, third = clients(), clients(), clients()
     async with one.semaphore(key, 2) as first, other.semaphore(key, 2):
         assert (first.fence, first.limit) == (None, 2)
@@ -78,7 +76,6 @@ async def test_a_semaphore_has_as_many_holders_as_permits(clients: Clients, key:
 async def test_acquire_of_a_completed_key_gets_the_stored_result_until_an_operator_reopens_it(
     clients: Clients, key: str
 ) -> None:
-    """Whoever asks gets the result, also a waiter; until it is forgotten, or somebody opens the key."""
     worker, late = clients(), clients()
     async with worker.lock(key) as grant:
         waiting = asyncio.create_task(_result_of(late, key))
@@ -109,7 +106,6 @@ async def _result_of(client: holdfast.AsyncClient, key: str) -> str:
 async def test_completed_key_can_be_locked_again_after_its_stored_result_expires(
     clients: Clients, key: str
 ) -> None:
-    """And the key is open again, to those who wait as to the others."""
     worker, late = clients(), clients()
     async with worker.lock(key) as grant:
         await grant.complete("", retain=1)
@@ -124,7 +120,6 @@ async def test_completed_key_can_be_locked_again_after_its_stored_result_expires
 async def test_progress_saved_by_a_holder_reaches_the_next_after_a_forced_but_not_normal_release(
     clients: Clients, raw: Raw, key: str
 ) -> None:
-    """After an unclean end the next holder finds it; a clean end deletes it."""
     session, client = await raw.session(), clients()
     token = (await raw.acquire(session, key)).body["token"]
     for number, value in ((1, "looked up"), (3, "charged"), (2, "late")):
@@ -141,7 +136,6 @@ async def test_progress_saved_by_a_holder_reaches_the_next_after_a_forced_but_no
 async def test_refuse_policy_rejects_acquires_after_a_lease_expires_until_an_operator_resolves_it(
     clients: Clients, raw: Raw, key: str
 ) -> None:
-    """`on_unclean="refuse"`: the holder died, and nobody goes on by himself."""
     token = await dies_with(raw, key, on_unclean="refuse")
     client = clients()
     with pytest.raises(holdfast.InDoubt) as doubt:
@@ -158,7 +152,6 @@ async def test_refuse_policy_rejects_acquires_after_a_lease_expires_until_an_ope
 async def test_delay_policy_postpones_the_next_grant_after_the_holders_lease_expires(
     clients: Clients, raw: Raw, key: str
 ) -> None:
-    """`on_unclean="delay"`: who does not wait is told for how long; who waits gets it then."""
     await dies_with(raw, key, on_unclean="delay", delay_ms=2_500)
     client = clients()
     waiting = asyncio.create_task(client.acquire_lock(key, wait=30.0))
@@ -175,7 +168,6 @@ async def test_delay_policy_postpones_the_next_grant_after_the_holders_lease_exp
 async def test_acquire_with_require_clean_is_refused_if_the_previous_holders_lease_expired(
     clients: Clients, raw: Raw, key: str, is_free: IsFree
 ) -> None:
-    """The key is open to others."""
     await dies_with(raw, key)
     await is_free(key)
     client = clients()
@@ -192,7 +184,6 @@ async def test_acquire_with_require_clean_is_refused_if_the_previous_holders_lea
 async def test_force_release_cancels_the_holder_and_returns_a_token_that_fences_it_out(
     clients: Clients, key: str
 ) -> None:
-    """Its floor lies between the old fence and the next; the old holder's body is cancelled within one renewal."""
     holder, operator = clients(ttl=3.0), clients()
     with pytest.raises(holdfast.LockLost) as lost:  # noqa: PT012
         async with holder.lock(key) as grant:
@@ -212,7 +203,6 @@ async def test_force_release_cancels_the_holder_and_returns_a_token_that_fences_
 
 
 async def test_acquire_that_would_deadlock_is_refused(clients: Clients, key: str) -> None:
-    """Two tasks that wait for each other: the one that would close the circle is told its steps, and the other gets on."""
     both_hold_one = asyncio.Barrier(2)
 
     async def transfer(client: holdfast.AsyncClient, source: str, target: str) -> list[str]:
@@ -233,7 +223,6 @@ async def test_acquire_that_would_deadlock_is_refused(clients: Clients, key: str
 
 
 async def test_election_has_one_leader_and_hands_over_on_resign(clients: Clients, key: str) -> None:
-    """Everybody sees who, with an epoch that grows; the next leads when the first resigns."""
     one, other, observer = clients(owner="one"), clients(owner="other"), clients()
     seen = observer.election(key).observe()
     assert await anext(seen) is None
@@ -255,7 +244,6 @@ async def test_election_has_one_leader_and_hands_over_on_resign(clients: Clients
 async def test_watch_streams_events_in_order_and_resumes_from_revision(
     clients: Clients, key: str
 ) -> None:
-    """Of its prefix, in order, each once; what happened while nobody watched is not missed."""
     client, other = clients(owner="me"), clients()
     async with client.watch(f"{key}/") as watch:
         async with other.lock(f"{key}-not"), client.lock([f"{key}/a", f"{key}-too"]) as grant:
@@ -277,7 +265,6 @@ async def test_watch_streams_events_in_order_and_resumes_from_revision(
 async def test_key_history_is_paginated_and_the_exported_history_passes_verification(
     clients: Clients, key: str
 ) -> None:
-    """Who had it, for how long, and how that ended; and a copy of everything that can be checked."""
     client = clients(owner="me")
     for number in range(3):
         async with client.lock([key, f"{key}/{number}"], context=f"job {number}"):
@@ -298,7 +285,6 @@ async def test_key_history_is_paginated_and_the_exported_history_passes_verifica
 async def test_explain_call_lists_each_waiter_with_the_holders_that_block_it(
     clients: Clients, key: str, queue_is: QueueIs
 ) -> None:
-    """With the hold that is in the way, and on which key."""
     holder, waiter = clients(owner="holder"), clients(owner="waiter")
     async with holder.lock(f"{key}/b") as grant:
         waiting = asyncio.create_task(waiter.acquire_lock(f"{key}/b", wait=30.0))
@@ -315,7 +301,7 @@ async def test_explain_call_lists_each_waiter_with_the_holders_that_block_it(
 
 
 async def test_acquire_without_session_creates_implicit_session(raw: Raw, key: str) -> None:
-    """For a caller that is a shell script: one call to take it, and it ends with its lease."""
+    """An implicit session lets a shell script take a lock with a single request."""
     granted = await raw.call("/locks/acquire", key=key, ttl_ms=60_000)
     assert granted.status == 200
     release = {"session": granted.body["session"], "token": granted.body["token"]}
@@ -342,6 +328,5 @@ async def test_acquire_without_session_creates_implicit_session(raw: Raw, key: s
 async def test_invalid_request_field_is_named_in_400_response(
     raw: Raw, path: str, body: dict[str, Any], field: str
 ) -> None:
-    """In the same way, whoever answers."""
     answer = await raw.call(path, **body)
     assert (answer.status, answer.body["code"], answer.body["field"]) == (400, "bad_request", field)

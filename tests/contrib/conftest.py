@@ -1,4 +1,4 @@
-"""Locks for the frameworks' tests: those of this process, with a way to lose them."""
+"""Fixtures of the framework integration tests: an in-memory lock store with helpers that simulate failures."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture(scope="module", autouse=True)
 def logging_as_before() -> Iterator[None]:
-    """A Celery worker takes over the root logger; whoever is tested next listens to its own."""
+    """Restore the root logger after a test, because a Celery worker reconfigures it."""
     root = logging.getLogger()
     before = root.level, list(root.handlers)
     yield
@@ -46,13 +46,12 @@ _NUMBERS = itertools.count()
 
 @dataclass(frozen=True)
 class Locks:
-    """The locks at `address`, in the memory of this process."""
+    """Test helpers for the in-memory lock store at `address`."""
 
     address: str
 
     def expire_all(self) -> None:
-        """Every session ends, as if its client had been frozen for longer than its lease. Clients learn of it at their next
-        renewal."""
+        """Expire every session in the store. Clients learn of the expiry at their next renewal."""
         node = get_memory_node(self.address)
         for session in node.query_table(lambda machine: list(machine.state.sessions)):
             node.expire_session(session)
@@ -74,7 +73,7 @@ class Locks:
             client.once(key, final=PermissionError)(refuse)()
 
     def fail_uncleanly(self, key: str, on_unclean: Any = "refuse", **options: Any) -> int:
-        """Close `key` by an unclean hold, and return the token of that hold."""
+        """End a hold on `key` uncleanly, so that the `on_unclean` policy applies, and return the hold's token."""
         with (
             self.client() as client,
             client.lock(key, on_unclean=on_unclean, unclean_on_error=True, **options) as grant,
@@ -120,7 +119,7 @@ def unreachable() -> Iterator[str]:
 
 
 class Signals:
-    """Names that one thread says and another waits for."""
+    """Named events that one thread announces with `say` and another waits for with `wait_for`."""
 
     def __init__(self) -> None:
         self._said: list[str] = []

@@ -1,4 +1,4 @@
-"""`check_handler` with books in real databases, whose statements fail without the argument `books`."""
+"""Tests of `check_handler` with handlers that book in real databases, where statements fail unless `books` is passed."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Correct programs keep their workers apart, leave no key held, and cause no warning and no log record.
+"""Tests that correct programs get mutual exclusion, leave no key held, and cause no warning or log record.
 
-A program builds a handler, which returns whether its work is done. Every program gets the same traffic, twice:
+Each program builds a handler, which returns whether its work is done. Every program gets the same traffic, twice:
 
     time 0  the first call gets the key, and pauses in its work
     time 1  duplicates arrive one by one, and are refused or wait
@@ -38,9 +38,10 @@ PROGRAMS = []
 
 
 def program(duplicates, *, keys=("f-string",), **variants):
-    """Register a program for each kind of key, and for each value of its keyword arguments.
+    """Register a test program for each kind of key and each combination of the `variants`.
 
-    `duplicates` says what becomes of them: they are "refused", they "wait" and then work, or they "share" the first result.
+    `duplicates` says what happens to duplicate calls: they are "refused", they "wait" and then work, or they "share" the
+    first call's result.
     """
 
     def register(build):
@@ -57,7 +58,7 @@ BOTH_KEYS = ("literal", "f-string")
 
 
 class Shop:
-    """The clients, the key and the work of one program."""
+    """The clients, the lock key and the simulated work that one test program uses."""
 
     def __init__(self, address, key_kind, stack):
         self.hf = stack.enter_context(holdfast.connect_sync(address, ttl=WAIT, timeout=WAIT))
@@ -256,7 +257,7 @@ def async_waiting_with_block(shop):
 
 @program("refused", keys=BOTH_KEYS, child=("neither", "acquire", "release", "both"))
 def async_acquire_lock(shop, child):
-    """`child` names the calls that run in a task of their own, as under `wait_for` or `shield`."""
+    """Build a handler on the async client; `child` names the calls that run in a separate task, as under `wait_for`."""
 
     def route(method, name):
         return (lambda key: asyncio.create_task(method(key))) if child in (name, "both") else method
@@ -352,7 +353,7 @@ ROUTES = ("to_thread", "run_in_executor")
 
 
 def choose_route(shop, route):
-    """Return a function that awaits a blocking call. The executor uses two threads in turn, as a pool does by chance."""
+    """Return a function that awaits a blocking call, through `to_thread` or on two alternating executor threads."""
     if route == "to_thread":
         return asyncio.to_thread
     executors = itertools.cycle([shop.stack.enter_context(ThreadPoolExecutor(1)) for _ in range(2)])
@@ -373,7 +374,10 @@ def blocking_calls(shop, route, form):
 
 @program("refused", keys=["literal"], route=ROUTES)
 def lambdas_with_a_grant(shop, route):
-    """Nothing connects two lambdas if all callers share one key object, so the grant does."""
+    """Build a handler that acquires and releases in separate lambdas, passing the grant from one to the other.
+
+    If all callers share one key object, only the grant can link a release to its acquire.
+    """
     hf, run = shop.hf, choose_route(shop, route)
 
     async def handle():
@@ -444,7 +448,7 @@ def fastapi_dependency(shop, dependency):
 
 
 def get_from_django(shop, view):
-    """Serve `view` as threaded WSGI does, where each request to an `async def` has an event loop of its own."""
+    """Return a function that requests `view` as threaded WSGI does, with a new event loop for each async request."""
     urls = types.ModuleType("urls")
     urls.urlpatterns = [path("", view)]
     shop.stack.enter_context(

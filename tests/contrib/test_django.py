@@ -1,4 +1,4 @@
-"""A management command that runs once at a time, called by the real Django."""
+"""Tests of `LockedCommand`, a Django management command that runs under a lock, with the real Django."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def configured(locks: Locks) -> Iterator[None]:
 
 
 def command(handle: Callable[..., object], **attributes: Any) -> LockedCommand:
-    """A command as a user writes it."""
+    """Return an instance of a `LockedCommand` subclass with the given `handle` method and class attributes."""
     made = {"requires_system_checks": [], "lock": KEY, "handle": handle, **attributes}
     return type("Command", (LockedCommand,), made)()
 
@@ -48,8 +48,6 @@ def never(*_args: object, **_options: object) -> None:
 
 
 def test_command_holds_lock_during_handle_and_releases_after(locks: Locks) -> None:
-    """While `handle` runs the lock is held, under a fence for whatever it writes; afterwards it is free."""
-
     def handle(self: LockedCommand, *_args: object, **_options: object) -> str:
         with locks.client() as client:
             (holder,) = client.read_lock(KEY).holders
@@ -63,7 +61,6 @@ def test_command_holds_lock_during_handle_and_releases_after(locks: Locks) -> No
 
 
 def test_command_fails_with_conflict_code_when_lock_is_held(locks: Locks) -> None:
-    """With the exit code of `holdfast lock`."""
     with locks.client() as client:
         assert client.acquire_lock(KEY)
         with pytest.raises(CommandError) as caught:
@@ -73,7 +70,6 @@ def test_command_fails_with_conflict_code_when_lock_is_held(locks: Locks) -> Non
 
 
 def test_command_in_skip_mode_is_skipped_when_lock_is_held(locks: Locks) -> None:
-    """A second run of a nightly report is nothing to wake anybody for."""
     stderr = io.StringIO()
     with locks.client() as client:
         assert client.acquire_lock(KEY)
@@ -82,8 +78,6 @@ def test_command_in_skip_mode_is_skipped_when_lock_is_held(locks: Locks) -> None
 
 
 def test_lock_key_is_rendered_from_command_options(locks: Locks) -> None:
-    """Two tenants do not wait for each other."""
-
     def key(_self: LockedCommand, *_args: object, **options: Any) -> str:
         return f"reports/{options['tenant']}"
 
@@ -103,7 +97,6 @@ def test_lock_key_is_rendered_from_command_options(locks: Locks) -> None:
 
 
 def test_a_lock_that_is_lost_interrupts_the_command(locks: Locks) -> None:
-    """time 0: it works; time 1: the lease is over; time 2: it is interrupted in the middle, and ends with exit code 75."""
     tidied = []
 
     def handle(self: LockedCommand, *_args: object, **_options: object) -> None:
@@ -120,8 +113,6 @@ def test_a_lock_that_is_lost_interrupts_the_command(locks: Locks) -> None:
 
 
 def test_hung_command_is_interrupted_after_its_maximum_lock_hold_time() -> None:
-    """`lock_max_hold` gives the lock to the next one, and interrupts this one."""
-
     def handle(_self: LockedCommand, *_args: object, **_options: object) -> None:
         threading.Event().wait()
 
@@ -133,7 +124,7 @@ def test_hung_command_is_interrupted_after_its_maximum_lock_hold_time() -> None:
 def test_lost_lock_interrupts_command_that_ignores_sigint(
     locks: Locks,
 ) -> None:
-    """`manage.py report &`: the shell has it ignore interrupts, and it goes on ignoring those of others."""
+    """A shell starts `manage.py report &` with SIGINT ignored, and SIGINT from other senders must stay ignored."""
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
 
     def handle(_self: LockedCommand, *_args: object, **_options: object) -> None:
@@ -151,8 +142,6 @@ def test_lost_lock_interrupts_command_that_ignores_sigint(
 
 
 def test_keyboard_interrupt_is_not_reported_as_lost_lock() -> None:
-    """Ctrl-C is not taken for a lost lock."""
-
     def handle(_self: LockedCommand, *_args: object, **_options: object) -> None:
         raise KeyboardInterrupt
 
@@ -161,7 +150,6 @@ def test_keyboard_interrupt_is_not_reported_as_lost_lock() -> None:
 
 
 def test_command_exception_propagates_and_lock_is_released(locks: Locks) -> None:
-    """Also those that look like the lock's; and the lock is given back."""
     for error in (
         holdfast.NotAcquired("of another lock"),
         holdfast.Unreachable("another cluster"),
@@ -179,7 +167,6 @@ def test_command_exception_propagates_and_lock_is_released(locks: Locks) -> None
 
 
 def test_a_cluster_that_cannot_be_reached_fails_the_command(unreachable: str) -> None:
-    """With the exit code of `holdfast lock`."""
     with (
         override_settings(HOLDFAST_ADDRESS=unreachable, HOLDFAST_OPTIONS={"timeout": 0.1}),
         pytest.raises(CommandError) as caught,
@@ -189,14 +176,13 @@ def test_a_cluster_that_cannot_be_reached_fails_the_command(unreachable: str) ->
 
 
 def test_invalid_lock_key_exits_with_the_usage_error_code() -> None:
-    """Nobody should wait for a cluster to come back that does not accept the key, or the credential."""
+    """An invalid key must not get the exit code of an outage, because retrying later cannot help."""
     with pytest.raises(CommandError) as caught:
         call_command(command(never, lock=" k"))
     assert caught.value.returncode == exit_codes.USAGE
 
 
 def test_missing_setting_or_lock_attribute_raises_improperly_configured() -> None:
-    """The setting, or the attribute of the command."""
     with (
         override_settings(HOLDFAST_ADDRESS=None),
         pytest.raises(ImproperlyConfigured, match="HOLDFAST_ADDRESS"),
@@ -209,7 +195,6 @@ def test_missing_setting_or_lock_attribute_raises_improperly_configured() -> Non
 def test_manage_py_exits_with_conflict_code_when_lock_is_held(
     locks: Locks, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """`manage.py report`, as cron calls it."""
     package = types.ModuleType("reports.management.commands.report")
     package.__dict__["Command"] = type(command(never))
     monkeypatch.setitem(sys.modules, "reports.management.commands.report", package)
@@ -226,7 +211,6 @@ def test_manage_py_exits_with_conflict_code_when_lock_is_held(
 def test_command_is_skipped_if_already_completed_and_fails_if_an_earlier_outcome_is_unknown(
     locks: Locks, when_held: str
 ) -> None:
-    """A done key is always skipped, and a key in doubt always fails the command."""
     locks.complete("done", "report")
     stderr = io.StringIO()
     call_command(command(never, lock="done", lock_when_held=when_held), stderr=stderr)
@@ -250,7 +234,6 @@ def test_declined_key_fails_the_command(locks: Locks, when_held: str) -> None:
 def test_transaction_of_another_base_class_commits_before_the_lock_is_released(
     locks: Locks, caplog: pytest.LogCaptureFixture, order: int, uses_super: bool, fails: bool
 ) -> None:
-    """This holds in either order. An exception that the base class catches still makes a failed hold."""
     held = []
 
     class Atomic(BaseCommand):
@@ -276,7 +259,6 @@ def test_transaction_of_another_base_class_commits_before_the_lock_is_released(
 def test_lock_release_records_a_failure_only_if_the_command_exits_with_nonzero_status(
     locks: Locks, status: int
 ) -> None:
-    """`sys.exit(0)` is a clean end."""
     with pytest.raises(SystemExit):
         call_command(command(lambda *_, **__: sys.exit(status)))
     assert locks.decode_last_hold(KEY) == (status != 0, None)
@@ -285,7 +267,6 @@ def test_lock_release_records_a_failure_only_if_the_command_exits_with_nonzero_s
 def test_warning_is_logged_when_the_callers_transaction_outlives_the_commands_lock(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """The caller's transaction outlives the lock."""
     with transaction.atomic():
         call_command(command(lambda *_, **__: None))
     assert "move atomic() into the command" in caplog.text
@@ -301,6 +282,6 @@ def test_command_in_a_django_test_case_logs_nothing(caplog: pytest.LogCaptureFix
 
 
 def test_generator_handle_method_is_rejected() -> None:
-    """A generator would run after the release."""
+    """The body of a generator would run only after the lock is released."""
     with pytest.raises(TypeError, match="outside the lock"):
         call_command(command(lambda *_, **__: (yield)))

@@ -1,4 +1,4 @@
-"""Django's models and lazy objects as values in key templates."""
+"""Tests of Django models and lazy objects as values in key templates."""
 
 from __future__ import annotations
 

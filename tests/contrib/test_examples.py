@@ -1,4 +1,4 @@
-"""The files in `examples/` do what their comments say: their own lines are run, against a real node."""
+"""Tests that run the command lines of the cron and systemd files in `examples/` against a real node."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def endpoints(new_shared_cluster: ClusterFactory) -> Iterator[str]:
 
 @pytest.fixture
 def programs(tmp_path: Path) -> Path:
-    """The programs that the examples name: each says that it runs, and under which token, and ends when its input does."""
+    """Create stubs of the programs that the examples run. Each prints its name and token, and exits when stdin closes."""
     folder = tmp_path / "bin"
     folder.mkdir()
     work = f'#!/bin/sh\necho "$(basename "$0") $HOLDFAST_TOKEN"\nexec {sys.executable} -c "import sys; sys.stdin.read()"\n'
@@ -51,7 +51,7 @@ def programs(tmp_path: Path) -> Path:
 
 
 class Run:
-    """One machine that runs a line of an example."""
+    """A process that runs a command line of an example, standing for one machine."""
 
     def __init__(self, command: list[str], environment: dict[str, str]) -> None:
         self._process = subprocess.Popen(  # noqa: S603 - a line of our own example
@@ -64,7 +64,7 @@ class Run:
         )
 
     def said(self) -> str:
-        """The next line on standard output; empty when it has ended."""
+        """Return the next line of the process's standard output, or an empty string if it has exited."""
         assert self._process.stdout is not None
         return self._process.stdout.readline().strip()
 
@@ -86,7 +86,7 @@ def unit(name: str) -> configparser.RawConfigParser:
 
 
 def of_unit(name: str, endpoints: str, programs: Path) -> Run:
-    """What systemd would start."""
+    """Start the command of an example systemd unit, as systemd would."""
     service = unit(name)["Service"]
     variable, _, value = service["Environment"].partition("=")
     assert value == PLACE
@@ -98,7 +98,7 @@ def of_unit(name: str, endpoints: str, programs: Path) -> Run:
 
 
 def of_cron(endpoints: str, programs: Path) -> Run:
-    """What cron would start."""
+    """Start the command of the example crontab, as cron would."""
     lines = (EXAMPLES / "cron" / "nightly-report").read_text().splitlines()
     told = [line for line in lines if line and not line.startswith("#")]
     environment = dict(line.split("=", 1) for line in told[:-1])
@@ -111,7 +111,6 @@ def of_cron(endpoints: str, programs: Path) -> Run:
 
 
 def test_cron_example_runs_report_on_only_one_machine(endpoints: str, programs: Path) -> None:
-    """A concurrent machine and a late one leave it in silence, and the next day has its own report."""
     first = of_cron(endpoints, programs)
     assert first.said().startswith("nightly-report ")
     second = of_cron(endpoints, programs)
@@ -128,7 +127,6 @@ def test_cron_example_runs_report_on_only_one_machine(endpoints: str, programs: 
 def test_systemd_timer_example_runs_report_on_only_one_machine(
     endpoints: str, programs: Path
 ) -> None:
-    """The second succeeds, and tells the journal that the report is done."""
     first = of_unit("nightly-report.service", endpoints, programs)
     assert first.said().startswith("nightly-report ")
     second = of_unit("nightly-report.service", endpoints, programs)
@@ -141,7 +139,6 @@ def test_systemd_timer_example_runs_report_on_only_one_machine(
 def test_systemd_service_example_fails_over_to_second_machine(
     endpoints: str, programs: Path
 ) -> None:
-    """When systemd stops the first, the second gets the lock at once, with a higher fence."""
     first = of_unit("dispatcher.service", endpoints, programs)
     name, token = first.said().split()
     assert name == "dispatcher"

@@ -1,4 +1,4 @@
-"""Under real Celery prefork and uWSGI, workers that inherit a used client and ledger charge and book each payment once."""
+"""Tests that Celery prefork and uWSGI workers that inherit a used client and ledger charge and book each payment once."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ DELIVERIES = PAYMENTS * 2
 def run_server(
     command: Sequence[str], folder: Path, *, pass_fds: Sequence[int] = (), **variables: str
 ) -> Iterator[None]:
-    """Run a server of `forked_payments.py`, and end its process group afterwards."""
+    """Run a server for `forked_payments.py` during the block, and end its process group afterwards."""
     server = subprocess.Popen(  # noqa: S603 - our command
         command,
         cwd=folder,
@@ -80,7 +80,7 @@ def test_celery_prefork_workers_sharing_a_module_level_ledger_record_each_charge
 def test_uwsgi_workers_without_fork_hooks_record_each_charge_once_in_the_ledger(
     tmp_path: Path, postgres_url: str
 ) -> None:
-    """Each worker has two threads, which may notice the fork at the same time."""
+    """Each uWSGI worker has two threads, which may detect the fork at the same time."""
     urls = {"LEDGER_URL": postgres_url, "LOCKS_URL": f"sqlite:///{tmp_path}/locks.db"}
     with socket.create_server(("127.0.0.1", 0)) as listener:
         host, port = listener.getsockname()

@@ -1,4 +1,4 @@
-"""docs/guide/frameworks.md is run: each of its programs, as it stands there, in its framework."""
+"""Tests that run the programs of docs/guide/frameworks.md, unchanged, in their frameworks."""
 
 from __future__ import annotations
 
@@ -34,13 +34,15 @@ RECIPES = {"APScheduler", "FastAPI", "Web views"}
 
 
 class AddressRefused(Exception):
-    """The carrier's refusal."""
+    """The shipping carrier refused the address."""
 
 
 @pytest.fixture
 def programs(locks: Locks) -> Iterator[dict[str, dict[str, Any]]]:
-    """What each program of the page has defined, by the heading above it. Celery gives a task to every app that is made in the
-    process afterwards: the tasks of the page are taken back."""
+    """Run each program of the guide, and yield the names that it defines, keyed by its section heading.
+
+    Celery adds tasks to every app that is created later in the process, so the guide's tasks are unregistered afterwards.
+    """
     before = set(_state._on_app_finalizers)
     found: dict[str, dict[str, Any]] = {}
     for section in PAGE.read_text().split("\n## ")[1:]:
@@ -95,7 +97,6 @@ def test_documented_task_retries_a_payment_whose_response_was_lost(
 def test_documented_celery_task_derives_its_lock_key_from_its_argument(
     programs: dict[str, dict[str, Any]], locks: Locks
 ) -> None:
-    """It locks by its argument, and knows its fence."""
     page = programs["Celery locks"]
     assert page["write_report"](tenant="a") == 1
     with locks.client() as client:
@@ -106,7 +107,6 @@ def test_documented_celery_task_derives_its_lock_key_from_its_argument(
 
 
 def test_documented_web_application_becomes_leader(programs: dict[str, dict[str, Any]]) -> None:
-    """It leads, and says so."""
     with TestClient(programs["FastAPI and Starlette"]["app"]) as client:
         block_until(lambda: client.get("/leader").json())
         assert client.get("/leader").json() is True
@@ -115,7 +115,6 @@ def test_documented_web_application_becomes_leader(programs: dict[str, dict[str,
 def test_documented_django_command_locks_per_tenant(
     programs: dict[str, dict[str, Any]], locks: Locks
 ) -> None:
-    """It runs under the key of its tenant."""
     command = programs["Django"]["Command"]
     command.requires_system_checks = []
     with override_settings(HOLDFAST_ADDRESS=locks.address), locks.client() as client:
@@ -128,7 +127,6 @@ def test_documented_django_command_locks_per_tenant(
 def test_every_documented_snippet_is_tested_and_links_resolve(
     programs: dict[str, dict[str, Any]],
 ) -> None:
-    """A new snippet needs a test here; a file that moved is noticed."""
     assert set(programs) == {
         "Celery",
         "Celery locks",

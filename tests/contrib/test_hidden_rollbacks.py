@@ -1,4 +1,4 @@
-"""Bookings that are rolled back although Django or a SQLAlchemy session reports a commit."""
+"""Tests of bookings that the database rolls back although Django or a SQLAlchemy session reports a commit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nobody needs a framework that he does not use."""
+"""Tests that importing Holdfast or one integration loads no unrelated framework."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ FRAMEWORKS = {"celery", "django", "starlette", "fastapi", "prometheus_client"}
 def test_each_framework_is_imported_only_by_its_own_integration_module(
     module: str, brings: set[str]
 ) -> None:
-    """Whoever installs one extra has one framework. Click and rich are the command's."""
+    """A user who installs one extra has only that framework. Click and rich may be imported only by the CLI."""
     code = f"import sys, {module}; print(*{{name.partition('.')[0] for name in sys.modules}})"
     run = subprocess.run(  # noqa: S603 - our own interpreter
         [sys.executable, "-c", code], capture_output=True, text=True, check=True

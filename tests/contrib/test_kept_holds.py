@@ -1,4 +1,4 @@
-"""The keys of a `once` call, which the caller's Django or SQLAlchemy transaction keeps until it ends."""
+"""Tests that the caller's Django or SQLAlchemy transaction keeps the keys of a `once` call held until it ends."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ PAID = {"paid": "o"}
 
 
 class Refused(Exception):
-    """A final error."""
+    """An error that the tests declare as final."""
 
 
 class Base(orm.DeclarativeBase):
@@ -59,7 +59,7 @@ class Order(Base):
 
 @pytest.fixture
 def timed(kind):
-    """A shop, and the cluster whose clock times its leases."""
+    """Yield a `Shop` and the simulated cluster whose virtual clock times its leases."""
     database = kind("sqlite:///:memory:")
     with Cluster() as cluster, cluster.connect_sync() as hf:
         yield Shop(hf, database), cluster

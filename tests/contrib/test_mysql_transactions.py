@@ -1,4 +1,4 @@
-"""`once` in an application's transaction on MySQL and MariaDB, where a deadlock rolls back and COMMIT still succeeds."""
+"""Tests of `once` in an application's MySQL or MariaDB transaction, where COMMIT succeeds after a deadlock's rollback."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`payment` inside the application's own transaction, with the real Django and SQLAlchemy."""
+"""Tests of `payment` inside the application's own transaction, with the real Django and SQLAlchemy."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The recipes of docs/guide/frameworks.md for an Idempotency-Key header and for APScheduler, run on several replicas.
+"""Tests of the Idempotency-Key and APScheduler recipes of docs/guide/frameworks.md, run on several replicas.
 
-The provider ignores idempotency keys, and its books decide.
+The fake provider ignores idempotency keys, so its records show every duplicate charge.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ PAGE = ROOT / "docs" / "guide" / "frameworks.md"
 
 
 def run_recipe(heading: str, names: dict[str, Any], *edits: tuple[str, str]) -> dict[str, Any]:
-    """Run the program below `heading` with the given names and replacements, and return what it has defined."""
+    """Run the guide's program under `heading` with the given globals and text replacements, and return its namespace."""
     section = PAGE.read_text().partition(f"\n## {heading}:")[2].partition("\n## ")[0]
     (source,) = re.findall(r"^```python\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
     for old, new in edits:
@@ -62,7 +62,7 @@ def authenticate(customer: Annotated[str, Header()]) -> str:
 
 
 class Shop:
-    """Replicas of the endpoint, each with its own client, and their one provider."""
+    """Replicas of the recipe's payment endpoint, each with its own client, that share one fake provider."""
 
     def __init__(self, address: str, stack: ExitStack) -> None:
         self.address, self.stack = address, stack
@@ -71,7 +71,7 @@ class Shop:
         self.provider = PaymentProvider(lambda point: self.faults.pop(point, lambda: None)())
 
     def start_replica(self) -> TestClient:
-        """Start the page's endpoint on the README's handler."""
+        """Start a replica that serves the guide's FastAPI endpoint with the payment handler from the README."""
         hf = self.stack.enter_context(holdfast.connect_sync(self.address))
         names = {"holdfast": holdfast, "hf": hf, "provider": self.provider, "ledger": Mock()}
         exec(compile(HANDLER, "README.md", "exec", dont_inherit=True), names)  # noqa: S102 - our own page
@@ -84,7 +84,7 @@ class Shop:
 
     @property
     def paid(self) -> tuple[int, dict[str, str]]:
-        """The response that reports the first charge as paid."""
+        """Return the expected status and body of a response that reports the first charge as paid."""
         return 200, {"payment": self.provider.transfers[0]["payment"], "status": "paid"}
 
 
@@ -196,7 +196,7 @@ SAFE_TO_REPEAT = ("wait=None", "wait=None, recover=lambda tick: holdfast.NOT_DON
 
 
 class ReplicaDatetime(datetime):
-    """Reads the wall clock of the replica to which the calling thread belongs."""
+    """A `datetime` whose `now` reads the fake wall clock of the calling thread's replica."""
 
     @classmethod
     def now(cls, tz=None):
@@ -204,7 +204,7 @@ class ReplicaDatetime(datetime):
 
 
 class Replica:
-    """A real scheduler that runs the page's program, on a wall clock that only the test moves."""
+    """A real APScheduler instance that runs the guide's recipe on a wall clock that only the test advances."""
 
     def __init__(self, fleet: Fleet, edits: tuple[tuple[str, str], ...]) -> None:
         self.now, self.outcomes = TEN - SECOND, []
@@ -237,7 +237,7 @@ class Replica:
 
 
 class Fleet:
-    """Starts replicas, and stands for their `reports`."""
+    """A group of scheduler replicas, which also serves as the `reports` object that the recipe writes to."""
 
     def __init__(self, address: str, stack: ExitStack) -> None:
         self.address, self.stack = address, stack
@@ -281,7 +281,7 @@ def test_each_tick_runs_once_although_clocks_differ_and_schedulers_are_late(flee
 
 
 def test_job_under_a_plain_lock_runs_twice_for_one_tick(fleet: Fleet) -> None:
-    """The control: this is why the recipe uses `once`."""
+    """This control shows why the APScheduler recipe uses `once` instead of `locked`."""
     plain = ('once("jobs/report/{tick}", lock="jobs/report",', 'locked("jobs/report",')
     assert [each.run_at(TEN) for each in fleet.start_replicas(2, plain)] == ["ok", "ok"]
     assert fleet.written == [TEN, TEN]

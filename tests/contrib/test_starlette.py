@@ -1,4 +1,4 @@
-"""One process of many leads, in real Starlette and FastAPI applications."""
+"""Tests of leader election among processes, in real Starlette and FastAPI applications."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ KEY = "leaders/scheduler"
 
 
 def application(name: str, locks: Locks, signals: Signals, **options: Any) -> Starlette:
-    """An application that says when its work starts and ends, and tells over HTTP whether it leads."""
+    """Return an application that signals when its leader work starts and ends, and reports over HTTP whether it leads."""
 
     async def work(grant: holdfast.Grant) -> None:
         signals.say(f"{name} leads")
@@ -57,7 +57,6 @@ def application(name: str, locks: Locks, signals: Signals, **options: Any) -> St
 def test_one_of_two_apps_leads_and_other_takes_over_on_shutdown(
     locks: Locks, signals: Signals
 ) -> None:
-    """Both serve; one runs the work; when it ends, the other takes over at once, with a higher fence."""
     first = ExitStack()
     one = first.enter_context(TestClient(application("one", locks, signals)))
     signals.wait_for("one leads")
@@ -86,7 +85,6 @@ def test_lock_owner_defaults_to_the_worker_process_when_the_app_was_created_befo
 def test_app_that_loses_leadership_cancels_its_work_and_campaigns_again(
     locks: Locks, signals: Signals
 ) -> None:
-    """time 0: the work runs; time 1: the lease is over; time 2: the work is cancelled; time 3: it runs again under a new grant."""
     with TestClient(application("one", locks, signals)) as one:
         signals.wait_for("one leads")
         before = one.get("/").json()["fence"]
@@ -100,8 +98,6 @@ def test_app_that_loses_leadership_cancels_its_work_and_campaigns_again(
 def test_fastapi_leader_work_runs_inside_application_lifespan(
     locks: Locks, signals: Signals
 ) -> None:
-    """What the application opens for itself is there before the work starts, and is closed after it."""
-
     @asynccontextmanager
     async def own(_app: Any) -> AsyncIterator[dict[str, Any]]:
         signals.say("opened")
@@ -128,8 +124,6 @@ def test_fastapi_leader_work_runs_inside_application_lifespan(
 
 
 def test_invalid_lifespan_argument_raises_at_construction(locks: Locks) -> None:
-    """Not when the first worker starts."""
-
     async def work(_grant: holdfast.Grant) -> None:
         raise AssertionError("never")
 
@@ -138,7 +132,7 @@ def test_invalid_lifespan_argument_raises_at_construction(locks: Locks) -> None:
 
 
 async def test_leader_keeps_the_lock_after_its_leader_task_returns(locks: Locks) -> None:
-    """The lead stays where it is: otherwise each process in turn would do the work of the one before."""
+    """If the leader released the lock when its work returned, each process in turn would repeat that work."""
     runs: list[str] = []
     done = asyncio.Event()
 
@@ -165,7 +159,6 @@ async def test_leader_keeps_the_lock_after_its_leader_task_returns(locks: Locks)
 async def test_leader_whose_task_raises_releases_the_lock_and_retries_after_a_pause(
     locks: Locks, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Its error is logged, whatever its type; another may lead in the pause; then it is tried again."""
     errors = iter([ValueError("a bug"), holdfast.NotAcquired("of a lock of its own")])
     pauses: list[float] = []
     works = asyncio.Event()
@@ -193,7 +186,6 @@ async def test_leader_whose_task_raises_releases_the_lock_and_retries_after_a_pa
 
 
 async def test_campaign_retries_while_cluster_is_unreachable(unreachable: str) -> None:
-    """Nobody leads meanwhile, and nobody believes to."""
     paused = asyncio.Event()
 
     async def pause(seconds: float) -> None:
@@ -215,8 +207,6 @@ async def test_campaign_retries_while_cluster_is_unreachable(unreachable: str) -
 def test_permanent_campaign_error_is_logged_and_app_keeps_serving(
     locks: Locks, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A key that no store takes: the application serves on, and the log says that it does not lead."""
-
     async def work(_grant: holdfast.Grant) -> None:
         raise AssertionError("without the lock")
 
@@ -231,7 +221,6 @@ def test_permanent_campaign_error_is_logged_and_app_keeps_serving(
 async def test_leader_task_that_ignores_cancellation_does_not_block_shutdown(
     locks: Locks, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It was cancelled and goes on: the program goes on ending, and says so."""
     started, let_go = asyncio.Event(), asyncio.Event()
 
     async def stubborn(_grant: holdfast.Grant) -> None:
@@ -255,7 +244,6 @@ async def test_leader_task_that_ignores_cancellation_does_not_block_shutdown(
 async def test_next_leader_sees_the_failure_and_saved_progress_of_the_previous_leader(
     locks: Locks, error: type[BaseException]
 ) -> None:
-    """It gets the checkpoint. A shutdown after its own work has returned is a clean end."""
     grants: asyncio.Queue[holdfast.AsyncGrant] = asyncio.Queue(1)
 
     async def work(grant: holdfast.AsyncGrant) -> None:
@@ -278,7 +266,7 @@ async def test_next_leader_sees_the_failure_and_saved_progress_of_the_previous_l
 async def test_leader_election_stops_without_running_the_work_if_the_key_is_already_completed(
     locks: Locks,
 ) -> None:
-    """A retry would repeat the work when the record expires."""
+    """If the election kept retrying, it would repeat the work once the done record expires."""
     await asyncio.to_thread(locks.complete, KEY, "migrated")
     work, pause = AsyncMock(), AsyncMock(side_effect=AssertionError("it campaigns again"))
     async with holdfast.connect(locks.address) as client:
@@ -301,7 +289,6 @@ async def test_declined_key_ends_the_campaign_with_an_error(
 async def test_election_blocked_by_an_unresolved_failure_logs_once_and_resumes_when_resolved(
     locks: Locks, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The work starts after an operator has resolved the key."""
     token = await asyncio.to_thread(locks.fail_uncleanly, KEY)
     pauses, started = [], asyncio.Event()
 
@@ -322,7 +309,7 @@ async def test_election_blocked_by_an_unresolved_failure_logs_once_and_resumes_w
 async def test_lock_stays_held_after_shutdown_until_the_leader_task_finishes_its_cleanup(
     locks: Locks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No other process leads during a slow clean-up. An error in that clean-up does not restart the campaign."""
+    """No other process may lead during a slow cleanup, and an error in that cleanup must not restart the campaign."""
     monkeypatch.setattr("holdfast.contrib.starlette.stop", partial(stop, seconds=0.0))
     tasks: asyncio.Queue[Any] = asyncio.Queue(1)
     finish = asyncio.Event()

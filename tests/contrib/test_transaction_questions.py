@@ -1,4 +1,4 @@
-"""What Holdfast asks the application's database: whether a transaction has written, and whether it keeps an old snapshot."""
+"""Tests of how Holdfast detects whether an application's transaction has written, or reads from an old snapshot."""
 
 from __future__ import annotations
 

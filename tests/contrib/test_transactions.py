@@ -1,4 +1,4 @@
-"""`once` inside the application's own transaction, with the real Django and SQLAlchemy. The provider's books decide."""
+"""Tests of `once` inside the application's own transaction, with the real Django and SQLAlchemy."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ pymysql.install_as_MySQLdb()
 
 
 def translate_to_mysql(statement):
-    """Return one of these tests' statements in the dialect of MySQL."""
+    """Translate one of this module's SQL statements into MySQL's dialect."""
     if " ON CONFLICT DO NOTHING" in statement:
         return statement.replace(" ON CONFLICT DO NOTHING", "").replace("INSERT", "INSERT IGNORE")
     return statement.replace("id text", "id varchar(99)")
 
 
 class ViewFailed(Exception):
-    """An error after the payment."""
+    """An error that the application raises after the payment has succeeded."""
 
 
 class DjangoDatabase:

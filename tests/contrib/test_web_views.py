@@ -1,4 +1,4 @@
-"""The programs under "Web views" in docs/guide/frameworks.md, on uvicorn, with callers that really disconnect."""
+"""Tests of the "Web views" programs of docs/guide/frameworks.md, on uvicorn with clients that really disconnect."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ KEY, PATH = "reports/a", "/reports/a"
 
 
 class Reports:
-    """The page's `reports`. The work waits for the test before each step, and notes whether its lock is held after the wait."""
+    """A fake of the guide's `reports` object that waits for the test before each step and records if its lock is held."""
 
     def __init__(self, locks: Locks, signals: Signals) -> None:
         self.locks, self.signals = locks, signals
@@ -53,7 +53,7 @@ class Reports:
 
 
 class Site:
-    """The page's application on a real server."""
+    """The guide's web application, running on a real server."""
 
     def __init__(self, address: str, reports: Reports, stack: ExitStack, wait: int = 30) -> None:
         section = PAGE.read_text().partition("\n## Web views:")[2].partition("\n## ")[0]
@@ -81,7 +81,7 @@ class Site:
 
 @pytest.fixture
 def stack() -> Iterator[ExitStack]:
-    """Also stops the garbage collector, which would hide a forgotten release by closing the generator."""
+    """Yield an `ExitStack` with the garbage collector off, because collecting a generator would hide a missing release."""
     with ExitStack() as stack:
         gc.disable()
         stack.callback(gc.enable)

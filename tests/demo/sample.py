@@ -1,7 +1,7 @@
 """The generator of the demo's sample messages.
 
-The committed file is what `generate_sample()` gives (a test compares them). To change the sample, change this file and
-run `python tests/demo/sample.py > coordinator/holdfast_demo/sample_messages.jsonl`.
+A test checks that the committed file matches `generate_sample()`. To change the sample, edit this file and run
+`python tests/demo/sample.py > coordinator/holdfast_demo/sample_messages.jsonl`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _TEST_CUSTOMERS: Final = {
 
 
 def generate_sample() -> list[dict[str, object]]:
-    """Return the collects and partial refunds of the sample, each message twice."""
+    """Return the sample's collect and partial refund messages, each of them twice."""
     rng = random.Random(_SEED)  # noqa: S311 - a sample, not a secret  # nosec B311
     orders: list[tuple[float, dict[str, object]]] = []
     for number in range(1, _PAYMENTS + 1):
@@ -57,7 +57,6 @@ def generate_sample() -> list[dict[str, object]]:
 
 
 def sample_as_json_lines() -> str:
-    """Return the sample as JSON Lines."""
     return "".join(json.dumps(order, separators=(",", ":")) + "\n" for order in generate_sample())
 
 

@@ -1,4 +1,4 @@
-"""The whole demo with real processes, its three controls, and its cleanup."""
+"""End-to-end tests of the demo with real processes, including its three `--without-*` control runs and its cleanup."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SMALL = ("--workers", "3", "--messages", "m.jsonl")
 
 
 def write_messages(path: Path, count: int) -> Path:
-    """Some orders, each third of them twice, one refund of an early one, and one line that is none."""
+    """Write a message file with `count` orders, every third one duplicated, plus one refund and one malformed line."""
     lines = ["this is not a message"]
     for number in range(count):
         order = {
@@ -58,7 +58,7 @@ async def start(folder: Path, *words: str) -> asyncio.subprocess.Process:
 
 
 def processes_of(folder: Path) -> list[Path]:
-    """Every running process that was started for the demo in `folder`, known by its environment (where there is a /proc)."""
+    """Return the /proc entries of the running processes of the demo in `folder`, identified by their environment."""
     marker = f"TMPDIR={folder}\0".encode()
     found = []
     for process in Path("/proc").glob("[0-9]*"):
@@ -78,7 +78,7 @@ def names_in(folder: Path) -> list[str]:
 
 
 def kill_running_workers(demo: asyncio.subprocess.Process, folder: Path) -> None:
-    """SIGKILL the workers of `demo` that are not frozen. On a busy machine, SIGSTOP takes a moment to show."""
+    """SIGKILL the workers of `demo` that are not frozen, allowing for SIGSTOP taking a moment to show on a busy machine."""
     processes = processes_of(folder)
 
     def read_states() -> dict[int, str]:
@@ -140,7 +140,10 @@ async def test_provider_and_ledger_agree_under_every_fault(tmp_path: Path) -> No
 async def test_demo_reports_duplicate_payments_when_deduplication_or_fencing_is_disabled(
     tmp_path: Path,
 ) -> None:
-    """Without `payment` the provider charges twice, and the ledger looks right. Without the fence the ledger books twice."""
+    """Without `payment`, the provider charges twice while the ledger looks correct.
+
+    Without fencing, the ledger books twice.
+    """
     write_messages(tmp_path / "m.jsonl", 4)
     demos = [
         await start(tmp_path, *SMALL, "--json", flag)
@@ -167,7 +170,7 @@ async def test_demo_reports_duplicate_payments_when_deduplication_or_fencing_is_
 
 @pytest.mark.usefixtures("node_processes")
 async def test_demo_fails_without_the_reconciler_because_lost_messages_stay_in_doubt(tmp_path):
-    """Of five collects, one loses its message after the charge and one before it."""
+    """Of five collect orders, one loses its message after the charge and one before it."""
     write_messages(tmp_path / "m.jsonl", 5)
     demo = await start(tmp_path, *SMALL, "--json", "--without-reconciler")
     printed, _ = await demo.communicate()
@@ -189,7 +192,6 @@ async def test_demo_fails_without_the_reconciler_because_lost_messages_stay_in_d
 async def test_sigterm_stops_all_demo_processes_including_frozen_worker(
     tmp_path: Path,
 ) -> None:
-    """SIGTERM while a worker is stopped: every node and worker is ended, the folder is gone, the exit code says 143."""
     write_messages(tmp_path / "m.jsonl", 6)
     demo = await start(tmp_path, *SMALL)
     assert demo.stdout is not None
@@ -206,7 +208,6 @@ async def test_sigterm_stops_all_demo_processes_including_frozen_worker(
 
 @pytest.mark.usefixtures("node_processes")
 def test_stuck_demo_prints_reason_and_keeps_logs(tmp_path, monkeypatch, capfd):
-    """It prints the reason and the folder of the logs, not a traceback."""
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     monkeypatch.setattr("holdfast_demo.director.STALL_SECONDS_MAX", 0.0)
     assert run_demo(None, workers=2) == 1
@@ -217,7 +218,6 @@ def test_stuck_demo_prints_reason_and_keeps_logs(tmp_path, monkeypatch, capfd):
 def test_invalid_arguments_print_the_reason_and_exit_with_code_2(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """No file, nothing usable in it, nothing to collect, too few workers: one sentence each, exit code 2."""
     empty = tmp_path / "empty.jsonl"
     empty.write_text("nothing\n")
     assert run_demo(tmp_path / "none.jsonl") == 2
@@ -242,7 +242,7 @@ def test_invalid_arguments_print_the_reason_and_exit_with_code_2(
 
 @pytest.mark.usefixtures("node_processes")
 async def test_ctrl_c_in_ui_mode_still_returns_report(monkeypatch, tmp_path):
-    """With `--ui` the cluster runs on for the console. The figures are shown all the same."""
+    """With `--ui`, the cluster keeps running for the web console until Ctrl-C, which is therefore a normal end."""
 
     async def play(*_):
         asyncio.get_running_loop().call_soon(os.kill, os.getpid(), signal.SIGINT)
@@ -256,7 +256,7 @@ async def test_ctrl_c_in_ui_mode_still_returns_report(monkeypatch, tmp_path):
 
 @pytest.mark.usefixtures("node_processes")
 async def test_closed_stdout_interrupts_demo_like_ctrl_c(monkeypatch, tmp_path):
-    """`holdfast demo | head`: everything is stopped and removed."""
+    """The test simulates `holdfast demo | head`."""
     read_end, write_end = os.pipe()
     os.close(read_end)
     with os.fdopen(write_end, "w") as unread, monkeypatch.context() as patched:

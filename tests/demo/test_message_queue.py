@@ -1,4 +1,4 @@
-"""The queue of the demo: at least once, in whatever way the workers fail. Time is an argument."""
+"""Tests that the demo's message queue delivers at least once under any worker failure. Time is passed as an argument."""
 
 from __future__ import annotations
 
@@ -25,7 +25,6 @@ def queue() -> MessageQueue:
 def test_messages_are_delivered_in_order_and_not_redelivered_after_an_ack(
     queue: MessageQueue,
 ) -> None:
-    """The plain way: take, ack, done."""
     for number in (1, 2):
         delivery = queue.take_next_delivery("w", 0.0)
         assert delivery is not None
@@ -37,7 +36,6 @@ def test_messages_are_delivered_in_order_and_not_redelivered_after_an_ack(
 
 
 def test_unacked_message_is_redelivered_first_after_visibility_timeout(queue: MessageQueue) -> None:
-    """time 0: taken and kept; time 5: visible again, before what has never been out; the old delivery's ack means nothing."""
     old = queue.take_next_delivery("frozen", 0.0)
     assert old is not None
     assert queue.next_timer_expiry() == 5.0
@@ -51,7 +49,6 @@ def test_unacked_message_is_redelivered_first_after_visibility_timeout(queue: Me
 
 
 def test_ack_after_visibility_timeout_is_rejected(queue: MessageQueue) -> None:
-    """Even if nobody has taken the message yet: it is another's."""
     delivery = queue.take_next_delivery("w", 0.0)
     assert delivery is not None
     assert not queue.ack(delivery.number, 5.0)
@@ -59,7 +56,6 @@ def test_ack_after_visibility_timeout_is_rejected(queue: MessageQueue) -> None:
 
 
 def test_requeued_message_is_redelivered_after_delay(queue: MessageQueue) -> None:
-    """A held key is not asked for in a tight loop."""
     first = queue.take_next_delivery("w", 0.0)
     second = queue.take_next_delivery("w", 0.0)
     assert first is not None
@@ -74,7 +70,6 @@ def test_requeued_message_is_redelivered_after_delay(queue: MessageQueue) -> Non
 
 
 def test_messages_of_dead_worker_are_redelivered_immediately(queue: MessageQueue) -> None:
-    """And what another has stays with it."""
     lost, kept = queue.take_next_delivery("dead", 0.0), queue.take_next_delivery("alive", 0.0)
     assert lost is not None
     assert kept is not None
@@ -88,7 +83,6 @@ def test_messages_of_dead_worker_are_redelivered_immediately(queue: MessageQueue
 def test_dead_lettered_message_counts_as_finished_and_keeps_its_rejection_reason(
     queue: MessageQueue,
 ) -> None:
-    """A refund of nothing does not go round for ever."""
     delivery = queue.take_next_delivery("w", 0.0)
     assert delivery is not None
     assert queue.dead_letter(delivery.number, 0.0, "nothing to refund")
@@ -98,7 +92,6 @@ def test_dead_lettered_message_counts_as_finished_and_keeps_its_rejection_reason
 
 
 def test_queue_reports_which_orders_and_lock_keys_still_have_unacked_messages() -> None:
-    """Duplicates count until each is settled; and whether there is work besides one key."""
     queue = MessageQueue([message(1), message(1), message(2, "other")], visibility_seconds=5.0)
     assert queue.count_unsettled(message(1).order) == 2
     assert queue.has_other_lock_keys("customers/other")
@@ -115,7 +108,6 @@ def test_queue_reports_which_orders_and_lock_keys_still_have_unacked_messages() 
 def test_every_message_is_acked_exactly_once_under_random_worker_faults(
     seed: int, size: int
 ) -> None:
-    """Workers that ack, give back, die and dawdle at random: in the end every message is settled exactly once."""
     rng = random.Random(seed)  # noqa: S311 - a schedule
     queue = MessageQueue([message(number) for number in range(size)], visibility_seconds=2.0)
     now, held, settled = 0.0, [], []

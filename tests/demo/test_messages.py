@@ -1,4 +1,4 @@
-"""Reading messages: what is a message, what is not, and that one bad line stops nothing."""
+"""Tests of how the demo reads message files: accepted formats, rejected files, and malformed lines."""
 
 from __future__ import annotations
 
@@ -43,7 +43,6 @@ def write(path: Path, *lines: object) -> Path:
 
 
 def test_json_lines_become_messages(tmp_path: Path) -> None:
-    """Five fields make a message; others are left alone; empty lines are nothing."""
     intake = read_messages(
         write(tmp_path / "m.jsonl", GOOD, b"", GOOD | {"note": "x", "action": "refund"})
     )
@@ -67,7 +66,6 @@ IN_TABLE = (
 
 
 def test_csv_rows_are_parsed_by_header_names(tmp_path: Path) -> None:
-    """A header names the columns, in any order, case and spelling; quotes, a byte-order mark and CRLF are welcome."""
     path = tmp_path / "m.CSV"
     path.write_bytes(
         b"\xef\xbb\xbfPayment ID,amount,currency,ACTION,customer,note\r\n"
@@ -121,7 +119,6 @@ def test_csv_rows_are_parsed_by_header_names(tmp_path: Path) -> None:
 def test_file_format_and_encoding_are_detected_from_content(
     tmp_path: Path, data: bytes, name: str
 ) -> None:
-    """Whatever program saved it, and whatever it is called."""
     path = tmp_path / name
     path.write_bytes(data)
     intake = read_messages(path)
@@ -129,14 +126,13 @@ def test_file_format_and_encoding_are_detected_from_content(
 
 
 def test_unused_csv_columns_may_use_any_encoding(tmp_path: Path) -> None:
-    """A spreadsheet on Windows saves CSV in the code page of its country."""
+    """Spreadsheet programs on Windows save CSV files in the local code page, not in UTF-8."""
     path = tmp_path / "m.csv"
     path.write_bytes(f"{HEADER},Größe\np2,Ben,collect,500,EUR,groß\n".encode("cp1252"))
     assert tuple(read_messages(path).messages) == IN_TABLE[1:]
 
 
 def test_a_line_break_inside_quotes_belongs_to_its_cell(tmp_path: Path) -> None:
-    """What stands in a note is no payment."""
     path = tmp_path / "m.csv"
     path.write_text(
         f'{HEADER},note\np1,a,collect,1,EUR,"old:\np0,a,collect,9,EUR,x\n"\np2,b,collect,2,EUR,\nbad\n'
@@ -237,7 +233,7 @@ def rows(*lines: str) -> bytes:
 def test_ambiguous_message_file_is_rejected_with_line_and_value(
     tmp_path: Path, data: bytes, words: str
 ) -> None:
-    """With the line, the value and what to do. To go on would charge the wrong amount, or skip a payment as a duplicate."""
+    """Guessing what an ambiguous file means could charge the wrong amount or skip a payment as a duplicate."""
     path = tmp_path / "m.csv"
     path.write_bytes(data)
     with pytest.raises(MessageFileError, match=words):
@@ -245,7 +241,6 @@ def test_ambiguous_message_file_is_rejected_with_line_and_value(
 
 
 def test_numeric_looking_payment_ids_are_preserved(tmp_path: Path) -> None:
-    """Invoices 7.0 and 7.1; ids of different lengths, with a zero in front; hexadecimal ones."""
     ids = ["7.0", "7.1", "071", "72", "1234", "12e5", "1e10", "1" * 16, "10" * 8]
     path = tmp_path / "m.csv"
     path.write_bytes(rows(*(f"{each},a,collect,5,EUR" for each in ids)))
@@ -274,7 +269,6 @@ def test_reader_reports_progress_fraction(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 def test_a_csv_file_without_its_header_is_refused(tmp_path: Path) -> None:
-    """Without column names nothing can be told apart, so nothing is guessed."""
     path = write(tmp_path / "m.csv", b"p-1,1234,collect,5,EUR")
     with pytest.raises(MessageFileError, match="line 1: the header lacks payment_id, customer"):
         read_messages(path)
@@ -306,7 +300,6 @@ def test_a_csv_file_without_its_header_is_refused(tmp_path: Path) -> None:
     ],
 )
 def test_malformed_line_is_reported_and_skipped(tmp_path: Path, line: object, reason: str) -> None:
-    """The line before and the line after are read; the bad one is reported under its number."""
     intake = read_messages(write(tmp_path / "m.jsonl", GOOD, line, GOOD))
     assert len(intake.messages) == 2
     assert intake.malformed_count == 1
@@ -315,14 +308,12 @@ def test_malformed_line_is_reported_and_skipped(tmp_path: Path, line: object, re
 
 
 def test_malformed_lines_are_all_counted_but_only_first_20_kept(tmp_path: Path) -> None:
-    """A file that is all wrong is reported in a few lines."""
     intake = read_messages(write(tmp_path / "m.jsonl", *[b"no"] * 50))
     assert (len(intake.malformed), intake.malformed_count) == (20, 50)
     assert intake.malformed[0] == MalformedLine(1, "not a JSON object")
 
 
 def test_unreadable_message_file_raises_descriptive_error(tmp_path: Path) -> None:
-    """No such file, a folder, too many messages: one sentence that names the file."""
     with pytest.raises(MessageFileError, match=r"none\.jsonl: No such file"):
         read_messages(tmp_path / "none.jsonl")
     with pytest.raises(MessageFileError, match="Is a directory"):
@@ -330,7 +321,6 @@ def test_unreadable_message_file_raises_descriptive_error(tmp_path: Path) -> Non
 
 
 def test_too_many_messages_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The queue of the demo has a bound, and says so."""
     monkeypatch.setattr(module, "MESSAGES_MAX", 2)
     with pytest.raises(MessageFileError, match="more than 2 messages"):
         read_messages(write(tmp_path / "m.jsonl", GOOD, GOOD, GOOD))
@@ -339,7 +329,7 @@ def test_too_many_messages_are_refused(tmp_path: Path, monkeypatch: pytest.Monke
 def test_oversized_message_file_is_rejected_before_parsing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its lines are counted first: nobody waits for a verdict on messages that are not taken."""
+    """The reader counts lines first, so that the user does not wait for the validation of a file that is too large."""
     monkeypatch.setattr(module, "MESSAGES_MAX", 2)
     monkeypatch.setattr(module, "_MessageValidator", None)
     with pytest.raises(MessageFileError, match="more than 2 messages"):
@@ -350,7 +340,6 @@ def test_oversized_message_file_is_rejected_before_parsing(
 def test_arbitrary_bytes_never_crash_message_reader(
     tmp_path_factory: pytest.TempPathFactory, raw: bytes, name: str
 ) -> None:
-    """Whatever is in the file: messages, malformed lines, or one clear refusal."""
     path = tmp_path_factory.mktemp("any") / name
     path.write_bytes(b"payment_id,customer,action,amount,currency\n" * (name == "m.csv") + raw)
     try:
@@ -365,7 +354,6 @@ def test_arbitrary_bytes_never_crash_message_reader(
 def test_refund_id_column_is_optional_and_is_ignored_for_collect_messages(
     tmp_path: Path, form: str, column: str
 ) -> None:
-    """The column is optional in each row, and a collect ignores it."""
     rows = [GOOD | {column: "x"}]
     rows += [GOOD | {"action": "refund", column: each} for each in ("r1", " r1 ", 2, "")]
     lines = {
@@ -389,12 +377,10 @@ def test_file_that_lists_the_same_refund_with_two_amounts_is_rejected(
 
 
 def test_committed_sample_matches_generator_output() -> None:
-    """The committed file and the committed generator never drift apart."""
     assert SAMPLE_FILE.read_text() == sample_as_json_lines()
 
 
 def test_sample_file_contains_charges_refunds_and_duplicate_messages() -> None:
-    """Hundreds of messages of many customers, collects and refunds, with many duplicates, none of them malformed."""
     intake = read_messages(SAMPLE_FILE)
     orders = [message.order for message in intake.messages]
     assert intake.malformed_count == 0

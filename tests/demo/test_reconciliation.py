@@ -1,4 +1,4 @@
-"""The verdict of the demo: every way in which the books can be wrong fails a check."""
+"""Tests that the demo's final reconciliation detects each kind of error in the ledger."""
 
 from __future__ import annotations
 

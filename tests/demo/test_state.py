@@ -1,4 +1,4 @@
-"""What the demo counts and draws while it runs."""
+"""Tests of the demo's progress counters and terminal display."""
 
 from __future__ import annotations
 
@@ -28,7 +28,6 @@ def a_good_scene(messages: int) -> DemoState:
 
 
 def test_demo_event_log_fits_small_terminal() -> None:
-    """With eight workers, as long as the lines that the demo writes, and the address of a lock in one piece."""
     scene = a_good_scene(322)
     scene.nodes = {f"n{number}": NodeRow("no answer", 2, 1000) for number in range(1, 4)}
     scene.workers = {
@@ -46,7 +45,7 @@ def test_demo_event_log_fits_small_terminal() -> None:
 
 
 def test_longest_gap_between_lock_grants_excludes_the_time_before_the_first_grant() -> None:
-    """Before it the workers are still starting, which is nobody's failure."""
+    """The workers are still starting before the first grant, so that time is not an outage."""
     gaps = GrantGapTracker()
     gaps.set_work_pending(True, 0.0)
     gaps.record_grant(10.0)
@@ -57,7 +56,7 @@ def test_longest_gap_between_lock_grants_excludes_the_time_before_the_first_gran
 
 
 def test_time_without_pending_work_does_not_count_as_a_gap_between_lock_grants() -> None:
-    """While all that is left waits for the frozen worker's key, no grant is due."""
+    """No grant is expected while all remaining work waits for a key that a frozen worker holds."""
     gaps = GrantGapTracker()
     gaps.record_grant(0.0)
     gaps.set_work_pending(False, 1.0)
@@ -68,7 +67,6 @@ def test_time_without_pending_work_does_not_count_as_a_gap_between_lock_grants()
 
 
 def test_progress_display_writes_plain_lines_when_output_is_not_a_terminal() -> None:
-    """Each line of the story once, whole, and names are never markup."""
     out = io.StringIO()
     view = ProgressDisplay(Console(file=out, width=40))
     scene = a_good_scene(1)
@@ -85,7 +83,6 @@ def test_progress_display_writes_plain_lines_when_output_is_not_a_terminal() -> 
 
 
 def test_progress_display_draws_tables_on_a_terminal() -> None:
-    """Nodes, workers (of many the first, and how many more), the counters and the story."""
     out = io.StringIO()
     scene = a_good_scene(1)
     scene.workers["w14"].state = "frozen"
@@ -106,7 +103,7 @@ def test_progress_display_draws_tables_on_a_terminal() -> None:
 
 
 def test_progress_display_writes_nothing_in_quiet_mode() -> None:
-    """`--json` has standard output for itself."""
+    """With `--json`, standard output must contain only the JSON result."""
     out = io.StringIO()
     with ProgressDisplay(Console(file=out), quiet=True) as view:
         view.print_line("x")

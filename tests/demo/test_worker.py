@@ -1,4 +1,4 @@
-"""The demo's handlers with real locks, provider and ledger in one process, interrupted at each step."""
+"""Tests of the demo's message handlers, interrupted at each step, with locks, provider and ledger in one process."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ RECONCILE = ReconcileJob(older_than=0)
 
 
 class Shop:
-    """Delivers messages to workers, and exposes both sets of books."""
+    """A test driver that delivers messages to workers and exposes the ledger and the payment provider."""
 
     def __init__(self, client, books, simulated, url):
         self.client, self.books, self.provider = client, books, simulated
@@ -48,7 +48,7 @@ class Shop:
         return [each.message for each in self.provider.statement.movements]
 
     def agreed(self):
-        """Return the orders in the books, which must be the provider's, with its references and bounces."""
+        """Assert that the ledger matches the provider's statement, and return the orders that moved money."""
         assert self.books.charges_and_refunds() == self.provider.statement.movements
         return self.moved()
 
@@ -76,7 +76,10 @@ async def shop(request, tmp_path, monkeypatch):
 @pytest.mark.parametrize("fault", [Fault.EXCEPTION, Fault.CANCELLATION])
 @pytest.mark.parametrize("step", BODY_STEPS + RECOVERY_STEPS, ids=lambda step: step.name)
 async def test_each_order_moves_money_exactly_once_after_a_fault_at_any_step(shop, step, fault):
-    """The provider remembers no idempotency key. SIGTERM needs a process, so `test_demo` covers it."""
+    """The simulated provider does not deduplicate by idempotency key, so a repeated request would move money twice.
+
+    SIGTERM needs a separate process, so `test_demo` covers that fault.
+    """
     for message in ORDERS:
         if step in RECOVERY_STEPS:
             assert await shop.deliver(message, Step.AFTER_PROVIDER) is DeliveryOutcome.RETRY

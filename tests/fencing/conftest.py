@@ -1,4 +1,4 @@
-"""Every guard in one shape, so that one set of tests tells the same story about all of them."""
+"""Fixtures that give all fencing guards a common interface, so that the same tests run against each guard."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Guard(Protocol):
-    """What each of them can do, each call in a transaction of its own."""
+    """The common test interface of the fencing guards. Each call runs in its own transaction."""
 
     refused: list[Stale]
 
@@ -33,10 +33,13 @@ class Guard(Protocol):
 
 
 class OnDatabase(Guard, Protocol):
-    """A guard with a table of its own in a database, and a table that it protects: `writes (fence)`."""
+    """The test interface of a database-backed fencing guard that protects the table `writes (fence)`."""
 
     def transaction(self) -> AbstractContextManager[Any]:
-        """A connection in a transaction that is committed, or rolled back by an exception. The driver begins it, if it does."""
+        """Return a context manager that yields a connection, commits on success and rolls back on an exception.
+
+        Beginning the transaction is left to the driver.
+        """
 
     def raise_on(self, connection: Any, keys: str | Sequence[str], fence: int) -> None: ...
     def write(self, connection: Any, fence: int) -> None: ...
@@ -54,7 +57,7 @@ class InMemory:
 
 
 class ThroughSqlalchemy:
-    """On the engine as a user makes it, without the ledger's settings."""
+    """An adapter for `SqlGuard` on a default SQLAlchemy engine, without the ledger's engine settings."""
 
     def __init__(self, url: str) -> None:
         self.engine = create_engine(url)
@@ -101,7 +104,7 @@ class ThroughSqlalchemy:
 
 
 class ThroughDriver:
-    """On connections as the driver makes them."""
+    """An adapter for `DbapiGuard` on plain DB-API connections."""
 
     def __init__(self, driver: Any, address: str) -> None:
         self._driver = driver
@@ -164,7 +167,7 @@ class ThroughDriver:
             return self._guard.highest(connection, key)
 
     def close(self) -> None:
-        """Each connection was closed by whoever made it."""
+        """Do nothing, because this adapter keeps no connection open between calls."""
 
 
 ON_DATABASES = (
@@ -196,7 +199,7 @@ def open_guard(name: str, request: pytest.FixtureRequest, folder: Path) -> OnDat
 
 @pytest.fixture(params=ON_DATABASES)
 def guarded(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[OnDatabase]:
-    """A guard in a database, with its transactions."""
+    """Yield each database-backed fencing guard in turn."""
     opened = open_guard(request.param, request, tmp_path)
     yield opened
     opened.close()
@@ -204,7 +207,7 @@ def guarded(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[OnDataba
 
 @pytest.fixture(params=("memory", *ON_DATABASES))
 def guard(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Guard]:
-    """Any guard."""
+    """Yield each fencing guard in turn, including the in-memory guard."""
     if request.param == "memory":
         yield InMemory()
         return

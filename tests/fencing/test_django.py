@@ -1,4 +1,4 @@
-"""The guard on Django's own connection: within `atomic()` it protects, and outside it is refused, also at the very first use."""
+"""Tests of the fencing guard on Django's connection, which it accepts only inside `atomic()`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ UNPROTECTED = "begin a transaction first"
 
 
 def database(name: str, request: pytest.FixtureRequest, folder: Path) -> dict[str, Any]:
-    """As in `DATABASES`."""
+    """Return the entry of Django's `DATABASES` setting for the named database."""
     if name == "sqlite":
         return {"ENGINE": "django.db.backends.sqlite3", "NAME": str(folder / "db")}
     if name == "mariadb":
@@ -57,7 +57,7 @@ def database(name: str, request: pytest.FixtureRequest, folder: Path) -> dict[st
 def project(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[tuple[Any, DbapiGuard]]:
-    """`django.db.connection` of a project with this database, not used yet; and a guard on it."""
+    """Yield a Django database connection that has not been used yet, and a fencing guard for it."""
     if not settings.configured:
         settings.configure(INSTALLED_APPS=[], DATABASES={}, USE_I18N=False)
         django.setup()
@@ -72,7 +72,7 @@ def project(
 
 
 def test_fencing_check_raises_outside_an_atomic_block(project: tuple[Any, DbapiGuard]) -> None:
-    """Django commits each statement there, and a connection that was not used yet does not say so."""
+    """Django autocommits outside `atomic()`, but a connection that has not been used yet does not report that mode."""
     connection, guard = project
     with pytest.raises(RuntimeError, match=UNPROTECTED):
         guard.raise_floor(connection, "k", 5)
@@ -85,7 +85,6 @@ def test_fencing_check_raises_outside_an_atomic_block(project: tuple[Any, DbapiG
 def test_recorded_fencing_token_commits_and_rolls_back_with_the_atomic_block(
     project: tuple[Any, DbapiGuard],
 ) -> None:
-    """The floor is part of the transaction: it goes with it, and stays with it."""
     connection, guard = project
     guard.create(connection)
     with transaction.atomic():
@@ -100,7 +99,7 @@ def test_recorded_fencing_token_commits_and_rolls_back_with_the_atomic_block(
 
 
 def test_guard_is_recorded_as_open_until_atomic_ends(project: tuple[Any, DbapiGuard]) -> None:
-    """The ledger reads this record before it waits for a lock."""
+    """The ledger checks `raised_floors` for an open guarded transaction before it waits for a lock."""
     connection, guard = project
     guard.create(connection)
     with transaction.atomic():

@@ -1,4 +1,4 @@
-"""docs/guide/fencing.md is run: every block of Python, in order, and what it prints is what the page says."""
+"""Tests that the Python blocks of docs/guide/fencing.md run in order and print the output that the page shows."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ADDRESS = "postgresql://localhost/payments"
 
 
 def blocks(page: str) -> list[tuple[str, str]]:
-    """The fenced blocks of a page: language and text."""
+    """Return the language and text of each fenced code block of a Markdown page."""
     return re.findall(r"^```(\w+)\n(.*?)^```$", page, flags=re.MULTILINE | re.DOTALL)
 
 
@@ -34,7 +34,7 @@ def test_fencing_guide_code_prints_documented_output_twice_on_one_database(
 
 
 def run_page(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run the blocks as one program, in what looks like a new process."""
+    """Run the page's Python blocks as one program, with the in-memory store reset as in a new process."""
     monkeypatch.setattr(memory, "_tables", {})  # fences begin at 1
     opened: list[psycopg.Connection[Any]] = []
     connect = psycopg.connect

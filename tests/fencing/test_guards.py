@@ -1,4 +1,4 @@
-"""The guards: a floor never goes down, in memory and in SQL, told by one set of tests for all of them."""
+"""Tests that run against every fencing guard, in memory and in SQL: the lowest accepted token never decreases."""
 
 from __future__ import annotations
 
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 def test_lower_token_raises_a_stale_error_that_names_it_and_the_highest_token_seen(
     guard: Guard,
 ) -> None:
-    """The late holder of fence 33 learns that 34 has been there; the floor stays."""
     guard.raise_floor("payments/1234/collect", 34)
     with pytest.raises(Stale) as caught:
         guard.raise_floor("payments/1234/collect", 33)
@@ -46,14 +45,13 @@ def test_lower_token_raises_a_stale_error_that_names_it_and_the_highest_token_se
 
 
 def test_token_equal_to_the_highest_seen_is_accepted(guard: Guard) -> None:
-    """An equal fence is the same hold: it raises the floor first and captures later."""
+    """An equal token belongs to the same lock holder, which may write more than once."""
     guard.raise_floor("k", 5)
     guard.raise_floor("k", 5)
     assert guard.highest("k") == 5
 
 
 def test_high_token_on_one_key_does_not_reject_a_lower_token_on_another_key(guard: Guard) -> None:
-    """A high fence on one key says nothing about another."""
     guard.raise_floor("a", 100)
     guard.raise_floor("b", 1)
     assert guard.highest("c") is None
@@ -81,7 +79,6 @@ def test_keys_that_differ_in_case_accents_or_trailing_spaces_have_separate_floor
 
 
 def test_token_for_several_keys_is_recorded_for_all_of_them_or_none(guard: Guard) -> None:
-    """A refusal at the last key leaves the floor of the first where it was."""
     guard.raise_floor("z", 9)
     with pytest.raises(Stale) as caught:
         guard.raise_floor(["a", "z"], 8)
@@ -94,7 +91,6 @@ def test_token_for_several_keys_is_recorded_for_all_of_them_or_none(guard: Guard
 def test_token_stale_for_one_key_is_recorded_for_no_key_even_if_the_transaction_commits(
     guarded: OnDatabase,
 ) -> None:
-    """Catching `Stale` inside the transaction and committing it must not keep half of the floors, and the transaction goes on."""
     guarded.raise_floor("z", 9)
     with guarded.transaction() as connection:
         with pytest.raises(Stale) as caught:
@@ -109,15 +105,13 @@ EXAMPLES = itertools.count()
 
 
 class GoneWrong(Exception):
-    """What makes a caller roll back."""
+    """An exception that a test raises to roll back a transaction."""
 
 
 @pytest.mark.parametrize("keys", ["a", ["a", "b"], ["b", "c", "a"]])
 def test_recorded_tokens_roll_back_with_the_callers_transaction(
     guarded: OnDatabase, keys: str | list[str]
 ) -> None:
-    """The floors of one key or several are part of the caller's transaction: rolled back with it, together with the write."""
-
     def goes_wrong() -> None:
         with guarded.transaction() as connection:
             guarded.raise_on(connection, keys, 5)
@@ -131,14 +125,13 @@ def test_recorded_tokens_roll_back_with_the_callers_transaction(
 
 
 def test_autocommit_connection_is_refused(guarded: OnDatabase) -> None:
-    """There the floor would be unlocked before the write: said in a sentence, and nothing is moved."""
+    """In autocommit mode, the guard's row lock would be released before the write that it must protect."""
     with guarded.autocommitting() as connection, pytest.raises(RuntimeError, match="begin a tran"):
         guarded.raise_on(connection, "k", 5)
     assert guarded.highest("k") is None
 
 
 def test_explicit_begin_on_autocommit_connection_is_accepted() -> None:
-    """With autocommit a user may say BEGIN himself; then the floor holds until his COMMIT."""
     connection = sqlite3.connect(":memory:", isolation_level=None)
     guard = DbapiGuard(sqlite3)
     guard.create(connection)
@@ -155,8 +148,12 @@ def test_explicit_begin_on_autocommit_connection_is_accepted() -> None:
 def test_stale_token_is_rejected_even_in_a_transaction_with_an_outdated_snapshot(
     postgres_url: str, level: str, floor_before: int | None, keys: str | list[str]
 ) -> None:
-    """time 0: a transaction fixes its moment; time 1: fence 9 raises the floor; time 2: the transaction asks with 7: PostgreSQL
-    ends it, instead of comparing with the floor of then."""
+    """PostgreSQL must abort a transaction with an outdated snapshot rather than compare its token with an old value.
+
+    time 0: a transaction takes its snapshot
+    time 1: another transaction records token 9 and commits
+    time 2: the first transaction presents token 7 and gets a serialization failure
+    """
     guard = DbapiGuard(psycopg)
     address = postgres_url.replace("+psycopg", "", 1)
     with psycopg.connect(address) as later, psycopg.connect(address) as early:
@@ -178,7 +175,7 @@ def test_stale_token_is_rejected_even_in_a_transaction_with_an_outdated_snapshot
 def test_stale_tokens_are_rejected_and_newer_ones_accepted_in_psycopg_pipeline_mode(
     postgres_url: str,
 ) -> None:
-    """There a statement has no answer yet when `execute` returns: that is not taken for a refusal, nor for a permission."""
+    """In pipeline mode, `execute` returns before the result arrives. The guard must wait for the result to decide."""
     guard = DbapiGuard(psycopg)
     address = postgres_url.replace("+psycopg", "", 1)
     with psycopg.connect(address) as connection, connection.pipeline():
@@ -195,8 +192,13 @@ def test_stale_tokens_are_rejected_and_newer_ones_accepted_in_psycopg_pipeline_m
 def test_writer_with_a_higher_fence_waits_for_the_open_transaction_and_then_fences_it_out(
     guarded: OnDatabase,
 ) -> None:
-    """time 0: fence 7 raises the floor and writes, uncommitted; time 1: fence 9 comes, and waits; time 2: 7 commits, 9 goes on;
-    time 3: 7 comes back, and is stale. So 9 has seen what 7 wrote."""
+    """A writer with a higher token sees everything that the previous writer committed.
+
+    time 0: the writer with token 7 passes the guard and writes, without committing
+    time 1: the writer with token 9 calls the guard and waits
+    time 2: the first writer commits, and the second continues
+    time 3: the first writer tries again and is rejected as stale
+    """
     seen: list[int] = []
 
     def later() -> None:
@@ -219,27 +221,25 @@ def test_writer_with_a_higher_fence_waits_for_the_open_transaction_and_then_fenc
 
 @pytest.mark.parametrize("fence", [None, True, "7", 7.0])
 def test_non_integer_fence_raises_type_error(guard: Guard, fence: object) -> None:
-    """No fence (a lock with several holders) is no fence; it never counts as zero or as allowed."""
+    """A grant without a fencing token has `fence=None`, which must never be accepted or treated as zero."""
     with pytest.raises(TypeError, match="a fence must be an integer"):
         guard.raise_floor("k", fence)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("fence", [0, -1, 2**53])
 def test_a_fence_out_of_range_is_refused(guard: Guard, fence: int) -> None:
-    """Tokens start at 1 and stay below 2**53."""
     with pytest.raises(ValueError, match="a fence must be between"):
         guard.raise_floor("k", fence)
 
 
 @pytest.mark.parametrize("key", ["", "x" * 513, "é" * 257, "a\x00b", "a\nb", "\ud800"])
 def test_invalid_key_raises_value_error(guard: Guard, key: str) -> None:
-    """Keys keep the limits of the vocabulary, in bytes."""
     with pytest.raises(ValueError, match="a key"):
         guard.raise_floor(key, 1)
 
 
 def test_keys_are_sorted_bytewise_and_deduplicated() -> None:
-    """Every writer locks rows in one order, so overlapping writers cannot deadlock."""
+    """All writers lock rows in the same order, so writers with overlapping keys cannot deadlock."""
     assert checked_keys(["b", "a", "\U0001f600", "ﬀ", "a"]) == ("a", "b", "ﬀ", "\U0001f600")
     with pytest.raises(ValueError, match="keys are needed"):
         checked_keys([])
@@ -260,7 +260,6 @@ def test_keys_are_sorted_bytewise_and_deduplicated() -> None:
 def test_highest_recorded_token_never_decreases_under_random_calls(
     guard: Guard, calls: list[tuple[list[str], int]]
 ) -> None:
-    """Whatever comes in whatever order, a floor is the maximum of what was admitted, and several keys move together."""
     example = next(EXAMPLES)  # the fixture lives through all of them
     model: dict[str, int] = {}
     refused = len(guard.refused)
@@ -282,7 +281,6 @@ def test_highest_recorded_token_never_decreases_under_random_calls(
 
 
 def test_memory_guard_keeps_the_highest_fence_under_concurrent_threads() -> None:
-    """Of many threads with different fences, the highest stays, whatever the order of their arrival."""
     guard = MemoryGuard()
     start = threading.Barrier(8)
 
@@ -303,14 +301,12 @@ def test_memory_guard_keeps_the_highest_fence_under_concurrent_threads() -> None
 
 
 def test_stale_error_survives_pickling() -> None:
-    """A refusal in a process pool arrives with all that it carried."""
+    """A `Stale` error that is raised in a process pool is pickled on its way to the caller."""
     copy = pickle.loads(pickle.dumps(Stale("k", 1, 2)))  # noqa: S301 - our own bytes
     assert (copy.key, copy.fence, copy.highest) == ("k", 1, 2)
 
 
 def test_unsupported_database_dialect_is_rejected() -> None:
-    """The guard does not pretend to protect a database that nobody has tried."""
-
     class FakeConnection:
         dialect = mssql.dialect()
 
@@ -322,7 +318,6 @@ def test_unsupported_database_dialect_is_rejected() -> None:
 
 
 def test_importing_the_fencing_package_loads_no_optional_dependency() -> None:
-    """`holdfast.fencing` loads no SQL library: the base install has none."""
     code = (
         "import sys, holdfast.fencing.dbapi, holdfast.fencing.postgres, holdfast.fencing.idempotency\n"
         "sys.exit(bool({m.split('.')[0] for m in sys.modules} & {'sqlalchemy', 'psycopg', 'pymysql', 'prometheus_client'}))"
@@ -331,7 +326,6 @@ def test_importing_the_fencing_package_loads_no_optional_dependency() -> None:
 
 
 def test_unsupported_dbapi_driver_or_table_name_is_rejected() -> None:
-    """What nobody has tried is not claimed."""
     with pytest.raises(NotImplementedError, match="mariadb, not on pymssql"):
         DbapiGuard(_driver("pymssql", "pyformat"))
     with pytest.raises(ValueError, match="a table name must be"):
@@ -352,7 +346,7 @@ def test_unsupported_dbapi_driver_or_table_name_is_rejected() -> None:
 def test_statements_render_in_every_pep_249_paramstyle(
     paramstyle: str, statement: str, parameters: object
 ) -> None:
-    """The driver's module says which; a percent sign is doubled only where the driver halves it."""
+    """A percent sign must be doubled only for the parameter styles in which the driver unescapes it."""
     values = {"fence": 7, "key": "k"}
     template = "IN {table} {key} = {fence} 5%"
     assert render_statement(template, values, table='"a %"', paramstyle=paramstyle) == (
@@ -367,7 +361,6 @@ def test_unknown_paramstyle_is_rejected() -> None:
 
 
 def test_on_refused_callback_feeds_prometheus_counter() -> None:
-    """`on_refused` and a counter of prometheus-client make the metric, without a label."""
     registry = CollectorRegistry()
     counter = Counter(REFUSED_TOTAL, "Writes that came with a stale fence.", registry=registry)
     guard = MemoryGuard(on_refused=lambda _stale: counter.inc())
@@ -381,7 +374,7 @@ def test_on_refused_callback_feeds_prometheus_counter() -> None:
 def test_stale_token_error_is_still_raised_when_the_on_refused_callback_fails(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """The caller must see `Stale`, or it would take the write for something to repeat."""
+    """A caller that saw the callback's error instead of `Stale` might retry the rejected write."""
 
     def fails(_stale: Stale) -> None:
         raise OSError("the registry is gone")

@@ -1,4 +1,4 @@
-"""The name of a payment for a provider: the same for every holder, for ever."""
+"""Tests of the idempotency keys for payment providers, which must be stable across lock holders and releases."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SECRET = b"kept as long as the payments"
 
 
 def test_idempotency_key_matches_pinned_values() -> None:
-    """A release that changed one of these would let every open payment be captured once more."""
+    """If a release changed the idempotency keys, every open payment could be captured a second time."""
     assert idempotency_key("p-1", "capture") == "holdfast-375be3ef9a0a811326ef191e9e8aba46b141f777"
     assert idempotency_uuid("p-1", "capture") == "3ab24574-898b-5fb5-8752-609139251a6c"
     assert (
@@ -31,7 +31,6 @@ def test_idempotency_key_matches_pinned_values() -> None:
 
 
 def test_idempotency_key_differs_by_payment_action_and_secret() -> None:
-    """Two that could be confused by joining their text are two."""
     pairs = [("p-1", "capture"), ("p-1", "refund"), ("bc", "a"), ("c", "ab"), ("p-1", "capture/2")]
     for make in (idempotency_key, idempotency_uuid):
         names = [make(*pair, secret=secret) for pair in pairs for secret in (None, SECRET, b"x")]
@@ -39,14 +38,12 @@ def test_idempotency_key_differs_by_payment_action_and_secret() -> None:
 
 
 def test_idempotency_key_and_uuid_have_fixed_length() -> None:
-    """However long the payment's own id is."""
     for payment in ("x", "x" * 10_000, "Zoë"):
         assert len(idempotency_key(payment, "capture")) == TEXT_CHARACTERS == 49
         assert len(idempotency_uuid(payment, "capture")) == UUID_CHARACTERS == 36
 
 
 def test_idempotency_uuid_is_uuid5_of_text_key() -> None:
-    """Version 5, from the text key."""
     made = uuid.UUID(idempotency_uuid("p-1", "capture"))
     assert made.version == 5
     assert made == uuid.uuid5(NAMESPACE, idempotency_key("p-1", "capture"))
@@ -54,20 +51,20 @@ def test_idempotency_uuid_is_uuid5_of_text_key() -> None:
 
 @pytest.mark.parametrize("payment", [34, None, b"p-1"])
 def test_fencing_token_as_payment_id_raises_type_error(payment: object) -> None:
-    """The mistake that pays twice is said in a sentence."""
+    """A fencing token differs for each lock holder, so an idempotency key derived from it would allow double payments."""
     with pytest.raises(TypeError, match="once for each holder"):
         idempotency_key(payment, "capture")  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(("payment", "action"), [("", "capture"), ("p-1", "")])
 def test_empty_payment_or_action_is_rejected(payment: str, action: str) -> None:
-    """An id that was forgotten would make all payments one."""
+    """With an empty payment id, different payments would share one idempotency key."""
     with pytest.raises(ValueError, match="needs the payment and the action"):
         idempotency_key(payment, action)
 
 
 def test_uuid_and_its_string_give_same_idempotency_key() -> None:
-    """One worker may have parsed the payment id, and another not."""
+    """One worker may have parsed the payment id into a UUID while another keeps it as a string."""
     payment = uuid.UUID(int=0xABC)
     for make in (idempotency_key, idempotency_uuid):
         assert make(payment, "capture") == make(str(payment), "capture")

@@ -1,4 +1,4 @@
-"""Every way to connect in which a floor would be committed before the write is refused; every way in which it holds is taken."""
+"""Tests of connection modes: a fencing guard accepts only connections on which it shares the write's transaction."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ UNPROTECTED = "begin a transaction first"
 
 
 class AsPython312(sqlite3.Connection):
-    """What a connection with `autocommit=True` shows there, for the tests on 3.11."""
+    """A connection that imitates the `autocommit=True` of Python 3.12, for tests on Python 3.11."""
 
     autocommit = True
     isolation_level = ""
 
 
 class Unseen(sqlite3.Connection):
-    """A wrapper that hides how its connection commits, as aiosqlite does."""
+    """A connection that hides its autocommit mode, as aiosqlite does."""
 
     isolation_level = ""
 
@@ -41,7 +41,7 @@ def as_python_312(path: Path) -> sqlite3.Connection:
 
 
 def test_sqlite_autocommit_connection_is_refused_and_no_token_is_recorded(tmp_path: Path) -> None:
-    """Python 3.12 and later: `autocommit=True` counts, whatever `isolation_level` says."""
+    """Since Python 3.12, `autocommit=True` overrides a connection's `isolation_level`."""
     connection = as_python_312(tmp_path / "db")
     guard = DbapiGuard(sqlite3)
     guard.create(connection)
@@ -56,7 +56,7 @@ def test_sqlite_autocommit_connection_is_refused_and_no_token_is_recorded(tmp_pa
 
 
 def test_sqlite_implicit_transaction_is_accepted(tmp_path: Path) -> None:
-    """With Python 3.12 and later as its manual recommends, `autocommit=False`; before that at the first INSERT."""
+    """sqlite3 begins a transaction implicitly: with `autocommit=False` since Python 3.12, and before that at an INSERT."""
     how: dict[str, Any] = {"autocommit": False} if sys.version_info >= (3, 12) else {}
     connection = sqlite3.connect(tmp_path / "db", **how)
     guard = DbapiGuard(sqlite3)
@@ -71,7 +71,7 @@ def test_sqlite_implicit_transaction_is_accepted(tmp_path: Path) -> None:
 def test_guard_raises_runtime_error_on_a_connection_that_hides_its_autocommit_mode(
     tmp_path: Path,
 ) -> None:
-    """The floor is committed by then, but the write that it would not protect is not made."""
+    """The guard detects hidden autocommit only after its token is committed, but still prevents the unprotected write."""
     connection = sqlite3.connect(tmp_path / "db", isolation_level=None, factory=Unseen)
     guard = DbapiGuard(sqlite3)
     guard.create(connection)
@@ -82,7 +82,7 @@ def test_guard_raises_runtime_error_on_a_connection_that_hides_its_autocommit_mo
 
 
 def test_psycopg_autocommit_is_accepted_inside_transaction_block(postgres_url: str) -> None:
-    """That is how psycopg's manual writes it; in a pipeline, too."""
+    """psycopg's manual recommends autocommit connections with explicit `transaction()` blocks."""
     guard = DbapiGuard(psycopg)
     address = postgres_url.replace("+psycopg", "", 1)
     with psycopg.connect(address, autocommit=True) as connection:
@@ -97,7 +97,7 @@ def test_psycopg_autocommit_is_accepted_inside_transaction_block(postgres_url: s
 
 
 async def test_an_asynchronous_connection_is_refused(postgres_url: str) -> None:
-    """Its statement would never be sent, and what comes back looks like a permission."""
+    """The guard's statement would never be awaited, and the returned coroutine could be mistaken for success."""
     guard = DbapiGuard(psycopg)
     address = postgres_url.replace("+psycopg", "", 1)
     async with await psycopg.AsyncConnection.connect(address) as connection:
@@ -108,7 +108,7 @@ async def test_an_asynchronous_connection_is_refused(postgres_url: str) -> None:
 
 
 def test_sqlalchemy_orm_session_is_accepted(tmp_path: Path) -> None:
-    """Also the one of a whole program (Flask-SQLAlchemy's `db.session`). The floor is part of its transaction."""
+    """The guard must also accept a `scoped_session`, such as Flask-SQLAlchemy's `db.session`."""
     metadata = MetaData()
     guard = SqlGuard(fences_table(metadata))
     engine = create_engine(f"sqlite:///{tmp_path / 'db'}")
@@ -127,13 +127,12 @@ def test_sqlalchemy_orm_session_is_accepted(tmp_path: Path) -> None:
 
 
 class Awaited:
-    """As SQLAlchemy's AsyncConnection and AsyncSession."""
+    """A stand-in for SQLAlchemy's `AsyncConnection` and `AsyncSession`."""
 
     async def commit(self) -> None: ...
 
 
 def test_an_asynchronous_connection_of_sqlalchemy_is_refused() -> None:
-    """With the call that lends its connection."""
     guard = SqlGuard(fences_table(MetaData()))
     with pytest.raises(
         TypeError, match=r"await connection.run_sync\(guard.raise_floor, key, fence"

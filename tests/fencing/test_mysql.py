@@ -1,4 +1,4 @@
-"""The guards on MySQL and MariaDB, with the settings and the tables that an application may have."""
+"""Tests of the fencing guards on MySQL and MariaDB, with various application settings and tables."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_stale_fence_is_refused_in_a_transaction_with_an_older_snapshot(
 def test_guard_takes_no_snapshot_before_it_has_locked_its_row(
     server: MysqlServer, url: str
 ) -> None:
-    """Otherwise a holder that had to wait would not see what the previous holder wrote."""
+    """With an earlier snapshot, a holder that had to wait for the row would not see the previous holder's writes."""
     server.query("CREATE TABLE writes (fence BIGINT)", url)
 
     class WriteBeforeTheUpsert(pymysql.cursors.Cursor):

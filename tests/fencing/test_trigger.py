@@ -1,4 +1,4 @@
-"""The trigger in a real PostgreSQL: code that forgot to ask a guard is refused by the database, in the statement that writes."""
+"""Tests of the PostgreSQL fencing trigger, which rejects stale writes even from code that calls no guard."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def address(postgres_url: str) -> str:
 
 @pytest.fixture
 def connection(address: str) -> Iterator[Connection]:
-    """A database with a fenced table, whose first rows are older than the trigger."""
+    """Yield a connection to a database whose `captures` table got the fencing trigger after its first rows."""
     with psycopg.connect(address, autocommit=True) as opened:
         opened.execute(TABLE)
         opened.execute(postgres.fences_ddl())
@@ -45,7 +45,7 @@ def floor(connection: Connection, key: str = KEY) -> int | None:
 
 
 def write(connection: Connection, fence: int | None, statement: str) -> None:
-    """One transaction as a worker makes it; it asks no guard."""
+    """Run a statement in a transaction that presents `fence`, if given, but calls no guard."""
     with connection.transaction():
         if fence is not None:
             postgres.present(connection, fence)
@@ -65,7 +65,12 @@ WRITES = pytest.mark.parametrize("statement", [INSERT, UPDATE, DELETE, MERGE, CO
 def test_trigger_rejects_stale_write_that_bypassed_guard(
     connection: Connection, statement: str
 ) -> None:
-    """time 0: fence 33 stalls; time 1: fence 34 raises the floor; time 2: 33 wakes up and writes, without a look at anything."""
+    """The trigger stops a stalled lock holder that writes without any check of its own.
+
+    time 0: the holder of token 33 stalls
+    time 1: the next holder records token 34
+    time 2: the first holder resumes and writes without calling a guard
+    """
     with connection.transaction():
         DbapiGuard(psycopg).raise_floor(connection, KEY, 34)
     with pytest.raises(psycopg.DatabaseError) as caught:
@@ -81,7 +86,6 @@ def test_trigger_rejects_stale_write_that_bypassed_guard(
 
 @WRITES
 def test_a_write_without_a_fence_is_refused(connection: Connection, statement: str) -> None:
-    """Code that forgot even to say its fence does not pass as whoever wrote the row before."""
     write(connection, 34, UPDATE)
     with pytest.raises(psycopg.DatabaseError, match="has not set its fence") as caught:
         write(connection, None, statement)
@@ -93,7 +97,7 @@ def test_a_write_without_a_fence_is_refused(connection: Connection, statement: s
 def test_write_with_an_equal_or_higher_token_succeeds_and_records_that_token(
     connection: Connection, statement: str
 ) -> None:
-    """A fence that is high enough passes, an equal one too (the same holder, or another reader of a shared phase)."""
+    """An equal token is valid because it comes from the same holder or from another holder of the same shared lock."""
     write(connection, 34, statement)
     write(connection, 34, INSERT)
     assert floor(connection) == 34
@@ -105,7 +109,7 @@ def test_write_with_an_equal_or_higher_token_succeeds_and_records_that_token(
 def test_token_set_in_one_transaction_does_not_authorize_writes_in_the_next(
     connection: Connection,
 ) -> None:
-    """What a session remembered would be said by the next worker that a pooler gives it to."""
+    """A connection pooler would pass a session-level token on to the next worker that uses the connection."""
     write(connection, 34, INSERT)
     with pytest.raises(psycopg.DatabaseError, match="has not set its fence"):
         write(connection, None, INSERT)
@@ -115,7 +119,6 @@ def test_token_set_in_one_transaction_does_not_authorize_writes_in_the_next(
 
 
 def test_one_stale_row_rejects_whole_statement(connection: Connection) -> None:
-    """One row of many is stale: the statement is refused as a whole."""
     write(connection, 50, "UPDATE captures SET amount = 9 WHERE customer = '77'")
     write(connection, 40, INSERT)
     with pytest.raises(psycopg.DatabaseError) as caught:
@@ -129,7 +132,6 @@ def test_one_stale_row_rejects_whole_statement(connection: Connection) -> None:
 def test_changing_the_key_of_a_row_is_rejected_if_the_fence_is_stale_for_either_key(
     connection: Connection,
 ) -> None:
-    """Neither out of the hands of a later holder, nor into them."""
     write(connection, 50, "UPDATE captures SET amount = 9 WHERE customer = '77'")
     for statement in (
         "UPDATE captures SET customer = '1234' WHERE customer = '77'",
@@ -142,8 +144,6 @@ def test_changing_the_key_of_a_row_is_rejected_if_the_fence_is_stale_for_either_
 
 @pytest.mark.parametrize("said", ["", "0", "-3", "many", "34.5", "9007199254740992", "1e3", "٣"])
 def test_invalid_fence_value_is_rejected(connection: Connection, said: str) -> None:
-    """No fence never counts as allowed."""
-
     def say() -> None:
         with connection.transaction():
             connection.execute("SELECT set_config('holdfast.fence', %s, true)", (said,))
@@ -155,7 +155,6 @@ def test_invalid_fence_value_is_rejected(connection: Connection, said: str) -> N
 
 
 def test_presenting_none_as_fence_raises_type_error(connection: Connection) -> None:
-    """Its grant's fence is None; that is refused by type, before the database sees anything."""
     with pytest.raises(TypeError, match="a lock with several holders has none"):
         postgres.present(connection, None)  # type: ignore[arg-type]
 
@@ -165,13 +164,13 @@ def test_presenting_none_as_fence_raises_type_error(connection: Connection) -> N
     ["INSERT INTO captures VALUES (NULL, 1)", "UPDATE captures SET customer = ''"],
 )
 def test_a_row_without_a_key_is_refused(connection: Connection, statement: str) -> None:
-    """A customer that was forgotten must not make a key that all such rows share."""
+    """Otherwise, all rows with a missing key column would share one lock key."""
     with pytest.raises(psycopg.DatabaseError, match="names no key"):
         write(connection, 34, statement)
 
 
 def test_truncate_is_rejected(connection: Connection) -> None:
-    """TRUNCATE fires no trigger for rows; it would be the way around."""
+    """TRUNCATE fires no row-level triggers, so it would bypass fencing unless it is rejected separately."""
     with pytest.raises(psycopg.DatabaseError, match="cannot be truncated"):
         write(connection, 99, "TRUNCATE captures")
 
@@ -180,8 +179,12 @@ def test_truncate_is_rejected(connection: Connection) -> None:
 def test_next_holders_fencing_check_waits_for_the_old_holders_uncommitted_write(
     connection: Connection, address: str, floor_is_raised: bool
 ) -> None:
-    """time 0: fence 33 has written and not committed; time 1: fence 34 raises the floor, and waits; time 2: 33 commits. So what 34
-    reads after its `raise_floor` is all that there will ever be of 33."""
+    """Once the new holder's `raise_floor` returns, the old holder can commit no further writes.
+
+    time 0: the holder of token 33 has written, but not committed
+    time 1: the holder of token 34 calls `raise_floor` and waits
+    time 2: the first holder commits, and the second sees its write
+    """
     seen: list[Any] = []
     if floor_is_raised:
         with connection.transaction():
@@ -215,7 +218,6 @@ def is_another_connection_blocked(connection: Connection) -> bool:
 def test_trigger_rejects_stale_write_through_sqlalchemy(
     connection: Connection, postgres_url: str
 ) -> None:
-    """The same trigger, with the table of `SqlGuard`, on the connection that SQLAlchemy has."""
     engine = create_engine(postgres_url)
     guard = SqlGuard(fences_table(MetaData()))
     with engine.begin() as later:
@@ -233,7 +235,6 @@ def test_trigger_rejects_stale_write_through_sqlalchemy(
 
 
 def test_trigger_ddl_is_idempotent_and_reversible(connection: Connection) -> None:
-    """Migrations repeat; and the owner of the table can always take the trigger off."""
     connection.execute(postgres.trigger_ddl("captures", key="{customer}").encode())
     write(connection, 5, INSERT)
     assert floor(connection, "1234") == 5
@@ -242,7 +243,6 @@ def test_trigger_ddl_is_idempotent_and_reversible(connection: Connection) -> Non
 
 
 def test_trigger_ddl_quotes_special_identifiers(address: str) -> None:
-    """Schemas, tables and columns as they come; a quote in them does not end the statement."""
     with psycopg.connect(address, autocommit=True) as connection:
         connection.execute('CREATE SCHEMA "my ""s"')
         connection.execute('CREATE TABLE "my ""s"."Order" ("the id" int, "select" text)')
@@ -259,7 +259,7 @@ def test_trigger_ddl_quotes_special_identifiers(address: str) -> None:
 def test_stale_write_is_rejected_even_if_a_temporary_table_shadows_the_token_table(
     connection: Connection,
 ) -> None:
-    """Names carry their schema: otherwise whoever may create a temporary table would bring his own floors."""
+    """The trigger uses schema-qualified names, so that a temporary table cannot replace the table of fencing tokens."""
     write(connection, 34, INSERT)
     connection.execute("CREATE TEMPORARY TABLE fences (key text PRIMARY KEY, fence bigint)")
     with pytest.raises(psycopg.DatabaseError) as caught:
@@ -284,13 +284,11 @@ def test_stale_write_is_rejected_even_if_a_temporary_table_shadows_the_token_tab
 def test_trigger_ddl_rejects_an_invalid_table_name_or_lock_key_pattern(
     table: str, key: str, reason: str
 ) -> None:
-    """A wrong template is an error when the DDL is made, not when the first payment is written."""
     with pytest.raises(ValueError, match=reason):
         postgres.trigger_ddl(table, key=key)
 
 
 def test_unrelated_errors_are_not_classified_as_stale_fence_errors(connection: Connection) -> None:
-    """Only the trigger's own code is a refusal."""
     with pytest.raises(psycopg.DatabaseError) as caught:
         connection.execute("SELECT 1 / 0")
     assert postgres.stale_of(caught.value) is None

@@ -63,7 +63,7 @@ async def once(
 
 
 def connect(nodes: LocalNodes, *, stream: bool) -> holdfast.AsyncClient:
-    """Return a client that starts at the leader."""
+    """Return a client that sends its first request to the leader."""
     draw = itertools.cycle((0.1, 0.7, 0.4)).__next__  # the first number selects the first endpoint
     settings = settings_of(
         nodes.urls,
@@ -154,7 +154,7 @@ async def _interrupt(
 
 
 async def sweep_vanishing_waiter(*, stream: bool) -> set[str]:
-    """Cut a waiting client off for good at every step until it is queued, and return the keys still queued for.
+    """Disconnect a waiting client permanently at each step until it is queued, and return the keys that keep a waiter.
 
     The client cannot withdraw its request, so the node must.
     """

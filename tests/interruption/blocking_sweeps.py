@@ -126,7 +126,10 @@ def once(
 
 @functools.lru_cache(maxsize=2)
 def _decorated_once(hf: holdfast.Client, wait: float) -> Callable[..., None]:
-    """Return a function whose first call, which inspects its annotations in hundreds of steps, is already made."""
+    """Return a function decorated with `once` that has already been called once.
+
+    The first call inspects annotations, which would add hundreds of steps to the sweep.
+    """
 
     # An interrupt just before the body cannot be told from one inside it, so the key may be in doubt.
     @hf.once("{key}", wait=wait, payload=(), recover=lambda key, on_grant: holdfast.NOT_DONE)
@@ -138,7 +141,7 @@ def _decorated_once(hf: holdfast.Client, wait: float) -> Callable[..., None]:
 
 
 class Interrupter:
-    """Raises `KeyboardInterrupt` at the first place that is not in `visited`."""
+    """A profile hook that raises `KeyboardInterrupt` at the first code location that is not in `visited`."""
 
     def __init__(self, visited: set[object]) -> None:
         self._visited = visited

@@ -1,4 +1,4 @@
-"""A sweep over the steps that a calling thread takes inside the blocking client's driver."""
+"""A helper that disturbs a blocking call at each step that its thread takes inside the client's driver."""
 
 from __future__ import annotations
 

@@ -80,7 +80,7 @@ class Relay:
 
 
 class _RelayEnd(asyncio.Protocol):
-    """One socket of a relayed connection; the end that faces the client has no `peer` at first."""
+    """One socket of a relayed connection. The socket that faces the client has no `peer` at first."""
 
     def __init__(self, relay: Relay, peer: _RelayEnd | None = None) -> None:
         self._relay = relay
@@ -126,7 +126,7 @@ class _RelayEnd(asyncio.Protocol):
 
 
 class LocalNodes:
-    """The nodes and their relays, by name."""
+    """A leader and a follower node, each behind a TCP relay, and a rival session that can occupy keys."""
 
     def __init__(self) -> None:
         self.nodes: dict[str, Node] = {}
@@ -145,7 +145,7 @@ class LocalNodes:
             relay.drop_connections()
 
     async def occupy(self, key: str, *, yields: bool = True) -> None:
-        """Give a key to the rival, which releases it soon after a caller has queued, if it `yields`."""
+        """Acquire a key for the rival session. With `yields`, the rival releases it soon after a caller has queued."""
         granted = await self.nodes[LEADER].submit(Acquire((key,), RIVAL))
         assert isinstance(granted, Granted)
         self._rival_tokens[key] = granted.token
@@ -153,7 +153,7 @@ class LocalNodes:
             self._yielding[key] = None
 
     async def vacate(self) -> None:
-        """Release every key of the rival, so that a stranded waiter becomes a stranded holder."""
+        """Release all keys of the rival session, so that a leaked waiter is granted its lock and can be detected."""
         await asyncio.gather(*(self._release(key, 0) for key in list(self._rival_tokens)))
 
     def yield_to_waiters(self) -> None:

@@ -51,12 +51,12 @@ class SteppedLoop(asyncio.SelectorEventLoop):
         self._steps_left, self._action = steps, action
 
     def disarm(self) -> bool:
-        """Drop the action, and return whether it was already called."""
+        """Cancel the action that `act_after` scheduled, and return whether it had already run."""
         action, self._action = self._action, None
         return action is None
 
     def begin_step(self) -> bool:
-        """Count a step, and return whether the action was called at it."""
+        """Count one loop iteration, run the scheduled action if it is due, and return whether it ran."""
         self._steps_left -= 1
         if self._action is None or self._steps_left >= 0:
             return False

@@ -1,4 +1,4 @@
-"""No cancellation or disconnect between request and grant strands a lock, with the real client and the real handlers."""
+"""Tests that no cancellation or disconnect between request and grant leaks a lock of the asynchronous client."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_cancellation_at_any_step_leaks_no_lock(
 def test_disconnect_at_any_step_leaks_no_lock(
     fault: sweeps.Fault, waits: bool, stream: bool
 ) -> None:
-    """A caller that stays gets its grant; the request of one that is cancelled too is withdrawn over a new connection."""
+    """A disconnected caller still gets its grant. If it is also cancelled, its request is withdrawn over a new connection."""
     call = sweeps.once if waits else sweeps.lock
     assert not run_stepped(sweeps.sweep_client(call, fault, stream=stream, waits=waits))
 

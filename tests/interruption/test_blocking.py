@@ -1,4 +1,4 @@
-"""No `KeyboardInterrupt` between request and release strands a lock of the blocking client, or leaves its grant current."""
+"""Tests that no `KeyboardInterrupt` in the blocking client leaks a lock or leaves its grant as the current one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Blocking calls on the calling thread's own stream, disturbed at every step by a signal or by the event loop."""
+"""Tests of blocking calls on a thread's own stream, disturbed at every step by a signal or by the event loop."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ PATIENCE_SECONDS = 20.0
 
 @pytest.fixture
 def cluster(monkeypatch):
-    """Nodes whose blocking clients open a stream at a thread's first call, and never find it slow."""
+    """Yield local nodes, with blocking clients patched to open a stream at a thread's first call and never to hedge."""
     monkeypatch.setattr(thread_streams, "CALLS_BEFORE_OPENING", 0)
     monkeypatch.setattr(thread_streams, "HEDGE_DELAY_SECONDS", PATIENCE_SECONDS)
     monkeypatch.setattr("holdfast.connection.hedger.Hedger.try_hedge", lambda *_: False)
@@ -60,7 +60,7 @@ def other(cluster):
 
 @pytest.fixture
 def loop_calls(monkeypatch):
-    """The names of the coroutines that callers have handed to the event loop."""
+    """Record the names of the coroutines that blocking callers submit to the event loop."""
     names, run = [], LoopThread.run_coroutine
 
     def record(thread, work, **options):

@@ -1,4 +1,4 @@
-"""The sweeps find mistakes that strand a lock, planted in the client's hand-over of a grant and in the node's cleanup."""
+"""Tests that the interruption sweeps detect lock leaks planted in the client's hand-over and the node's cleanup."""
 
 from __future__ import annotations
 

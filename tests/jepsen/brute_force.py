@@ -1,8 +1,8 @@
-"""The slow, obvious way to judge a small history: try every order.
+"""A brute-force linearizability checker that tries every order of a small history's operations.
 
-Written from the definitions, and with nothing of the checker in it, so that an error there is not made here again. A hold ends by
-itself at most once, on all its keys, and not before the last acknowledged lease of its session, counted from when it was sent, less
-1 %; or from when somebody asked for its end and nobody knows what became of that.
+It shares no code with the real checker, so that it does not repeat that checker's errors. A hold ends without a
+release at most once, on all its keys. The earliest time for that is the end of its session's last acknowledged lease
+(99 % of the TTL, counted from the request), or the time of a request to end the hold whose outcome is unknown.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Way = Literal["alone", "shared", "permits"]
 
 @dataclass(frozen=True)
 class Held:
-    """One key: who holds it and how; `fence` of a shared phase, `limit` of permits, the token of completed work."""
+    """The state of one key: its holders, lock mode, shared fence, permit limit, and the token of completed work."""
 
     holders: frozenset[int] = frozenset()
     way: Way = "alone"
@@ -41,7 +41,7 @@ Locks = Mapping[str, Held]
 
 @dataclass(frozen=True)
 class Item:
-    """Something that takes effect between two times: an operation; or a hold ends by itself; or a key forgets a result."""
+    """An event that takes effect within a time interval: an operation, the end of a hold, or the expiry of a result."""
 
     called: int
     returned: int
@@ -51,7 +51,7 @@ class Item:
 
 
 def brute_force(history: History) -> bool:
-    """Whether any order at all explains the answers."""
+    """Return whether any order of the operations explains the responses in the history."""
     told = [each for each in history.operations if each.keys and each.result != "refused"]
     done = {each.done for each in told if each.result == "done"}
     items, tokens = [], set()
@@ -75,7 +75,7 @@ def brute_force(history: History) -> bool:
 
 
 def may_end(history: History, token: int) -> int:
-    """From when on the hold of this token may have ended though no release was answered."""
+    """Return the earliest time at which the hold with this token may have ended without an acknowledged release."""
     session, request = whose(history, token)
     leases = [each for each in history.leases if each.session == session]
     lasts = max((each.sent + each.ttl_ns * 99 // 100 for each in leases), default=0)
@@ -83,7 +83,7 @@ def may_end(history: History, token: int) -> int:
 
 
 def whose(history: History, token: int) -> tuple[str, int | None]:
-    """The session, and under which name it asked for it, if anybody knows."""
+    """Return the session that owns a token and, if known, the request id of its acquire."""
     for each in history.operations:
         if each.kind == "acquire" and each.token == token:
             return each.session, each.request
@@ -185,7 +185,7 @@ class _Orders:
 
 
 def _unseen(each: Operation, locks: Locks) -> Iterator[Locks]:
-    """A reader whom nobody saw may have joined a phase, and held on."""
+    """Yield the states in which an acquire with an unknown outcome joined the shared holders and kept its hold."""
     mine = {key: locks[key] for key in each.keys}
     if all(held.way == "shared" or not held.holders for held in mine.values()):
         joined = {
@@ -198,7 +198,7 @@ def _unseen(each: Operation, locks: Locks) -> Iterator[Locks]:
 
 
 def _phantom(each: Operation) -> int:
-    """A token that nobody ever saw: of this acquire."""
+    """Return a placeholder token for an acquire whose real token was never observed."""
     return -1_000_000 - each.called
 
 
@@ -209,7 +209,7 @@ def _without(locks: Locks, token: int) -> Locks:
 def _all_granted(
     locks: Locks, token: int, shared: bool, limit: int, wanted: Mapping[str, set[int]]
 ) -> Iterator[Locks]:
-    """All keys or none, and a token above every one before it."""
+    """Yield the states in which all wanted keys are granted, provided that the token exceeds all earlier tokens."""
     if token > max(held.highest for held in locks.values()):
         each = [grants(locks[key], token, shared, limit, fences) for key, fences in wanted.items()]
         for after in itertools.product(*each):
@@ -217,7 +217,7 @@ def _all_granted(
 
 
 def grants(held: Held, token: int, shared: bool, limit: int, fences: set[int]) -> Iterator[Held]:
-    """How one key can be had in this way, with one of these fences."""
+    """Yield each state that one key can have after a grant in the given mode with one of the given fences."""
     if token <= held.highest or held.done:
         return
     way: Way = "permits" if limit else "shared" if shared else "alone"

@@ -1,4 +1,4 @@
-"""Makes the helpers beside the tests importable."""
+"""Pytest setup that makes the helper modules in this directory importable."""
 
 from __future__ import annotations
 

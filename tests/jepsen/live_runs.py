@@ -1,4 +1,4 @@
-"""A live run as anybody starts it."""
+"""A helper that starts a live run of the harness through its command line."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TRIES = 3
 
 
 def live(*options: str, out: Path) -> subprocess.CompletedProcess[str]:
-    """Started again where it says that it proves nothing: on a busy machine there may have been too few answers."""
+    """Run `holdfast_jepsen live`, and retry on the verdict `unknown`, which a busy machine can cause."""
     for _ in range(TRIES):
         done = subprocess.run(  # noqa: S603 - this interpreter
             [sys.executable, "-m", "holdfast_jepsen", "live", *options, "--out", str(out)],

@@ -1,4 +1,4 @@
-"""Small histories of locks: what clients of real ones would see, and the same with something wrong."""
+"""Generators of small lock histories for checker tests, both correct and deliberately corrupted."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ KEY = "k"
 
 
 def honest(rng: Rng, count: int) -> History:
-    """What clients of a real lock would see: each operation acts at one moment, within its call and return."""
+    """Return a random linearizable history of one exclusive lock."""
     history = History()
     now, holder, holder_session, token = 0, 0, "", 0
     for number in range(count):
@@ -61,7 +61,7 @@ def honest(rng: Rng, count: int) -> History:
 
 @dataclass
 class Table:
-    """Real locks of every kind, and the clients that use them, one moment after the other."""
+    """A correct model of all lock modes that records the history of random client operations."""
 
     rng: Rng
     keys: tuple[str, ...] = (KEY,)
@@ -95,7 +95,7 @@ class Table:
         return made
 
     def holds(self, *, known: bool) -> list[int]:
-        """The tokens that hold something, of which clients were told or not."""
+        """Return the tokens of the current holds whose grants were acknowledged (`known`), or of those whose grants were not."""
         tokens = {token for held in self.locks.values() for token in held.holders}
         return [each for each in sorted(tokens) if (self.asked[each].result == "ok") == known]
 
@@ -103,7 +103,7 @@ class Table:
         self.locks = {key: held.without(token) for key, held in self.locks.items()}
 
     def end(self, token: int) -> None:
-        """By whoever has it: it releases, completes, or closes its session; or it does so twice, and is told the same."""
+        """End a hold by a release, a completion or closing its session, sometimes with a repeated request."""
         rng, grant = self.rng, self.asked[token]
         is_alone = all(self.locks[key].way == "alone" for key in grant.keys)
         self.gone(token)  # at the latest by its lease: nobody asks a second time
@@ -123,7 +123,7 @@ class Table:
                 self.until[key] = self.now + retain
 
     def ask(self, wanted: tuple[str, ...] = ()) -> None:
-        """For one key or several; what is refused of several does not say why."""
+        """Record an acquire of one or several keys. A refused multi-key acquire gives no reason."""
         rng, session = self.rng, f"s{len(self.history.operations)}"
         count = 1 + rng.below(len(self.keys)) if len(self.keys) > 1 else 1
         keys = wanted or tuple(rng.sample(self.keys, count))
@@ -157,7 +157,7 @@ class Table:
             self.lose(token)
 
     def lose(self, token: int) -> None:
-        """Nobody was told of this grant. Somebody may see it, or join it; then its lease ends."""
+        """Expire a hold whose grant was never acknowledged. Another client may first observe or share the lock."""
         rng, grant = self.rng, self.asked[token]
         is_reader = grant.shared and not grant.limit
         self.history.leases.pop()
@@ -174,7 +174,7 @@ class Table:
             self.gone(token)
 
     def seen(self, key: str) -> tuple[ObservedHolder, ...]:
-        """As a refusal shows it."""
+        """Return the holders of a key as a refusal would list them."""
         held = self.locks[key]
         return tuple(
             ObservedHolder(token, self.asked[token].session, held.way != "alone", held.limit)
@@ -183,7 +183,7 @@ class Table:
 
 
 def honest_of_kinds(rng: Rng, count: int, keys: tuple[str, ...] = (KEY,)) -> History:
-    """As `honest`, with readers, permits of a semaphore, and completed work; on several keys also with requests for all at once."""
+    """Return a random linearizable history with shared locks, semaphores, completions and multi-key requests."""
     table = Table(rng, keys)
     for _ in range(count):
         table.now += 10
@@ -201,7 +201,7 @@ def honest_of_kinds(rng: Rng, count: int, keys: tuple[str, ...] = (KEY,)) -> His
 
 
 def tampered(rng: Rng, history: History) -> History:
-    """The same with one answer or time changed."""
+    """Return a copy of a history with one response or timestamp changed."""
     operations = [replace(each) for each in history.operations]
     each = rng.choice(operations)
     what = rng.below(5)

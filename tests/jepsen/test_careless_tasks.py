@@ -1,4 +1,4 @@
-"""Tasks that share a blocking client exclude each other in every order, and planted mistakes are found."""
+"""Tests that asyncio tasks which share a blocking client exclude each other, and that planted bugs are detected."""
 
 import math
 from collections import Counter

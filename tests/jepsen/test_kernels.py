@@ -1,4 +1,4 @@
-"""Bare Raft kernels under the faults of a state machine, and the planted mistakes that it must find.
+"""Tests of bare Raft kernels under faults from a Hypothesis state machine, which must also detect planted bugs.
 
 `HOLDFAST_TEST_KERNEL_EXAMPLES=2000` runs more examples.
 """

@@ -1,4 +1,4 @@
-"""The program that makes mutants: what it changes and leaves alone, whom it asks, and how it counts."""
+"""Tests of the mutation testing tool: which mutants it generates, and how it runs and scores them."""
 
 from __future__ import annotations
 
@@ -24,12 +24,11 @@ FORKS = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:Dep
 
 
 def texts(source: str) -> set[str]:
-    """What the changed line is, for each change."""
+    """Return the mutated line of each mutation of `source`."""
     return {each.before_and_after(source)[1] for each in find_mutations("a.py", source)}
 
 
 def test_mutator_changes_comparisons_constants_operators_and_statements() -> None:
-    """Comparisons, conditions, numbers, operators, order, and whether a statement is there."""
     source = "def f(a, b):\n    if a < b + 1:\n        a.go()\n"
     assert {
         "if (a <= b + 1):",
@@ -52,12 +51,11 @@ def test_mutator_changes_comparisons_constants_operators_and_statements() -> Non
     ],
 )
 def test_mutator_skips_strings_logging_and_assertions(line: str) -> None:
-    """Words, log lines, assertions, and why an error was raised."""
     assert texts(f"def f(a):\n    {line}\n") == set()
 
 
 def test_mutator_does_not_swap_side_effect_free_assignments() -> None:
-    """Unless something runs for it: a function, or what an attribute is in truth."""
+    """Two assignments are swapped only if their order can matter, for example through a call, a property or a dependency."""
     source = """
 class C:
     def f(self, a):
@@ -79,19 +77,17 @@ class C:
 
 
 def test_mutator_changes_a_returned_minus_one_only_to_zero_but_shifts_an_index_both_ways() -> None:
-    """Another one says the same; a position is something else."""
+    """A returned -2 would mean the same as -1, whereas each index selects a different element."""
     assert texts("def f():\n    return -1\n") == {"return (0)"}
     assert texts("def f(a):\n    return a[-1]\n") == {"return a[-(2)]", "return a[-(0)]"}
 
 
 def test_mutator_skips_large_named_constants() -> None:
-    """A number of ten or more that only has a name; a small one decides."""
     assert texts("ENTRIES_MAX = 64\n") == set()
     assert texts("FIRST = 1\n") == {"FIRST = (2)", "FIRST = (0)"}
 
 
 def test_every_mutation_changes_the_source_and_over_90_percent_compile() -> None:
-    """Of one file, all of them: the rest of it stays as it is, and nearly all can be compiled."""
     path = "client/holdfast/table/rules/repeats.py"
     source = targets.read_sources()[path]
     changes = find_mutations(path, source)
@@ -112,7 +108,7 @@ def f(a, b, into):
 
 
 def f_with(switches: Switches, *wanted: str) -> tuple[Any, dict[str, int]]:
-    """The function with these mutants in it, and their numbers."""
+    """Return the function of `SOURCE` instrumented with the wanted mutants, and the number of each mutant."""
     offered = {each.before_and_after(SOURCE)[1]: each for each in find_mutations("a.py", SOURCE)}
     changes = {number: offered[after] for number, after in enumerate(wanted, 1)}
     used = {9: re.compile(r"\bFIRST\b")}
@@ -124,7 +120,7 @@ def f_with(switches: Switches, *wanted: str) -> tuple[Any, dict[str, int]]:
 
 
 def test_mutant_counts_as_reached_only_once_execution_could_differ_from_the_original() -> None:
-    """A comparison not before both forms differ; a statement when it is reached; a name where it is used."""
+    """A mutated comparison is reached when its result differs, a statement when it runs, and a constant when it is used."""
     switches, met = Switches(), []
     switches.on_reached = lambda number: met.append(number) is not None
     f, numbers = f_with(switches, "if (a <= b):", "pass", "into.sort() into.append(a)")
@@ -136,7 +132,6 @@ def test_mutant_counts_as_reached_only_once_execution_could_differ_from_the_orig
 
 
 def test_only_activated_mutant_changes_behavior() -> None:
-    """And none as long as nobody switches it on."""
     switches = Switches()
     f, _ = f_with(switches, "if (a >= b):", "into.sort() into.append(a)")
     found = {}
@@ -148,7 +143,6 @@ def test_only_activated_mutant_changes_behavior() -> None:
 
 @pytest.mark.slow
 def test_code_instrumented_for_mutation_gives_the_same_trace_when_no_mutant_is_active() -> None:
-    """A simulated run is the same run, event for event."""
     chosen = dict(command._sample(targets.read_sources(), 60, 1))
     trial = Campaign(chosen, targets.read_sources(), ResultLog(Path("nowhere"), ""), print)
     assert len(trial._switchable) > 50
@@ -160,14 +154,14 @@ def test_code_instrumented_for_mutation_gives_the_same_trace_when_no_mutant_is_a
 
 
 def traces(say: Callable[[str], None]) -> None:
-    """In the child."""
+    """Report the trace hash of a short simulated run. This function runs in the child process."""
     from holdfast_jepsen.sim.run import run
 
     say(run(10, fault_seconds=2).trace_hash)
 
 
 def what_it_sees(say: Callable[[int], None]) -> None:
-    """In the child."""
+    """Report the value of `INCARNATION_BITS`. This function runs in the child process."""
     from holdfast.table.limits import definitions
 
     say(definitions.INCARNATION_BITS)
@@ -181,7 +175,6 @@ def breaks(say: Callable[[int], None]) -> None:
 @pytest.mark.slow
 @FORKS
 def test_mutant_is_isolated_in_child_process() -> None:
-    """Holdfast is imported anew there, with the change in it; here everything stays as it was."""
     source = targets.read_sources()[LIMITS]
     text = source.replace("INCARNATION_BITS: Final = 40", "INCARNATION_BITS: Final = 39")
     assert text != source
@@ -195,7 +188,7 @@ def test_mutant_is_isolated_in_child_process() -> None:
 @pytest.mark.slow
 @FORKS
 def test_unit_tests_in_the_child_process_import_the_mutated_module_and_fail() -> None:
-    """Pytest would import Holdfast from its files by itself: it has a plugin, whose whole package pytest rewrites."""
+    """Pytest rewrites the whole package of a plugin, so by default it would import Holdfast from the unmutated files."""
     path, test = (
         "client/holdfast/table/containers/swept_heap.py",
         "tests/table/containers/test_swept_heap.py",
@@ -217,7 +210,7 @@ def test_unit_tests_in_the_child_process_import_the_mutated_module_and_fail() ->
 
 @FORKS
 def test_crashing_mutant_reports_its_exception() -> None:
-    """It is found by that; it is not taken for one that survived."""
+    """A mutant that crashes must count as detected, not as a survivor."""
     assert list(child_process.run_in_child(breaks)) == ["it breaks: OSError('no')"]
 
 
@@ -239,7 +232,7 @@ def test_fork_that_ends_without_a_result_reports_how_it_ended() -> None:
 def test_simulation_detects_a_harmful_mutant_and_passes_an_equivalent_mutant(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One grants a lock that others hold. The other makes no difference, and its run is a valid one to the end."""
+    """The harmful mutant grants a lock that another client holds. The equivalent mutant does not change behaviour."""
     monkeypatch.setattr(detectors, "sort_seeds_by_cost", lambda _: [1])  # a short run
     wanted = {
         "if occupant is not None and (can_share_or_recover_key(occupant, terms)):": "client/holdfast/table/table.py",
@@ -267,7 +260,7 @@ def result(path: str, **found: str) -> MutantResult:
 def test_mutation_report_sorts_survivors_by_risk_and_omits_equivalent_mutants_from_the_score() -> (
     None
 ):
-    """What made no difference is in no percentage."""
+    """An equivalent mutant cannot be detected by any test, so it must not lower the score."""
     views, table, same = (f"client/holdfast/table/{name}.py" for name in ("views", "table", "same"))
     results = [result(views), result(table), result(same), result("found", tests="a test")]
     lines = command.format_score(results, {(same, "1"): {"*": "why"}})
@@ -278,7 +271,7 @@ def test_mutation_report_sorts_survivors_by_risk_and_omits_equivalent_mutants_fr
 
 
 def test_listed_equivalent_mutants_match_source_and_have_reasons() -> None:
-    """And has its reason: a line that was changed is judged anew."""
+    """When a source line changes, its listed equivalent mutants must be reviewed again."""
     sources = targets.read_sources()
     for (path, before), reasons in command._load_equivalents(command.EQUIVALENTS).items():
         lines = " ".join(sources[path].split())

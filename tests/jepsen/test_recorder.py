@@ -1,4 +1,4 @@
-"""The history of the client library: what is asked and answered at its transport becomes operations that the checkers can judge."""
+"""Tests of the recorder that turns the client's requests and responses into a history for the checkers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NOT_SENT, SILENCE = NotSent("nobody listens"), NoResponse("silence")
 
 
 class Script:
-    """A transport that answers what it was told, one after the other; each attempt takes a second."""
+    """A fake transport that returns scripted responses in order. Each attempt takes one second."""
 
     def __init__(self, *told: tuple[int, dict[str, Any]] | Exception) -> None:
         self.told = list(told)
@@ -41,7 +41,7 @@ class Script:
 async def recorded(
     call: type, body: dict[str, Any], *told: tuple[int, dict[str, Any]] | Exception
 ) -> Operation:
-    """The one operation that these attempts at one request make."""
+    """Send one request once for each scripted response, and return the single operation that is recorded."""
     history, script = History(), Script(*told)
     recorder = made(history, script)
     for _ in told:
@@ -77,7 +77,7 @@ NOT_HELD = (409, {"code": "not_held", "detail": ""})
 async def test_excessive_retries_are_reported_only_if_the_retries_received_responses(
     later: Any, reports: int
 ) -> None:
-    """A stalled client can miss its answer, and then try many dead nodes."""
+    """A stalled client can miss its response and then legitimately try many dead nodes."""
     history = History()
     recorder = made(history, Script(HELD, *[later] * 6))
     for _ in range(7):
@@ -86,7 +86,6 @@ async def test_excessive_retries_are_reported_only_if_the_retries_received_respo
 
 
 async def test_retries_of_one_request_are_recorded_as_one_operation() -> None:
-    """Silence, no leader, nobody there, and at last a grant: called first, returned last, known by the session's reference."""
     operation = await recorded(ACQUIRE, ACQUIRING, SILENCE, BUSY, NOT_SENT, GRANTED)
     assert (operation.kind, operation.result, operation.token) == ("acquire", "ok", 7)
     assert (operation.called, operation.returned) == (0, 4 * SECOND)
@@ -101,7 +100,6 @@ async def test_retries_of_one_request_are_recorded_as_one_operation() -> None:
 async def test_operation_stays_pending_in_the_history_after_an_inconclusive_response(
     told: tuple[Any, ...],
 ) -> None:
-    """Who was told what is for the library to say; the history counts an operation without a return as unknown."""
     operation = await recorded(ACQUIRE, ACQUIRING, *told)
     assert (operation.result, operation.returned) == ("pending", None)
 
@@ -109,7 +107,7 @@ async def test_operation_stays_pending_in_the_history_after_an_inconclusive_resp
 async def test_refusal_after_a_timeout_is_recorded_as_unknown_unless_it_says_the_lock_is_held() -> (
     None
 ):
-    """`held` is the outcome of the request itself. A limit may have been reached after the first attempt was granted and ended."""
+    """A `held` refusal is the outcome of the request itself, but a limit error may hide an earlier attempt's grant."""
     held = await recorded(ACQUIRE, ACQUIRING, SILENCE, HELD)
     assert (held.result, held.holders) == ("held", (ObservedHolder(5, "s"),))
     assert (await recorded(ACQUIRE, ACQUIRING, SILENCE, LIMIT)).result == "unknown"
@@ -120,7 +118,7 @@ async def test_refusal_after_a_timeout_is_recorded_as_unknown_unless_it_says_the
 async def test_release_is_recorded_as_unknown_if_it_times_out_and_its_retry_returns_not_held() -> (
     None
 ):
-    """Only without such an attempt does `not_held` say that the hold had ended."""
+    """The attempt that timed out may have released the lock, so `not_held` does not prove that the hold ended earlier."""
     assert (await recorded(RELEASE, RELEASING, NOT_HELD)).result == "not_held"
     assert (await recorded(RELEASE, RELEASING, SILENCE, NOT_HELD)).result == "unknown"
     assert (await recorded(RELEASE, RELEASING, SILENCE, (200, {"released": True}))).result == "ok"
@@ -133,7 +131,7 @@ async def test_two_tokens_for_one_request_raise_assertion() -> None:
 
 
 async def test_lease_is_recorded_from_send_time_with_server_reported_duration() -> None:
-    """Only an acknowledged opening or renewal begins one. An opening that finds an old session has what remains of it."""
+    """Only an acknowledged open or renewal starts a lease. Reopening an existing session gets only its remaining time."""
     history, script = (
         History(),
         Script((201, {"remaining_ms": 700}), SILENCE, (200, {"remaining_ms": 1_000})),
@@ -160,7 +158,7 @@ async def test_refused_renewal_is_recorded_as_the_end_of_any_session_but_a_heart
 
 
 async def test_killed_client_sends_and_records_nothing() -> None:
-    """Its code may still clean up behind itself; a killed process releases nothing."""
+    """A killed simulated client may still run its cleanup code, but a real killed process would release nothing."""
     history, script = History(), Script()
     recorder = made(history, script)
     recorder.is_dead = True
@@ -169,7 +167,6 @@ async def test_killed_client_sends_and_records_nothing() -> None:
 
 
 async def test_session_close_and_acquire_cancellation_are_recorded_in_the_history() -> None:
-    """A cancel names its acquire, whether it is answered or not."""
     cancel = await recorded(CANCEL, {"session": SESSION, "request_id": 3}, SILENCE)
     assert (cancel.kind, cancel.request, cancel.returned) == ("cancel", 3, None)
     close = await recorded(CLOSE, {"session": SESSION}, (200, {"released": 1}))
@@ -183,8 +180,12 @@ def grant(token: int, called: int, session: str, request: int) -> Operation:
 
 
 def test_checker_does_not_treat_a_cancelled_acquire_as_releasing_the_sessions_other_locks() -> None:
-    """Time 1: request 1 of session a is cancelled. Time 10: request 2 is granted. Time 20: b is granted the same key, though the
-    lease of a is good for a minute. Were the cancel one of the whole session, nobody would be wrong."""
+    """A cancel affects only the request that it names, so this history is a double grant.
+
+    time 1: request 1 of session a is cancelled
+    time 10: request 2 of session a is granted
+    time 20: session b is granted the same key, although the lease of a lasts a minute
+    """
     history = History(leases=[Lease("a", 0, 60 * SECOND)])
     history.operations += [
         Operation("a", "cancel", (), "a", 1, request=1),
@@ -197,8 +198,13 @@ def test_checker_does_not_treat_a_cancelled_acquire_as_releasing_the_sessions_ot
 
 
 def test_release_acknowledged_after_session_close_is_legal() -> None:
-    """Time 10: granted to a, who closes the session at 20 and releases as well. Time 25: b is granted the key. Time 30: the
-    release is answered: what the close has released is released. Without the close, a would have to hold it until then."""
+    """A release also succeeds for a lock that closing its session has already released.
+
+    time 10: session a is granted the key
+    time 20: session a is closed; without this step, the history is illegal
+    time 25: session b is granted the key
+    time 30: the release by session a is acknowledged
+    """
     history = History(leases=[Lease("a", 0, 60 * SECOND), Lease("b", 0, 60 * SECOND)])
     release = Operation("a", "release", ("k",), "a", 29, 30, "ok", 1)
     history.operations += [grant(1, 10, "a", 1), release, grant(2, 25, "b", 1)]
@@ -208,8 +214,7 @@ def test_release_acknowledged_after_session_close_is_legal() -> None:
 
 
 def test_logged_grant_without_matching_acquire_is_detected() -> None:
-    """Two acquires, one refused and one unknown: the log may hold one grant beside those that were answered, and not two; and not
-    one of another key."""
+    """An acquire with an unknown outcome explains one extra grant of its key in the log. A refused acquire explains none."""
     unknown = grant(0, 10, "a", 2)
     unknown.result, unknown.returned = "unknown", None
     refused = grant(0, 20, "a", 3)
@@ -226,7 +231,7 @@ def test_logged_grant_without_matching_acquire_is_detected() -> None:
 
 
 async def test_premature_session_expiry_is_detected() -> None:
-    """Opened for a minute, and refused after a second: no client would notice anything but that its lock is lost."""
+    """A session that expires early needs its own check, because the client would see only an ordinary lost lock."""
     history, script = (
         History(),
         Script((201, {"remaining_ms": 60_000}), (410, {"code": "session_expired"})),

@@ -1,4 +1,4 @@
-"""The report of a run: one page that stands alone."""
+"""Tests of the self-contained HTML report of a harness run."""
 
 from __future__ import annotations
 
@@ -35,7 +35,6 @@ def outcome_of(history: History, culprits: tuple[Operation, ...] = ()) -> RunRes
 
 
 def test_html_report_escapes_markup_and_is_self_contained() -> None:
-    """A name with markup stays text; nothing on the page is fetched from anywhere."""
     one = Operation("c1", "acquire", ("<b>",), "s1", 1, 2, "ok", 7)
     text = render_page(summarize_simulated_run(outcome_of(History([one])), "replay 5"))
     assert "<b>" not in text
@@ -45,7 +44,6 @@ def test_html_report_escapes_markup_and_is_self_contained() -> None:
 
 
 def test_report_shows_shortest_non_linearizable_prefix() -> None:
-    """time 0: a holds the key; time 1: b is granted it, which nothing explains; time 2: what follows is no part of the proof."""
     history = History(
         [
             Operation("a", "acquire", ("k",), "a", 0, 1, "ok", token=1),
@@ -67,8 +65,13 @@ def test_report_shows_shortest_non_linearizable_prefix() -> None:
 
 
 def test_report_groups_keys_of_multi_key_violation() -> None:
-    """time 0: a holds y; time 2: c asks for x and y; time 10: b is granted x, after c by its token; time 20: a gives y back.
-    So c had both, but never at once. What b does later is no part of the proof."""
+    """Client c is granted x and y, although the two keys were never free at the same time.
+
+    time 0: a acquires y
+    time 2: c requests x and y
+    time 10: b is granted x, with a higher token than c's
+    time 20: a releases y
+    """
     history = History(
         [
             Operation("a", "acquire", ("y",), "a", 0, 1, "ok", token=1),
@@ -89,12 +92,10 @@ def test_report_groups_keys_of_multi_key_violation() -> None:
 
 
 def test_linearizable_history_has_no_illegal_prefix() -> None:
-    """Nothing is called a violation that is none."""
     assert smallest_illegal_prefix(honest(Rng(4, "honest"), 40), ("k",)) is None
 
 
 def test_linearization_points_lie_between_call_and_return() -> None:
-    """The points of an honest history are in the order of the checker, none before its call, none after its return."""
     history = honest(Rng(4, "honest"), 60)
     for key, points in compute_points_by_key(linearizability.check(history)).items():
         assert [at for _, at in points] == sorted(at for _, at in points)
@@ -106,7 +107,6 @@ def test_linearization_points_lie_between_call_and_return() -> None:
 
 
 def test_overlapping_timeline_bars_get_separate_lanes() -> None:
-    """Two at once need two lanes; the third takes the one that is free again."""
     bars = [Bar(0, 10, "", ""), Bar(5, 15, "", ""), Bar(11, 20, "", "")]
     placed, lanes = pack_lanes(bars, 0)
     assert [lane for _, lane in placed] == [0, 1, 0]
@@ -116,7 +116,6 @@ def test_overlapping_timeline_bars_get_separate_lanes() -> None:
 def test_simulator_writes_an_html_report_for_a_run_that_found_a_violation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The seed runs again for its page, and the exit code stays that of an invalid run."""
     spoiled = RunResult(5, "invalid", ["no"], "hot", 3, 1.0, 1, 2, Counter(), [], "", History())
     monkeypatch.setattr("holdfast_jepsen.sim.run.run", lambda seed, **_: spoiled)
     assert main(["sim", "--start", "5", "--seeds", "1", "--reports", str(tmp_path)]) == 1

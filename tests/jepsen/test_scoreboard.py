@@ -1,6 +1,6 @@
-"""The harness looks: it finds the product with one cure or guarantee taken away.
+"""Tests that the harness detects mutants, each of which removes one safeguard from the product.
 
-The whole table: `python -m holdfast_jepsen scoreboard`.
+`python -m holdfast_jepsen scoreboard` runs all mutants.
 """
 
 from __future__ import annotations
@@ -32,7 +32,6 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FOUND_WITHIN)
 def test_simulator_detects_mutant_within_seed_budget(name: str) -> None:
-    """Within so many seeds a run under this mutant is invalid."""
     seed, why = find_killing_seed(BY_NAME[name], FOUND_WITHIN[name], fault_seconds=4.0)
     assert seed is not None, f"{name} survived"
     assert why
@@ -49,7 +48,7 @@ def test_every_simulated_mutant_replaces_something_that_exists() -> None:
 
 
 def test_each_audit_finding_except_d18_and_each_guarantee_has_a_mutant() -> None:
-    """Of the audit all but D18, which is about strangers and not about faults; and G1 to G11."""
+    """Audit finding D18 is exempt because it concerns unauthorized peers, not faults."""
     weakened = ",".join(each.weakens for each in (*MUTANTS, *UNIT_TESTED_MUTANTS))
     found = set(re.findall(r"[DG]\d+", weakened))
     expected = {f"D{number}" for number in range(1, 38)} | {f"G{number}" for number in range(1, 12)}
@@ -60,7 +59,7 @@ def test_each_audit_finding_except_d18_and_each_guarantee_has_a_mutant() -> None
     "test", sorted({each.test for each in UNIT_TESTED_MUTANTS} | set(STOCK_FAILURE_TESTS.values()))
 )
 def test_every_test_referenced_by_the_mutant_scoreboard_exists(test: str) -> None:
-    """A test that was renamed must not be taken for one that fails."""
+    """A renamed test would fail to run, which must not be mistaken for detecting its mutant."""
     path, *names = test.partition("[")[0].split("::")
     text = (ROOT / path).read_text(encoding="utf-8")
     for name in names:
@@ -68,7 +67,6 @@ def test_every_test_referenced_by_the_mutant_scoreboard_exists(test: str) -> Non
 
 
 def test_mutant_patch_is_applied_and_reverted() -> None:
-    """What it changes is there for the time of the block, and as before afterwards."""
     for mutant in UNIT_TESTED_MUTANTS:
         if mutant.patch is None:
             continue
@@ -80,7 +78,7 @@ def test_mutant_patch_is_applied_and_reverted() -> None:
 
 
 def test_test_error_does_not_count_as_killed_mutant(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A failed assertion is a verdict, a TypeError is none: the mutant does not fit the product any more."""
+    """An error such as `TypeError` means that the mutant's patch is outdated, not that the test detected the bug."""
     assert is_kill(AssertionError())
     assert is_kill(pytest.fail.Exception("DID NOT RAISE"))
     assert is_kill(IndexError(), ("IndexError",))
@@ -98,13 +96,11 @@ def test_test_error_does_not_count_as_killed_mutant(monkeypatch: pytest.MonkeyPa
 
 
 def test_unknown_mutant_name_exits_2(capsys: pytest.CaptureFixture[str]) -> None:
-    """A mistyped name is no success: nothing was looked for."""
     assert main(["scoreboard", "grants-twice", "grants-thrice"]) == 2
     assert capsys.readouterr().err == "there is no mutant grants-thrice\n"
 
 
 @pytest.mark.slow
 def test_unit_test_assigned_to_a_mutant_fails_with_the_mutant_and_passes_without_it() -> None:
-    """One of the quick ones: it passes without the mutant, and fails with it."""
     mutant = unit_tested_mutants.by_name()["one-by-one"]
     assert unit_tested_mutants.is_killed(mutant)

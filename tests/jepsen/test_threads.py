@@ -1,4 +1,4 @@
-"""The blocking client keeps its promises however its threads and its event loop interleave, and planted mistakes are found.
+"""Tests of the blocking client under seeded interleavings of its threads and event loop, also with planted bugs.
 
 `HOLDFAST_TEST_THREAD_SEEDS=20000` tries more seeds.
 """
@@ -43,7 +43,7 @@ def test_thread_interleaving_is_deterministic_per_seed():
 
 
 def list_holds_before_the_session_ends(monkeypatch):
-    """A closing client keeps only the holds that it had at first, and goes on delivering grants."""
+    """Plant a bug: a closing client keeps only the holds that it had when it began to close, but still delivers grants."""
     start_shutdown, create_driver = LoopThread._start_shutdown, BlockingDriver.__init__
 
     def list_and_shut_down(thread, closing):
@@ -67,7 +67,7 @@ def list_holds_before_the_session_ends(monkeypatch):
 
 
 def deliver_after_the_session_ended(monkeypatch):
-    """A caller takes its grant even if the session has given it back."""
+    """Plant a bug: a caller takes its grant even if the session has already released it."""
     enter = ClientHold.enter
     monkeypatch.setattr(ClientHold, "enter", lambda *arguments: enter(*arguments) or True)
     monkeypatch.setattr(ClientHold, "begin_work", lambda *_: None)

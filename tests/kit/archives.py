@@ -1,4 +1,4 @@
-"""Unpacks an archive that the tests trust."""
+"""A helper that unpacks trusted tar archives."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 def unpack(archive: Path, directory: Path) -> None:
-    """Nothing is written outside of `directory`, with any Python that knows how."""
+    """Extract a tar archive into `directory`, with the `data` extraction filter if this Python version has it."""
     with tarfile.open(archive) as packed:
         # By this name: Python 3.11 has the argument `filter` from 3.11.4 on.
         packed.extraction_filter = getattr(tarfile, "data_filter", None)

@@ -48,7 +48,7 @@ class ForkedCluster(LocalCluster):
 
 @pytest.fixture(scope="session")
 def fork_servers(node_processes: None) -> Iterator[Sequence[ForkServer]]:
-    """Return the parents of this worker's nodes."""
+    """Yield the fork servers from which this pytest worker starts its nodes."""
     with contextlib.ExitStack() as stack:
         yield [stack.enter_context(contextlib.closing(ForkServer())) for _ in range(FORK_SERVERS)]
 
@@ -79,7 +79,7 @@ def new_shared_cluster(
 
 @pytest.fixture(scope="module")
 def cluster_endpoints(new_shared_cluster: ClusterFactory) -> Iterator[str]:
-    """Return the URLs of three nodes. A module shares them, so each test uses its own keys and leaves the nodes alone."""
+    """Yield the URLs of a three-node cluster that a module's tests share. Tests must use their own keys and not stop nodes."""
     cluster = new_shared_cluster()
     with run_in_background(cluster):
         yield cluster.endpoints
@@ -87,7 +87,10 @@ def cluster_endpoints(new_shared_cluster: ClusterFactory) -> Iterator[str]:
 
 @pytest.fixture
 async def smoke_cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
-    """Return three running nodes with Redis ports. They do not count as `node_processes`: this is the fast tier's one cluster."""
+    """Yield three running nodes with Redis ports.
+
+    This is the only cluster in the fast test tier, so the fixture does not request `node_processes`.
+    """
     async with LocalCluster(tmp_path / "cluster", redis=True) as cluster:
         yield cluster
 

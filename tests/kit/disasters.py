@@ -1,4 +1,4 @@
-"""The loss of all data of a running cluster, and an address that leads to one of two clusters."""
+"""Helpers that destroy all data of a running cluster, or switch one address between two clusters."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def take_data_away(cluster: LocalCluster) -> Path:
 
 
 async def found_again(cluster: LocalCluster, settings: str = "") -> Path:
-    """Put an empty cluster, with further `settings`, in place of a running one, and return where the old data is."""
+    """Replace a running cluster with an empty one that has extra `settings`, and return the old data's directory."""
     old = await take_data_away(cluster)
     cluster.config_path.write_text(f"{cluster.config_path.read_text()}{settings}\n")
     for name in cluster.names:
@@ -58,7 +58,7 @@ async def pay(client: holdfast.AsyncClient, order: int) -> int:
 
 
 async def serve_for_a_while(cluster: LocalCluster) -> None:
-    """Finish an attempt, and wait until that is `OVERLAP_MS` ago."""
+    """Complete one payment, and wait until `OVERLAP_MS` of cluster time has passed."""
     async with aiohttp.ClientSession() as http, holdfast.connect(cluster.endpoints) as client:
 
         async def read_time() -> int:
@@ -72,7 +72,7 @@ async def serve_for_a_while(cluster: LocalCluster) -> None:
 
 @contextlib.asynccontextmanager
 async def two_clusters(new_cluster: Any) -> AsyncIterator[tuple[LocalCluster, LocalCluster, Proxy]]:
-    """Yield two empty clusters, and an address that leads to the second."""
+    """Yield two empty clusters and a proxy that forwards to the second."""
     async with (
         new_cluster(nodes=1) as first,
         new_cluster(first.directory / "second", nodes=1) as second,

@@ -1,7 +1,7 @@
-"""A process that imports a node's modules once, and forks to run `holdfast` commands. A new interpreter needs a second for that.
+"""A server that imports a node's modules once and forks for each `holdfast` command, saving a second per start.
 
-The test sends one request and reads one response, each a line of JSON. A child is reaped only when the test asks for its status,
-so its process id cannot be reused while the test may still signal it.
+The test sends one request and reads one response, each a line of JSON. A child is reaped only when the test asks for
+its status, so its process id cannot be reused while the test may still signal it.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ EXIT_SECONDS_MAX: Final = 300.0
 
 
 class ForkServer:
-    """The test's side of a server, whose process starts with the first command."""
+    """The client of a fork server process, which it starts with the first command."""
 
     def __init__(self) -> None:
         self._environment = dict(os.environ)
@@ -80,7 +80,7 @@ class ForkServer:
 
 
 class ForkedProcess:
-    """A child of a server, with the interface of `asyncio.subprocess.Process`."""
+    """A child of a fork server, with the interface of `asyncio.subprocess.Process`."""
 
     def __init__(self, server: ForkServer, pid: int) -> None:
         self.pid = pid

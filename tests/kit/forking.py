@@ -1,4 +1,4 @@
-"""Forks with and without Python's fork hooks, for test programs that run in a process of their own."""
+"""Helpers that fork with and without Python's fork hooks, for test programs that run in their own process."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def _wait_for_idle_threads() -> None:
     samples: list[list[int]] = []
 
     def are_idle() -> bool:
-        """Return whether all sleep, and none has run since the last call, after which the interpreter lock was free."""
+        """Return whether all other threads are asleep and none has used CPU time since the previous call."""
         states = [Path(f"/proc/self/task/{each.native_id}/stat").read_text() for each in others]
         is_asleep = all(each.rpartition(") ")[2].startswith("S") for each in states)
         samples[:] = [*samples[-1:], [time.clock_gettime_ns(each) for each in clocks]]
@@ -82,7 +82,7 @@ def join_child(child: int) -> None:
 
 
 class Baton:
-    """A signal from one process to another, created before the fork."""
+    """A one-way notification between processes over a pipe, which must be created before the fork."""
 
     def __init__(self) -> None:
         self._read, self._write = os.pipe()

@@ -1,4 +1,4 @@
-"""Helpers for a running cluster. On a busy machine the leader may change at any time, and for a moment there may be none."""
+"""Helpers for tests of a running cluster, which tolerate the leader changes that a busy machine can cause."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ HOLD_SECONDS: Final = 0.01
 
 
 async def readiness(http: aiohttp.ClientSession, url: str) -> int:
-    """Return the status of `/readyz`. A node meets its peers before it listens, so refused connections are retried."""
+    """Return the HTTP status of `/readyz`. Retry refused connections, because a node contacts its peers before it listens."""
 
     async def read_status() -> int:
         async with http.get(f"{url}/readyz") as response:

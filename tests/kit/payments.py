@@ -1,4 +1,4 @@
-"""A fake provider and the books of a shop, for the tests of `payment`."""
+"""A fake payment provider and shop ledger for tests of the `payment` decorator."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ OPERATOR = {"operator": "on-call", "reason": "checked with the provider"}
 
 @dataclass
 class Shop:
-    """`send` makes the next of `responses` the provider's `status`. Each step first raises the next of its errors, if any."""
+    """A scripted payment provider and ledger, with the `find`, `send` and `book` steps of a payment handler.
+
+    `send` takes the next item of `responses` as the provider's `status`. Each step first raises its next queued error.
+    """
 
     responses: list[Any] = field(default_factory=list)
     status: Any = None
@@ -61,7 +64,7 @@ class Shop:
 
 
 class Site:
-    """A shop whose client is replaced whenever time passes, so that no lease needs renewing."""
+    """A `Shop` with a Holdfast client that is replaced whenever virtual time advances, so that no lease needs renewing."""
 
     def __init__(self, cluster):
         self.cluster, self.shop, self.options = cluster, Shop(), {}
@@ -126,7 +129,7 @@ STATES = {
 
 
 class Payment:
-    """One payment with its own shop. Its methods ignore the errors that leave a payment unfinished."""
+    """A driver for one payment with its own fake `Shop`. Its methods ignore the errors that leave a payment unfinished."""
 
     def __init__(self, hf: holdfast.Client, key: str, **options: Any) -> None:
         self.hf, self.key, self.shop = hf, key, Shop()

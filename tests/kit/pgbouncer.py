@@ -1,7 +1,7 @@
-"""PgBouncer on a free port of loopback, in front of a PostgreSQL that a test has started.
+"""A helper that runs PgBouncer on a free loopback port, in front of a test's PostgreSQL server.
 
-It pools transactions, which is the usual mode and the one that restricts its clients most. The program is the system's, or
-Debian's from `tools/install/get_pgbouncer.sh`. A test that cannot get it fails.
+It uses transaction pooling, which is the usual mode and the most restrictive for clients. The program is the
+system's, or Debian's from `tools/install/get_pgbouncer.sh`. A test that cannot get it fails.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ BROUGHT: Final = Path(sys.prefix) / "lib" / "pgbouncer"
 
 
 class PgBouncer:
-    """`with PgBouncer(server) as bouncer:`; `bouncer.port` leads to any database of the server."""
+    """A context manager that runs PgBouncer. Its `port` gives access to every database of the PostgreSQL server."""
 
     def __init__(self, server: PostgresServer) -> None:
         self.port: Final = find_free_ports(1)[0]
@@ -72,7 +72,7 @@ class PgBouncer:
 
 
 def _program(directory: Path) -> Path:
-    """The system's, or a copy of what the tool has brought, which everybody may read."""
+    """Return the path of the system's PgBouncer, or of a world-readable copy of the downloaded one."""
     found = shutil.which("pgbouncer", path=os.environ["PATH"] + ":/usr/sbin")
     if found is not None:
         return Path(found)
@@ -84,7 +84,7 @@ def _program(directory: Path) -> Path:
 
 
 def _not_root(directory: Path) -> dict[str, Any]:
-    """It refuses to run as root."""
+    """Return the `Popen` options that run PgBouncer as `nobody` when the tests run as root, which PgBouncer refuses."""
     if os.geteuid() != 0:
         return {}
     nobody = pwd.getpwnam("nobody")

@@ -29,7 +29,7 @@ EPHEMERAL: Final = ("fsync=off", "synchronous_commit=off", "full_page_writes=off
 
 @pytest.fixture(scope="session")
 def postgres_server() -> Iterator[PostgresServer]:
-    """Return the server of this test run. A test that needs it fails if it cannot be started."""
+    """Yield the PostgreSQL server that the test run shares, or fail the test if it cannot be started."""
     with contextlib.ExitStack() as stack:
         try:
             server = stack.enter_context(PostgresServer(EPHEMERAL))
@@ -42,7 +42,7 @@ if os.environ.get(GIVEN):
 
     @pytest.fixture
     def postgres_url() -> Iterator[str]:
-        """Return the URL of the given database, which is emptied afterwards."""
+        """Yield the URL in `HOLDFAST_TEST_POSTGRES`, and empty that database afterwards."""
         yield os.environ[GIVEN]
         address = os.environ[GIVEN].replace("postgresql+psycopg://", "postgresql://", 1)
         with psycopg.connect(address, autocommit=True) as connection:
@@ -60,7 +60,7 @@ else:
 
 
 class Standby(PostgresServer):
-    """A PostgreSQL that copies a primary, follows it asynchronously, and can take over without its last changes."""
+    """An asynchronous PostgreSQL replica that can be promoted without the primary's latest changes."""
 
     def __init__(self, primary: PostgresServer, settings: Sequence[str] = ()) -> None:
         super().__init__(settings)
@@ -85,7 +85,7 @@ class Standby(PostgresServer):
         block_until(lambda: _ask(self, f"SELECT pg_last_wal_replay_lsn() >= '{written}'"))
 
     def fall_behind(self) -> None:
-        """Stop receiving changes."""
+        """Stop replication from the primary, so that the standby misses later changes."""
         _ask(self, "ALTER SYSTEM SET primary_conninfo = ''", has_answer=False)
         _ask(self, "SELECT pg_reload_conf()")
         block_until(lambda: not _ask(self, "SELECT count(*) FROM pg_stat_wal_receiver"))

@@ -18,7 +18,7 @@ PIECE_BYTES = 65536
 
 
 class Proxy:
-    """`async with Proxy(port) as proxy:` listens on `proxy.port` and passes on to `port`, both of loopback."""
+    """An async context manager that listens on the loopback port `port` and forwards connections to `upstream_port`."""
 
     def __init__(self, upstream_port: int) -> None:
         self.port = 0
@@ -56,12 +56,15 @@ class Proxy:
         await self._server.wait_closed()
 
     def lose_reply_to(self, pattern: bytes, *, then_dead: bool = False) -> None:
-        """Lose one reply. With `then_dead`, also drop all later connections until `revive`."""
+        """Drop the reply to the next request that contains `pattern`. With `then_dead`, also drop connections until `revive`."""
         self._pattern = pattern
         self._then_dead = then_dead
 
     def interrupt(self, after: int, loses: str, how: str) -> None:
-        """After `after` further requests, lose the next `request` or its `reply`, and `cut` or `freeze` that connection."""
+        """Let `after` more requests pass, and then interrupt the next one.
+
+        `loses` selects whether its "request" or its "reply" is lost, and `how` whether to "cut" or "freeze" the connection.
+        """
         self._interruptions[self.requests + after] = loses, how
 
     def freeze(self) -> None:
@@ -71,7 +74,7 @@ class Proxy:
             each.set()
 
     def lead_to(self, upstream_port: int) -> None:
-        """A failover behind one address: open connections are cut, and new ones lead to another server."""
+        """Simulate a failover: cut the open connections, and forward new ones to `upstream_port`."""
         self._upstream_port = upstream_port
         self.cut()
 
@@ -81,7 +84,7 @@ class Proxy:
         self.cut()
 
     def stop_listening(self) -> None:
-        """Connections are refused from now on."""
+        """Close the listening socket, so that new connections are refused."""
         assert self._server is not None
         self._server.close()
 

@@ -24,7 +24,7 @@ GIVEN: Final = "HOLDFAST_TEST_REDIS"
 
 @pytest.fixture(scope="session")
 def redis_server() -> Iterator[RedisServer]:
-    """Return the server of this test run. A test that needs it fails if it cannot be started."""
+    """Yield the Redis server that the test run shares, or fail the test if it cannot be started."""
     with contextlib.ExitStack() as stack:
         try:
             server = stack.enter_context(RedisServer())
@@ -37,7 +37,7 @@ if os.environ.get(GIVEN):
 
     @pytest.fixture
     def redis_url() -> Iterator[str]:
-        """Return the URL of the given database, which is emptied afterwards."""
+        """Yield the URL in `HOLDFAST_TEST_REDIS`, and empty that database afterwards."""
         yield os.environ[GIVEN]
         with redis.Redis.from_url(os.environ[GIVEN]) as client:
             client.flushdb()

@@ -1,7 +1,7 @@
-"""What a test needs besides Python, in a form that is known when the test is collected.
+"""Fixtures and marks that declare what a test needs besides Python, so that this is known at collection time.
 
-A test depends on a root fixture of `REQUIREMENTS`, directly or through other fixtures. A parameter that leads to one through
-`request.getfixturevalue` carries the mark `needs("<root fixture>")` instead.
+A test depends on a root fixture of `REQUIREMENTS`, directly or through other fixtures. A parameter that leads to one
+through `request.getfixturevalue` carries the mark `needs("<root fixture>")` instead.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ ACCEPTED: Final = "HOLDFAST_TEST_WITHOUT"
 
 
 def find_requirements(item: pytest.Item) -> set[str]:
-    """Return the root fixtures that a collected test declares."""
+    """Return the names in `REQUIREMENTS` that a collected test declares through its fixtures or `needs` marks."""
     marked = {name for mark in item.iter_markers("needs") for name in mark.args}
     if unknown := marked - REQUIREMENTS.keys():
         raise pytest.UsageError(
@@ -50,7 +50,7 @@ def cannot_run(server: str, why: str) -> NoReturn:
 
 @pytest.fixture(autouse=True)
 def check_requirements(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Fail a test that has used a root fixture without declaring it."""
+    """Fail a test that used a fixture of `REQUIREMENTS` without declaring it at collection time."""
     declared = find_requirements(request.node)
     yield
     hidden = (REQUIREMENTS.keys() & request.fixturenames) - declared

@@ -1,4 +1,4 @@
-"""The metrics of a node on a scripted log, for tests that need the name of every metric."""
+"""A helper that provides a node's metrics without a cluster, for tests that need the name of every metric."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes whose log is a script: no disk, no network, and the time that a test says."""
+"""A helper that builds nodes on a scripted in-memory log, with no disk or network and with a clock that the test sets."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def scripted_node(
     *,
     steps_per_turn: int | None = None,
 ) -> Node:
-    """`name`, one of `members`, on `log`."""
+    """Return a node called `name` that uses the scripted `log` and belongs to a cluster of `members`."""
     more = {} if steps_per_turn is None else {"steps_per_turn": steps_per_turn}
     return Node(
         name,

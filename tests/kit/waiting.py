@@ -1,4 +1,4 @@
-"""Bounded polling for conditions that another process, a thread or a socket decides, and that offer no event."""
+"""Polling with a time limit, for conditions that depend on another process, a thread or a socket and offer no event."""
 
 from __future__ import annotations
 

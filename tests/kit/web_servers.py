@@ -1,6 +1,7 @@
-"""nginx, HAProxy and uWSGI. The programs are the system's, or come from the scripts in `tools/`; a test that cannot get one fails.
+"""Helpers that run nginx, HAProxy and uWSGI for tests.
 
-The proxies run the configurations of deploy/proxies with only the addresses changed.
+The programs are the system's, or come from the scripts in `tools/`; a test that cannot get one fails. The proxies run
+the configurations of deploy/proxies with only the addresses changed.
 """
 
 from __future__ import annotations

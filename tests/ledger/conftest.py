@@ -1,4 +1,4 @@
-"""Where the ledger's stories take place: a SQLite file and real servers, the same stories on all."""
+"""Fixtures that run each ledger test on a SQLite file and on real database servers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ URL_FIXTURES = {"postgresql": "postgres_url", "mysql": "mysql_url", "mariadb": "
     ]
 )
 def target(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    """The URL of a fresh ledger. The modules that cover all SQL statements and locks use MySQL instead of MariaDB."""
+    """Return the URL of an empty ledger database.
+
+    The modules that cover all SQL statements and locks override this fixture to use MySQL instead of MariaDB.
+    """
     if request.param == "sqlite":
         return f"sqlite:///{tmp_path / 'ledger.db'}"
     url: str = request.getfixturevalue(URL_FIXTURES[request.param])

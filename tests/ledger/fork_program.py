@@ -46,7 +46,7 @@ def identify_connection(ledger: Ledger) -> object:
 
 
 def own_connections(url: str) -> None:
-    """Children book, close, drop or ignore the ledger, all at the same time."""
+    """Fork concurrent children that write to, close, drop or ignore the inherited ledger."""
     ledgers = [Ledger(url)]
     parents = identify_connection(ledgers[0])
 
@@ -69,7 +69,7 @@ def own_connections(url: str) -> None:
 
 
 def parent_closes_first(url: str) -> None:
-    """The parent closes its connections between two bookings of a child, as a daemon's parent does."""
+    """Close the parent's ledger between two writes of a child, as the parent of a daemon does."""
     for fork in FORKS:
         ledger, booked, closed = Ledger(url), Baton(), Baton()
 
@@ -88,7 +88,7 @@ def parent_closes_first(url: str) -> None:
 
 
 def late_child(url: str) -> None:
-    """A child first runs after its parent has closed the file, and a sibling has died with a booking in a new -wal file."""
+    """Let a child first run after its parent closed the ledger and a sibling died with a write in a new -wal file."""
     for name, work in [("uses", Ledger.orders), ("ignores", bool)]:
         ledger, first, second = Ledger(url), Baton(), Baton()
 
@@ -112,7 +112,7 @@ def late_child(url: str) -> None:
 
 
 def during_transaction(url: str) -> None:
-    """Another thread of the parent is in a write transaction when the fork begins."""
+    """Fork while another thread of the parent is in a write transaction of the ledger."""
     ledger, committed = Ledger(url), Baton()
     has_begun, may_commit = threading.Event(), threading.Event()
     os.register_at_fork(before=may_commit.set)  # runs before the hooks that were registered earlier

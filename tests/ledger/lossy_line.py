@@ -1,6 +1,6 @@
-"""A line to a database server that breaks where a test says so, in front of a statement or between its effect and its answer.
+"""A TCP proxy to a database server that breaks the connection before a chosen statement, or before its response.
 
-Rule: nothing here knows time. It reads what the client sends, and breaks the connection at the first message that contains `word`.
+The proxy uses no timers. It reads what the client sends, and breaks at the first message that contains `word`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ Break = Literal["before", "after", "hang"]
 
 
 class LossyLine:
-    """Listens on a free port of loopback, and forwards to `port` of the server."""
+    """A TCP proxy that listens on a free loopback port and forwards to the database server's `port`."""
 
     def __init__(self, port: int) -> None:
         self._server = ("127.0.0.1", port)
@@ -46,9 +46,10 @@ class LossyLine:
             each.close()
 
     def break_once(self, word: bytes, when: Break) -> None:
-        """The next message with `word`: `before`, the server never gets it; `after`, the client never gets its answer.
+        """Break the connection at the next client message that contains `word`.
 
-        With `hang`, the server gets the message, and the client's connection stays open without any further answer.
+        With `before`, the server never gets the message. With `after`, the client never gets the response. With `hang`, the
+        server gets the message, and the client's connection stays open without any further response.
         """
         self._plan = (word, when)
 
@@ -91,7 +92,7 @@ class LossyLine:
     def _carry_answers(
         self, server: socket.socket, client: socket.socket, breaking: threading.Event
     ) -> None:
-        """The first answer after the break has been planned shows that the statement took effect; it goes nowhere."""
+        """Forward the server's responses until `breaking` is set, then drop the next response and close the connection."""
         while answer := _received(server):
             if breaking.is_set() or not _sent(client, answer):
                 break

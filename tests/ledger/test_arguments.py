@@ -1,4 +1,4 @@
-"""The forms of the ledger's arguments: grants, UUIDs, refund ids, currencies and `exist_ok`."""
+"""Tests of the argument forms that the ledger accepts: grants, UUIDs, refund ids, currencies and `exist_ok`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ ORDER: dict[str, Any] = {"payment": "p", "customer": "c", "amount": 100, "curren
 def test_repeated_capture_with_exist_ok_returns_the_original_record_to_a_later_holder(
     ledger: Ledger, holdfast_cluster: Cluster
 ) -> None:
-    """The repeat raises the floors of all keys. It hides neither a different amount nor a stale writer."""
     hf = holdfast_cluster.connect_sync()
     with hf.lock(["a", "b"]) as first:
         booked = ledger.capture(first, **ORDER, exist_ok=True)
@@ -34,7 +33,7 @@ def test_repeated_capture_with_exist_ok_returns_the_original_record_to_a_later_h
 async def test_write_raises_type_error_unless_exactly_one_fence_is_given(
     holdfast_cluster: Cluster,
 ) -> None:
-    """A key alone and a semaphore have none; a grant with `fence` has two."""
+    """A bare key and a semaphore grant supply no fencing token, and a lock grant plus an explicit `fence` supplies two."""
     hf = holdfast_cluster.connect()
     with Ledger("sqlite://") as ledger:
         async with hf.lock("k") as grant, hf.semaphore("s", 2) as slot:
@@ -46,7 +45,6 @@ async def test_write_raises_type_error_unless_exactly_one_fence_is_given(
 
 
 def test_a_uuid_and_its_text_are_the_same_id(ledger: Ledger) -> None:
-    """In writes and in reads."""
     payment, customer, refund = (UUID(int=0xABC + number) for number in range(3))
     order = ORDER | {"payment": payment, "customer": customer, "fence": 1}
     sample_as_json_lines = order | {"payment": str(payment), "customer": str(customer)}
@@ -63,13 +61,12 @@ def test_a_uuid_and_its_text_are_the_same_id(ledger: Ledger) -> None:
     "refund_id", ["", "x" * 257, "a\0", 0, b"r"], ids=lambda id_: repr(id_)[:8]
 )
 def test_an_invalid_refund_id_is_refused(refund_id: Any) -> None:
-    """An empty id is not taken for a refund without one."""
     with Ledger("sqlite://") as ledger, pytest.raises((TypeError, ValueError), match="refund_id"):
         ledger.refund("k", **ORDER, fence=1, refund_id=refund_id)
 
 
 def test_looking_up_capture_by_refund_id_raises_value_error() -> None:
-    """The result would always be None, which a caller takes for "not refunded yet"."""
+    """Such a lookup would always return None, which a caller could mistake for "not refunded yet"."""
     with Ledger("sqlite://") as ledger, pytest.raises(ValueError, match="action='refund'"):
         ledger.payment("p", refund_id="r")
 

@@ -1,4 +1,4 @@
-"""The ledger for asyncio: the same answers and errors, and a loop that goes on while the database works."""
+"""Tests that `AsyncLedger` gives the same results and errors as `Ledger` without blocking the event loop."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ ORDER: dict[str, Any] = {"payment": "p-1", "customer": "1234", "amount": 1999, "
 
 
 async def test_async_with_opens_ledger_and_closes_connections(target: str) -> None:
-    """`async with` makes the tables, and closes every connection."""
     refused: list[Stale] = []
     async with AsyncLedger(target, on_refused=refused.append) as ledger:
         await ledger.raise_floor(KEY, 7)
@@ -30,7 +29,6 @@ async def test_async_with_opens_ledger_and_closes_connections(target: str) -> No
 
 
 async def test_async_ledger_reads_match_blocking_ledger(ledger: Ledger) -> None:
-    """Every call that reports, over a ledger that somebody else has open and closes."""
     async with AsyncLedger(ledger) as books:
         await books.capture(KEY, **ORDER, fence=7)
         assert await books.payment("p-1") == ledger.payment("p-1")

@@ -1,4 +1,4 @@
-"""Partial captures and provider references: every transfer is booked once, and a second one is never taken for a repeat."""
+"""Tests of partial captures and provider references: each transfer is booked once and never mistaken for a repeat."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def order(**changes: Any) -> dict[str, Any]:
 
 @pytest.fixture(params=["capture", "refund"])
 def action(request: pytest.FixtureRequest, ledger: Ledger) -> str:
-    """The kind of booking under test. For refunds, the payments p and q are captured."""
+    """Return the kind of booking under test. For refunds, first capture the payments p and q."""
     if request.param == REFUND:
         for payment in "pq":
             ledger.capture("k", **order(payment=payment, amount=25))
@@ -92,7 +92,6 @@ def test_repeat_adopts_the_first_reference_and_rejects_another(ledger: Ledger, a
 def test_reference_cannot_be_booked_under_a_second_id_or_payment(
     ledger: Ledger, action: str
 ) -> None:
-    """Neither by a new booking nor by adoption. A refund is a duplicate even though nothing is left to refund."""
     book = getattr(ledger, action)
     first = book("k", **ORDER, reference="one")
     book("k", **order(payment="q"))
@@ -113,7 +112,7 @@ def test_refund_may_have_the_id_and_reference_of_its_capture(ledger: Ledger) -> 
 def test_repeat_under_another_key_warns_unless_an_id_or_reference_identifies_it(
     ledger: Ledger, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It may be a webhook's repeat or a second charge, and the ledger cannot tell which."""
+    """The ledger cannot tell whether an equal capture under another lock key is a repeated webhook or a second charge."""
     for keys in (["k", "shared"], "k", ["other", "shared"]):
         first = ledger.capture(keys, **ORDER)
     for key in ("k", "other"):
@@ -127,7 +126,7 @@ def test_repeat_under_another_key_warns_unless_an_id_or_reference_identifies_it(
 def test_capture_with_an_id_warns_beside_an_equal_one_without_id_or_reference(
     ledger: Ledger, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It may be a message that is redelivered after a deploy introduced ids."""
+    """The second capture may be an old message that was redelivered after a deployment introduced capture ids."""
     ledger.capture("k", **ORDER)
     ledger.capture("k", **order(amount=5), capture_id="a")
     ledger.refund("k", **ORDER)
@@ -143,7 +142,7 @@ def test_capture_with_an_id_warns_beside_an_equal_one_without_id_or_reference(
 def test_only_one_of_concurrent_conflicting_captures_is_booked(
     ledger: Ledger, varied: tuple[str, ...]
 ) -> None:
-    """Four connections under four lock keys, so that no fence orders them."""
+    """The four writers use different lock keys, so fencing does not serialize them."""
     start = threading.Barrier(4, timeout=60)
 
     def capture(name: str, worker: str) -> bool:

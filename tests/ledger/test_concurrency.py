@@ -1,4 +1,4 @@
-"""Many writers on one ledger, in threads and in processes: every payment once, no floor goes down, the books balance."""
+"""Tests of concurrent ledger writers in threads and processes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def target(target: str) -> str:
 
 
 class Result(NamedTuple):
-    """What one writer was told, and whether the floors that it looked at only rose."""
+    """One writer's count of each outcome, and whether the highest fencing tokens that it observed never decreased."""
 
     captured: int
     duplicate: int
@@ -42,7 +42,7 @@ class Result(NamedTuple):
 
 
 def write_all(ledger: Ledger, seed: int) -> Result:
-    """Try to capture every payment, in an order and with fences of one's own."""
+    """Try to capture every payment, with an order and fencing tokens drawn from `seed`."""
     rng = random.Random(seed)  # noqa: S311 - a schedule, not a secret
     captured = 0
     duplicates: list[Duplicate] = []
@@ -75,7 +75,7 @@ def write_all(ledger: Ledger, seed: int) -> Result:
 
 
 def check(ledger: Ledger, results: list[Result]) -> None:
-    """What the writers were told adds up with what the books say."""
+    """Assert that the writers' results agree with the contents of the ledger."""
     books = ledger.check_balanced()
     assert books.captures == sum(result.captured for result in results)
     assert 0 < books.captures <= PAYMENTS
@@ -91,7 +91,6 @@ def check(ledger: Ledger, results: list[Result]) -> None:
 
 
 def test_concurrent_threads_capture_each_payment_once(target: str) -> None:
-    """Six threads fight for the same payments over one pool of connections."""
     with Ledger(target) as ledger, ThreadPoolExecutor(WRITERS) as pool:
         results = list(pool.map(lambda seed: write_all(ledger, seed), range(WRITERS)))
         check(ledger, results)
@@ -99,7 +98,6 @@ def test_concurrent_threads_capture_each_payment_once(target: str) -> None:
 
 @pytest.mark.slow
 def test_concurrent_processes_capture_each_payment_once(target: str) -> None:
-    """Three processes that all find no ledger, all create it, and then fight for the same payments."""
     writers = [
         subprocess.Popen([sys.executable, __file__, target, str(seed)], stdout=subprocess.PIPE)  # noqa: S603 - this file
         for seed in range(3)
@@ -114,7 +112,6 @@ def test_concurrent_processes_capture_each_payment_once(target: str) -> None:
 def test_racing_lock_holders_capture_a_payment_once_and_the_highest_token_is_recorded(
     target: str,
 ) -> None:
-    """Every thread holds another fence of one key and captures the same payment: one capture, whoever arrives first."""
     start = threading.Barrier(WRITERS)
 
     def hold_and_capture(fence: int) -> str:
@@ -135,8 +132,6 @@ def test_racing_lock_holders_capture_a_payment_once_and_the_highest_token_is_rec
 
 
 def test_writers_with_overlapping_keys_do_not_deadlock(target: str) -> None:
-    """Two threads take the same keys, named in opposite order, again and again."""
-
     def raise_floors(keys: tuple[str, ...]) -> None:
         for fence in range(1, 30):
             try:

@@ -1,4 +1,4 @@
-"""A server that hangs ends each call of the ledger within its deadline, while an audit may take longer."""
+"""Tests that ledger calls to a hung database server end within their deadline, while an audit may take longer."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PSYCOPG, PSYCOPG2 = (
 def behind(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[tuple[Ledger, LossyLine]]:
-    """Return a ledger with a short deadline, and the line that it reaches its server through."""
+    """Yield a ledger with a short deadline, and the `LossyLine` proxy through which it reaches its server."""
     monkeypatch.setattr(database, "RESPONSE_MARGIN_SECONDS", DEADLINE_SECONDS / 2)
     name = "mariadb_url" if request.param == "mariadb" else "postgres_url"
     url = make_url(request.getfixturevalue(name)).set(drivername=request.param)

@@ -1,4 +1,4 @@
-"""What the ledger says when its database fails in the middle: done, refused and unknown are three things."""
+"""Tests that the ledger distinguishes success, refusal and unknown outcome when its database fails during a call."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def line(postgres_url: str) -> Iterator[LossyLine]:
 
 @pytest.fixture
 def behind(line: LossyLine, postgres_url: str) -> Iterator[Ledger]:
-    """A ledger whose database is behind the lossy line."""
+    """Yield a ledger that reaches PostgreSQL through the `LossyLine` proxy."""
     url = make_url(postgres_url).set(host="127.0.0.1", port=line.port)
     with Ledger(url.render_as_string(hide_password=False)) as opened:
         yield opened
@@ -46,7 +46,6 @@ def behind(line: LossyLine, postgres_url: str) -> Iterator[Ledger]:
 def test_lost_commit_response_raises_unknown_outcome_and_the_retry_raises_duplicate(
     behind: Ledger, line: LossyLine
 ) -> None:
-    """time 0: COMMIT takes effect; time 1: its answer is lost: unknown, not refused; time 2: asked again: a duplicate, the same."""
     line.break_once(COMMIT, "after")
     with pytest.raises(CommitUnknown) as caught:
         behind.capture(KEY, **ORDER, fence=7)
@@ -74,7 +73,7 @@ def test_lost_commit_on_mariadb_is_unknown_while_an_earlier_disconnect_is_retrie
 def test_lost_commit_request_raises_unknown_outcome_and_the_retry_captures_once(
     behind: Ledger, line: LossyLine
 ) -> None:
-    """The client cannot tell it from the other; asked again it is captured, once."""
+    """The client cannot distinguish a lost COMMIT request from a lost COMMIT response."""
     line.break_once(COMMIT, "before")
     with pytest.raises(CommitUnknown):
         behind.capture(KEY, **ORDER, fence=7)
@@ -86,7 +85,6 @@ def test_lost_commit_request_raises_unknown_outcome_and_the_retry_captures_once(
 def test_recording_a_fencing_token_can_be_retried_after_a_lost_commit_response(
     behind: Ledger, line: LossyLine
 ) -> None:
-    """An equal fence passes, so asking again is always right."""
     line.break_once(COMMIT, "after")
     with pytest.raises(CommitUnknown):
         behind.raise_floor(KEY, 7)
@@ -107,7 +105,7 @@ def test_recording_a_fencing_token_can_be_retried_after_a_lost_commit_response(
 def test_disconnect_before_commit_is_retried_and_captures_once(
     behind: Ledger, line: LossyLine, word: bytes, when: Any
 ) -> None:
-    """Without COMMIT nothing took effect, whatever the server has already done: the transaction runs again, by itself."""
+    """A transaction that was cut off before COMMIT had no effect, so the ledger can safely retry it."""
     line.break_once(word, when)
     behind.capture(KEY, **ORDER, fence=7)
     assert line.breaks == 1
@@ -117,7 +115,6 @@ def test_disconnect_before_commit_is_retried_and_captures_once(
 
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_read_is_retried_after_disconnect(behind: Ledger, line: LossyLine, when: Any) -> None:
-    """Also at its end: a COMMIT of a reading decides nothing, but the client cannot know that, and says what it knows."""
     behind.capture(KEY, **ORDER, fence=7)
     line.break_once(b"SELECT public.payments", when)
     assert behind.payment("p-1") is not None
@@ -127,7 +124,6 @@ def test_read_is_retried_after_disconnect(behind: Ledger, line: LossyLine, when:
 def test_unreachable_database_raises_after_bounded_retries_without_effect(
     postgres_url: str,
 ) -> None:
-    """The driver's own error comes through, after a bounded number of attempts."""
     with (
         LossyLine(make_url(postgres_url).port or 5432) as line,
         Ledger(
@@ -152,8 +148,12 @@ def test_unreachable_database_raises_after_bounded_retries_without_effect(
 
 
 def test_deadlock_with_external_transaction_is_retried_and_captures_once(postgres_url: str) -> None:
-    """time 0: somebody else's code has locked `b`; time 1: the ledger locks `a` and waits for `b`; time 2: the other wants `a`:
-    whichever of the two PostgreSQL ends, the capture is made, once."""
+    """The ledger retries a transaction that PostgreSQL aborted to resolve a deadlock.
+
+    time 0: an external transaction locks key `b`
+    time 1: the ledger locks `a` and waits for `b`
+    time 2: the external transaction requests `a`, and PostgreSQL aborts the ledger's transaction
+    """
     stranger = create_engine(postgres_url)
     with Ledger(postgres_url) as ledger, ThreadPoolExecutor(1) as pool:
         ledger.raise_floor(["a", "b"], 1)
@@ -172,7 +172,7 @@ def test_deadlock_with_external_transaction_is_retried_and_captures_once(postgre
 
 
 def until_somebody_waits(url: str) -> None:
-    """Another connection is blocked: only the database can tell."""
+    """Wait until PostgreSQL reports a connection that is waiting for a lock."""
     watcher = create_engine(url, isolation_level="AUTOCOMMIT")
     waiting = text(
         "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()"
@@ -183,8 +183,6 @@ def until_somebody_waits(url: str) -> None:
 
 
 def test_wait_for_row_locked_by_frozen_worker_times_out(target: str) -> None:
-    """A process that stands still within its transaction holds the row of the key: the next holder waits with a bound, and is told
-    by an error that nothing took effect."""
     with Ledger(target) as frozen, Ledger(target, lock_wait_ms=WAIT_MS) as next_holder:
         with frozen._database.engine.begin() as connection:
             frozen._guard.raise_floor(connection, KEY, 7)
@@ -200,7 +198,6 @@ def test_wait_for_row_locked_by_frozen_worker_times_out(target: str) -> None:
     indirect=True,
 )
 def test_server_aborts_idle_transaction_of_stalled_worker(target: str) -> None:
-    """So a worker that was stopped between two statements loses its transaction, and the next holder gets the floor."""
     with Ledger(target, lock_wait_ms=WAIT_MS) as frozen, Ledger(target) as next_holder:
         with frozen._database.engine.connect() as connection:
             connection.begin()
@@ -212,7 +209,6 @@ def test_server_aborts_idle_transaction_of_stalled_worker(target: str) -> None:
 
 
 def test_balance_check_reads_consistent_snapshot(target: str) -> None:
-    """A capture that is committed between two statements of the check makes no book unbalanced."""
     with Ledger(target) as ledger, Ledger(target) as writer:
         ledger.capture(KEY, **ORDER, fence=7)
         numbers = iter(range(2, 100))
@@ -233,7 +229,6 @@ def test_balance_check_reads_consistent_snapshot(target: str) -> None:
 
 
 def test_writers_of_different_keys_do_not_wait_for_each_other(postgres_url: str) -> None:
-    """On PostgreSQL a transaction that is still open holds up nobody but the next holder of its own key."""
     with Ledger(postgres_url) as one, Ledger(postgres_url, lock_wait_ms=5_000) as other:
         one.capture("k0", **(ORDER | {"payment": "p-0"}), fence=1)  # so the accounts exist
         with one._database.engine.begin() as connection:

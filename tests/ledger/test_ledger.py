@@ -1,4 +1,4 @@
-"""The ledger: stale first, then duplicate, then balanced entries, in one transaction."""
+"""Tests of the ledger's core rules: reject stale tokens, then reject duplicates, then post balanced entries."""
 
 from __future__ import annotations
 
@@ -45,7 +45,6 @@ def order(payment: str = "p-1", **changes: Any) -> dict[str, Any]:
 def test_ledger_accepts_file_path_as_string(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As `sqlite3.connect` takes it."""
     monkeypatch.chdir(tmp_path)
     with Ledger("books.db") as ledger:
         ledger.capture(KEY, **order(), fence=7)
@@ -54,7 +53,7 @@ def test_ledger_accepts_file_path_as_string(
 
 
 def test_ledger_refuses_to_open_a_database_with_an_unrelated_payments_table(target: str) -> None:
-    """The first capture would fail, after the provider was called. Nothing is created beside it either."""
+    """With an incompatible `payments` table, the first capture would fail only after the provider had been called."""
     engine = create_engine(to_sqlalchemy_url(normalize_sql_url(target)))
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE payments (id integer, amount integer)"))
@@ -86,7 +85,6 @@ def test_ids_that_differ_in_case_accents_or_trailing_spaces_are_booked_separatel
 
 
 def test_a_capture_posts_balanced_entries(ledger: Ledger) -> None:
-    """One capture moves its amount from the customer to revenue; the books sum to zero."""
     captured = ledger.capture(KEY, **order(), fence=7)
     assert captured == Payment("p-1", "capture", "1234", 1999, "EUR", 7)
     assert ledger.payment("p-1") == captured
@@ -100,7 +98,12 @@ def test_a_capture_posts_balanced_entries(ledger: Ledger) -> None:
 def test_write_by_a_superseded_lock_holder_raises_stale_rather_than_duplicate(
     ledger: Ledger,
 ) -> None:
-    """time 0: fence 7 raises the floor and stalls; time 1: fence 9 captures; time 2: fence 7 wakes up and writes: stale."""
+    """The ledger checks the fencing token before it checks for a duplicate.
+
+    time 0: the holder of token 7 records its token and stalls
+    time 1: the holder of token 9 captures the payment
+    time 2: the first holder resumes and tries to capture the same payment
+    """
     ledger.raise_floor(KEY, 7)
     ledger.raise_floor(KEY, 9)
     ledger.capture(KEY, **order(), fence=9)
@@ -113,7 +116,6 @@ def test_write_by_a_superseded_lock_holder_raises_stale_rather_than_duplicate(
 def test_old_holders_capture_is_rejected_once_the_new_holder_has_recorded_its_token(
     ledger: Ledger,
 ) -> None:
-    """Between the new holder's `raise_floor` and its capture the old one cannot slip in."""
     ledger.raise_floor(KEY, 9)
     with pytest.raises(Stale):
         ledger.capture(KEY, **order(), fence=7)
@@ -124,7 +126,6 @@ def test_old_holders_capture_is_rejected_once_the_new_holder_has_recorded_its_to
 
 
 def test_second_capture_is_refused_even_for_current_holder(ledger: Ledger) -> None:
-    """The unique payment name refuses a second capture, under the same fence and under a later one."""
     ledger.capture(KEY, **order(), fence=7)
     for fence in (7, 8):
         with pytest.raises(Duplicate) as caught:
@@ -136,7 +137,7 @@ def test_second_capture_is_refused_even_for_current_holder(ledger: Ledger) -> No
 
 
 def test_duplicate_capture_reports_differing_fields(ledger: Ledger) -> None:
-    """The same payment name with another amount is a fault of the sender that somebody must see."""
+    """A repeated payment id with a different amount is a bug in the sender, which the error must make visible."""
     ledger.capture(KEY, **order(), fence=7)
     with pytest.raises(Duplicate, match="differs in amount, currency") as caught:
         ledger.capture(KEY, **order(amount=5, currency="USD"), fence=8)
@@ -144,7 +145,6 @@ def test_duplicate_capture_reports_differing_fields(ledger: Ledger) -> None:
 
 
 def test_multi_key_capture_records_its_fencing_token_for_all_keys_or_none(ledger: Ledger) -> None:
-    """A capture under two keys is stale if either has seen a later holder, and then moves neither."""
     ledger.raise_floor("orders/9", 20)
     with pytest.raises(Stale):
         ledger.capture(["customers/1", "orders/9"], **order(), fence=19)
@@ -154,7 +154,6 @@ def test_multi_key_capture_records_its_fencing_token_for_all_keys_or_none(ledger
 
 
 def test_refund_posts_reversing_entries_and_repeating_it_raises_duplicate(ledger: Ledger) -> None:
-    """A refund reverses the entries, whole or in part, once."""
     ledger.capture(KEY, **order(), fence=7)
     ledger.refund("payments/1234/refund", **order(amount=999), fence=8)
     assert ledger.balances() == {("customers/1234", "EUR"): -1000, ("revenue", "EUR"): 1000}
@@ -166,7 +165,6 @@ def test_refund_posts_reversing_entries_and_repeating_it_raises_duplicate(ledger
 
 
 def test_refund_without_capture_is_refused(ledger: Ledger) -> None:
-    """Nothing is given back that was not taken; and a later attempt, after the capture, succeeds."""
     with pytest.raises(NotCaptured):
         ledger.refund("r", **order(), fence=7)
     assert ledger.payment("p-1", "refund") is None
@@ -185,7 +183,6 @@ def test_refund_without_capture_is_refused(ledger: Ledger) -> None:
 def test_refund_must_match_capture_amount_customer_and_currency(
     ledger: Ledger, changes: dict[str, Any], reason: str
 ) -> None:
-    """Not more than was taken, not to somebody else, not in another currency."""
     ledger.capture(KEY, **order(), fence=7)
     with pytest.raises(RefundRefused, match=reason):
         ledger.refund("r", **order(**changes), fence=8)
@@ -216,7 +213,6 @@ def test_refund_must_match_capture_amount_customer_and_currency(
 def test_invalid_payment_field_is_rejected_by_name(
     ledger: Ledger, changes: dict[str, Any], error: type[Exception], field: str
 ) -> None:
-    """A wrong value names its field, and nothing reaches the books."""
     with pytest.raises(error, match=field):
         ledger.capture(KEY, **({"fence": 7} | order(**changes)))
     assert ledger.balances() == {}
@@ -224,7 +220,6 @@ def test_invalid_payment_field_is_rejected_by_name(
 
 
 def test_captures_and_fencing_tokens_persist_after_the_ledger_is_reopened(target: str) -> None:
-    """The database is the ledger; opening it again creates nothing anew."""
     with Ledger(target) as first:
         first.capture(KEY, **order(), fence=7)
     with Ledger(target) as second:
@@ -234,7 +229,6 @@ def test_captures_and_fencing_tokens_persist_after_the_ledger_is_reopened(target
 
 
 def test_path_argument_creates_sqlite_database(tmp_path: Path) -> None:
-    """Nothing to set up: a file that is made on the first use."""
     with Ledger(tmp_path / "ledger.db") as by_path:
         by_path.capture(KEY, **order(), fence=7)
     with Ledger(f"sqlite:///{tmp_path / 'ledger.db'}") as by_url:
@@ -242,7 +236,7 @@ def test_path_argument_creates_sqlite_database(tmp_path: Path) -> None:
 
 
 def test_sqlite_uses_wal_with_full_sync(tmp_path: Path) -> None:
-    """WAL with synchronous=FULL (2), and fullfsync for macOS: a commit that was answered survives a power loss."""
+    """`synchronous=FULL` (2), with `fullfsync` on macOS, makes an acknowledged commit survive a power loss."""
     with (
         Ledger(tmp_path / "ledger.db") as ledger,
         ledger._database.engine.connect() as connection,
@@ -261,7 +255,6 @@ def test_sqlite_uses_wal_with_full_sync(tmp_path: Path) -> None:
 
 
 def test_balance_check_detects_tampered_entries(ledger: Ledger) -> None:
-    """An entry changed, removed or doubled behind the ledger's back makes the check fail and name the payment."""
     ledger.capture(KEY, **order(), fence=7)
     ledger.capture(KEY, **order("p-2"), fence=8)
     for damage in (
@@ -276,20 +269,17 @@ def test_balance_check_detects_tampered_entries(ledger: Ledger) -> None:
 
 
 def test_url_of_an_unsupported_database_is_refused() -> None:
-    """A URL of a database whose statement nobody has tried is refused at once."""
     with pytest.raises(NotImplementedError, match="not on mssql"):
         Ledger("mssql+pymssql:///x")
 
 
 def test_in_memory_ledger_records_a_capture() -> None:
-    """For the tests of others: no file at all."""
     with Ledger("sqlite://") as ledger:
         ledger.capture(KEY, **order(), fence=1)
         assert ledger.check_balanced().captures == 1
 
 
 def test_on_refused_callback_is_called_for_stale_tokens_but_not_for_duplicates(target: str) -> None:
-    """Each `Stale` is told to `on_refused`, where a metric is kept; a duplicate is none."""
     refused: list[Stale] = []
     with Ledger(target, on_refused=refused.append) as ledger:
         ledger.capture(KEY, **order(), fence=9)

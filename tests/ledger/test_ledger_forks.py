@@ -1,4 +1,4 @@
-"""A ledger survives a fork, with or without Python's fork hooks, and no booking is lost."""
+"""Tests that a ledger loses no booking across a fork, with or without Python's fork hooks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PROGRAM = Path(__file__).with_name("fork_program.py")
 
 
 def run_on_sqlite(folder: Path, *scenarios: str) -> None:
-    """Run each scenario on a file of its own, in one program."""
+    """Run the named scenarios of fork_program.py in one process, each on its own SQLite file."""
     pairs = [(each, f"sqlite:///{folder}/{each}.db") for each in scenarios]
     run_program(PROGRAM, *(argument for pair in pairs for argument in pair))
 
@@ -29,12 +29,11 @@ def test_forked_children_open_new_postgres_connections_without_breaking_the_pare
 
 
 def test_sqlite_ledger_loses_no_write_whether_parent_or_child_closes_first(tmp_path: Path) -> None:
-    """Each child has connections and file locks of its own, and nobody deletes a -wal file that has another's bookings."""
     run_on_sqlite(tmp_path, "own_connections", "parent_closes_first", "late_child", "in_memory")
 
 
 def test_forked_child_gets_unsafe_file_error_only_after_mid_transaction_fork_or_file_removal(
     tmp_path: Path,
 ) -> None:
-    """`os.fork` waits for a transaction. After a fork in C during one, or the removal of the file, the child gets `UnsafeFile`."""
+    """`os.fork` waits for an open ledger transaction to end, but a fork made in C cannot."""
     run_on_sqlite(tmp_path, "during_transaction", "removed_file")

@@ -1,4 +1,4 @@
-"""The ledger against a naive model of it: whatever holders come in whatever order, the answers agree."""
+"""Tests that the ledger agrees with a naive reference model on random sequences of operations."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CURRENCIES = st.sampled_from(["EUR", "USD"])
 
 
 class LedgerModel(RuleBasedStateMachine):
-    """Floors are a dict, payments are a dict, balances are sums."""
+    """A Hypothesis state machine that compares the ledger with a model made of dictionaries."""
 
     def __init__(self, target: str) -> None:
         super().__init__()
@@ -44,7 +44,7 @@ class LedgerModel(RuleBasedStateMachine):
     def expected(
         self, keys: list[str], payment: str, action: str, amount: int, currency: str, fence: int
     ) -> type | None:
-        """Which refusal is due, in the order of the contract; None: it is recorded."""
+        """Return the error type that the ledger must raise for a booking, or None if it must record the booking."""
         if any(self.floors.get(key, 0) > fence for key in keys):
             return Stale
         if (payment, action) in self.payments:
@@ -104,7 +104,7 @@ class LedgerModel(RuleBasedStateMachine):
 
     @rule(payment=PAYMENTS, refund_id=st.sampled_from(["", "/a", "/b"]), amount=AMOUNTS)
     def capture_and_refund(self, payment: str, refund_id: str, amount: int) -> None:
-        """Reach the cap, which random moves seldom do: most of them are stale or have no capture."""
+        """Capture and refund a payment, to reach the refund limit that random operations seldom reach."""
         self.move(["never stale"], payment, "capture", 3, "EUR", 1)
         self.move(["never stale"], payment, "refund" + refund_id, amount, "EUR", 1)
 
@@ -125,7 +125,6 @@ class LedgerModel(RuleBasedStateMachine):
     indirect=True,
 )
 def test_ledger_matches_reference_model(target: str) -> None:
-    """Stale first, then duplicate, then what does not fit: on both databases."""
     run_state_machine_as_test(
         lambda: LedgerModel(target),
         settings=settings(max_examples=12, stateful_step_count=25, deadline=None, derandomize=True),

@@ -1,4 +1,4 @@
-"""Ledgers that tools/sql_fixtures.py wrote with earlier releases.
+"""Tests of the migration of ledgers that tools/sql_fixtures.py wrote with earlier releases.
 
 `first` (b3ce5fc) and `second` (4c5322a) have no refund ids, and `third` (cc0b7a0) has no reversals.
 """
@@ -73,7 +73,7 @@ def contents(engine: Engine) -> dict[str, set[tuple[Any, ...]]]:
 
 
 def after_migration(before: dict[str, set[tuple[Any, ...]]]) -> dict[str, set[tuple[Any, ...]]]:
-    """Add the new tables, and the defaults of the new columns."""
+    """Return the table contents expected after the migration: the old rows with new column defaults, and the new tables."""
     has_refund_ids = all("" in row for row in before["entries"])
     added = () if has_refund_ids else ("",)
     return before | {
@@ -108,7 +108,6 @@ def insert_old_booking(
 
 @pytest.mark.parametrize("old", RELEASES, indirect=True)
 def test_migration_keeps_all_rows_and_allows_further_refunds(old: Engine, target: str) -> None:
-    """Every row stays, the old refund counts towards the cap, and the tables equal newly created ones."""
     before = contents(old)
     with Ledger(target) as ledger:
         assert contents(old) == after_migration(before)
@@ -127,7 +126,6 @@ def test_migration_keeps_all_rows_and_allows_further_refunds(old: Engine, target
 
 @BOTH_SCHEMAS
 def test_migrated_bookings_adopt_references_and_can_be_reversed(old: Engine, target: str) -> None:
-    """The old capture bounces after its partial refund, and the payment is collected again."""
     with Ledger(target) as ledger:
         ledger.capture("k", **ORDER, payment="p-1", amount=1999, reference="ch_1", exist_ok=True)
         assert ledger.reverse_capture("k", payment="p-1", reference="ch_1", fence=20).fence == 7
@@ -138,7 +136,10 @@ def test_migrated_bookings_adopt_references_and_can_be_reversed(old: Engine, tar
 
 @BOTH_SCHEMAS
 def test_failed_migration_leaves_old_ledger_intact(old: Engine, target: str) -> None:
-    """Each opening gets one write further than the last, until the migration succeeds. The times are added after its commit."""
+    """Each attempt to open the ledger is interrupted one write later than the last, until the migration succeeds.
+
+    Statements for `booked_at` are not interrupted, because they run after the migration's commit.
+    """
     before = contents(old)
     failed: set[str] = set()
 
@@ -166,7 +167,6 @@ def test_failed_migration_leaves_old_ledger_intact(old: Engine, target: str) -> 
 def test_concurrent_workers_can_open_and_use_the_ledger_after_a_migration_was_killed(
     old: Engine, target: str
 ) -> None:
-    """A process is killed after its first DROP. Then four workers start at once, and each books a refund."""
     before = contents(old)
     killed = subprocess.run([sys.executable, __file__, target], check=False, timeout=120)  # noqa: S603 - this file
     assert killed.returncode == -signal.SIGKILL
@@ -188,7 +188,7 @@ def test_concurrent_workers_can_open_and_use_the_ledger_after_a_migration_was_ki
 def test_worker_of_an_older_version_cannot_refund_more_than_the_captured_amount(
     old: Engine, target: str
 ) -> None:
-    """Its connection predates the migration, and it does not sum refunds. Its open transaction blocks a new worker's refund."""
+    """An older worker connected before the migration and does not sum refunds, so the database must enforce the limit."""
     with (
         old.connect() as worker,
         Ledger(target) as ledger,
@@ -211,7 +211,7 @@ def test_worker_of_an_older_version_cannot_refund_more_than_the_captured_amount(
 def test_older_worker_cannot_refund_a_reversed_capture_or_repeat_a_capture_that_has_an_id(
     old: Engine, target: str
 ) -> None:
-    """It sees neither, and still books other payments. Its open capture blocks a new worker's."""
+    """An older worker knows neither reversals nor capture ids, so the database must reject its conflicting inserts."""
     with (
         old.connect() as worker,
         Ledger(target) as ledger,
@@ -242,7 +242,7 @@ def test_older_worker_cannot_refund_a_reversed_capture_or_repeat_a_capture_that_
 def test_append_only_role_can_book_and_reverse_after_the_owner_migrated(
     old: Engine, target: str
 ) -> None:
-    """The new tables get the privileges and the schema of `payments`, although the owner's search path begins elsewhere."""
+    """New tables must get the privileges and schema of `payments`, even if the owner's search path starts elsewhere."""
     role = f"Worker-{secrets.token_hex(4)}"
     execute(
         old,
@@ -265,7 +265,6 @@ def test_append_only_role_can_book_and_reverse_after_the_owner_migrated(
 def test_migration_preserves_application_columns_indexes_and_triggers(
     old: Engine, target: str
 ) -> None:
-    """A column, an index and a view stay. So does a trigger on SQLite's rebuilt table, and the copy does not fire it."""
     execute(
         old,
         "ALTER TABLE payments ADD COLUMN note TEXT",
@@ -305,7 +304,7 @@ def test_a_foreign_key_of_the_application_stops_the_migration(old: Engine, targe
 def test_ledger_with_refund_ids_migrates_despite_a_foreign_key_of_the_application(
     old: Engine, target: str
 ) -> None:
-    """The key of `payments` does not change."""
+    """A ledger that already has refund ids keeps the primary key of `payments`, so foreign keys to it stay valid."""
     execute(
         old,
         "CREATE TABLE notes (p TEXT, a TEXT, r TEXT, "

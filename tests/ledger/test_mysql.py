@@ -1,4 +1,4 @@
-"""What is special about the ledger on MySQL and MariaDB: DDL that commits, unsuitable tables, accounts, and InnoDB's locks."""
+"""Tests of the ledger on MySQL and MariaDB: auto-committing DDL, unsuitable tables, accounts, and InnoDB's locks."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ def test_server_that_does_not_flush_gets_one_warning(
 def test_writers_that_wait_for_a_row_that_is_rolled_back_get_their_refusal_and_no_deadlock(
     url: str,
 ) -> None:
-    """Each refused refund rolls back the new row that the others wait for, which leaves them all with a gap lock."""
+    """Each refused refund rolls back a new row that other writers wait for, which leaves each of them with a gap lock."""
     start = threading.Barrier(WORKERS, timeout=60)
 
     def refund_too_early(number: int) -> None:

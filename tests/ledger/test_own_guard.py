@@ -1,4 +1,4 @@
-"""A write of the ledger inside the transaction of a fence guard, which holds a lock that the ledger needs."""
+"""Tests of a ledger write inside the caller's own fencing transaction, which holds a lock that the ledger needs."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ async def test_async_write_names_the_open_guard_of_its_task(postgres_url: str) -
 def test_guard_that_has_committed_or_uses_another_table_does_not_shorten_the_wait_for_another_worker(
     target: str, engine: Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The other worker commits only when the ledger begins its ordinary transaction."""
+    """The other worker commits only when the ledger begins its normal write transaction, so a shortened wait would fail."""
     elsewhere = (
         create_engine(f"sqlite:///{tmp_path / 'shop.db'}") if engine.name == "sqlite" else engine
     )
@@ -163,7 +163,7 @@ def test_lock_timeout_names_the_guard_as_a_possible_cause_if_the_guard_ran_in_an
 def test_connection_that_was_dropped_after_a_guard_releases_its_lock(
     ledger: Ledger, tmp_path: Path
 ) -> None:
-    """The record of the guard's call must not keep the connection alive."""
+    """The guard's record of its call must not keep the connection alive, or its database lock would never be released."""
     with warnings.catch_warnings(action="ignore", category=ResourceWarning):
         DbapiGuard(sqlite3).raise_floor(sqlite3.connect(tmp_path / "ledger.db"), "k", 5)
         gc.collect()

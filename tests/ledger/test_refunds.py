@@ -1,4 +1,4 @@
-"""Partial refunds: one booking for each id, and never more in total than the capture."""
+"""Tests of partial refunds: each refund id is booked once, and the total never exceeds the capture."""
 
 from __future__ import annotations
 
@@ -26,7 +26,6 @@ ORDER: dict[str, Any] = {"payment": "p", "customer": "c", "currency": "EUR", "fe
 def test_equal_refunds_with_different_ids_are_all_booked_up_to_the_captured_amount(
     ledger: Ledger,
 ) -> None:
-    """A refund without an id counts towards the cap. At the cap a repeat is still a duplicate, and not a refusal."""
     with pytest.raises(NotCaptured):
         ledger.refundable("p")
     ledger.capture("k", **ORDER, amount=100)
@@ -47,7 +46,6 @@ def test_equal_refunds_with_different_ids_are_all_booked_up_to_the_captured_amou
 def test_concurrent_refunds_under_different_lock_keys_never_exceed_the_captured_amount(
     ledger: Ledger,
 ) -> None:
-    """Four connections each refund 40 of 100 at the same moment, and no fence orders them."""
     ids = (None, "a", "b", "c")
     start = threading.Barrier(len(ids), timeout=60)
 
@@ -68,7 +66,6 @@ def test_concurrent_refunds_under_different_lock_keys_never_exceed_the_captured_
 
 
 async def test_concurrent_async_tasks_book_each_refund_id_at_most_once(target: str) -> None:
-    """Both deliveries of a refund get the same answer from the asynchronous ledger."""
     async with AsyncLedger(target) as ledger:
         for _ in range(2):
             await ledger.capture("k", **ORDER, amount=100, exist_ok=True)
@@ -85,7 +82,6 @@ async def test_concurrent_async_tasks_book_each_refund_id_at_most_once(target: s
 
 
 def test_balance_check_detects_excess_refunds_with_balanced_entries(ledger: Ledger) -> None:
-    """Balanced entries alone do not make the books right."""
     ledger.capture("k", **ORDER, amount=100)
     for each in "ab":
         ledger.refund("k", **ORDER, amount=40, refund_id=each)

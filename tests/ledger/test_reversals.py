@@ -1,4 +1,4 @@
-"""Reversals of captures and refunds: fenced, booked once, and only ever appended."""
+"""Tests that reversals of captures and refunds are fenced, booked once, and append-only."""
 
 from __future__ import annotations
 
@@ -83,7 +83,6 @@ def test_reversal_before_its_booking_is_retryable_and_a_stale_one_is_refused(
 
 
 def test_reversal_with_a_reference_undoes_only_that_transfer(ledger: Ledger) -> None:
-    """The reference alone finds its booking. The bounce of one charge never undoes another."""
     ledger.capture("k", **ORDER, amount=1)
     ledger.capture("k", **ORDER, amount=2, capture_id="a", reference="one")
     ledger.capture("k", **ORDER, amount=4, capture_id="b")
@@ -108,7 +107,7 @@ def test_reversal_with_a_reference_undoes_only_that_transfer(ledger: Ledger) -> 
 def test_unknown_reference_without_an_id_reverses_none_of_several_bookings(
     ledger: Ledger,
 ) -> None:
-    """It may belong to any booking that has no reference yet."""
+    """An unknown reference could belong to any booking that has no reference yet, so the ledger must not guess."""
     ledger.capture("k", **ORDER, amount=100)
     for refund_id in (None, "a"):
         ledger.refund("k", **ORDER, amount=10, refund_id=refund_id)
@@ -176,7 +175,7 @@ async def test_async_ledger_passes_ids_and_references_to_bookings_and_reversals(
 def test_shuffled_and_repeated_messages_leave_the_books_equal_to_a_model(
     ledger: Ledger, seed: int
 ) -> None:
-    """The model is the signed amount of each booking, which a reversal sets to zero."""
+    """The reference model stores the signed amount of each booking, and a reversal sets that amount to zero."""
     generator = random.Random(seed)  # noqa: S311 - a seeded schedule
     messages = [
         (action, name, amount, is_reversal)

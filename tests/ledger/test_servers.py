@@ -1,4 +1,4 @@
-"""The ledger on PostgreSQL as it is run: failed over behind one name, without an encoding, behind PgBouncer."""
+"""Tests of the ledger on PostgreSQL after a failover, with SQL_ASCII encoding, and behind PgBouncer."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ORDER: dict[str, Any] = {"payment": "p-1", "customer": "größe", "amount": 1999
 
 
 def set_reader(url: str, is_reader: str) -> None:
-    """New sessions of this database only read, as on a writer that has become a reader."""
+    """Set whether new sessions of a database are read-only, as on a primary that was demoted to a replica."""
     name = url.rpartition("/")[2]
     writes = "-c default_transaction_read_only=off"
     address = url.replace("+psycopg", "")
@@ -36,8 +36,11 @@ def set_reader(url: str, is_reader: str) -> None:
 def test_connection_to_read_only_server_is_discarded(
     postgres_url: str, more: str, said: str
 ) -> None:
-    """time 0: the name leads to a server that only reads; time 1: it is right again: the next capture succeeds. By default no such
-    connection is made; where the address allows them, the first refused write ends them."""
+    """The ledger must recover when its address briefly leads to a read-only server, as during a failover.
+
+    By default, the ledger refuses to connect to such a server. If the URL allows it, the first rejected write discards the
+    connection.
+    """
     with Ledger(postgres_url + more) as ledger:
         ledger._database.engine.dispose()
         set_reader(postgres_url, "on")
@@ -49,7 +52,7 @@ def test_connection_to_read_only_server_is_discarded(
 
 
 def test_sql_ascii_database_stores_unicode_text(postgres_server: PostgresServer) -> None:
-    """One that was made under LC_ALL=C has SQL_ASCII: text is UTF-8 all the same."""
+    """A PostgreSQL database that was created under `LC_ALL=C` has the encoding SQL_ASCII."""
     with psycopg.connect(postgres_server.url().replace("+psycopg", ""), autocommit=True) as made:
         made.execute("CREATE DATABASE books ENCODING 'SQL_ASCII' TEMPLATE template0 LOCALE 'C'")
     with Ledger(postgres_server.url("books")) as ledger:
@@ -63,7 +66,7 @@ def test_sql_ascii_database_stores_unicode_text(postgres_server: PostgresServer)
 def test_capture_works_behind_pgbouncer_and_leaves_no_session_state(
     postgres_server: PostgresServer, postgres_url: str
 ) -> None:
-    """Each transaction finds another session of the server: nothing prepared is missing, and no setting stays."""
+    """PgBouncer may run each transaction in a different server session, so the ledger cannot rely on session state."""
     with PgBouncer(postgres_server) as bouncer:
         pooled = re.sub(r"127\.0\.0\.1:\d+", f"127.0.0.1:{bouncer.port}", postgres_url)
         with Ledger(pooled) as one, Ledger(pooled) as other:
@@ -84,6 +87,5 @@ def test_capture_works_behind_pgbouncer_and_leaves_no_session_state(
     ],
 )
 def test_async_driver_url_is_rejected_with_suggested_url(address: str, right: str) -> None:
-    """`AsyncLedger` needs none."""
     with pytest.raises(ValueError, match=re.escape(f"write {right}")):
         Ledger(address)

@@ -1,4 +1,4 @@
-"""The times of bookings, `bookings(since=)`, the cost of a page, and the migration of the ledger of 0.3.0."""
+"""Tests of booking timestamps, `bookings(since=)`, the cost of paging, and the migration from version 0.3.0."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def on(*kinds: Any) -> pytest.MarkDecorator:
 
 @dataclass
 class Site:
-    """An empty database, with an engine of the application."""
+    """An empty database, with a SQLAlchemy engine that stands for the application's own."""
 
     kind: str
     url: str
@@ -114,7 +114,10 @@ def is_recent(time: datetime | None, start: datetime) -> bool:
 
 
 async def test_since_lists_each_booking_once_that_was_made_or_reversed_since(site: Site) -> None:
-    """The sessions are far from UTC. The bookings `a` to `d` share one time, and `b` is reversed between two pages."""
+    """The database sessions use a time zone far from UTC.
+
+    The bookings `a` to `d` share one timestamp, and `b` is reversed between two pages of the listing.
+    """
     if site.kind == "postgres":
         name = site.engine.url.database
         site.execute(
@@ -176,7 +179,7 @@ def test_since_refuses_a_date_a_naive_datetime_and_a_booking_of_another_listing(
 
 
 def fill(site: Site, numbers: range) -> None:
-    """Insert bookings with references. Each fourth is from before noon, and each eighth has been reversed since."""
+    """Insert bookings with references. Every fourth is dated before `NOON`, and every eighth was reversed after it."""
     keys = {number: {"payment": f"p-{number:05}", "action": "capture"} for number in numbers}
     later = {number: NOON + timedelta(seconds=number // 500) for number in numbers}
     with site.engine.begin() as connection:
@@ -195,7 +198,7 @@ def fill(site: Site, numbers: range) -> None:
 
 
 def measure(site: Site, ledger: Ledger, read: Callable[[], object]) -> int:
-    """Return the rows that `read` makes a server read, or the steps of SQLite's virtual machine."""
+    """Return the cost of `read`: the rows that the database server read, or the steps of SQLite's virtual machine."""
     counts: list[int] = []
     query = "SHOW SESSION STATUS LIKE 'Handler_read%'"
     if site.kind == "postgres":
@@ -220,7 +223,7 @@ def measure(site: Site, ledger: Ledger, read: Callable[[], object]) -> int:
 
 @pytest.mark.slow
 def test_page_of_a_migrated_ledger_reads_no_more_at_ten_times_the_rows(site: Site) -> None:
-    """The larger ledger is measured with outdated and with fresh statistics."""
+    """The larger ledger is measured with both outdated and fresh query planner statistics."""
     site.restore_old_ledger()
     analyze = (
         "ANALYZE"
@@ -282,7 +285,7 @@ def test_running_and_restarted_workers_of_0_3_get_times_after_the_migration(
 def test_concurrent_openers_complete_a_migration_that_was_interrupted_and_rewrite_no_table(
     site: Site,
 ) -> None:
-    """Each opening gets one statement further than the last."""
+    """Each attempt to open the ledger is interrupted one migration statement later than the last."""
     site.restore_old_ledger()
     storage = {
         "sqlite": "SELECT rootpage FROM sqlite_master WHERE name = 'payments'",
@@ -351,7 +354,7 @@ def test_role_that_cannot_migrate_books_and_gets_since_without_a_restart_after_t
 def test_migration_gives_way_to_a_long_transaction_and_is_continued_by_since(
     site: Site, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """With the ledger's own timeout, every worker would queue behind the migration for an hour."""
+    """If the migration waited for the ledger's full lock timeout, every worker would queue behind it for an hour."""
     site.restore_old_ledger()
     with site.engine.connect() as report:
         report.exec_driver_sql("SELECT * FROM payments").all()

@@ -1,5 +1,4 @@
-"""A ledger in a SQLite file that others reach by another path, or that is taken away: nothing may be recorded beside what is
-there."""
+"""Tests that the ledger refuses a SQLite file that is reachable by a second path, or that was removed or replaced."""
 
 from __future__ import annotations
 
@@ -30,7 +29,7 @@ def file(tmp_path: Path) -> Path:
 
 @pytest.mark.usefixtures("root_privileges")
 def test_ledger_file_mounted_without_its_directory_is_refused(file: Path) -> None:
-    """Two containers that are given the file and not its folder would both find the payment missing."""
+    """Containers that share a SQLite file but not its directory get separate -wal files, and could both capture a payment."""
     with Ledger(file) as ledger:
         ledger.capture("k", **ORDER, fence=2)
         second = file.parent / "container" / "ledger.db"
@@ -43,7 +42,6 @@ def test_ledger_file_mounted_without_its_directory_is_refused(file: Path) -> Non
 
 
 def test_hard_linked_ledger_file_is_refused(file: Path) -> None:
-    """By a hard link."""
     Ledger(file).close()
     file.with_name("other.db").hardlink_to(file)
     with pytest.raises(UnsafeFile, match=r"has 2 names \(hard links\)"):
@@ -52,8 +50,7 @@ def test_hard_linked_ledger_file_is_refused(file: Path) -> None:
 
 @pytest.mark.parametrize("gone", ["ledger.db", "ledger.db-wal"])
 def test_ledger_refuses_writes_after_file_is_removed(file: Path, gone: str) -> None:
-    """What it would record is lost with the old file, and in a new one it would capture everything once more. Put back, it is
-    whole."""
+    """Writes to a removed file would be lost, and a new empty file would let every payment be captured again."""
     with Ledger(file) as ledger:
         ledger.capture("k", **ORDER, fence=2)
         taken = file.with_name(gone).rename(file.with_name("taken"))
@@ -69,7 +66,7 @@ def test_ledger_refuses_writes_after_file_is_removed(file: Path, gone: str) -> N
 def test_relative_path_is_resolved_when_ledger_opens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A daemon changes its folder afterwards, and opens more connections then."""
+    """A daemon may change its working directory after opening the ledger, and then open more connections."""
     monkeypatch.chdir(tmp_path)
     targets: list[str | Path] = [
         "sqlite:///ledger.db",

@@ -1,4 +1,4 @@
-"""One address decides where the locks are."""
+"""Tests of how the address passed to `connect` is parsed and selects a store."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ from holdfast.stores.store_address import UnpooledPostgresAddress
     ],
 )
 def test_url_scheme_selects_store(address: str, store: capabilities.Capabilities) -> None:
-    """Also as the only one of a sequence."""
     for given in (address, [address]):
         found = parse_store_address(given)
         assert found is not None
@@ -41,7 +40,6 @@ def test_url_scheme_selects_store(address: str, store: capabilities.Capabilities
     "address", ["http://a:1,https://b:2", "localhost:7601", ["http://a:1", "b:2"]]
 )
 def test_http_or_schemeless_address_selects_cluster(address: str | list[str]) -> None:
-    """With a scheme of HTTP, or without one."""
     assert parse_store_address(address) is None
 
 
@@ -65,13 +63,12 @@ def test_http_or_schemeless_address_selects_cluster(address: str | list[str]) ->
     ],
 )
 def test_invalid_store_address_raises_value_error(address: str | list[str], why: str) -> None:
-    """At once, without I/O."""
     with pytest.raises(ValueError, match=why):
         holdfast.connect(address)
 
 
 def test_http_token_is_rejected_for_store_address() -> None:
-    """It would be ignored, and its owner would believe otherwise."""
+    """A store other than a cluster would ignore the token, while the user believed that it was used."""
     with pytest.raises(ValueError, match="credentials in its address"):
         holdfast.connect("memory://", token="secret")  # noqa: S106 - not one
 
@@ -88,7 +85,6 @@ def test_http_token_is_rejected_for_store_address() -> None:
     ],
 )
 async def test_password_is_masked_in_settings_and_endpoint_name(address: str) -> None:
-    """Neither in what is printed of the settings nor in the name of the endpoint, which stands in errors."""
     client = holdfast.connect(address)
     assert "hunter2" not in repr(client._settings)
     assert "hunter2" not in "".join(client._settings.endpoints)
@@ -111,7 +107,6 @@ async def test_password_is_masked_in_settings_and_endpoint_name(address: str) ->
 def test_store_address_is_normalized_to_absolute_driver_url(
     monkeypatch: pytest.MonkeyPatch, address: str, url: str
 ) -> None:
-    """Relative paths are whole, the driver is named, and what is for Holdfast does not reach it."""
     monkeypatch.setattr(Path, "cwd", lambda: Path("/here"))
     found = parse_store_address(address)
     assert found is not None
@@ -119,7 +114,6 @@ def test_store_address_is_normalized_to_absolute_driver_url(
 
 
 def test_holdfast_specific_options_are_parsed_and_removed_from_the_database_url() -> None:
-    """Whatever else is behind the address."""
     found = parse_store_address(
         "postgresql://h/n?direct=%5B::1%5D:5433/m&sslmode=require&fence_floor=41"
     )
@@ -132,7 +126,6 @@ def test_holdfast_specific_options_are_parsed_and_removed_from_the_database_url(
 def test_missing_driver_error_gives_the_command_that_installs_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The base install knows the address and says what to install."""
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
     with pytest.raises(ModuleNotFoundError, match=re.escape(install_command("redis"))):
         holdfast.connect("redis://host")

@@ -1,4 +1,4 @@
-"""What stores promise, where it is shown, and how a store that promises less is refused."""
+"""Tests of store capabilities: their documentation, the `capabilities` command, and the `require` option."""
 
 from __future__ import annotations
 
@@ -17,19 +17,17 @@ PAGE = Path(__file__).parents[2] / "docs" / "reference" / "capabilities.md"
 
 
 def test_capabilities_page_matches_generated_output() -> None:
-    """Renew it with `python tools/pages/capabilities_page.py > docs/reference/capabilities.md`."""
+    """Regenerate the page with `python tools/pages/capabilities_page.py > docs/reference/capabilities.md`."""
     assert PAGE.read_text() == render_reference_page()
 
 
 @pytest.mark.parametrize("name", capabilities.NAMES)
 def test_every_capability_value_is_documented(name: str) -> None:
-    """The page says what each value of each capability means."""
     for value in type(capabilities.CLUSTER.values()[name]):
         assert f"`{value.value}`" in PAGE.read_text()
 
 
 def test_cluster_has_strongest_value_of_every_capability() -> None:
-    """Whatever can be required, the cluster gives it."""
     for name, best in capabilities.CLUSTER.values().items():
         assert best.strength == len(type(best)) - 1, name
 
@@ -45,7 +43,6 @@ def test_cluster_has_strongest_value_of_every_capability() -> None:
     ],
 )
 def test_store_below_required_capability_is_refused(address: str, require: str | list[str]) -> None:
-    """The sentence says what is missing and which stores have it; nothing was asked of the store."""
     for connect in (holdfast.connect, holdfast.connect_sync):
         with pytest.raises(
             holdfast.Unsuitable, match=r"is required, and .* It is given by: .*cluster"
@@ -54,20 +51,17 @@ def test_store_below_required_capability_is_refused(address: str, require: str |
 
 
 def test_store_meeting_required_capabilities_is_accepted() -> None:
-    """A stronger value will do."""
     holdfast.connect("sqlite:///locks.db", require="fencing=per_key, durability=process")
     holdfast.connect("http://127.0.0.1:7601", require=("failover=keeps", "clock=steady"))
 
 
 @pytest.mark.parametrize("require", ["speed=high", "fencing", "fencing=", "fencing=strong"])
 def test_unknown_requirement_raises_value_error(require: str) -> None:
-    """A typing mistake must not pass as met."""
     with pytest.raises(ValueError, match=r"not '"):
         holdfast.connect("memory://", require=require)
 
 
 def test_capabilities_command_shows_store_and_checks_requirements(redis_url: str) -> None:
-    """`holdfast capabilities URL`, with exit codes for scripts."""
     shown = CliRunner().invoke(command, ["capabilities", redis_url])
     assert shown.exit_code == 0
     assert not shown.stderr
@@ -84,7 +78,7 @@ def test_capabilities_command_shows_store_and_checks_requirements(redis_url: str
 
 
 def test_capabilities_of_unreachable_redis_are_shown_with_warning() -> None:
-    """Nobody listens at an address that is taken: it is refused at once."""
+    """The test binds a port without listening on it, so that connections are refused immediately."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         port = taken.getsockname()[1]

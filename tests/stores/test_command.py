@@ -1,4 +1,4 @@
-"""The commands that take an address, on a store that is not a cluster."""
+"""Tests of the CLI commands on stores other than a cluster."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from holdfast.cli.app import command
 
 
 def test_cli_commands_lock_ls_and_show_work_on_a_sqlite_store(tmp_path: Path) -> None:
-    """`holdfast lock` holds it around a command; what looks at it from another process sees it."""
     address = f"sqlite:///{tmp_path / 'locks.db'}"
     seen = tmp_path / "seen"
     look = f"{sys.executable} -m holdfast ls --json --endpoints {address} > {seen}"
@@ -26,7 +25,7 @@ def test_cli_commands_lock_ls_and_show_work_on_a_sqlite_store(tmp_path: Path) ->
 
 
 def test_lock_command_rejects_memory_store() -> None:
-    """The lock would end with the command, and protect from nobody."""
+    """An in-memory lock exists only in the command's own process, so it would exclude no other process."""
     refused = CliRunner().invoke(
         command, ["lock", "-n", "--endpoints", "memory://", "nightly", "--", "true"]
     )

@@ -1,4 +1,4 @@
-"""The fast path of a blocking client on Redis and in memory: it equals the general path, and survives signals and failures."""
+"""Tests that a blocking client's fast path on Redis and in memory matches the general path and survives faults."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def url(request):
 
 @pytest.fixture
 def loop_calls(monkeypatch):
-    """The names of the coroutines that callers have handed to the event loop. No direct call is found slow."""
+    """Record the names of the coroutines that callers submit to the event loop, with the fast path's timeout relaxed."""
     names, run = [], LoopThread.run_coroutine
 
     def record(thread, work, **options):
@@ -59,7 +59,7 @@ def loop_calls(monkeypatch):
 
 @pytest.fixture
 def warm(loop_calls):
-    """A function that locks and unlocks until the client does that without its event loop."""
+    """Return a function that locks and unlocks until a client uses the fast path instead of its event loop."""
 
     def warm(client):
         def is_direct():
@@ -95,7 +95,7 @@ def connections_of(hf):
 
 
 def play(hf, prefix):
-    """Return the results of calls that end in each way."""
+    """Make calls that cover every kind of outcome, and return their results."""
 
     def hold(keys, work=lambda _: None, **options):
         with hf.lock(keys, **options) as grant:

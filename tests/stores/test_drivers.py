@@ -1,4 +1,4 @@
-"""The remedy for a SQL address that names a driver, in the store and in the ledger."""
+"""Tests of the error hints that the store and the ledger give for SQL addresses that name a driver."""
 
 from __future__ import annotations
 

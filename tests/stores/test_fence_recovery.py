@@ -1,4 +1,4 @@
-"""Which fence comes next, whatever the store has forgotten."""
+"""Tests of `next_fence`, which keeps fencing tokens increasing after a store has lost data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ GRANTS_PER_SECOND = 10_000
 def test_next_token_exceeds_all_earlier_tokens_after_the_store_loses_data(
     begun_ms: int, lasted_ms: int, remembered: float
 ) -> None:
-    """It began and granted without a pause; then it knows only the first part of that, or nothing."""
+    """The simulated store grants locks continuously, and then remembers only an earlier counter value or none at all."""
     first = fence_from_clock(begun_ms)
     granted = lasted_ms * GRANTS_PER_SECOND // 1000
     highest = first + granted - 1
@@ -34,7 +34,7 @@ def test_next_token_exceeds_all_earlier_tokens_after_the_store_loses_data(
 def test_token_counter_of_an_older_version_increments_by_one_and_ignores_the_clock(
     last: int,
 ) -> None:
-    """Its fences may stand in columns that hold no more."""
+    """Applications may store an older version's small tokens in columns that cannot hold a clock-based token."""
     assert next_fence(last, YEAR_2026_MS) == last + 1
 
 
@@ -46,10 +46,9 @@ def test_token_counter_of_an_older_version_increments_by_one_and_ignores_the_clo
 def test_next_token_exceeds_the_last_token_and_the_configured_minimum_at_any_clock_time(
     last: int, floor: int, wall_ms: int
 ) -> None:
-    """Also if the clock was set back."""
     assert next_fence(last, wall_ms, floor) > max(last, floor)
 
 
 def test_clock_based_fence_fits_json_integer_precision() -> None:
-    """Below 2^53 for readers of JSON, and 14 digits for the JSON of older Redis servers."""
+    """Tokens must stay below 2^53 for JSON readers, and within 14 digits for the JSON library of older Redis servers."""
     assert fence_from_clock(YEAR_2286_MS) < min(10**14, wire.INTEGER_MAX)

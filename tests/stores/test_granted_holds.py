@@ -1,4 +1,4 @@
-"""What a client was granted, as its renewals compare it with the store."""
+"""Tests of `GrantedHolds`, the client's record of its grants, which each renewal compares with the store."""
 
 from __future__ import annotations
 
@@ -14,8 +14,12 @@ def hold(token: int, *keys: str) -> Granted:
 
 
 def test_lock_released_during_a_renewal_is_not_reported_as_lost() -> None:
-    """time 0: the renewal notes what is held; time 1: one is released, one cancelled; time 2: the store says that three are not
-    there."""
+    """A lock that the client itself gives up while a renewal is in flight is absent from the store, but not lost.
+
+    time 0: the renewal records three held tokens
+    time 1: the client releases one and cancels another
+    time 2: the store reports all three as missing, and only the third counts as lost
+    """
     holds = GrantedHolds()
     for request_id, token in enumerate((7, 8, 9)):
         holds.add("s", request_id, hold(token, "a", "b"))
@@ -30,7 +34,6 @@ def test_lock_released_during_a_renewal_is_not_reported_as_lost() -> None:
 def test_oldest_sessions_are_forgotten_when_the_tracked_session_limit_is_exceeded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A client that gives up its sessions again and again does not grow."""
     monkeypatch.setattr(granted, "SESSIONS_MAX", 2)
     holds = GrantedHolds()
     for number in range(5):

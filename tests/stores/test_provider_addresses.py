@@ -1,4 +1,4 @@
-"""Addresses as hosting providers print them work for the lock store, the ledger and the command, with the same TLS requirement."""
+"""Tests that database URLs in hosting providers' formats work, including TLS, for the store, the ledger and the CLI."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Servers that a client will not reach before somebody changes something: that is said at once, and not when the time is up."""
+"""Tests that a permanently unreachable store raises an error immediately instead of after the timeout."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def test_wrong_postgres_database_role_or_sslmode_fails_fast(
 
 
 async def test_uncreatable_sqlite_file_error_names_cause(tmp_path: Path) -> None:
-    """SQLite says "unable to open database file" in each case."""
+    """SQLite itself reports only "unable to open database file" for all of these causes."""
     missing = tmp_path / "new"
     assert f"there is no folder {missing}: make it" in await refusal_of(
         f"sqlite:///{missing}/locks.db"
@@ -55,7 +55,7 @@ async def test_uncreatable_sqlite_file_error_names_cause(tmp_path: Path) -> None
 def test_sqlite_open_failure_names_missing_permissions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Tests may run as root, who may do everything."""
+    """The test patches `os.access`, because file permissions do not apply when the tests run as root."""
     file = tmp_path / "locks.db"
     assert files.diagnose_open_failure(str(file)) is None
     monkeypatch.setattr(os, "access", lambda path, mode: path != tmp_path)

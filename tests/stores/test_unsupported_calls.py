@@ -1,4 +1,4 @@
-"""What a store has not that is no lock table: refused before the body of a lock runs, or with the word that nothing happened."""
+"""Tests that the SQL and Redis stores reject unsupported calls and options before anything takes effect."""
 
 from __future__ import annotations
 
@@ -33,7 +33,6 @@ def address(tmp_path: Path) -> str:
 async def test_unsupported_lock_options_are_refused_before_the_with_block_runs(
     address: str, terms: dict[str, Any]
 ) -> None:
-    """By the name of the store, and with what can do it; nothing is left behind."""
     async with holdfast.connect(address) as hf:
         with pytest.raises(holdfast.Unsuitable, match=r"sqlite .*memory://"):
             async with hf.lock("k", **terms):
@@ -43,7 +42,7 @@ async def test_unsupported_lock_options_are_refused_before_the_with_block_runs(
 
 
 async def test_connect_rejects_a_store_that_lacks_a_required_capability(address: str) -> None:
-    """`require` is for programs whose work uses checkpoints: nothing can know before that they will write one."""
+    """`require` lets a program that needs checkpoints fail when it connects, rather than in the middle of its work."""
     with pytest.raises(holdfast.Unsuitable, match=r"memory.*cluster"):
         holdfast.connect(address, require="calls=all")
     async with holdfast.connect("memory://", require="calls=all"):
@@ -51,7 +50,7 @@ async def test_connect_rejects_a_store_that_lacks_a_required_capability(address:
 
 
 def test_saving_progress_on_a_store_without_support_raises_and_keeps_the_lock(address: str) -> None:
-    """The error says so, and that the lock is still held: the caller has just charged a card."""
+    """The error must say that the lock is still held, because the caller may just have charged a card."""
     with holdfast.connect_sync(address) as hf, hf.lock("k") as grant:
         with pytest.raises(
             holdfast.Unsuitable, match="nothing was recorded, and the lock is still"
@@ -64,7 +63,6 @@ def test_saving_progress_on_a_store_without_support_raises_and_keeps_the_lock(ad
 async def test_sqlite_store_rejects_history_explain_and_force_release_calls_as_unsupported(
     address: str,
 ) -> None:
-    """History, explanations, and forced release."""
     async with holdfast.connect(address) as hf:
         for call in (hf.explain("k"), hf.history_page("k")):
             with pytest.raises(holdfast.Unsuitable, match="sqlite has exclusive locks"):
@@ -77,7 +75,6 @@ async def test_sqlite_store_rejects_history_explain_and_force_release_calls_as_u
 async def test_redis_store_rejects_calls_that_need_stored_results_as_unsupported(
     redis_url: str,
 ) -> None:
-    """Each error names the stores that keep results, and nothing changes."""
     remedy = "redis keeps no results: .* Use SQLite, PostgreSQL"
 
     async def collect() -> None:

@@ -1,4 +1,4 @@
-"""The polls of the waiters of one client on a SQL or Redis store."""
+"""Tests of how a client's waiters poll a SQL or Redis store."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from holdfast.testing.clock import VirtualClock, VirtualTime
 
 
 class Waiters:
-    """Waiters that are never granted, under a virtual clock. `polls` has the number, the kind and the time of each poll."""
+    """Waiters on a virtual clock that never get their lock. `polls` records the waiter, kind and time of each poll."""
 
     def __init__(self):
         self.time, self.wakes, self.polls, self.tasks = VirtualTime(), WaiterWakeups(), [], []

@@ -1,9 +1,9 @@
-"""The machine against a naive model of the same rules: lists, scans, no index, no heap.
+"""Tests of the lock table against a naive reference model that uses lists and scans instead of indexes and heaps.
 
-Hypothesis invents entries (batches, repeats, gaps, newer boots, time); both must give every origin the same outcomes, show the
-same locks, keep the same event log, and agree on tokens and time. After every entry the invariants hold, and a machine that is
-restored from a snapshot of any moment continues as if nothing had happened. From format level 7 on, the machine also moves its
-records into a store at arbitrary moments, which must not change anything.
+Hypothesis generates log entries (batches, repeats, gaps, newer boots, time). Both must give every origin the same
+outcomes, show the same locks, keep the same event log, and agree on tokens and time. After every entry the invariants
+hold, and a table that is restored from a snapshot of any moment continues identically. From format level 7 on, the
+table also moves its records into a store at arbitrary moments, which must not change anything.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ STORE_ACTIONS: Final = (Pair.build_store, Pair.attach_store, Pair.restore_beside
 
 
 class MachineAgainstModel(RuleBasedStateMachine):
-    """Hypothesis chooses; a failure shrinks to a short story."""
+    """A Hypothesis state machine that applies the same log entries to the lock table and to its reference model."""
 
     pair: Pair
 
@@ -121,7 +121,10 @@ def walk(
     level: int = 1,
     raised_at: int = 10,
 ) -> Counter[str]:
-    """A hundred dense entries in step with the model; returns what they met with. Entry `raised_at` raises the log to `level`."""
+    """Apply 100 random log entries to the lock table and its reference model, and count the cases that occurred.
+
+    Entry number `raised_at` raises the format level to `level`.
+    """
     rng = random.Random(seed)  # noqa: S311 -- a reproducible walk
     pair = Pair(limits)
     term = 1
@@ -169,8 +172,7 @@ limit quota.holds:owner o1 | limit quota.waiters:a | limit quota.waiters:owner o
 @pytest.mark.slow
 @pytest.mark.parametrize("chunk", range(3))
 def test_random_operation_sequences_match_the_reference_model(chunk: int) -> None:
-    """Seeded walks, with and without bounds in their way: the same outcomes, locks, event log, tokens and time throughout. They
-    meet with every outcome that there is: a walk that has become trivial would agree as well."""
+    """The test also requires every kind of outcome to occur, because trivial sequences would match the model too."""
     met: Counter[str] = Counter()
     for seed in range(1_000 * chunk, 1_000 * chunk + 14):
         met += walk(seed, WIDE)
@@ -190,7 +192,7 @@ limit done_max | limit done_bytes_max | limit checkpoints_max | limit checkpoint
 
 @pytest.mark.slow
 def test_random_operations_at_format_level_5_match_the_reference_model() -> None:
-    """The walks cross an upgrade and snapshots, and reach every rule of level 5, also at small limits."""
+    """The random sequences include an upgrade, snapshots and small limits, and must reach every rule of format level 5."""
     met: Counter[str] = Counter()
     for seed in range(90):
         limits = (WIDE, FEW_RECORDS, FEW_BYTES)[seed % 3]
@@ -212,7 +214,7 @@ STORE_WALKS: Final = 60
 def test_random_operations_with_disk_store_and_limit_changes_match_the_reference_model(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The walks rise to level 7 with records in place, switch stores, lower limits below the usage, and leave expired records."""
+    """The random sequences upgrade to format level 7 with existing records, switch stores, lower limits and expire records."""
     met: Counter[str] = Counter()
     monkeypatch.setattr(done_records, "EXPIRIES_PER_MS", 0)
     for seed in range(STORE_WALKS):
@@ -244,7 +246,7 @@ level rose in a doubt | level rose over a doubt | store attached late | restored
 def test_random_operations_at_format_level_8_match_the_reference_model(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The walks rise from level 7 with doubts and recoveries in place, and reach every rule of level 8, also at small limits."""
+    """The random sequences upgrade from format level 7 with keys in doubt, and must reach every rule of level 8."""
     met: Counter[str] = Counter()
     monkeypatch.setattr(attempts, "KEPT_BYTES_PER_KEY", 0)
     for seed in range(40):
@@ -257,7 +259,7 @@ def test_random_operations_at_format_level_8_match_the_reference_model(
 
 
 def walk_through_doubts(seed: int, limits: Limits) -> Counter[str]:
-    """Apply entries of one operation, most of which fit the state of their key, and return the cases that they met."""
+    """Apply random operations, mostly valid for their key's state, to the table and the model. Count the cases that occurred."""
     rng = random.Random(seed)  # noqa: S311 -- a reproducible walk
     pair = Pair(limits, STORED_RECORDS_LEVEL)
     for number in range(250):
@@ -287,7 +289,7 @@ refused bad_request | lapsed record touched | store attached late | restored bes
 def test_verification_periods_restores_and_imports_match_the_reference_model(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The walks restore backups below and at level 8, import into every state of a key, and compare the export throughout."""
+    """The random sequences restore backups at and below format level 8, import into every key state, and compare exports."""
     met: Counter[str] = Counter()
     monkeypatch.setattr(attempts, "KEPT_BYTES_PER_KEY", 0)
     monkeypatch.setattr(done_records, "EXPIRIES_PER_MS", 0)
@@ -303,7 +305,7 @@ def test_verification_periods_restores_and_imports_match_the_reference_model(
 
 
 def walk_with_missing_records(seed: int, limits: Limits) -> Counter[str]:
-    """Mix the life cycle of keys with imports, verification requests and restores, and return the cases that they met."""
+    """Apply random attempts, imports, verification requests and restores, and count the cases that occurred."""
     rng = random.Random(seed)  # noqa: S311 -- a reproducible walk
     pair = Pair(limits, STORED_RECORDS_LEVEL)
     pair.may_drop_new_events = True
@@ -389,7 +391,7 @@ period after a restore | store attached late | restored beside a store
 def test_random_payments_at_format_level_9_match_the_reference_model(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The walks rise from level 8, and mix payments with other attempts, imports, restores and outages, also at small limits."""
+    """The random sequences upgrade from format level 8, and mix payments with other attempts, imports, restores and outages."""
     met: Counter[str] = Counter()
     monkeypatch.setattr(attempts, "KEPT_BYTES_PER_KEY", 0)
     monkeypatch.setattr(done_records, "EXPIRIES_PER_MS", 0)
@@ -402,7 +404,7 @@ def test_random_payments_at_format_level_9_match_the_reference_model(
 
 
 def walk_through_payments(seed: int, limits: Limits) -> Counter[str]:
-    """Apply entries of one operation, most of which are steps of payments, and return the cases that they met."""
+    """Apply random operations, mostly payment steps, to the table and the model. Count the cases that occurred."""
     rng = random.Random(seed)  # noqa: S311 -- a reproducible walk
     pair = Pair(limits, DOUBT_DETAILS_LEVEL)
     pair.may_drop_new_events = True

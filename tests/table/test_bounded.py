@@ -1,4 +1,4 @@
-"""What a refusal tells, and what a session remembers of it, does not grow with the number of those who hold the key."""
+"""Tests that the size of a refusal, and of a session's stored copy of it, does not grow with the number of holders."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def refused(outcome: TableOutcome) -> Refused:
 
 @pytest.mark.parametrize("level", [BOUNDED_REFUSALS_LEVEL - 1, BOUNDED_REFUSALS_LEVEL])
 def test_refused_acquire_lists_a_limited_number_of_holders_and_counts_the_rest(level: int) -> None:
-    """Below the level that brings it everything is as the older version does it: replicas would part otherwise."""
+    """Below `BOUNDED_REFUSALS_LEVEL`, a refusal must list all holders as older versions do, or replicas would diverge."""
     table = Table(level)
     table.ask(*(Acquire(("k",), ALICE, terms=SHARED) for _ in range(MANY)))
     before = len(table.machine.snapshot())
@@ -74,7 +74,6 @@ def test_lock_view_is_truncated_to_requested_length() -> None:
 
 
 def test_long_deadlock_cycle_is_reported_truncated() -> None:
-    """It begins with who asks, and the last step closes it."""
     table = Table()
     names = [f"{n:032}" for n in range(MANY)]
     table.ask(*(OpenSession(name, 60_000) for name in names))
@@ -88,7 +87,6 @@ def test_long_deadlock_cycle_is_reported_truncated() -> None:
 
 
 def test_a_force_release_is_confined_to_the_prefixes_that_it_names() -> None:
-    """Every key of every hold that would end: also of a reader that came a moment ago."""
     table = Table()
     table.ask(
         Acquire(("pay/1",), ALICE, terms=SHARED),
@@ -105,7 +103,6 @@ def test_a_force_release_is_confined_to_the_prefixes_that_it_names() -> None:
 
 
 def test_prefix_confined_force_release_is_refused_at_older_format_level() -> None:
-    """It would not know what the prefixes mean: nothing ends."""
     table = Table(BOUNDED_REFUSALS_LEVEL - 1)
     table.ask(Acquire(("pay/1",), ALICE))
     within = ForceReleaseWithin("pay/1", None, "r", "o", ("pay/",))

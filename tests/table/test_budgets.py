@@ -1,4 +1,4 @@
-"""From format level 7 on, each kind of record has its own budget, and limits change without dropping anything."""
+"""Tests that from format level 7, each kind of record has its own size budget, and changing a limit drops no data."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""The event log: every record once, in order, bounded, and chained so that a copy of it cannot be changed unnoticed."""
+"""Tests of the lock table's event log: ordered reads without gaps, size bounds, and the tamper-evident hash chain."""
 
 from __future__ import annotations
 
@@ -48,7 +48,6 @@ def kept(event_log: EventLog) -> list[EventRecord]:
 
 
 def test_paged_reads_return_each_revision_once_without_gaps() -> None:
-    """Read in pages of any size, across full blocks and the open one: each record once, numbered one by one."""
     event_log = EventLog(10, 1_000_000)
     written(event_log, 3 * EVENT_BLOCK_RECORDS + 17)
     whole = event_log.read(0, 10_000)
@@ -66,7 +65,6 @@ def test_paged_reads_return_each_revision_once_without_gaps() -> None:
 
 
 def test_empty_event_log_is_readable_from_revision_1() -> None:
-    """An empty event log: the next revision is 1, and whoever follows it from the beginning misses nothing."""
     event_log = EventLog(1, 1)
     assert (event_log.last_revision, event_log.first_revision, event_log.head) == (
         0,
@@ -79,7 +77,6 @@ def test_empty_event_log_is_readable_from_revision_1() -> None:
 
 @pytest.mark.parametrize("bounds", [(2, 1_000_000), (100, 12_000), (1, 1)])
 def test_read_raises_no_longer_kept_only_for_evicted_revisions(bounds: tuple[int, int]) -> None:
-    """`NoLongerKept` exactly when a record that follows has been dropped; the bounds hold after every single record."""
     event_log = EventLog(*bounds)
     for _ in range(5 * EVENT_BLOCK_RECORDS):
         written(event_log, 1)
@@ -98,7 +95,6 @@ def test_read_raises_no_longer_kept_only_for_evicted_revisions(bounds: tuple[int
 
 
 def test_event_log_starts_a_new_block_when_the_current_one_reaches_its_key_limit() -> None:
-    """Records of many keys fill a block before there are many of them."""
     event_log = EventLog(10, 10_000_000)
     written(event_log, EVENT_BLOCK_KEYS // 64 - 1, keys=64)
     assert event_log.blocks == []
@@ -107,7 +103,7 @@ def test_event_log_starts_a_new_block_when_the_current_one_reaches_its_key_limit
 
 
 def verify(before: bytes, blocks: list[SealedEventBlock]) -> bool:
-    """What a reader of a copy does."""
+    """Return whether the blocks form an unbroken hash chain that starts from the hash `before`."""
     following = blocks[0].first
     for block in blocks:
         if block.first != following or len(decode_block(block)) != block.length:
@@ -119,7 +115,6 @@ def verify(before: bytes, blocks: list[SealedEventBlock]) -> bool:
 
 
 def test_hash_chain_verifies_from_any_retained_block() -> None:
-    """With the hash that the oldest kept block follows, or that of any block, the rest of the copy is checked."""
     event_log = EventLog(5, 1_000_000)
     written(event_log, 8 * EVENT_BLOCK_RECORDS)
     assert event_log.before != GENESIS_HASH
@@ -135,7 +130,6 @@ def test_hash_chain_verifies_from_any_retained_block() -> None:
 
 @given(st.data())
 def test_tampered_event_log_fails_verification(data: st.DataObject) -> None:
-    """A byte changed, a block left out, put in twice or renumbered: the copy does not verify."""
     event_log = EventLog(5, 1_000_000)
     written(event_log, 4 * EVENT_BLOCK_RECORDS)
     blocks = list(event_log.blocks)
@@ -174,7 +168,7 @@ def test_tampered_event_log_fails_verification(data: st.DataObject) -> None:
 
 
 def test_lookup_by_key_returns_the_same_events_as_a_full_scan() -> None:
-    """`events_of_key` passes over blocks by their bytes; it must find what reading everything finds, and no key by a part of it."""
+    """`events_of_key` skips blocks by searching their raw bytes, which must neither miss a key nor match a substring."""
     event_log = EventLog(3, 1_000_000)
     written(event_log, 5 * EVENT_BLOCK_RECORDS + 100, keys=2)
     event_log.append(("granted", 1, 0, 9_999, ("only once",)), 1)
@@ -193,7 +187,7 @@ def test_lookup_by_key_returns_the_same_events_as_a_full_scan() -> None:
 
 
 def busy(seed: int, machine: Machine) -> None:
-    """Everything that leaves a record, over and over."""
+    """Apply many random operations to a lock table, so that its event log has every kind of record."""
     rng = random.Random(seed)  # noqa: S311 -- a reproducible walk
     for n in range(1_500):
         keys = tuple(rng.sample(KEYS, rng.choice((1, 1, 2))))
@@ -221,7 +215,6 @@ def busy(seed: int, machine: Machine) -> None:
 
 
 def test_event_log_is_identical_on_replicas_and_after_restore() -> None:
-    """Two replicas, and one that was restored in the middle, from a block that was half full: the same blocks and records."""
     first, second = Machine(Limits(trail_blocks_max=3)), Machine(Limits(trail_blocks_max=3))
     busy(1, first)
     busy(1, second)
@@ -242,7 +235,6 @@ def test_event_log_is_identical_on_replicas_and_after_restore() -> None:
 
 
 def test_wall_time_is_recorded_but_does_not_affect_outcomes() -> None:
-    """Two logs that differ in wall time only: the same outcomes, tokens and order; the records tell the leader's clock."""
     told = []
     for wall_ms in (0, 1_700_000_000_000):
         machine = Machine()
@@ -257,7 +249,6 @@ def test_wall_time_is_recorded_but_does_not_affect_outcomes() -> None:
 
 @pytest.mark.parametrize("field", ["first", "length", "packed", "hash"])
 def test_invariant_check_detects_a_modified_event_block(field: str) -> None:
-    """Whatever is changed in a block of a living machine is found."""
     machine = Machine()
     busy(3, machine)
     check_invariants(machine)

@@ -1,4 +1,4 @@
-"""A restore begins the next incarnation: what was granted after the backup is unknown, and all that is new is above it."""
+"""Tests that a restore from a backup starts a new incarnation, whose tokens and revisions exceed all earlier ones."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ TERMS = (
 
 
 class Cluster:
-    """A machine, and the log of one node that feeds it."""
+    """A stand-in for a cluster: one lock table that is fed by the log of a single node."""
 
     def __init__(self, machine: Machine | None = None) -> None:
         self.machine = machine or Machine(LIMITS)
@@ -79,7 +79,7 @@ class Cluster:
 
 
 def restored(backup: bytes, *, keep_holds: bool, incarnation: int = 1) -> Cluster:
-    """As a node of the new cluster reads it: from the bytes that the restore wrote."""
+    """Restore a backup as a new incarnation, and return a cluster loaded from the resulting snapshot."""
     machine = Machine.restore(backup, LIMITS)
     begin_incarnation(machine, incarnation, keep_holds=keep_holds)
     check_invariants(machine)
@@ -98,8 +98,14 @@ def cluster() -> Cluster:
 def test_fencing_tokens_issued_after_a_restore_exceed_all_tokens_of_the_old_cluster(
     cluster: Cluster, keep_holds: bool
 ) -> None:
-    """time 0: the backup; time 1: the old cluster goes on granting, and its holders write; time 2: the backup is restored; time 3:
-    the new cluster grants, and its holders write; time 4: each fence of the old cluster comes once more."""
+    """A resource must reject every token of the old cluster, including those granted after the backup.
+
+    time 0: the backup is taken
+    time 1: the old cluster continues to grant locks, and their holders write
+    time 2: the backup is restored
+    time 3: the new cluster grants locks, and their holders write
+    time 4: each token of the old cluster is presented again, and is rejected
+    """
     guard = MemoryGuard()
     old = [("k0", cluster.grant("k0", "a").token)]
     backup = cluster.backup()
@@ -124,7 +130,6 @@ def test_fencing_tokens_issued_after_a_restore_exceed_all_tokens_of_the_old_clus
 
 
 def test_first_fencing_token_after_a_restore_starts_a_new_token_range(cluster: Cluster) -> None:
-    """And the incarnation is told by it, also when nothing was granted in between."""
     new = restored(cluster.backup(), keep_holds=True, incarnation=3)
     assert incarnation_of(new.machine) == 3
     assert new.grant("k", "a").token == 3 * BASE + 1
@@ -134,7 +139,6 @@ def test_first_fencing_token_after_a_restore_starts_a_new_token_range(cluster: C
 def test_restore_is_refused_if_its_token_range_could_repeat_a_fencing_token(
     cluster: Cluster, incarnation: int
 ) -> None:
-    """Not above that of the backup, or beyond what readers of JSON keep exact."""
     backup = restored(cluster.backup(), keep_holds=True).backup()
     machine = Machine.restore(backup)
     with pytest.raises(ValueError, match=f"incarnation {incarnation}"):
@@ -150,7 +154,6 @@ def test_fencing_token_stays_below_2_pow_53_after_the_last_possible_restore(
 
 
 def test_restore_that_keeps_locks_gives_each_session_a_full_lease(cluster: Cluster) -> None:
-    """Although little was left of it in the backup; and after that lease the end is an unclean one."""
     token = cluster.grant("k", "a").token
     cluster.pass_time(9_500)
     new = restored(cluster.backup(), keep_holds=True)
@@ -166,7 +169,6 @@ def test_restore_that_keeps_locks_gives_each_session_a_full_lease(cluster: Clust
 
 
 def test_locks_dropped_by_a_restore_are_reported_as_expired(cluster: Cluster) -> None:
-    """So their clients learn at the next renewal, the next holder is told of an unclean end, and keys close that were to close."""
     token = cluster.grant("k", "a").token
     doubtful = cluster.grant("d", "a", terms=Terms(on_unclean="refuse")).token
     new = restored(cluster.backup(), keep_holds=False)
@@ -193,7 +195,7 @@ def test_locks_dropped_by_a_restore_are_reported_as_expired(cluster: Cluster) ->
 def test_grant_after_a_restore_names_the_previous_holder_if_it_expired_but_not_if_it_released(
     cluster: Cluster,
 ) -> None:
-    """After the backup the key may have been held again, and have ended otherwise: the horizon says that nothing is known."""
+    """A cleanly released key may have been held again after the backup, so a restored cluster reports its past as unknown."""
     cluster.do(Release("a", cluster.grant("clean", "a").token))
     cluster.grant("unclean", "i" * 32, ttl_ms=1_000)
     cluster.pass_time(1_000)
@@ -220,7 +222,6 @@ def test_completed_key_still_refuses_acquires_and_returns_its_result_after_a_res
 
 @pytest.mark.parametrize("keep_holds", [True, False])
 def test_restore_drops_all_waiters(cluster: Cluster, keep_holds: bool) -> None:
-    """With or without a name, and nobody is granted what nobody would hear of."""
     cluster.grant("k", "a")
     cluster.do(Acquire(("k",), "b", wait_ms=30_000, request_id=1))
     cluster.do(Acquire(("k",), "i" * 32, ttl_ms=9_000, wait_ms=30_000))
@@ -232,7 +233,7 @@ def test_restore_drops_all_waiters(cluster: Cluster, keep_holds: bool) -> None:
 def test_restored_table_accepts_operations_from_nodes_whose_restart_counter_was_reset(
     cluster: Cluster,
 ) -> None:
-    """Their directories are new, so their boots count from 1, below those of the old cluster."""
+    """Restored nodes have new data directories, so their boot counters restart at 1, below those in the backup."""
     cluster.machine.apply(Entry(1, 0, ((Origin("n1", 7, 1), OpenSession("c", 10_000)),)))
     new = restored(cluster.backup(), keep_holds=True)
     assert new.grant("k", "a").token == BASE + 1
@@ -241,7 +242,7 @@ def test_restored_table_accepts_operations_from_nodes_whose_restart_counter_was_
 def test_new_reader_of_a_restored_shared_lock_gets_a_token_that_fences_out_older_readers(
     cluster: Cluster,
 ) -> None:
-    """A writer of the old cluster may have raised the floor above the fence that the phase had."""
+    """After the backup, a writer of the old cluster may have presented a token above the shared lock's old fence."""
     guard = MemoryGuard()
     shared = Terms("shared")
     first = cluster.grant("k", "a", terms=shared)
@@ -262,7 +263,6 @@ def test_new_reader_of_a_restored_shared_lock_gets_a_token_that_fences_out_older
 
 
 def test_event_log_reader_detects_restore_and_revisions_are_not_reused(cluster: Cluster) -> None:
-    """Revisions of the old cluster that are beyond the backup are never given to anything else."""
     cluster.grant("k", "a")
     backup = cluster.backup()
     cluster.do(CloseSession("a"))
@@ -276,7 +276,7 @@ def test_event_log_reader_detects_restore_and_revisions_are_not_reused(cluster: 
 
 
 def test_restore_is_deterministic(cluster: Cluster) -> None:
-    """So that it can be done on each machine for itself; another way of doing it gives others."""
+    """Each node restores the backup on its own, so all must produce identical bytes."""
     cluster.grant("k", "a")
     cluster.do(Acquire(("k",), "b", wait_ms=30_000))
     backup = cluster.backup()
@@ -285,7 +285,7 @@ def test_restore_is_deterministic(cluster: Cluster) -> None:
 
 
 def verify(cluster: Cluster, key: str) -> Granted:
-    """Begin a verifying attempt in a session of its own."""
+    """Begin an attempt with `verify=True` on a key, in a new implicit session."""
     terms = Terms(attempt=Attempt(key, "d1", recover=True, verify=True))
     return cluster.grant(key, f"i{cluster.machine.last_token}", ttl_ms=5_000, terms=terms)
 
@@ -330,7 +330,7 @@ def test_restore_ends_the_exemptions_of_the_backup_and_shortens_no_period(cluste
 
 @pytest.mark.parametrize("is_recovering", [True, False])
 def test_doubt_ages_anew_after_a_restore(cluster: Cluster, is_recovering: bool) -> None:
-    """Its body may have run again after the backup, so a lookup must not trust the old age."""
+    """The work may have run again after the backup, so a recovery lookup must not rely on the doubt's earlier age."""
     cluster.level = DOUBT_DETAILS_LEVEL
     granted = verify(cluster, "k")
     cluster.do(Release(granted.session, granted.token))
@@ -357,7 +357,6 @@ def test_restore_needs_an_incarnation_above_the_one_that_an_import_has_entered(
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_restore_of_random_state_keeps_invariants(seed: int) -> None:
-    """Sessions, waiters, readers, doubts, done records, forced ends, at random; the invariants are checked after every step."""
     rng = random.Random(seed)  # noqa: S311 - a seeded run
     cluster = Cluster()
 
@@ -390,7 +389,6 @@ def test_restore_of_random_state_keeps_invariants(seed: int) -> None:
 
 @pytest.mark.parametrize("sessions", [100, 1000])
 def test_invariants_hold_after_a_restore_that_drops_many_sessions(sessions: int) -> None:
-    """Their deadlines go with them: what is left of these must not make the state unfit to begin with."""
     machine = Machine()
     opened = tuple(
         (Origin("n1", 1, number), OpenSession(f"{number:032x}", 10_000, "worker"))

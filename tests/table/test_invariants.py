@@ -1,4 +1,4 @@
-"""A check that cannot fail would prove nothing: every way of breaking a sound table is noticed, by its own sentence."""
+"""Tests that the lock table's invariant check detects each kind of corruption and names it in its message."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ LIMITS = Limits(quotas=(Quota(prefix="", holds=100, waiters=100), Quota(owner="o
 
 
 def sound() -> Machine:
-    """Something of everything. Holds 1 to 4 stand; 5 was forced, 7 completed; two wait."""
+    """Return a valid lock table with varied state: holds 1 to 4 active, 5 force-released, 7 completed, and two waiters."""
     machine = Machine(LIMITS)
     shared = Terms("shared")
     operations: tuple[Operation, ...] = (
@@ -256,7 +256,6 @@ BROKEN: list[tuple[Callable[[State], None], str]] = [
 def test_invariant_check_names_each_kind_of_corruption(
     spoil: Callable[[State], None], sentence: str
 ) -> None:
-    """The violation names what is not as it must be."""
     machine = sound()
     spoil(machine.state)
     with pytest.raises(InvariantViolation, match=sentence):
@@ -267,7 +266,7 @@ KEEPING = Terms(attempt=Attempt("doubt", "d1", arguments="[1]"))
 
 
 def build_table_with_doubts() -> Machine:
-    """Hold 1 has left `doubt`, lookup 3 recovers the pending key that hold 2 has left, and hold 4 is no attempt."""
+    """Return a lock table with a key in doubt (hold 1), a pending key (hold 2) under lookup (hold 3), and a plain hold 4."""
     machine = Machine()
     operations: tuple[Operation, ...] = (
         OpenSession("a", 60_000),

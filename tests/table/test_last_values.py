@@ -1,4 +1,4 @@
-"""The last value of each field that is allowed, and what is found behind a block or a heap that was set aside."""
+"""Tests of boundary cases: the extreme allowed value of each field, and reads across event blocks and swept heaps."""
 
 from __future__ import annotations
 
@@ -85,7 +85,6 @@ def test_acquire_field_beyond_limit_is_refused(field: str, acquire: Acquire) -> 
 
 
 def test_other_operation_fields_at_limits_are_accepted() -> None:
-    """Whatever a caller names, chooses or leaves behind."""
     for ttl_ms in (LIMITS.ttl_ms_min, LIMITS.ttl_ms_max):
         assert (
             check_open_session(OpenSession("s", ttl_ms, "o" * wire.OWNER_BYTES_MAX), LIMITS) is None
@@ -110,7 +109,6 @@ def test_other_operation_fields_at_limits_are_accepted() -> None:
 
 
 def test_heap_pops_in_order_while_deleted_items_are_being_purged() -> None:
-    """Of the one that was set aside, and of what was pushed since."""
     heap: LazyDeletionHeap[tuple[int]] = LazyDeletionHeap()
     for number in range(0, 4 * SWEEP_BATCH_SIZE, 2):
         heap.push((number,))
@@ -126,7 +124,6 @@ def test_heap_pops_in_order_while_deleted_items_are_being_purged() -> None:
 
 
 def test_lookup_by_key_finds_events_across_all_event_log_blocks() -> None:
-    """One block lacks the key, and a key may be a part of another one."""
     event_log = EventLog(100, 2**20)
     for block in range(4):
         for number in range(EVENT_BLOCK_RECORDS):
@@ -142,7 +139,6 @@ def test_lookup_by_key_finds_events_across_all_event_log_blocks() -> None:
 
 
 def test_event_log_reads_do_not_skip_the_last_record_of_a_block() -> None:
-    """By whoever reads on, and by whoever looks for a key."""
     event_log = EventLog(100, 2**20)
     for number in range(1, 2 * EVENT_BLOCK_RECORDS + 1):
         key = "k" if number == EVENT_BLOCK_RECORDS else "x"

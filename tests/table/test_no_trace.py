@@ -1,7 +1,7 @@
-"""A refused request leaves no trace: of two replicas, one is asked what must be refused, the other nothing; they stay the same.
+"""Tests that a refused request leaves the lock table identical to a replica that never received the request.
 
-What differs by design is allowed for by name: the sequence of the origin (the other replica is asked for a barrier), the count
-of deadlocks found, and what a client said besides (`settled`, the letting go of a forced hold).
+The intended differences are allowed for explicitly: the origin's sequence number (the other replica gets a barrier),
+the count of detected deadlocks, and side information from the client (`settled`, the release of a forced hold).
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ SHARED, SEMAPHORE = Terms("shared"), Terms("shared", 2)
 
 
 def scene() -> Machine:
-    """Something of everything: held, shared, waited for, delayed, in doubt, done, noted, forced, remembered."""
+    """Return a lock table with keys in every state: held, shared, waited for, delayed, in doubt, done and force-released."""
     machine = Machine(LIMITS)
     entries: list[tuple[int, tuple[Operation, ...]]] = [
         (
@@ -157,7 +157,6 @@ REFUSED: list[tuple[str, Operation]] = [
 
 @pytest.mark.parametrize(("code", "operation"), REFUSED, ids=lambda each: str(each)[:50])
 def test_refused_request_leaves_state_unchanged(code: str, operation: Operation) -> None:
-    """The refusal has this code, and the state is, byte for byte, as though it had not been asked."""
     asked, unasked = scene(), scene()
     origin = Origin("n2", 1, 1)
     ((to, outcome),) = asked.apply(Entry(1, 0, ((origin, operation),)))
@@ -171,7 +170,6 @@ def test_refused_request_leaves_state_unchanged(code: str, operation: Operation)
 
 
 def test_refusal_test_cases_cover_the_expected_error_codes_and_limits() -> None:
-    """All codes that the machine gives at once (a wait that ended is another thing), and every limit that stands in LIMITS."""
     codes = {code for code, _ in REFUSED}
     assert codes == {
         "bad_request",

@@ -1,4 +1,4 @@
-"""Defects that were found by the model, each as the shortest story that shows it."""
+"""Minimal regression tests for lock table defects that the reference model found."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
 
 
 def answers(machine: Machine, *operations: Operation) -> Iterator[TableOutcome]:
-    """The last outcome of each, one entry an operation, from wherever this machine stands."""
+    """Apply each operation in its own log entry, check the invariants, and yield the operation's outcome."""
     for operation in operations:
         origin = Origin("n1", 1, machine.last_sequence("n1", 1) + 1)
         outcomes = machine.apply(Entry(1, 0, ((origin, operation),)))
@@ -51,8 +51,7 @@ def ask(machine: Machine, *operations: Operation) -> TableOutcome:
 
 
 def test_retried_force_release_returns_the_same_result_after_the_next_holder_released() -> None:
-    """The answer to a force was lost, the next holder came and went: the repeat gets the same floor, not a refusal of what was
-    done; and only for a key of that very hold."""
+    """An operator who lost the response to a force-release must get the same result on retry, not a refusal."""
     machine = Machine()
     first = ask(
         machine,
@@ -71,8 +70,6 @@ def test_retried_force_release_returns_the_same_result_after_the_next_holder_rel
 
 
 def test_stored_result_of_a_multi_key_lock_is_kept_until_an_operator_clears_all_its_keys() -> None:
-    """Work on two keys is completed, the first one is resolved: the repeat of the completion says how long the rest is remembered,
-    on a restored replica as on one that was there."""
     machine = Machine()
     complete = Complete("a", 1, "result", 5_000)
     ask(machine, OpenSession("a", 9_000), Acquire(("k", "j"), "a"), complete)
@@ -91,7 +88,7 @@ def test_stored_result_of_a_multi_key_lock_is_kept_until_an_operator_clears_all_
 def test_renewals_stop_reporting_a_force_released_token_once_the_former_holder_releases_it() -> (
     None
 ):
-    """The end is one of too many to remember, but its session still tells of it: a release puts an end to that too."""
+    """With `endings_max=1`, the record of the force-release is evicted while the session still reports its token."""
     machine = Machine(Limits(endings_max=1))
     ask(
         machine,
@@ -109,7 +106,6 @@ def test_renewals_stop_reporting_a_force_released_token_once_the_former_holder_r
 
 
 def test_grant_carries_no_progress_notes_when_only_other_keys_have_them() -> None:
-    """Whether somebody else's key carries one makes no difference."""
     machine = Machine()
     ask(machine, OpenSession("a", 9_000), Acquire(("k",), "a"), Checkpoint("a", 1, "half"))
     granted = ask(machine, Acquire(("other",), "a", terms=Terms("shared")))
@@ -118,7 +114,7 @@ def test_grant_carries_no_progress_notes_when_only_other_keys_have_them() -> Non
 
 
 def test_restored_replica_agrees_after_the_level_rises_over_a_cancelled_recovery() -> None:
-    """The session still stores the cancelled hold with its doubt. Only the doubt on the key gets details, on every replica."""
+    """The session still stores the cancelled hold with its doubt, but an upgrade must add details only to the key's doubt."""
     machine, terms = Machine(), Terms(attempt=Attempt("k", "d1", recover=True))
     machine.apply(Entry(1, 0, level=STORED_RECORDS_LEVEL))
     ask(machine, OpenSession("a", 9_000), Acquire(("k",), "a", terms=terms), Release("a", 1))

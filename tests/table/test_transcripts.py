@@ -1,20 +1,22 @@
-"""Lock stories in text, in tests/table/transcripts: what is asked, then after `----` what the machine answers.
+"""Tests that replay the transcripts in tests/table/transcripts: requests, then after `----` the lock table's responses.
 
     entry [+MS] [term=T] [level=L]   one log entry; the indented lines below it are its operations
       n1 acquire anna k wait=5000 as=1
     time MS [every=MS]          entries that carry nothing but time
-    burst COUNT +A +B ...       so many entries with nothing but these elapsed times, in turn
-    show KEY                    who holds it, who waits, what closes it, what was noted
+    burst COUNT +A +B ...       COUNT entries with nothing but these elapsed times, in turn
+    show KEY                    the key's holders, waiters, closure and checkpoint
     closed [BY]                 the list of closed keys, with the details of each doubt
     periods                     the verification periods
-    event log [after=REVISION]      what happened
-    quota prefix=P|owner=O ...  before anything else: what this tenant may use (sessions=, holds=, waiters=)
+    event log [after=REVISION]  the recorded events
+    quota prefix=P|owner=O ...  before anything else: a tenant's limits (sessions=, holds=, waiters=)
 
-An operation begins with its node: `n1` is the next sequence of the node's present boot, `n1/2` begins or goes on in boot 2,
-`n1/1#7` is exactly that. Answers name their origin the same way. In every story each entry also passes through the codec, the
-invariants hold after each, and a second machine, restored from a snapshot before every block, gives the same answers.
+An operation begins with its node: `n1` is the next sequence number of the node's current boot, `n1/2` begins or
+continues boot 2, and `n1/1#7` is boot 1, sequence 7. Responses name their origin the same way. Each entry also passes
+through the codec, the invariants are checked after each, and a second table, restored from a snapshot before every
+block, must give the same responses.
 
-To write the answers of a new story: HOLDFAST_WRITE_TRANSCRIPTS=1 pytest tests/table/test_transcripts.py, then READ them.
+To generate the responses of a new transcript, run this command and then REVIEW them:
+HOLDFAST_WRITE_TRANSCRIPTS=1 pytest tests/table/test_transcripts.py
 """
 
 from __future__ import annotations
@@ -153,14 +155,14 @@ def read_operation(words: list[str]) -> Operation:
 
 
 def read_record(key: str, digest: str, result: str | None = None) -> PortableRecord:
-    """`KEY:DIGEST:RESULT` is a result, and `KEY:DIGEST` a doubt."""
+    """Build a record from transcript notation: `KEY:DIGEST:RESULT` is a done key, and `KEY:DIGEST` a key in doubt."""
     if result is None:
         return PortableRecord(key, digest, doubt=PortableDoubt("expired"))
     return PortableRecord(key, digest, result, 9_000)
 
 
 def read_terms(named: dict[str, str], plain: list[str]) -> Terms:
-    """`shared`, `limit=N`, `unclean=grant|refuse|delay:MS`, `clean`, `attempt=DIGEST` and its options."""
+    """Parse a transcript's lock options: `shared`, `limit=N`, `unclean=grant|refuse|delay:MS`, `clean`, `attempt=DIGEST`."""
     key = plain[1].split(",")[0]
     policy, _, delay_ms = named.get("unclean", "grant").partition(":")
     options = ("recover" in plain, named.get("keep"), "lookup" in plain, "any-digest" in plain)
@@ -345,7 +347,7 @@ class Player:
 
 
 def perform(text: str) -> str:
-    """The story with the answers that the machine gives now."""
+    """Replay a transcript, and return its text with the responses that the lock table gives now."""
     player = Player()
     told: list[str] = []
     block: list[str] = []
@@ -365,7 +367,6 @@ def perform(text: str) -> str:
 
 @pytest.mark.parametrize("story", STORIES, ids=lambda story: story.stem)
 def test_machine_output_matches_transcript(story: Path) -> None:
-    """The machine gives exactly the answers that the transcript says."""
     written = story.read_text()
     performed = perform(written)
     if os.environ.get("HOLDFAST_WRITE_TRANSCRIPTS"):
@@ -375,5 +376,5 @@ def test_machine_output_matches_transcript(story: Path) -> None:
 
 
 def test_transcript_folder_is_not_empty() -> None:
-    """An empty folder would pass silently."""
+    """Without transcript files, the parametrized transcript test would pass without checking anything."""
     assert len(STORIES) >= 12

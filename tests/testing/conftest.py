@@ -1,4 +1,4 @@
-"""Clients for a production address, which `check_handler` must never contact."""
+"""Fixtures that provide clients for a fake production address, which `check_handler` must never contact."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def production() -> Iterator[str]:
-    """The address of a socket of this test. The test fails if anything has connected to it."""
+    """Yield the address of a local socket that stands for production, and fail the test if anything connects to it."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setblocking(False)
         yield f"http://127.0.0.1:{listener.getsockname()[1]}"

@@ -1,4 +1,4 @@
-"""A fake provider, books, and right handlers whose parts a test can replace."""
+"""A fake payment provider, a fake ledger, and correct payment handlers whose parts a test can replace."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ WINDOW = timedelta(hours=23)
 
 
 class ProviderError(Exception):
-    """The base of the provider's errors."""
+    pass
 
 
 class CardDeclined(ProviderError):
-    """A definite refusal."""
+    pass
 
 
 class GatewayTimeout(ProviderError):
-    """The provider's own timeout, which is no `TimeoutError`."""
+    """The provider's own timeout error, which does not inherit from `TimeoutError`."""
 
 
 class RateLimited(ProviderError):
-    """One request is refused."""
+    """The provider's rejection of a single request because of a rate limit."""
 
 
 @dataclass
@@ -43,7 +43,7 @@ class Charge:
 
 @dataclass
 class Provider:
-    """Each charge goes through `statuses`, one for each `advance`, which also forgets the idempotency keys."""
+    """A fake payment provider. Each `advance` moves its charges to the next of `statuses` and forgets idempotency keys."""
 
     statuses: tuple[str, ...] = ("paid",)
     has_keys: bool = True
@@ -85,7 +85,7 @@ def to_outcome(charge: Charge) -> holdfast.Outcome:
 
 
 class Shop:
-    """The parts that both kinds of handler share. A subclass replaces one to make a mistake."""
+    """The shared parts of the `once` and `payment` test handlers. A subclass overrides one part to plant a mistake."""
 
     statuses: tuple[str, ...] = ("paid",)
     has_keys = True
@@ -115,7 +115,7 @@ class Shop:
         return handler("o-1", AMOUNT)
 
     def check(self, given: Any, **changes: Any) -> None:
-        """Check a handler, or the one that `decorate` makes with a client."""
+        """Run `check_handler` on a handler, or on the handler that `decorate` builds for a client."""
         keywords: dict[str, Any] = {
             "call": self.call,
             "provider": self.provider,
@@ -130,7 +130,7 @@ class Shop:
 
 
 class PaymentShop(Shop):
-    """A right `payment` handler."""
+    """A shop with a correct `payment` handler."""
 
     template = "payments/{order}/collect"
     options: dict[str, Any] = {}  # noqa: RUF012 - never changed
@@ -154,7 +154,7 @@ class PaymentShop(Shop):
 
 
 class OnceShop(Shop):
-    """A right `once` handler."""
+    """A shop with a correct `once` handler."""
 
     options: dict[str, Any] = {}  # noqa: RUF012 - never changed
 

@@ -1,4 +1,4 @@
-"""`check_handler` with each shape of handler, fake and books, and with arguments that would let it prove nothing."""
+"""Tests of `check_handler` with each form of handler, fake and ledger, and with arguments that would make it vacuous."""
 
 from __future__ import annotations
 

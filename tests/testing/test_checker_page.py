@@ -1,4 +1,4 @@
-"""docs/guide/checking-a-handler.md: its test fails with the story on the page, and passes with the page's correction."""
+"""Tests that the example in docs/guide/checking-a-handler.md fails as the page shows, and passes with the page's fix."""
 
 from __future__ import annotations
 

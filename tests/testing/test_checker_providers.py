@@ -1,4 +1,7 @@
-"""`check_handler` with handlers modelled on PayPal, Adyen, Mollie and GoCardless. Each wrong one extends its nearest right one."""
+"""Tests of `check_handler` with correct and faulty handlers modelled on PayPal, Adyen, Mollie and GoCardless.
+
+Each faulty handler is a subclass of the most similar correct one.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +67,7 @@ class Api:
 
 
 class Shop:
-    """A right handler for a provider that lists a customer's payments."""
+    """A correct payment handler for a provider that can list a customer's payments."""
 
     statuses: tuple[str, ...] = ("paid",)
     needs_faults = False
@@ -426,7 +429,7 @@ class GoCardlessReportsFailureAsReversal(Shop):
 
 
 def shorten_search(monkeypatch: pytest.MonkeyPatch, *, needs_faults: bool) -> None:
-    """Leave out the scenarios that take most of the time, and that `test_checker_verdicts.py` covers."""
+    """Make `check_handler` skip its slowest scenarios, which `test_checker_verdicts.py` covers."""
     name = "_list_second_faults" if needs_faults else "_list_faults"
     monkeypatch.setattr(f"holdfast.testing.checker.search._Search.{name}", lambda *_: ())
 

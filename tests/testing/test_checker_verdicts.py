@@ -1,4 +1,4 @@
-"""`check_handler` finds each wrong handler, and passes each right one."""
+"""Tests that `check_handler` rejects each faulty payment handler and accepts each correct one."""
 
 from __future__ import annotations
 
@@ -43,7 +43,10 @@ numbers = itertools.count()
 
 
 def wrong(problem: str, *kinds: type[Shop]) -> Callable[[type[Shop]], type[Shop]]:
-    """Register a wrong handler, or a mistake that each of `kinds` makes, with the problem that must be reported."""
+    """Return a decorator that registers a faulty handler class with the `problem` that the checker must report.
+
+    With `kinds`, the class is a mixin that is registered once on top of each of these handlers.
+    """
 
     def register(shop: type[Shop]) -> type[Shop]:
         for each in [type(shop.__name__ + it.__name__, (shop, it), {}) for it in kinds] or [shop]:

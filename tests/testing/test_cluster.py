@@ -1,4 +1,4 @@
-"""The simulated cluster: real clients, real semantics; the test's time and the test's faults."""
+"""Tests of the simulated `Cluster` of `holdfast.testing`, which runs real clients with virtual time and injected faults."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ def cluster(holdfast_cluster: Cluster) -> Cluster:
 
 
 async def test_lock_is_exclusive_and_waiter_is_granted_on_release(cluster: Cluster) -> None:
-    """Two clients are two processes; who waits is granted at the release, in order."""
     first, second = cluster.connect(owner="first"), cluster.connect(owner="second")
     assert await first.acquire_lock("k")
     assert await second.acquire_lock("k") is False
@@ -37,7 +36,6 @@ async def test_lock_is_exclusive_and_waiter_is_granted_on_release(cluster: Clust
 
 
 async def test_virtual_time_moves_only_when_advanced(cluster: Cluster) -> None:
-    """A held lock is renewed for as long as the test likes, in no time at all; a wait ends at its instant."""
     hf, other = cluster.connect(), cluster.connect()
     async with hf.lock("k") as grant:
         await cluster.advance(600.0)
@@ -52,7 +50,6 @@ async def test_virtual_time_moves_only_when_advanced(cluster: Cluster) -> None:
 
 
 async def test_session_opened_during_advance_is_renewed(cluster: Cluster) -> None:
-    """A session that is opened while the time is being moved is renewed in that time, too."""
     hf = cluster.connect(ttl=5.0)
     getting = asyncio.create_task(hf.acquire_lock("k"))
     await cluster.advance(100.0)
@@ -63,7 +60,6 @@ async def test_session_opened_during_advance_is_renewed(cluster: Cluster) -> Non
 async def test_lease_expired_by_cluster_cancels_the_with_block_at_next_renewal(
     cluster: Cluster,
 ) -> None:
-    """The next holder is told, with a higher token; the old one hears of it at its next renewal, and its body is cancelled."""
     lost: list[int] = []
     hf, other = cluster.connect(on_lost=lambda grant: lost.append(grant.token)), cluster.connect()
     with pytest.raises(holdfast.LockLost) as raised:  # noqa: PT012
@@ -85,7 +81,6 @@ async def test_lease_expired_by_cluster_cancels_the_with_block_at_next_renewal(
 async def test_partitioned_client_is_warned_then_loses_lock_before_cluster_expiry(
     cluster: Cluster,
 ) -> None:
-    """At risk first, lost at the client's own deadline, which is before the cluster's; healed, it works again."""
     told: list[tuple[str, float]] = []
     hf = cluster.connect(
         ttl=9.0, timeout=2.0, on_at_risk=lambda _, left: told.append(("risk", left))
@@ -114,8 +109,6 @@ async def test_partitioned_client_is_warned_then_loses_lock_before_cluster_expir
 
 
 async def test_grant_lost_in_partition_is_requested_again_after_heal(cluster: Cluster) -> None:
-    """A waiter is granted while its client is cut off: the cluster believes in the hold, the client never hears of it by
-    that answer, and asks again when it can."""
     hf, other = cluster.connect(), cluster.connect()
     assert await other.acquire_lock("k")
     waiting = asyncio.create_task(hf.acquire_lock("k", wait=60))
@@ -133,7 +126,6 @@ async def test_grant_lost_in_partition_is_requested_again_after_heal(cluster: Cl
 
 
 async def test_paused_client_discovers_lock_loss_on_resume(cluster: Cluster) -> None:
-    """Nothing of the client runs, though time passes: no renewal, no cancellation. It wakes up and finds out."""
     hf, other = cluster.connect(ttl=5.0), cluster.connect()
     go_on = asyncio.Event()
     seen: list[str] = []
@@ -161,7 +153,6 @@ async def test_paused_client_discovers_lock_loss_on_resume(cluster: Cluster) -> 
 
 @pytest.mark.parametrize("lose", ["lose_reply", "lose_request"])
 async def test_lost_message_is_retried_and_grants_once(cluster: Cluster, lose: str) -> None:
-    """Asked again under the same request id: one grant, whether the first one acted or not."""
     hf = cluster.connect()
     getattr(cluster, lose)(hf, "open")
     getattr(cluster, lose)()
@@ -175,7 +166,6 @@ async def test_lost_message_is_retried_and_grants_once(cluster: Cluster, lose: s
 
 
 async def test_losing_all_responses_raises_unknown_outcome_and_frees_lock(cluster: Cluster) -> None:
-    """Every reply is lost until the time is over: the caller is told that nobody knows, and the lock is given back."""
     hf = cluster.connect(timeout=3.0)
     await hf.acquire_lock("warm")
     cluster.lose_reply(hf, "acquire", times=1000)
@@ -187,7 +177,6 @@ async def test_losing_all_responses_raises_unknown_outcome_and_frees_lock(cluste
 
 
 async def test_misuse_of_simulated_cluster_raises_explanatory_errors(cluster: Cluster) -> None:
-    """A client of another cluster, a call that there is not, time that goes back."""
     stranger = Cluster().connect()
     with pytest.raises(ValueError, match="does not belong to this cluster"):
         cluster.partition(stranger)
@@ -199,7 +188,6 @@ async def test_misuse_of_simulated_cluster_raises_explanatory_errors(cluster: Cl
 
 
 async def test_closing_the_simulated_cluster_also_closes_its_clients() -> None:
-    """`async with` for those who do not use the fixture."""
     async with Cluster() as cluster:
         hf = cluster.connect()
         assert await hf.acquire_lock("k")
@@ -210,8 +198,6 @@ async def test_closing_the_simulated_cluster_also_closes_its_clients() -> None:
 
 
 async def test_simulated_runs_are_deterministic() -> None:
-    """No real clock, no chance: two runs of a story tell it alike, to the instant."""
-
     async def story() -> list[tuple[str, float]]:
         told: list[tuple[str, float]] = []
         async with Cluster() as cluster:
@@ -234,7 +220,6 @@ async def test_simulated_runs_are_deterministic() -> None:
 
 
 async def test_run_advances_time_until_call_finishes(cluster: Cluster) -> None:
-    """A wait that has to end by itself, and one that never would."""
     hf, other = cluster.connect(), cluster.connect()
     assert await hf.acquire_lock("k")
     started = cluster.now()
@@ -249,10 +234,9 @@ async def test_run_advances_time_until_call_finishes(cluster: Cluster) -> None:
 
 
 class TestBlocking:
-    """The same for `connect_sync`: nothing sleeps there either."""
+    """Tests of the simulated cluster with blocking clients from `connect_sync`."""
 
     def test_advancing_time_renews_blocking_clients_lock(self, cluster: Cluster) -> None:
-        """Renewals happen on the client's own thread, at their instants."""
         hf, other = cluster.connect_sync(ttl=5.0), cluster.connect_sync()
         with hf.lock("k") as grant:
             cluster.advance_sync(600.0)
@@ -263,7 +247,6 @@ class TestBlocking:
     def test_blocking_acquire_times_out_when_virtual_time_passes_its_wait(
         self, cluster: Cluster
     ) -> None:
-        """Until the lock is free, or the time is over."""
         hf, other = cluster.connect_sync(), cluster.connect_sync()
         assert hf.acquire_lock("k")
         with ThreadPoolExecutor(1) as pool:
@@ -275,7 +258,6 @@ class TestBlocking:
             assert waiting.result(10) is False
 
     def test_lock_loss_calls_on_lost_and_raises_lock_lost(self, cluster: Cluster) -> None:
-        """On a thread, and by `LockLost` at the end of the block."""
         told = threading.Event()
         hf = cluster.connect_sync(on_lost=lambda _: told.set())
         with pytest.raises(holdfast.LockLost), hf.lock("k") as grant:  # noqa: PT012
@@ -287,7 +269,6 @@ class TestBlocking:
     def test_at_risk_callback_gets_remaining_time_and_lock_stays_releasable(
         self, cluster: Cluster
     ) -> None:
-        """With the seconds that are left, from a thread on which the client may be used; and it can still be released."""
         told: list[tuple[float, bool]] = []
         called = threading.Event()
 
@@ -306,7 +287,6 @@ class TestBlocking:
         assert cluster.held() == {}
 
     def test_a_hung_worker_loses_its_lock(self, cluster: Cluster) -> None:
-        """`progress_within` in virtual time: the thread does nothing, and the client's own thread gives up for it."""
         hf, other = cluster.connect_sync(ttl=5.0), cluster.connect_sync()
         with pytest.raises(holdfast.LockLost), hf.lock("k", progress_within=20.0) as grant:  # noqa: PT012
             for _ in range(5):
@@ -319,7 +299,6 @@ class TestBlocking:
                 assert next_grant.previous == holdfast.Previous(grant.token, "expired")
 
     async def test_blocking_and_async_clients_share_one_cluster(self, cluster: Cluster) -> None:
-        """A blocking worker and an asynchronous one, in one test."""
         blocking, hf = cluster.connect_sync(), cluster.connect()
         assert await asyncio.to_thread(blocking.acquire_lock, "k")
         assert await hf.acquire_lock("k") is False
@@ -328,7 +307,6 @@ class TestBlocking:
 
 
 async def test_cluster_sleep_uses_virtual_time(cluster: Cluster) -> None:
-    """What `asyncio.sleep` is outside."""
     sleeping = asyncio.create_task(cluster.sleep(100.0))
     await cluster.advance(99.9)
     assert not sleeping.done()
@@ -337,7 +315,7 @@ async def test_cluster_sleep_uses_virtual_time(cluster: Cluster) -> None:
 
 
 def test_pytest_plugin_imports_nothing_heavy_until_used() -> None:
-    """pytest loads it in every project in whose environment Holdfast is installed."""
+    """Pytest loads the plugin in every project that has Holdfast installed, so importing it must be cheap."""
     script = "import sys, holdfast.pytest_plugin; print([m for m in ('aiohttp', 'asyncio') if m in sys.modules])"
     told = subprocess.run(  # noqa: S603 - our own script
         [sys.executable, "-c", script], capture_output=True, text=True, check=True, timeout=30

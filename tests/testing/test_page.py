@@ -1,4 +1,4 @@
-"""docs/guide/testing_workers.md: its test fails without the fence and passes with it; the page's code is what runs."""
+"""Tests that the example in docs/guide/testing_workers.md fails without its fencing token and passes with it."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ WITHOUT = [
 
 @pytest.fixture
 def project(tmp_path: Path) -> Path:
-    """A project of somebody who follows the page."""
+    """Write the guide's example files into a temporary project directory, and return it."""
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
     return tmp_path
 
 
 def run(project: Path) -> str:
-    """What pytest prints there."""
+    """Run pytest in the project directory, and return its output."""
     return subprocess.run(  # noqa: S603 - the page's own code
         [sys.executable, "-m", "pytest", "-v", "--tb=short", *WITHOUT],
         cwd=project,
@@ -40,7 +40,6 @@ def run(project: Path) -> str:
 
 @pytest.mark.slow
 def test_guide_example_fails_without_fencing_token_and_passes_with_it(project: Path) -> None:
-    """The fixture is found by itself; without the fence the customer pays twice, and that test alone fails."""
     assert set(FILES) == {
         "worker.py",
         "test_worker.py",

@@ -1,4 +1,4 @@
-"""The simulated cluster has all of the lock table: what the pages recommend to a worker can be tested, faults included."""
+"""Tests that the simulated cluster supports the lock table's advanced features, also under injected faults."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ def cluster(holdfast_cluster: Cluster) -> Cluster:
 def test_result_stored_by_sync_client_is_kept_exactly_for_the_retention_time(
     cluster: Cluster,
 ) -> None:
-    """Its result answers everybody for as long as it said, to the second."""
     hf, other = cluster.connect_sync(), cluster.connect_sync()
     with hf.lock("k") as grant:
         grant.checkpoint("charged")
@@ -42,7 +41,6 @@ def test_result_stored_by_sync_client_is_kept_exactly_for_the_retention_time(
 async def test_lost_message_that_saves_progress_or_result_is_retried_and_recorded_once(
     cluster: Cluster, lose: str
 ) -> None:
-    """Notes and results are sent again, and recorded once."""
     hf, other = cluster.connect(), cluster.connect()
     getattr(cluster, lose)(hf, "checkpoint", times=2)
     getattr(cluster, lose)(hf, "complete", times=2)
@@ -54,7 +52,6 @@ async def test_lost_message_that_saves_progress_or_result_is_retried_and_recorde
 
 
 async def test_waiters_are_granted_in_order_as_each_lease_expires(cluster: Cluster) -> None:
-    """One after the other dies with it: each lease ends at its second, and the next in the queue is granted then."""
     granted: list[tuple[int, float]] = []
 
     async def work(number: int) -> None:
@@ -80,7 +77,6 @@ async def test_waiters_are_granted_in_order_as_each_lease_expires(cluster: Clust
 async def test_key_of_crashed_holder_is_refused_until_an_operator_resolves_it_if_so_configured(
     cluster: Cluster,
 ) -> None:
-    """Nobody goes on before somebody has looked."""
     hf, other = cluster.connect(), cluster.connect()
     lock = hf.lock("k", on_unclean="refuse")
     grant = await lock.__aenter__()
@@ -93,7 +89,6 @@ async def test_key_of_crashed_holder_is_refused_until_an_operator_resolves_it_if
 
 
 async def test_watch_misses_no_event_across_partition(cluster: Cluster) -> None:
-    """It notices, asks another node, and goes on after what it had; each event comes once, with the time of the test."""
     worker, observer = cluster.connect(), cluster.connect()
     async with observer.watch("k") as watch:
         assert await worker.acquire_lock("k")
@@ -116,7 +111,6 @@ async def test_watch_misses_no_event_across_partition(cluster: Cluster) -> None:
 async def test_partitioned_leader_steps_down_before_successor_leads(
     cluster: Cluster,
 ) -> None:
-    """It steps aside before its lease ends; the next leads, and observers see it, at that instant."""
     began = cluster.now()
     old, new, observer = (cluster.connect(owner=each) for each in ("old", "new", "observer"))
     led: list[tuple[int, float, float]] = []
@@ -153,7 +147,6 @@ async def test_partitioned_leader_steps_down_before_successor_leads(
 async def test_cluster_held_method_reports_first_holder_of_shared_lock_and_semaphore(
     cluster: Cluster,
 ) -> None:
-    """`held` names the first of several holders."""
     one, other = cluster.connect(), cluster.connect()
     async with one.shared("r") as first, other.shared("r"), one.semaphore("s", 2) as permit:
         assert cluster.held() == {"r": first.token, "s": permit.token}
@@ -161,7 +154,6 @@ async def test_cluster_held_method_reports_first_holder_of_shared_lock_and_semap
 
 
 async def test_force_release_reaches_holder_at_next_renewal(cluster: Cluster) -> None:
-    """The holder hears of it with its next renewal, a third of its lease later."""
     hf, admin = cluster.connect(ttl=9), cluster.connect()
     with pytest.raises(holdfast.LockLost) as lost:  # noqa: PT012
         async with hf.lock("k"):

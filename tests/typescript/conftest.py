@@ -1,4 +1,4 @@
-"""One build of the TypeScript client for each test run, and a project outside the checkout that has installed its package."""
+"""Fixtures that build the TypeScript client once per test run and install it in a project outside the checkout."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def run_program(external_programs):
 
 @pytest.fixture(scope="session")
 def package(tmp_path_factory, run_program, package_index):
-    """Return a built copy of the client's folder. The first worker that needs it builds it, and the project beside it."""
+    """Return a built copy of the TypeScript client. The first pytest worker that needs it builds it and the test project."""
     base = tmp_path_factory.getbasetemp()
     shared = base.parent if "PYTEST_XDIST_WORKER" in os.environ else base
     folder = shared / "typescript" / "client" / "typescript"
@@ -77,7 +77,7 @@ def package(tmp_path_factory, run_program, package_index):
 
 @pytest.fixture(scope="session")
 def project(package):
-    """Return the project, which has `programs/` and the compiled examples of the pages."""
+    """Return the directory of the test project, which has `programs/` and the documentation's compiled examples."""
     return package.parents[1] / "project"
 
 

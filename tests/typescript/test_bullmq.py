@@ -1,4 +1,4 @@
-"""The guide's BullMQ worker, on a real Redis: a stop in the middle of a charge fails no job and charges nobody twice."""
+"""Tests that stopping the guide's BullMQ worker in the middle of a charge neither fails the job nor charges twice."""
 
 import asyncio
 import json

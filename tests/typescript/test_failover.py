@@ -1,4 +1,4 @@
-"""The TypeScript client keeps its lock, and its place in the queue, through a leader kill."""
+"""Tests that the TypeScript client keeps its lock, or its place in the queue, when the leader is killed."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def next_fence(process: asyncio.subprocess.Process) -> int:
 async def test_holder_and_waiter_survive_a_leader_kill(
     project: Path, new_cluster: ClusterFactory
 ) -> None:
-    """Both use the leader, and both outlast their TTL. The holder stops when its hold is forced."""
+    """The holder and the waiter are both connected to the killed leader, and both keep running for longer than their TTL."""
     program = project / "holder.mjs"
     async with new_cluster() as cluster, holdfast.connect(cluster.endpoints) as hf:
         leader = (await hf.status()).leader

@@ -1,4 +1,4 @@
-"""The TypeScript client on a cluster that has reached a limit."""
+"""Tests of the TypeScript client on a cluster that has reached a limit."""
 
 import asyncio
 import json

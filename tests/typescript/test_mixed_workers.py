@@ -1,4 +1,4 @@
-"""Node and Python workers take payments from one queue under faults, and the provider's books show one charge for each.
+"""Tests that Node and Python workers which share a queue charge each payment exactly once under faults.
 
 Both use their `stripe` SDK on the mock. The Node worker is a minified bundle of the guide's handler.
 """
@@ -33,7 +33,7 @@ class Worker:
         self._readers = []
 
     async def deliver(self, action, payment):
-        """Return the outcome of one delivery."""
+        """Send one message to the worker process, starting it if necessary, and return the outcome."""
         async with self._starting:
             if self._process is None:
                 self._process = await asyncio.create_subprocess_exec(
@@ -81,18 +81,18 @@ async def deliver_until(worker, action, payment, accept=lambda outcome: "error" 
 
 
 class Workload:
-    """The deliveries of each kind of payment, which one language begins and the other one finishes."""
+    """Payment scenarios in which a worker in one language begins a payment and a worker in the other finishes it."""
 
     def __init__(self, provider, workers):
         self.provider, self.workers = provider, workers
 
     async def start(self, payment, language, action="collect"):
-        """Deliver a payment to one language until its request has reached the provider."""
+        """Deliver a payment to the worker of one language until its request has reached the provider."""
         senders = self.provider.senders[payment]
         await deliver_until(self.workers[language], action, payment, lambda _: senders)
 
     async def deliver_to_both(self, payment, action="collect"):
-        """Return the outcome on which both languages agree."""
+        """Deliver a payment to the Node and Python workers, assert that their outcomes are equal, and return the outcome."""
         first, second = await asyncio.gather(
             *(deliver_until(each, action, payment) for each in self.workers.values())
         )
@@ -123,7 +123,9 @@ class Workload:
         await self.expect_paid(payment)
 
     async def run_once(self, payment, language):
-        """`final` lists the SDK's base class too, so only a real decline may be stored."""
+        """Run a payment through `once` in both languages. Only a real decline may be stored, though `final` lists the
+        base error.
+        """
         await self.start(payment, language, "once")
         outcome = await self.deliver_to_both(payment, "once")
         (intent,) = self.provider.list_intents(payment)
@@ -132,7 +134,7 @@ class Workload:
 
 
 def name_payments(*faults):
-    """Return a payment for each fault and language, with the language that begins it."""
+    """Return a mapping from a new payment name, for each fault and language, to the language that begins the payment."""
     return {
         f"{fault}-{language}-{number}-{NAME_SUFFIX}": language
         for language in OTHER
@@ -141,7 +143,7 @@ def name_payments(*faults):
 
 
 async def run_workload(workload):
-    """Return the amount that the shop's books must show for each payment."""
+    """Run all payment scenarios, and return the amount that the shop's ledger must show for each payment."""
     faulty = name_payments("kill", "late", "late", "timeout", "failed", "reset")
     faulty["leader-node"] = "node"
     plain = [f"plain-{number}" for number in range(16)]

@@ -1,4 +1,4 @@
-"""The TypeScript client passes its own checks, and its package works outside the checkout."""
+"""Tests that the TypeScript client passes its own checks, and that its package works outside the checkout."""
 
 from __future__ import annotations
 

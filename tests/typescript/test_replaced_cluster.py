@@ -1,4 +1,4 @@
-"""A Node worker outlives its cluster, and an empty one takes the address; or it strays to another running cluster."""
+"""Tests of a Node worker whose cluster is replaced by an empty one, or whose address leads to another running cluster."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""What earlier versions wrote: tests/fixtures/formats, made by tools/format_fixtures.py and never changed afterwards."""
+"""Helpers that load tests/fixtures/formats, the frozen data that earlier versions wrote with tools/format_fixtures.py."""
 
 from __future__ import annotations
 
@@ -22,5 +22,5 @@ def read_json(level: int, name: str) -> Any:
 
 
 def unpack_directories(level: int, path: Path) -> None:
-    """The data directories of n1, n2 and n3, below `path`/data."""
+    """Unpack the saved data directories of n1, n2 and n3 for a format level into `path`/data."""
     unpack(folder(level) / "cluster.tar.gz", path)

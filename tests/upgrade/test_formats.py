@@ -1,4 +1,4 @@
-"""What every version since the first has written is read by this one, and means what it meant."""
+"""Tests that this version reads the log entries, snapshots, frames and backups of every earlier version correctly."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def replayed(level: int) -> Machine:
 
 
 def test_entries_of_every_version_replay_to_recorded_state(level: int) -> None:
-    """To the byte: a node of the older version that applies the same log has the same hash."""
+    """The state hash must match exactly, because an older node that applies the same log has to reach the same state."""
     told = kept.read_json(level, "entries.json")
     assert {peek_format_level(bytes.fromhex(each)) for each in told["entries"]} == {level}
     machine = replayed(level)
@@ -80,7 +80,7 @@ def test_entries_of_every_version_replay_to_recorded_state(level: int) -> None:
 
 
 def test_snapshot_of_every_version_round_trips_byte_for_byte(level: int) -> None:
-    """An older version can go on with what this one writes at its level: whoever takes the snapshot, the bytes are the same."""
+    """An older node must be able to load a snapshot that this version writes at the older format level."""
     data = (kept.folder(level) / "snapshot.bin").read_bytes()
     machine = Machine.restore(data)
     assert machine.level == level
@@ -90,7 +90,6 @@ def test_snapshot_of_every_version_round_trips_byte_for_byte(level: int) -> None
 
 
 def test_peer_frames_of_every_version_are_decoded(level: int) -> None:
-    """Hello, proof, verdict, every kind of message, and forwarded operations of every kind."""
     told = {
         name: bytes.fromhex(text) for name, text in kept.read_json(level, "frames.json").items()
     }
@@ -143,7 +142,7 @@ def opened_snapshot(directory: Path) -> Iterator[tuple[int, Machine]]:
 
 
 def check_kept_state(machine: Machine, level: int, prefixes: tuple[str, ...]) -> None:
-    """Check the locks and records that the tool has left. `prefixes` are those of the records of level 7."""
+    """Assert that a lock table has the locks and records saved in the fixture. `prefixes` select the records of level 7."""
     told = kept.read_json(level, "cluster.json")
     check_invariants(machine)
     held = {key: machine.lock(key).holders[0].token for key in told["held"]}
@@ -183,7 +182,6 @@ def check_kept_state(machine: Machine, level: int, prefixes: tuple[str, ...]) ->
 def test_data_directory_of_each_format_level_is_readable_offline(
     level: int, node: str, tmp_path: Path
 ) -> None:
-    """Journal, snapshot and store together give what was there when the nodes were stopped, also at the newest level."""
     kept.unpack_directories(level, tmp_path)
     directory = tmp_path / "data" / node
     found = verification.read_verified_journal(directory)
@@ -215,7 +213,7 @@ def test_restore_from_a_data_directory_includes_entries_after_its_snapshot(
 
 
 def test_backup_of_every_version_is_restored_completely(level: int, tmp_path: Path) -> None:
-    """Below level 7, a node's snapshot file is its backup."""
+    """Below format level 7, a node's snapshot file serves as its backup."""
     if level >= STORED_RECORDS_LEVEL:
         backup = tmp_path / "backup"
         backup.write_bytes(gzip.decompress((kept.folder(level) / "backup.gz").read_bytes()))
@@ -239,7 +237,6 @@ def test_backup_of_every_version_is_restored_completely(level: int, tmp_path: Pa
 def test_first_snapshot_after_an_upgrade_moves_records_to_the_disk_store(
     level: int, tmp_path: Path
 ) -> None:
-    """The first snapshot at the newest level stores every done record and unclean end, and each key looks as before."""
     before = replayed(level)
     keys = {*before.state.occupants, *before.state.history.previous, *dict(before.state.records)}
     replayer = compaction.LockTableReplayer(
@@ -262,8 +259,10 @@ def test_first_snapshot_after_an_upgrade_moves_records_to_the_disk_store(
 
 
 def test_hash_of_the_default_limits_is_unchanged_since_the_first_release(level: int) -> None:
-    """Or nodes of two versions would refuse each other. A new limit goes into `LIMITS_ADDED_LATER`,
-    and a changed default into `FORMER_DEFAULTS`."""
+    """If the hash of the default limits changed, nodes of different versions would refuse each other.
+
+    Add a new limit to `LIMITS_ADDED_LATER`, and a changed default to `FORMER_DEFAULTS`.
+    """
     del level
     assert hash_limits(with_former_defaults(Limits())).hex() == DIGEST_OF_THE_DEFAULTS
     assert hash_limits(Limits(waiters_max=7)) != hash_limits(Limits())
@@ -271,6 +270,6 @@ def test_hash_of_the_default_limits_is_unchanged_since_the_first_release(level: 
 
 
 def test_every_readable_format_level_has_fixtures(level: int) -> None:
-    """Whoever adds a level runs tools/format_fixtures.py."""
+    """After adding a format level, create its fixtures with tools/format_fixtures.py."""
     assert list(range(LOWEST_LEVEL, HIGHEST_LEVEL + 1)) == kept.LEVELS
     assert LOWEST_LEVEL <= level <= HIGHEST_LEVEL

@@ -1,4 +1,4 @@
-"""How a cluster comes to a format level, and what keeps it from one: three real nodes on a scripted log."""
+"""Tests of when a cluster raises its format level, with three real nodes on a scripted log."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ NEW = FormatLevelRange(highest=2)
 
 
 class Log(ScriptedLog):
-    """Nodes come and go: `away` are not connected."""
+    """A scripted log whose nodes can be restarted. The nodes in `away` are disconnected."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -66,7 +66,7 @@ class Cluster:
         self.nodes: dict[str, Node] = {}
 
     def start(self, name: str, known: FormatLevelRange) -> None:
-        """With everything that was applied before, as from its journal; then it is connected with all that are there."""
+        """Start a node that supports the `known` format levels, replay the log to it, and connect it to the running nodes."""
         node = Node(
             name,
             lambda node: self.log.attach_host(name, node),
@@ -107,7 +107,7 @@ class Cluster:
 
 @pytest.fixture
 async def cluster() -> Cluster:
-    """Three nodes of the old version that have done something."""
+    """Return a cluster of three nodes of the old version, with one open session."""
     cluster = Cluster()
     for name in cluster.names:
         cluster.start(name, OLD)
@@ -117,8 +117,6 @@ async def cluster() -> Cluster:
 
 
 async def test_format_level_rises_only_after_last_node_supports_it(cluster: Cluster) -> None:
-    """Node by node, the leader last. Until then every entry is one that the old version reads; then one entry says it, and
-    without any load."""
     for name in ("n3", "n2", "n1"):
         cluster.stop(name)
         if name == "n1":
@@ -134,7 +132,7 @@ async def test_format_level_rises_only_after_last_node_supports_it(cluster: Clus
 
 
 async def test_offline_node_blocks_format_level_raise(cluster: Cluster) -> None:
-    """Nobody knows with which version it comes back. When it comes back with the old one, it can."""
+    """An offline node may return with the old version, so the cluster must keep a format that this version can read."""
     for name in cluster.names:
         cluster.stop(name)
     for name in ("n1", "n2"):
@@ -150,8 +148,12 @@ async def test_offline_node_blocks_format_level_raise(cluster: Cluster) -> None:
 
 
 async def test_version_report_from_earlier_connection_is_discarded(cluster: Cluster) -> None:
-    """time 0: n3 tells the leader that it knows level 2; time 1: it is restarted with the first version, which is silent;
-    time 2: n2, the last of the others, comes with the new one."""
+    """A node's report of its supported format levels is valid only for the connection on which it was sent.
+
+    time 0: n3 tells the leader that it supports level 2
+    time 1: n3 restarts with the first version, which sends no report
+    time 2: n2, the last old node, restarts with the new version; the level must stay at 1
+    """
     for name in ("n1", "n3"):
         cluster.stop(name)
         cluster.start(name, NEW)
@@ -169,7 +171,7 @@ async def test_version_report_from_earlier_connection_is_discarded(cluster: Clus
 
 
 def test_idle_leader_proposes_entry_to_raise_format_level() -> None:
-    """Where nothing else is to be said, and no lease runs. One at a time: without a majority they would pile up."""
+    """The leader proposes one level-raising entry at a time, because without a quorum such entries would pile up."""
     batcher = LogEntryBatcher(lambda: 0)
     batcher.begin_term(3)
 
@@ -187,7 +189,6 @@ def test_idle_leader_proposes_entry_to_raise_format_level() -> None:
 
 
 async def test_node_stops_with_error_on_unsupported_format_level(cluster: Cluster) -> None:
-    """Whether it is told by a peer, by an entry, or by a snapshot; and by name of the setting, if that is what holds it."""
     node = cluster.nodes["n3"]
     said = FormatLevelTracker("n1", cluster.names, NEW, "9.9").encode_report(2)
     newer = (
@@ -206,7 +207,7 @@ async def test_node_stops_with_error_on_unsupported_format_level(cluster: Cluste
 
 
 async def test_node_too_new_for_log_format_stops_with_error(cluster: Cluster) -> None:
-    """It has forgotten what level 1 means: somebody left out a version."""
+    """A node that has dropped support for format level 1 meets such a log if an upgrade skipped a version."""
     node = cluster.nodes["n3"]
     node._levels.supported = FormatLevelRange(lowest=2, highest=3)
     older = (
@@ -239,7 +240,7 @@ async def test_invalid_version_report_is_counted_and_ignored(cluster: Cluster) -
 async def test_newer_operation_is_refused_until_all_nodes_support_it(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """At the node, before it is sent; and by the machine, as a version refuses it that does not know it: nothing parts them."""
+    """The node refuses the operation before sending it, and the lock table refuses it too, so that replicas cannot diverge."""
     monkeypatch.setattr(levels, "OPERATION_LEVELS", {Checkpoint: 2})
     younger = Checkpoint("s" * 32, 1, "note")
     await cluster.done("n1", Acquire(("k",), "s" * 32, request_id=1))
@@ -270,7 +271,6 @@ async def test_entry_with_older_format_level_does_not_lower_level(
 
 
 def test_snapshot_declares_required_format_level() -> None:
-    """Of level 1: as the first version wrote it. Of a higher one: its level. Of one that is not known: a sentence."""
     machine = Machine(Limits())
     first = machine.snapshot()
     machine.apply(Entry(1, 0, level=2))
@@ -288,7 +288,6 @@ def test_snapshot_declares_required_format_level() -> None:
 
 
 def test_entry_format_level_is_read_without_full_decoding() -> None:
-    """Of every one that there can be, and of nothing else."""
     for level in (1, 2, 100):
         assert peek_format_level(encode_entry(Entry(1, 0, level=level))) == level
     assert decode_entry(encode_entry(Entry(3, 4, level=2))) == Entry(3, 4, level=2)

@@ -1,4 +1,4 @@
-"""`payment` beside the real nodes and clients of earlier releases, whose source comes from this repository's history."""
+"""Tests of `payment` together with real nodes and clients of earlier releases, taken from this repository's git history."""
 
 from __future__ import annotations
 
@@ -71,11 +71,11 @@ async def address(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
 
 
 class BooksClosed(Exception):
-    """The failure of `book` while `Shop.is_open` is false."""
+    """The error that the shop's `book` callback raises while `Shop.is_open` is false."""
 
 
 class Shop:
-    """A payment handler with the template and the arguments of `older_worker.py`, with its provider and its books."""
+    """A payment handler with a fake provider and ledger, using the same key template and arguments as `older_worker.py`."""
 
     def __init__(self, client: holdfast.AsyncClient) -> None:
         self.provider: dict[str, holdfast.Outcome] = {}
@@ -131,7 +131,7 @@ async def record_elsewhere(order: str) -> holdfast.PortableRecord:
 
 
 async def crash_in_attempt(client: holdfast.AsyncClient, order: str, *, has_outcome: bool) -> None:
-    """Take a payment's key, even a finished one, perhaps record that it is paid, and let the lease run out."""
+    """Simulate a crash: acquire a payment's key, mark it as paid if `has_outcome`, and let the lease expire."""
     record, session = await record_elsewhere(order), f"a-session-that-ends-{order}"
 
     async def call(path: str, **body: Any) -> Any:
@@ -150,7 +150,7 @@ async def crash_in_attempt(client: holdfast.AsyncClient, order: str, *, has_outc
 
 
 async def leave_payments(client: holdfast.AsyncClient, shop: Shop) -> None:
-    """Leave a key in each state that has an outcome. The name of its order says which."""
+    """Create one payment in each state that has an outcome, with the state as the name of its order."""
     for order in ("paid", "declined", "reversed", "unbooked-reversal", "reopened"):
         await shop.collect(order, AMOUNT)
     shop.provider |= dict.fromkeys(("reversed", "unbooked-reversal"), Reversed())
@@ -175,7 +175,6 @@ async def leave_payments(client: holdfast.AsyncClient, shop: Shop) -> None:
 async def test_older_worker_reads_only_a_booked_payment_as_success_and_changes_no_outcome(
     release: str, address: str, checkout: Callable[[str], Path]
 ) -> None:
-    """Its calls, lookups and reconcilers neither send nor finish anything. Afterwards each outcome is booked from its record."""
     source = checkout(release)
     async with holdfast.connect(address, timeout=60.0) as client:
         shop = Shop(client)
@@ -208,7 +207,6 @@ async def test_older_worker_reads_only_a_booked_payment_as_success_and_changes_n
 async def test_payment_neither_sends_nor_books_a_key_that_an_older_once_has_finished(
     release: str, address: str, checkout: Callable[[str], Path]
 ) -> None:
-    """The older worker still reads its result after `settle`. Its doubt is looked up and booked."""
     source = checkout(release)
     older = await run_older_worker(source, address, "old", "timeout")
     assert older["sent"] == ["old", "timeout"]
@@ -228,7 +226,7 @@ async def test_payment_neither_sends_nor_books_a_key_that_an_older_once_has_fini
 async def test_payment_of_0_3_neither_closes_nor_reads_nor_sends_a_contradicted_payment(
     address: str, checkout: Callable[[str], Path]
 ) -> None:
-    """It does read a finished reversal, and keeps the proof in it that `book` never got `Paid`."""
+    """Version 0.3 can read a finished reversal, and must preserve its record that `book` never received `Paid`."""
     retried = holdfast.Processing(0)
     answers = {
         "declined": [Declined("no_funds"), retried],
@@ -259,7 +257,6 @@ async def test_payment_of_0_3_neither_closes_nor_reads_nor_sends_a_contradicted_
 async def test_payment_is_refused_during_a_rolling_upgrade_from_0_2_and_works_afterwards(
     node_processes: None, checkout: Callable[[str], Path], tmp_path: Path
 ) -> None:
-    """Old and new nodes refuse it, and the import of its record, before anything is sent. A lock is held throughout."""
     source, moved = checkout("0.2.0"), await record_elsewhere("moved")
     cluster = MixedCluster(tmp_path, source)
 
@@ -306,7 +303,7 @@ async def test_payment_is_refused_during_a_rolling_upgrade_from_0_2_and_works_af
 async def test_rolling_upgrade_from_0_3_lists_due_keys_throughout_and_then_settles_at_the_limit(
     node_processes: None, checkout: Callable[[str], Path], tmp_path: Path
 ) -> None:
-    """While an older node is left, every node refuses the reopening, so the replicas stay equal."""
+    """While any older node remains, all nodes must refuse to reopen a payment at the limit, so that replicas stay equal."""
     cluster = MixedCluster(tmp_path, checkout("0.3.0"), "limits: {in_doubt_max: 2}")
     async with cluster, holdfast.connect(cluster.endpoints, timeout=60.0) as client:
         await until(lambda: f'"format_level": {PAYMENTS_LEVEL}' in cluster.log("n1"))
@@ -337,7 +334,7 @@ async def test_rolling_upgrade_from_0_3_lists_due_keys_throughout_and_then_settl
 
 
 class MixedOnSlowDisk(MixedCluster):
-    """Two nodes of this version and one of an older release. The syncs of n1 can be delayed."""
+    """A cluster with two nodes of this version and one of an older release, in which the syncs of n1 can be delayed."""
 
     def __init__(self, directory: Path, checkout: Path) -> None:
         super().__init__(directory, checkout, "")

@@ -1,5 +1,7 @@
-"""The program is replaced on the disk while its node runs: the node is of one version, and the process that takes its snapshots of
-another. Either the snapshot is the one that the node would have made, or there is none."""
+"""Tests of a running node whose program was replaced on disk, so that its snapshot subprocess has another version.
+
+The subprocess must either write the snapshot that the node would have written, or write none.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,6 @@ def job(**changed: object) -> SnapshotJob:
 def test_newer_compaction_process_writes_snapshots_in_the_format_of_the_older_node(
     level: int,
 ) -> None:
-    """At the level of the log: an older node can read it, and gives the same bytes itself."""
     replayer = compaction.LockTableReplayer(PARAMETERS, None)
     for index, each in enumerate(kept.read_json(level, "entries.json")["entries"], 1):
         replayer.apply(index, 1, bytes.fromhex(each))
@@ -42,7 +43,7 @@ def test_newer_compaction_process_writes_snapshots_in_the_format_of_the_older_no
 
 
 def test_compactor_fails_on_an_entry_from_a_newer_version() -> None:
-    """Not by this version; and with the field `version` the first one, which did, cannot even read the job."""
+    """The first release's compactor would not detect a newer entry, so jobs have a `version` field that it cannot parse."""
     replayer = compaction.LockTableReplayer(PARAMETERS, None)
     newer = encode_entry(Entry(1, 0, level=FormatLevelRange().highest + 1))
     with pytest.raises(ValueError, match="log entry 7 cannot be read by this version"):
@@ -60,7 +61,6 @@ def test_compactor_refuses_job_of_newer_node_and_accepts_older() -> None:
 
 
 def test_compactor_uses_defaults_for_limits_that_an_older_node_omits() -> None:
-    """A limit that it does not know has its default, which is what it does."""
     limits = {name: value for name, value in PARAMETERS["limits"].items() if name != "done_max"}
     replayer = compaction.LockTableReplayer({"limits": limits}, None)
     assert replayer.machine.state.limits == Limits()

@@ -1,4 +1,4 @@
-"""Responses of older nodes, newer nodes and proxies decode into the declared types.
+"""Tests that responses of older nodes, newer nodes and proxies decode into the declared types.
 
 Each file in `fixtures/reports` is the report of a one-node cluster that ran the commit in the file's name.
 """

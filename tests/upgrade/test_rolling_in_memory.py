@@ -1,4 +1,4 @@
-"""An upgrade under load, node by node, on virtual time: real nodes, kernels, journals and snapshots; a simulated network."""
+"""Tests of a rolling upgrade under load, with real nodes and journals on a simulated network and virtual time."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ SNAPSHOT_VERSIONS = {1: 2, 2: 3}
 
 
 def node_class(versions: dict[str, FormatLevelRange]) -> type[Node]:
-    """Nodes of the version that each machine has installed when its process starts."""
+    """Return a `Node` subclass that takes its supported format levels from `versions` each time a node starts."""
 
     class Installed(Node):
         def __init__(self, name: str, engine_factory: Any, **given: Any) -> None:
@@ -68,7 +68,7 @@ class Upgrade:
         self.holder.start(self.hold)
 
     async def hold(self, client: SimClient) -> None:
-        """One lock, for the whole time, of a session that is renewed as any other."""
+        """Acquire one lock and hold it until it is lost, recording its token in `held`."""
         library = client.connect(4_000)
         while not self.held:
             with contextlib.suppress(HoldfastError):
@@ -92,7 +92,7 @@ class Upgrade:
         return leader is not None and len(self.nodes) == 3 and all(n.is_ready for n in self.nodes)
 
     def restart(self, name: str, known: FormatLevelRange) -> None:
-        """Killed, and started with another version; the cluster has recovered when this returns."""
+        """Kill a node, restart it with support for the `known` format levels, and wait until all nodes have caught up."""
         server = next(each for each in self.cluster.servers if each.name == name)
         server.kill()
         self.world.run(self.world.now + AWAY)
@@ -101,13 +101,13 @@ class Upgrade:
         self.until(self.all_caught_up)
 
     def order(self) -> list[str]:
-        """The followers first, and the leader of the beginning last."""
+        """Return the node names in upgrade order: the followers first, and the current leader last."""
         leader = self.cluster.leader
         assert leader is not None
         return [*(name for name in NAMES if name != leader.name), leader.name]
 
     def check(self, level: int) -> None:
-        """No lock was lost, no replica has parted, and each writes what the others read."""
+        """Assert that no lock was lost, that no replica diverged, and that every node writes snapshots of format `level`."""
         assert self.cluster.invariants.violations == []
         assert {node.machine.level for node in self.nodes} == {level}
         for node in self.nodes:
@@ -126,8 +126,6 @@ class Upgrade:
 def test_rolling_upgrade_under_load_loses_no_lock_and_raises_the_format_version_at_the_end(
     seed: int, workload: str
 ) -> None:
-    """Every node is restarted with the new version, the leader among them. In between, old and new nodes replicate, forward, elect,
-    and bring each other up to date with snapshots; then, and not before, the level rises on all."""
     upgrade = Upgrade(seed, workload)
     upgrade.until(lambda: bool(upgrade.held) and upgrade.all_caught_up())
     done = upgrade.cluster.completed_operations
@@ -143,7 +141,6 @@ def test_rolling_upgrade_under_load_loses_no_lock_and_raises_the_format_version_
 
 
 def test_upgrade_rolled_back_halfway_loses_nothing() -> None:
-    """Two nodes are upgraded, and go back to the version before: nothing that they wrote is strange to it."""
     upgrade = Upgrade(5, "hot-key")
     upgrade.until(lambda: bool(upgrade.held) and upgrade.all_caught_up())
     first, second, _ = upgrade.order()
@@ -154,7 +151,6 @@ def test_upgrade_rolled_back_halfway_loses_nothing() -> None:
 
 
 def test_node_downgraded_after_level_raise_stops_with_error() -> None:
-    """On its own journal or snapshot, with a sentence; the others go on."""
     upgrade = Upgrade(7, "hot-key")
     for name in NAMES:
         upgrade.versions[name] = NEW

@@ -1,4 +1,4 @@
-"""The data directories of an earlier version, taken over by real processes, upgraded node by node under load."""
+"""Tests of rolling upgrades under load on real node processes, starting from an earlier version's data directories."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def hold_at(cluster: LocalCluster, level: int | None) -> None:
 
 
 class Work:
-    """Takes and releases one lock after the other, and notes each token."""
+    """A background load that acquires and releases locks in sequence and records each token."""
 
     def __init__(self, client: holdfast.AsyncClient) -> None:
         self._client = client
@@ -50,7 +50,7 @@ class Work:
 
 
 async def step_down(cluster: LocalCluster, http: aiohttp.ClientSession, work: Work) -> None:
-    """`holdfast step-down` names another leader when it returns, and work goes on."""
+    """Run `holdfast step-down`, and assert that it reports a new leader and that the load continues."""
     before, done = await leader_of(cluster, http), len(work.tokens)
     command = ("-m", "holdfast", "step-down", "--endpoints", cluster.endpoints)
     process = await asyncio.create_subprocess_exec(
@@ -64,7 +64,7 @@ async def step_down(cluster: LocalCluster, http: aiohttp.ClientSession, work: Wo
 
 
 async def restart_each(cluster: LocalCluster, http: aiohttp.ClientSession, work: Work) -> None:
-    """SIGTERM to one after the other, the leader last. Work goes on in between."""
+    """Restart each node with SIGTERM, the leader last, and wait for the load to progress after each restart."""
 
     async def start(name: str) -> None:
         before = len(work.tokens)
@@ -85,10 +85,13 @@ async def restart_each(cluster: LocalCluster, http: aiohttp.ClientSession, work:
 async def test_rolling_upgrade_from_the_first_data_format_keeps_held_locks_under_load(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
-    """time 0: three nodes that know level 1 only go on where the first version stopped: its locks are held;
-    time 1: each is restarted with SIGTERM, to know the next level too; a leader hands over before it stops;
-    time 2: the level rises on all; the locks of the first version are still held, and its session can release them;
-    time 3: a node that goes back is refused, with a sentence, and the others go on."""
+    """Locks that the first version granted stay held through a rolling upgrade to the newest format level.
+
+    time 0: three nodes limited to level 1 start from the first version's data
+    time 1: each node is restarted with SIGTERM, without the limit; a leader hands over before it stops
+    time 2: the level rises on all nodes; the old locks are still held, and their session can release them
+    time 3: a node that is limited to level 1 again refuses to start, and the others continue
+    """
     told = kept.read_json(1, "cluster.json")
     kept.unpack_directories(1, tmp_path)
     cluster = new_cluster(name="kept", settings="format_level_max: 1")
@@ -124,10 +127,10 @@ async def test_rolling_upgrade_from_the_first_data_format_keeps_held_locks_under
 async def test_cluster_upgraded_from_format_4_under_load_serves_run_once_calls(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
-    """Below level 5 a failed block still frees its lock, and `once` is refused before its body. Attempts then survive restarts.
+    """Below format level 5, `once` is refused before its function runs; after the upgrade, its attempts survive restarts.
 
     Redis locks stay held, with their fences, while their records and the database mode change. The done record, the key in
-    doubt and the unclean end of level 4 are in the end answered from the store.
+    doubt and the unclean end from level 4 are finally served from the record store.
     """
     kept.unpack_directories(1, tmp_path)
     told = kept.read_json(1, "cluster.json")
@@ -191,7 +194,7 @@ async def test_cluster_upgraded_from_format_4_under_load_serves_run_once_calls(
 async def test_doubts_of_format_7_are_finished_after_a_rolling_upgrade(
     new_cluster: ClusterFactory,
 ) -> None:
-    """At level 7, `once` and `final` work, no doubt is erased, and the other new calls are refused before any work."""
+    """At format level 7, `once` and `final` work and keep their doubts, while newer calls are refused before any work."""
     cluster = new_cluster(settings="format_level_max: 7")
     raised = f'"format_level": {HIGHEST_LEVEL}'
     responses: list[Exception] = []
@@ -317,7 +320,7 @@ async def take_redis_locks(cluster: LocalCluster) -> list[Any]:
 
 
 async def read_redis_locks(cluster: LocalCluster) -> list[Any]:
-    """Return the value, fence and kind of TTL of each lock, after failing to take it."""
+    """Assert that each Redis lock is still held, and return its value, its fence and whether it has no TTL."""
     found = []
     async with connect_redis(cluster) as client:
         for key in ("timed", "one", "other"):
@@ -330,7 +333,7 @@ async def read_redis_locks(cluster: LocalCluster) -> list[Any]:
 async def check_held(
     cluster: LocalCluster, http: aiohttp.ClientSession, told: dict[str, Any]
 ) -> None:
-    """What the first version granted, to the token."""
+    """Assert that the locks and checkpoints in the first version's data still exist, with the same tokens."""
     url = f"{cluster.url('n1')}/v1/locks?prefix=kept/&limit=1000"
     async with http.get(url) as response:
         locks = (await response.json())["locks"]
@@ -341,7 +344,7 @@ async def check_held(
 
 
 async def check_refused(cluster: LocalCluster, name: str) -> None:
-    """On the data of a level that it is not to know, a node does not start."""
+    """Assert that a node limited to format level 1 refuses to start on data of a higher level."""
     hold_at(cluster, 1)
     await cluster.kill(name, Signals.SIGTERM)
     await cluster.start_without_waiting(name)
@@ -354,7 +357,7 @@ async def check_refused(cluster: LocalCluster, name: str) -> None:
 
 
 async def release(cluster: LocalCluster, http: aiohttp.ClientSession, told: dict[str, Any]) -> None:
-    """By the session that took it, before the upgrade."""
+    """Release a lock through the session that acquired it before the upgrade."""
     key, token = next(iter(told["held"].items()))
     body = {"session": told["session"], "token": token}
     async with http.post(f"{cluster.url('n2')}/v1/locks/release", json=body) as response:

@@ -1,4 +1,7 @@
-"""The SQL tables that earlier releases made (tests/fixtures/sql, by tools/sql_fixtures.py): opened whole, and gone on with."""
+"""Tests that this version can use and migrate the SQL tables of earlier releases.
+
+The tables are in tests/fixtures/sql, which tools/sql_fixtures.py writes.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ def release(request: pytest.FixtureRequest) -> Path:
     params=["sqlite", pytest.param("postgresql", marks=pytest.mark.needs("postgres_server"))]
 )
 def kept(request: pytest.FixtureRequest, release: Path, tmp_path: Path) -> Callable[[str], str]:
-    """`kept("store")`: the address of a database with these tables."""
+    """Return a function that restores an earlier release's "store" or "ledger" tables and returns the database's URL."""
 
     def restored(what: str) -> str:
         if request.param == "sqlite":
@@ -78,7 +81,7 @@ def role_without_ddl(url: str) -> Iterator[str]:
 
 
 def define_collect(client: holdfast.AsyncClient, found: object) -> Any:
-    """Return the function of the fixtures' payments. Its body times out, and `recover` returns or raises `found`."""
+    """Return the `once` handler for the fixtures' payments. Its body times out, and `recover` returns or raises `found`."""
 
     async def recover(payment: str, amount: int) -> Any:
         if isinstance(found, Exception):
@@ -100,7 +103,6 @@ async def charge() -> int:
 async def test_held_locks_survive_sql_schema_migration(
     kept: Callable[[str], str], release: Path
 ) -> None:
-    """Tokens, waiters and released holds are kept. The next fence is above them all; small fences stay small."""
     url = kept("store")
     tokens = dict(execute(url, "SELECT key, token FROM holdfast_locks"))
     async with holdfast.connect(url) as client:
@@ -120,7 +122,7 @@ async def test_held_locks_survive_sql_schema_migration(
 async def test_sql_schema_migration_succeeds_when_clients_connect_concurrently(
     kept: Callable[[str], str],
 ) -> None:
-    """They share one result. The version and the values of `ended` remain those that earlier releases accept."""
+    """The migration must keep the schema version and the values of `ended` that earlier releases accept."""
     url = kept("store")
 
     async def collect() -> int:
@@ -137,7 +139,7 @@ async def test_sql_schema_migration_succeeds_when_clients_connect_concurrently(
 async def test_run_once_results_survive_when_an_older_client_overwrites_or_deletes_lock_rows(
     kept: Callable[[str], str],
 ) -> None:
-    """They know nothing of records, so they may take these keys and sweep their rows."""
+    """Older clients do not know the table of `once` records, so they may acquire these keys and delete their lock rows."""
     url = kept("store")
 
     async def fail() -> None:
@@ -163,7 +165,6 @@ async def test_run_once_results_survive_when_an_older_client_overwrites_or_delet
 async def test_role_without_ddl_rights_can_still_lock_before_the_schema_is_migrated(
     kept: Callable[[str], str],
 ) -> None:
-    """It gets `once` without a restart when the owner has connected, and never keeps records in a schema of its own."""
     url = kept("store")
     with role_without_ddl(url) as restricted:
         async with holdfast.connect(restricted) as worker:
@@ -185,7 +186,7 @@ async def test_role_without_ddl_rights_can_still_lock_before_the_schema_is_migra
 async def test_role_without_ddl_rights_lacks_only_new_idempotency_keys_before_the_migration(
     kept: Callable[[str], str],
 ) -> None:
-    """It is refused `once` if it loses the right to read them, because it could send an outdated one."""
+    """A role that cannot read `holdfast_generations` is refused `once`, because it could send an outdated idempotency key."""
     url = kept("store")
     renew: dict[str, Any] = {"reason": "r", "operator": "o", "new_idempotency_key": True}
     with role_without_ddl(url) as restricted:
@@ -235,7 +236,7 @@ async def test_results_and_doubts_of_an_earlier_release_are_kept_and_age_from_th
 async def test_attempt_of_an_earlier_release_inherits_no_details_and_gets_an_age_from_a_reconciler(
     kept: Callable[[str], str],
 ) -> None:
-    """The statement sets the columns as that release does."""
+    """The test's UPDATE statement imitates how an earlier release records a new attempt."""
     url = kept("store")
     async with holdfast.connect(url) as client:
         with pytest.raises(TimeoutError):
@@ -259,7 +260,7 @@ async def test_attempt_of_an_earlier_release_inherits_no_details_and_gets_an_age
 async def test_pending_key_has_a_digest_that_no_worker_of_an_earlier_release_matches(
     kept: Callable[[str], str],
 ) -> None:
-    """Such a worker would run the body if `recover` found nothing. The done record has the original digest again."""
+    """If its digest matched, an older worker would run a pending payment again whenever `recover` found nothing."""
     url = kept("store")
     digest = "SELECT digest FROM holdfast_records WHERE key = 'payments/unknown'"
     original = execute(url, digest)
@@ -274,7 +275,6 @@ async def test_pending_key_has_a_digest_that_no_worker_of_an_earlier_release_mat
 def test_ledger_from_an_older_release_keeps_its_data_and_rejects_duplicates_and_stale_tokens(
     kept: Callable[[str], str],
 ) -> None:
-    """Payments, floors and balances; a repeat is a duplicate, and an old holder is stale."""
     with Ledger(kept("ledger")) as ledger:
         order = {"payment": "p-1", "customer": "größe", "amount": 1999, "currency": "EUR"}
         assert ledger.payment("p-1") == Payment("p-1", "capture", "größe", 1999, "EUR", 7)

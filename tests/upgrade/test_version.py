@@ -1,4 +1,4 @@
-"""The version rises with the format level and the public surface, and every file that repeats it agrees."""
+"""Tests that the version rises with the format level and the public API, and that all files state the same version."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def present():
 
 @pytest.fixture
 def developed(tmp_path) -> Versions:
-    """A repository whose only version, 1.0.0, is unreleased."""
+    """Return the `Versions` of a temporary repository whose only version, 1.0.0, is unreleased."""
     (tmp_path / "tests" / "fixtures" / "surface").mkdir(parents=True)
     (tmp_path / "CHANGELOG.md").write_text("# Changelog\n\n## 1.0.0 (unreleased)\n\nText.\n")
     return Versions(tmp_path, "1.0.0")
@@ -157,7 +157,7 @@ def test_upgrading_page_lists_every_format_level() -> None:
 def test_upgrading_page_has_the_blocks_that_its_tool_follows_and_only_existing_commands(
     present,
 ) -> None:
-    """`tools/upgrade_steps.py` runs them, which takes minutes."""
+    """This test only parses the upgrade page's commands, because running them with `tools/upgrade_steps.py` takes minutes."""
     lines = [line for block in upgrade_steps.read_steps() for line in block]
     calls = [shlex.split(line.partition("bin/holdfast ")[2], comments=True) for line in lines]
     used = {" ".join(word for word in call if word.isalpha()) for call in calls if call}

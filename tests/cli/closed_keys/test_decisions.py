@@ -1,4 +1,4 @@
-"""The CSV list of closed keys: what is written, and how it is read back after a spreadsheet has saved it."""
+"""Tests of the CSV list of closed keys: how it is written, and how it is read after a spreadsheet has saved it."""
 
 from __future__ import annotations
 

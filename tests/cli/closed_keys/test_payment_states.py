@@ -1,4 +1,4 @@
-"""What `show`, `closed` and `doctor` say about a payment in each state, on a store that sends no description."""
+"""Tests of how `show`, `closed` and `doctor` describe each payment state when the store sends no description."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from kit.payments import STATES, Payment, leave_every_state
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
-    """A function that runs the command on a store with a payment in each state, and returns its output."""
+    """Return a function that runs a `holdfast` command on a store with a payment in each state and returns the output."""
     address = f"sqlite:///{tmp_path_factory.mktemp('states') / 'locks.db'}"
     with holdfast.connect_sync(address) as hf:
         leave_every_state(hf, "pay/")

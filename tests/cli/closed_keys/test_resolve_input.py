@@ -1,4 +1,4 @@
-"""The size limit of `holdfast resolve --from`."""
+"""Tests of the input size limit of `holdfast resolve --from`."""
 
 from __future__ import annotations
 

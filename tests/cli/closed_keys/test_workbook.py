@@ -1,4 +1,4 @@
-"""The list of closed keys as a workbook: what `holdfast closed --xlsx` writes, and what `holdfast resolve --from` takes."""
+"""Tests of the Excel workbook that `holdfast closed --xlsx` writes and `holdfast resolve --from` reads."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def save(*sheets):
 
 
 def repack(edit=lambda content: content, method=zipfile.ZIP_DEFLATED, without=None):
-    """Return a valid list whose sheet has gone through `edit`."""
+    """Return the bytes of a valid workbook after applying `edit` to the XML of its sheet."""
     stream, source = io.BytesIO(), zipfile.ZipFile(io.BytesIO(save([HEADER, ROW])))
     with source, zipfile.ZipFile(stream, "w", method) as copy:
         for name in set(source.namelist()) - {without}:
@@ -48,7 +48,7 @@ def read(data):
 
 @pytest.fixture
 def store(tmp_path):
-    """Return the address of a store, and its function, whose keys `a` and `b` are in doubt."""
+    """Provide the address of a SQLite store in which payments `a` and `b` are in doubt, and their `once` function."""
     url = f"sqlite:///{tmp_path}/locks.db"
     with holdfast.connect_sync(url, owner="=1+1") as client:
 

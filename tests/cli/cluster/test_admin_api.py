@@ -1,4 +1,4 @@
-"""The commands that speak to nodes of their own choice: `step-down`, `replace-node`, `backup`."""
+"""Tests of the admin commands that choose which node to contact: `step-down`, `replace-node` and `backup`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ if TYPE_CHECKING:
 
 
 class Node:
-    """Passes health checks, and answers every other call as the test says. With status 0 it disconnects instead."""
+    """A fake HTTP node that passes health checks and answers other requests with `status` and `body`.
+
+    If `status` is 0, the node disconnects instead of answering.
+    """
 
     def __init__(self) -> None:
         self.status = 200
@@ -63,7 +66,7 @@ class Node:
 
 @pytest.fixture(autouse=True)
 def short_election(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where no node knows a leader, a command soon gives up."""
+    """Shorten the time for which admin commands wait for a leader."""
     monkeypatch.setattr(admin_api, "LEADER_WAIT_SECONDS", 0.02)
     monkeypatch.setattr(admin_api, "RETRY_INTERVAL_SECONDS", 0.01)
 
@@ -100,7 +103,6 @@ def run(name: str, endpoints: str, tmp_path: Path) -> Result:
 def test_endpoints_are_accepted_with_or_without_scheme(
     node: Node, tmp_path: Path, written: str
 ) -> None:
-    """With and without a scheme."""
     endpoints = written.format(node.address)
     assert run("step-down", endpoints, tmp_path).exit_code == 0
     run("backup", endpoints, tmp_path)
@@ -109,7 +111,6 @@ def test_endpoints_are_accepted_with_or_without_scheme(
 
 @pytest.mark.parametrize("name", COMMANDS)
 def test_invalid_endpoint_url_exits_2(tmp_path: Path, name: str) -> None:
-    """A typing mistake is told before anything is asked."""
     result = run(name, "ftp://127.0.0.1", tmp_path)
     assert result.exit_code == 2
     assert "an endpoint must be http://host:port" in result.stderr
@@ -128,7 +129,7 @@ def test_invalid_endpoint_url_exits_2(tmp_path: Path, name: str) -> None:
 def test_refused_admin_request_prints_the_reason_and_exits_with_the_matching_code(
     node: Node, tmp_path: Path, name: str, status: int, code: str, exit_code: int
 ) -> None:
-    """69 is for who might be reached later; who has no right need not try again."""
+    """Exit code 69 means that a retry may succeed, so a missing permission must give a different code."""
     node.refuses(status, code)
     result = run(name, f"http://{node.address}", tmp_path)
     assert result.exit_code == exit_code
@@ -138,14 +139,13 @@ def test_refused_admin_request_prints_the_reason_and_exits_with_the_matching_cod
 
 @pytest.mark.parametrize("name", [*COMMANDS, "ui"])
 def test_wrong_scheme_error_suggests_plain_http(node: Node, tmp_path: Path, name: str) -> None:
-    """A wrong scheme looks like a cluster that is down."""
+    """Without the hint, a wrong URL scheme looks like a cluster that is down."""
     result = run(name, f"https://{node.address}", tmp_path)
     assert result.exit_code == 1
     assert f"It speaks plain HTTP: write http://{node.address}" in result.stderr
 
 
 def test_members_treats_all_as_voters_when_older_node_omits_roles(node: Node) -> None:
-    """It does not say who votes: all do."""
     shown = {"http": "http://n2:7601", "raft": "n2:7701", "match_index": 7}
     members = [
         {"name": "n2", "state": "leader", **shown},
@@ -164,7 +164,7 @@ def test_members_treats_all_as_voters_when_older_node_omits_roles(node: Node) ->
 def test_admin_request_is_retried_during_election(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader was just removed, or has failed: an operator need not type the command again."""
+    """An operator should not have to repeat a command because the leader has just failed or been removed."""
     monkeypatch.setattr(admin_api, "LEADER_WAIT_SECONDS", 30.0)
     node.refuses(503, "no_leader")
 
@@ -181,7 +181,7 @@ def test_admin_request_is_retried_during_election(
 def test_piped_members_table_does_not_wrap_rows(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Or else `grep` finds half of a long name."""
+    """If rows were wrapped, `grep` would find only part of a long name."""
     monkeypatch.delenv("COLUMNS", raising=False)
     name = "payments/" + "x" * 200
     member = {
@@ -197,7 +197,7 @@ def test_piped_members_table_does_not_wrap_rows(
 
 
 async def test_forbidden_membership_change_is_not_retried(node: Node) -> None:
-    """`members apply` would wait for half an hour; what passes by itself is only told."""
+    """If a 403 response were retried like a temporary conflict, `members apply` would wait for half an hour."""
     async with aiohttp.ClientSession() as http:
         world = membership.HttpMembershipApi(http, [f"http://{node.address}"], 9)
         node.refuses(409, "conflict")
@@ -210,7 +210,7 @@ async def test_forbidden_membership_change_is_not_retried(node: Node) -> None:
 def test_cli_reports_a_conflict_even_if_the_next_endpoint_responds_with_no_leader(
     node: Node,
 ) -> None:
-    """The node to be replaced knows no leader, and may be the last endpoint."""
+    """The node that is being replaced knows no leader, and its response must not hide a conflict from another node."""
     node.on_call = lambda: node.refuses(
         *((409, "conflict") if len(node.paths) % 2 else (503, "no_leader"))
     )
@@ -307,7 +307,7 @@ def test_declined_request_is_retried_on_next_node(
 def test_admin_request_is_not_sent_to_a_node_that_ignores_the_health_check(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A frozen node would find the request in its socket when it resumes, and transfer the leadership again."""
+    """A frozen node would read the queued step-down request when it resumes, and transfer the leadership again."""
     monkeypatch.setattr(admin_api, "PROBE_TIMEOUT_SECONDS", 1.0)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         result = run_on(["step-down"], f"127.0.0.1:{silent.getsockname()[1]}", node.address)

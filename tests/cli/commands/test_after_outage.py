@@ -1,4 +1,4 @@
-"""`holdfast closed` and `holdfast resolve` after an outage, on `memory://` and SQLite, and what other commands say of it."""
+"""Tests of `holdfast closed`, `holdfast resolve` and related commands after a provider outage, in memory and SQLite."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class CardError(Exception):
 
 
 class Shop:
-    """A payment function whose provider answers with `self.answer`, and the file in which finance decides."""
+    """A payment function whose provider answers with `self.answer`, and the decision file for `holdfast resolve`."""
 
     hours_ago = 0
 

@@ -1,4 +1,4 @@
-"""`holdfast credential`: a digest is made of what a node takes, and of nothing else."""
+"""Tests that `holdfast credential` computes digests only for tokens that a node would accept."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_node_accepts_a_bearer_token_whose_hash_the_digest_command_printed(lengt
 
 
 def test_digest_ignores_utf16_encoding_and_trailing_whitespace() -> None:
-    """In UTF-16, as Notepad and PowerShell write it: the digest is that of what its owner sees."""
+    """Notepad and PowerShell write UTF-16, and the digest must match the token as the user sees it."""
     result = digest("holdfast_token \r\n".encode("utf-16"))
     assert result.output.strip() == hashlib.sha256(b"holdfast_token").hexdigest()
 
@@ -56,7 +56,7 @@ def test_digest_ignores_utf16_encoding_and_trailing_whitespace() -> None:
     ],
 )
 def test_digest_rejects_invalid_token_without_echoing_it(given: str | bytes, why: str) -> None:
-    """It would be put into cluster.yml, and every call answered with 401."""
+    """If the digest of an invalid token were put into cluster.yml, every request with that token would get a 401."""
     result = digest(given)
     assert result.exit_code == 2
     assert why in result.output

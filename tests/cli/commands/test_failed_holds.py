@@ -1,4 +1,4 @@
-"""Failed commands and `holdfast resolve`, on a real cluster and on SQL stores."""
+"""Tests of commands that fail under a lock, and of `holdfast resolve`, on a real cluster and on SQL stores."""
 
 from __future__ import annotations
 
@@ -46,7 +46,6 @@ def resolve(key: str, token: int, *more: str) -> Any:
 def test_lock_tells_a_command_via_the_environment_whether_the_previous_holder_failed(
     key, tmp_path, monkeypatch, line
 ):
-    """A failure keeps the command's exit code, and frees the key at once."""
     monkeypatch.setenv("HOLDFAST_PREVIOUS", "of an outer lock")
 
     def previous() -> str:

@@ -1,4 +1,4 @@
-"""`history`, `explain` and `closed` on `memory://`: who held a key, how that ended, and how far the history reaches."""
+"""Tests of how `history`, `explain` and `closed` report a key's former holders, on `memory://`."""
 
 from __future__ import annotations
 

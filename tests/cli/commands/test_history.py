@@ -1,4 +1,4 @@
-"""`--since` and `--until`: a time as people write it, or a sentence."""
+"""Tests of the timestamp formats that `--since` and `--until` accept, and of their error messages."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from holdfast.cli.commands.history import TimestampType
     ],
 )
 def test_timestamp_option_parses_supported_formats(written: str, meant: datetime) -> None:
-    """A number of eight digits is a day; one of thirteen is what the records themselves have."""
+    """An eight-digit number is a date, and a thirteen-digit number is Unix time in milliseconds."""
     assert TimestampType().convert(written, None, None) == meant
 
 

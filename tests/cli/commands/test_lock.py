@@ -1,4 +1,4 @@
-"""`holdfast lock`: the manners of flock(1), with a client that grants, refuses or waits as the test says, and real commands."""
+"""Tests of `holdfast lock` and its compatibility with flock(1), using a fake client and real child processes."""
 
 from __future__ import annotations
 
@@ -27,14 +27,17 @@ class FakeGrant:
     previous = None
 
     def mark_failed(self) -> None:
-        """Accept the call; test_failed_holds.py checks its effect on real stores."""
+        """Do nothing; test_failed_holds.py tests the effect of `mark_failed` on real stores."""
 
     def remaining(self) -> float:
         return 8.0
 
 
 class FakeClient:
-    """Behaves as `outcome` says: None grants, "wait" never answers, an error is raised. `lose()` is the loss of the lock."""
+    """A fake client whose acquire follows `outcome`: None grants, "wait" blocks forever, and an error is raised.
+
+    Call `lose()` to simulate the loss of the lock.
+    """
 
     def __init__(self) -> None:
         self.outcome: str | holdfast.HoldfastError | None = None
@@ -109,14 +112,13 @@ def request(*words: str, grace: float = 30.0) -> lock_runner.LockCommandArgument
 
 
 def test_lock_returns_command_exit_code_and_releases(client: FakeClient) -> None:
-    """Exit code 7 of the command is exit code 7 of `holdfast lock`, and the lock is given back."""
     result = holdfast_lock("k", "--", "/bin/sh", "-c", "exit 7")
     assert result.exit_code == 7
     assert client.released
 
 
 def test_command_environment_has_key_token_and_deadline(client: FakeClient, tmp_path: Any) -> None:
-    """By its environment; the deadline is on the clock of /proc/uptime."""
+    """`HOLDFAST_DEADLINE` is measured on CLOCK_BOOTTIME, the clock of /proc/uptime."""
     out = tmp_path / "out"
     before = time.clock_gettime(time.CLOCK_BOOTTIME)
     script = f'echo "$HOLDFAST_LOCK $HOLDFAST_TOKEN $HOLDFAST_DEADLINE" > {out}'
@@ -133,13 +135,11 @@ def test_command_environment_has_key_token_and_deadline(client: FakeClient, tmp_
 def test_wait_options_match_flock(
     client: FakeClient, options: list[str], wait: float | None
 ) -> None:
-    """-n does not wait, -w waits so long, neither waits as long as it takes."""
     assert holdfast_lock(*options, "k", "--", "true").exit_code == 0
     assert client.asked["wait"] == wait
 
 
 def test_options_after_key_are_passed_to_command(client: FakeClient) -> None:
-    """What stands after KEY is never read as an option of ours, with and without `--`."""
     assert holdfast_lock("-n", "k", "sh", "-c", "exit 5").exit_code == 5
     assert holdfast_lock("-n", "k", "--", "sh", "-c", "exit 6").exit_code == 6
 
@@ -147,7 +147,6 @@ def test_options_after_key_are_passed_to_command(client: FakeClient) -> None:
 def test_lock_on_a_held_key_exits_with_the_configured_conflict_code_default_1(
     client: FakeClient, tmp_path: Any
 ) -> None:
-    """The command is not run, and standard error says who is at it."""
     holder = holdfast.Holder(
         token=16, session_ref="ab12", owner="web-3", mode="exclusive", remaining=4.2
     )
@@ -163,7 +162,7 @@ def test_lock_on_a_held_key_exits_with_the_configured_conflict_code_default_1(
 def test_quiet_option_hides_the_lock_held_message_but_not_an_unknown_outcome_error(
     client: FakeClient,
 ) -> None:
-    """So that cron sends no mail. What somebody has to look at is told all the same."""
+    """Cron mails any output, so `--quiet` hides routine conflicts but not errors that need an operator."""
     client.outcome = holdfast.NotAcquired("held", code="held")
     assert "was not acquired" in holdfast_lock("-n", "k", "true").stderr
     result = holdfast_lock("-q", "-n", "-E", "0", "k", "true")
@@ -187,7 +186,7 @@ def test_quiet_option_hides_the_lock_held_message_but_not_an_unknown_outcome_err
 def test_cluster_errors_print_message_and_never_exit_1(
     client: FakeClient, error: holdfast.HoldfastError, exit_code: int
 ) -> None:
-    """None is 1: a script that takes a wrong token for "somebody else does it" would leave the work undone for ever."""
+    """Exit code 1 means "lock held". A script that mistook a bad credential for that would skip its work forever."""
     client.outcome = error
     result = holdfast_lock("k", "--", "true")
     assert result.exit_code == exit_code
@@ -195,7 +194,7 @@ def test_cluster_errors_print_message_and_never_exit_1(
 
 
 def test_missing_credential_error_suggests_bearer_file_option(client: FakeClient) -> None:
-    """The node can only name the header."""
+    """The node's error can only name the HTTP header, so the CLI must add the name of its own option."""
     client.outcome = holdfast.NotAllowed("Authorization: Bearer ...", code="unauthenticated")
     result = holdfast_lock("k", "--", "true")
     assert result.exit_code == 2
@@ -205,13 +204,15 @@ def test_missing_credential_error_suggests_bearer_file_option(client: FakeClient
 def test_failed_release_keeps_command_exit_code(
     client: FakeClient,
 ) -> None:
-    """The work is done; the lock ends with its lease."""
     client.release_error = holdfast.Unreachable("no node responded")
     assert holdfast_lock("k", "--", "true").exit_code == 0
 
 
 def test_shell_string_as_command_is_rejected_with_hint(client: FakeClient) -> None:
-    """`consul lock` runs it. Here the message names the way; and the key, which may be what was meant as the command."""
+    """`consul lock` accepts a shell string as the command, so its users need the hint to write `sh -c`.
+
+    The error also names the key, in case the user omitted the key and a word of the command was taken for it.
+    """
     result = holdfast_lock("k", "echo a; echo b")
     assert result.exit_code == 127
     assert "under 'k'" in result.stderr
@@ -221,7 +222,6 @@ def test_shell_string_as_command_is_rejected_with_hint(client: FakeClient) -> No
 def test_missing_command_exits_127_and_non_executable_exits_126(
     client: FakeClient, tmp_path: Any
 ) -> None:
-    """As in the shell, and the lock is given back."""
     assert holdfast_lock("k", "--", "/nonexistent/command").exit_code == 127
     plain = tmp_path / "plain"
     plain.write_text("no program")
@@ -243,7 +243,6 @@ def test_missing_command_exits_127_and_non_executable_exits_126(
     ],
 )
 def test_invalid_arguments_exit_2_without_request(client: FakeClient, arguments: list[str]) -> None:
-    """Nothing is asked of the cluster."""
     assert holdfast_lock(*arguments).exit_code == 2
     assert client.asked == {}
 
@@ -252,7 +251,6 @@ def test_invalid_arguments_exit_2_without_request(client: FakeClient, arguments:
 async def test_signal_while_waiting_withdraws_acquire_and_exits(
     client: FakeClient, number: signal.Signals
 ) -> None:
-    """Stopping a service that waits for a lock takes no time, and leaves nothing in the queue."""
     client.outcome = "wait"
     task = asyncio.ensure_future(lock_runner.run_under_lock(request("true")))
     await client.waiting.wait()
@@ -264,7 +262,6 @@ async def test_signal_while_waiting_withdraws_acquire_and_exits(
 async def test_waiting_notice_is_printed_on_terminal(
     client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where standard error is a terminal. A log or cron gets nothing of it."""
     client.outcome = "wait"
     said: asyncio.Queue[str] = asyncio.Queue()
     monkeypatch.setattr(lock_runner, "print_notice", said.put_nowait)
@@ -280,7 +277,7 @@ async def test_waiting_notice_is_printed_on_terminal(
 async def test_signal_during_release_keeps_exit_code(
     client: FakeClient, line: Any, is_lost: bool, exit_code: int
 ) -> None:
-    """The release and the closing may take seconds. 128+n would say that the command was not run."""
+    """Releasing the lock can take seconds. Exit code 128+n at that point would wrongly say that the command did not run."""
     client.hangs_at_the_end = True
     rest = f'read nothing < "{line.never}"' if is_lost else "exit 7"
     script = f"echo up > {line.path}; {rest}"
@@ -296,7 +293,6 @@ async def test_signal_during_release_keeps_exit_code(
 async def test_signal_is_forwarded_to_running_command_and_lock_released(
     client: FakeClient, line: Any
 ) -> None:
-    """It dies of it; we tell so, and give the lock back."""
     script = f'echo up > {line.path}; read nothing < "{line.never}"'
     task = asyncio.ensure_future(lock_runner.run_under_lock(request("/bin/sh", "-c", script)))
     assert await line.said() == "up"
@@ -308,7 +304,6 @@ async def test_signal_is_forwarded_to_running_command_and_lock_released(
 async def test_lost_lock_terminates_command_and_exits_75(
     client: FakeClient, line: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """SIGTERM first: the command may clean up. Its own status does not matter any more."""
     script = (
         f'trap "echo cleaned > {line.path}; exit 0" TERM; read nothing < "{line.never}" &'
         f" echo up > {line.path}; wait"
@@ -324,7 +319,7 @@ async def test_lost_lock_terminates_command_and_exits_75(
 async def test_command_ignoring_sigterm_is_killed_after_grace_period(
     client: FakeClient, line: Any
 ) -> None:
-    """Two at work under one key is what this program is there to prevent."""
+    """A command that survived the loss of its lock would run at the same time as the next holder's command."""
     script = f'trap "" TERM; echo up > {line.path}; read nothing < "{line.never}"'
     task = asyncio.ensure_future(
         lock_runner.run_under_lock(request("/bin/sh", "-c", script, grace=0.05))

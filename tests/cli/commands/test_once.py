@@ -1,4 +1,4 @@
-"""`holdfast once` with real commands and stores, judged by a file that counts the runs."""
+"""Tests of `holdfast once` with real commands and stores, using a file that records each run."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ cluster_only = pytest.mark.parametrize("endpoints", STORES[:1], indirect=True)
 
 
 class Job:
-    """A key, and a command that counts its runs."""
+    """A `once` key together with a command that records each of its runs in a file."""
 
     def __init__(self, folder: Path) -> None:
         self.key = f"once/{folder.name}/it's {{a}} é"
@@ -155,7 +155,7 @@ def test_success_is_retained_for_30_days_unless_shortened(job, endpoints, option
 
 
 def test_cron_example_is_silent_when_key_is_done(job):
-    """Cron sends whatever a job says as a mail."""
+    """Cron mails any output of a job, so a skipped run must print nothing."""
     example = Path(__file__).parents[3] / "examples" / "cron" / "nightly-report"
     (options,) = re.findall(r' holdfast once (.*) "reports/', example.read_text())
     results = [job.run(*options.split()) for _ in range(2)]

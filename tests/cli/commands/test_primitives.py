@@ -1,4 +1,4 @@
-"""The commands about the whole lock service, against a pretended client: what they ask, what they print, how they exit."""
+"""Tests of the requests, output and exit codes of `show`, `history`, `force` and similar commands, with a fake client."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def trail_file(blocks: int = 2, rest: int = 3) -> bytes:
 
 
 class FakeClient:
-    """Answers as it was told, and notes what it was asked."""
+    """A fake client that returns preset responses and records the arguments of calls in `asked`."""
 
     def __init__(self) -> None:
         self.asked: dict[str, Any] = {}
@@ -171,7 +171,7 @@ class FakeClient:
 
 
 class FakeWatch:
-    """Some events, and then Ctrl-C, or an error."""
+    """A fake watch that yields the given events and then raises a given error or simulates Ctrl-C."""
 
     revision = 2
 
@@ -211,7 +211,6 @@ def run(*words: str) -> Any:
 def test_show_prints_lock_mode_holders_waiters_saved_progress_and_previous_holder(
     client: FakeClient,
 ) -> None:
-    """And of a closed key why nobody gets it."""
     shown = run("show", "k").stdout
     assert "held as one of 2 with token 9 by anna (session aa, task 1)" in shown
     assert "waits: bert (session bb, task 4), for another 3.0 s, together with j" in shown
@@ -223,7 +222,6 @@ def test_show_prints_lock_mode_holders_waiters_saved_progress_and_previous_holde
 
 
 def test_explain_prints_blockers_and_wait_times(client: FakeClient) -> None:
-    """In words, or as the cluster said it."""
     told = run("explain", "k").stdout
     assert "1. has waited 0.2 s, for:\n       k, token 9 of anna (session aa)" in told
     assert "4 grants since revision 1; waited 0.020 s (median), 0.900 s at most" in told
@@ -233,7 +231,6 @@ def test_explain_prints_blockers_and_wait_times(client: FakeClient) -> None:
 def test_closed_command_filters_and_pages_the_keys_that_can_no_longer_be_locked(
     client: FakeClient,
 ) -> None:
-    """By reason if wanted; and says how to go on."""
     result = run("closed", "pay/", "--by", "in_doubt", "--limit", "1")
     assert "until resolved" in result.stdout
     assert "--after k\n" in result.stderr
@@ -243,7 +240,7 @@ def test_closed_command_filters_and_pages_the_keys_that_can_no_longer_be_locked(
 
 
 def test_history_filters_key_by_time_range(client: FakeClient) -> None:
-    """A time without a zone is UTC on every machine; Unix seconds do as well."""
+    """A time without a zone is read as UTC, whatever the machine's time zone."""
     result = run("history", "k", "--since", "2026-11-24T09:30", "--until", "1700000000.5")
     assert result.exit_code == 0
     assert "2023-11-14T22:13:20.000+00:00  ended  token 7  k  by anna  forced" in result.stdout
@@ -258,7 +255,6 @@ def test_history_filters_key_by_time_range(client: FakeClient) -> None:
 def test_history_of_subcommand_accepts_a_key_named_like_another_subcommand(
     client: FakeClient,
 ) -> None:
-    """`history of` says that the next word is a key; nothing known is said to be bounded by what is kept."""
     client.records = []
     result = run("history", "of", "verify")
     assert (result.exit_code, client.asked["key"]) == (0, "verify")
@@ -268,7 +264,6 @@ def test_history_of_subcommand_accepts_a_key_named_like_another_subcommand(
 def test_export_file_appears_only_when_complete_and_verified(
     client: FakeClient, tmp_path: Path
 ) -> None:
-    """One that broke off, or does not check, leaves no file that looks like one; what was there stays."""
     file = tmp_path / "trail.jsonl"
     assert run("history", "export", str(file), "--after", "0").exit_code == 0
     whole = file.read_bytes()
@@ -287,7 +282,6 @@ def test_export_file_appears_only_when_complete_and_verified(
 def test_history_verify_works_offline_and_names_the_first_tampered_block_of_an_export(
     tmp_path: Path,
 ) -> None:
-    """Exit code 0 for a whole file, 1 for a forged one."""
     file = tmp_path / "trail.jsonl"
     file.write_bytes(trail_file())
     result = run("history", "verify", str(file))
@@ -309,7 +303,6 @@ def test_history_verify_works_offline_and_names_the_first_tampered_block_of_an_e
 def test_force_release_makes_the_ledger_reject_the_evicted_holders_fencing_token(
     client: FakeClient, tmp_path: Path
 ) -> None:
-    """After which the holder that was forced out is refused there."""
     url = f"sqlite:///{tmp_path / 'ledger.db'}"
     with Ledger(url) as ledger:
         ledger.raise_floor("k", 9)
@@ -331,7 +324,6 @@ def test_force_release_makes_the_ledger_reject_the_evicted_holders_fencing_token
 def test_force_requires_operator_name_and_reason(
     client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without them nothing is asked; the name may come from the environment."""
     monkeypatch.delenv("HOLDFAST_OPERATOR", raising=False)
     assert run("force", "k", "--reason", "hung").exit_code == 2
     assert run("resolve", "k", "--token", "7", "--operator", "olga").exit_code == 2
@@ -344,7 +336,6 @@ def test_force_requires_operator_name_and_reason(
 def test_resolve_command_sends_the_given_token_and_exits_1_if_nothing_was_resolved(
     client: FakeClient,
 ) -> None:
-    """Exit code 1 if nothing was closed under that token."""
     words = ("resolve", "k", "--token", "5", "--reason", "looked", "--operator", "olga")
     assert run(*words).exit_code == 0
     assert client.asked == {
@@ -365,7 +356,7 @@ def test_resolve_command_sends_the_given_token_and_exits_1_if_nothing_was_resolv
 async def test_watch_exits_when_output_pipe_closes(
     client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`holdfast watch k | head -n 1` shall not go on until another event comes."""
+    """`holdfast watch k | head -n 1` must exit without waiting for another event."""
     read_end, write_end = os.pipe()
 
     class Quiet(FakeWatch):
@@ -381,7 +372,6 @@ async def test_watch_exits_when_output_pipe_closes(
 
 
 def test_watch_prints_one_line_per_event_until_interrupted(client: FakeClient) -> None:
-    """Ctrl-C is the usual end; a gap is an error, or a line if that was asked for."""
     client.events = [parse_event_record(RECORD), holdfast.Restarted(9)]
     result = run("watch", "k", "--after", "2", "--restart")
     assert result.exit_code == 130
@@ -407,7 +397,6 @@ def test_watch_prints_one_line_per_event_until_interrupted(client: FakeClient) -
 def test_lock_maps_cli_options_to_client_options(
     monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...], options: dict[str, Any]
 ) -> None:
-    """Each option becomes what the client calls it, and nothing else."""
     seen: list[Any] = []
 
     async def lock(request: lock_runner.LockCommandArguments) -> int:
@@ -429,7 +418,6 @@ def test_lock_rejects_conflicting_options(words: tuple[str, ...]) -> None:
 def test_elect_command_waits_for_the_leadership_lock_without_a_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It is a lock that is waited for as long as it takes."""
     seen: list[Any] = []
 
     async def lock(request: lock_runner.LockCommandArguments) -> int:
@@ -442,7 +430,6 @@ def test_elect_command_waits_for_the_leadership_lock_without_a_timeout(
 
 
 def test_lock_error_shows_the_result_of_finished_work_and_a_fix_for_an_unknown_outcome() -> None:
-    """The result of work that is done; what to do about a key in doubt."""
     closed = holdfast.Closure("k", "done", 7, "completed", 60.0, "psp-77")
     done = holdfast.AlreadyDone("'k' is done already", keys=("k",), closed=closed)
     assert lock_runner.describe_conflict("k", done) == "'k' is done already: psp-77"

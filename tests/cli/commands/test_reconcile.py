@@ -1,4 +1,4 @@
-"""`holdfast reconcile`, on modules that leave keys in doubt while they are imported."""
+"""Tests of `holdfast reconcile`, using generated modules that leave keys in doubt when they are imported."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ for payment in "123":
 
 
 class Project:
-    """A module in the current directory."""
+    """A generated Python module in the current directory, for `holdfast reconcile` to import."""
 
     def __init__(self, folder):
         self.folder = folder

@@ -1,4 +1,4 @@
-"""`holdfast records export` and `import`: the file, conflicts, interruptions and errors."""
+"""Tests of `holdfast records export` and `import`: the file format, conflicts, interruptions and errors."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Declined(Exception):
 
 @pytest.fixture
 def hf(monkeypatch):
-    """Return a client of an empty store, which the commands use too."""
+    """Yield a client of an empty in-memory store, and make the CLI commands connect to the same store."""
     address = f"memory://{uuid.uuid4().hex}"
     monkeypatch.setattr(connection, "connect_blocking", lambda _: holdfast.connect_sync(address))
     for module in (connection, history):
@@ -68,7 +68,7 @@ def build_results(count, result="1"):
 
 
 def fail_imports(monkeypatch, errors):
-    """Let each import request raise the next error, or pass if that is None or there is none left."""
+    """Make each call of `import_records` raise the next of `errors`; a None, or the end of the list, lets it succeed."""
     original, remaining = holdfast.Client.import_records, iter(errors)
 
     def import_records(*arguments, **options):

@@ -1,4 +1,4 @@
-"""`holdfast resolve` for the keys of a `payment` handler, which must book what the operator decides."""
+"""Tests of `holdfast resolve` on the keys of a `payment` handler, which must book the operator's decision."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ KEY = "payments/p"
 
 @pytest.fixture
 def site(tmp_path):
-    """A payment in doubt, its shop, and a function that runs `resolve` on its store."""
+    """Provide a payment in doubt, its `Shop`, and a function that runs `holdfast resolve` on the same store."""
     address, shop = f"sqlite:///{tmp_path / 'locks.db'}", Shop()
 
     def resolve(*arguments, flags=("--yes",)):
@@ -79,7 +79,7 @@ def test_second_resolve_without_a_terminal_drops_the_booking_only_with_yes(site)
 
 @pytest.fixture
 def at_terminal(monkeypatch):
-    """Return a function that makes `resolve` ask, and gives each question to the next of its `answers`."""
+    """Return a function that simulates a terminal and answers each prompt of `resolve` by calling the next of `answers`."""
 
     def answer_with(*answers):
         remaining = list(answers)

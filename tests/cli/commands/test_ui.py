@@ -1,4 +1,4 @@
-"""`holdfast ui` finds a node whose console can be looked at."""
+"""Tests that `holdfast ui` finds a node that serves the web console."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ HAS_SCREEN = ui.has_display
 
 @contextmanager
 def node(*, ready: int = 200, page: int = 200) -> Iterator[str]:
-    """Its URL."""
+    """Run a fake node that returns status `ready` for /readyz and `page` for other paths, and yield its URL."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -45,7 +45,7 @@ def node(*, ready: int = 200, page: int = 200) -> Iterator[str]:
 
 @pytest.fixture(autouse=True)
 def opened(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """What a browser was told to open."""
+    """Replace the web browser with a stub, and return the list of URLs that it is asked to open."""
     found: list[str] = []
     monkeypatch.setattr(webbrowser, "open", found.append)
     monkeypatch.setattr(ui, "has_display", lambda *_: True)
@@ -57,7 +57,7 @@ def invoke(*words: str) -> Result:
 
 
 def test_ui_command_opens_the_web_page_of_a_lock_on_a_node_that_is_ready(opened: list[str]) -> None:
-    """The key is behind the #, where no server gets it. `--print` opens nothing."""
+    """The lock's key goes into the URL fragment, which browsers do not send to servers."""
     with node(ready=503) as alone, node() as good:
         result = invoke("pay/a b", "--endpoints", f"{alone},{good}")
         assert result.output == f"{good}/ui/#/lock/pay%2Fa%20b\n"
@@ -69,7 +69,6 @@ def test_ui_command_opens_the_web_page_of_a_lock_on_a_node_that_is_ready(opened:
 def test_ui_command_fails_with_a_specific_message_when_no_node_serves_the_web_ui(
     opened: list[str],
 ) -> None:
-    """It is turned off, nobody answers, or the address is that of a store."""
     with node(page=404) as off:
         result = invoke("--endpoints", off)
         assert (result.exit_code, "turned off" in result.stderr) == (1, True)
@@ -82,7 +81,7 @@ def test_ui_command_fails_with_a_specific_message_when_no_node_serves_the_web_ui
 
 
 def test_ui_detects_machine_without_display() -> None:
-    """There Python would start a browser for terminals."""
+    """Without a display, Python's `webbrowser` module would start a text-mode browser."""
     assert not HAS_SCREEN("linux", {})
     assert HAS_SCREEN("linux", {"WAYLAND_DISPLAY": "wayland-0"})
     assert HAS_SCREEN("darwin", {})

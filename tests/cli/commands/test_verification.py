@@ -1,4 +1,4 @@
-"""`holdfast verification`, and what `doctor` says about verification periods."""
+"""Tests of `holdfast verification`, and of what `holdfast doctor` reports about verification periods."""
 
 from __future__ import annotations
 

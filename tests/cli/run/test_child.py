@@ -1,4 +1,4 @@
-"""The command that `holdfast lock` runs, with real processes: its group, its signals, its end."""
+"""Tests of the child process of `holdfast lock`: its process group, signal forwarding and termination."""
 
 from __future__ import annotations
 
@@ -61,17 +61,15 @@ async def run(
 
 
 async def test_child_exit_code_is_returned() -> None:
-    """3 stays 3."""
     assert await run("exit 3") == 3
 
 
 async def test_child_killed_by_signal_maps_to_128_plus_signal() -> None:
-    """Signal 9 is 137."""
     assert exit_codes.from_child_return_code(await run("kill -9 $$")) == 137
 
 
 async def test_child_runs_in_own_process_group(line: Any) -> None:
-    """So that all that it starts can be signalled with it, and nothing of ours."""
+    """A separate process group lets the wrapper signal all of the command's descendants without signalling itself."""
     code = 'import os; print(os.getpgrp() == os.getpid(), file=open(os.environ["SAID"], "w"))'
     assert await run([sys.executable, "-c", code], line) == 0
     assert await line.said() == "True"
@@ -79,7 +77,7 @@ async def test_child_runs_in_own_process_group(line: Any) -> None:
 
 @pytest.fixture
 def hangup() -> Iterator[None]:
-    """SIGHUP ends this process, also where the tests were started with `nohup`."""
+    """Restore the default action of SIGHUP during a test, in case pytest was started with `nohup`."""
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
     yield
     signal.signal(signal.SIGHUP, before)
@@ -88,7 +86,6 @@ def hangup() -> Iterator[None]:
 @pytest.mark.usefixtures("hangup")
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1])
 async def test_signals_are_forwarded_to_child(line: Any, number: signal.Signals) -> None:
-    """What a service manager sends to the wrapper reaches the command, which may answer it in its own way."""
     script = f"trap 'kill -KILL $!; exit 42' {number.value}; {STAND_STILL}"
     task = asyncio.ensure_future(run(script, line))
     assert await line.said() == "up"
@@ -97,7 +94,6 @@ async def test_signals_are_forwarded_to_child(line: Any, number: signal.Signals)
 
 
 async def test_sighup_is_ignored_under_nohup() -> None:
-    """Neither this process nor the command."""
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         assert await run("kill -HUP $PPID; kill -HUP $$; exit 3") == 3
@@ -106,7 +102,6 @@ async def test_sighup_is_ignored_under_nohup() -> None:
 
 
 async def test_cancellation_sends_sigterm_and_allows_cleanup(line: Any) -> None:
-    """A lost lock stops the command, but lets it put its things in order."""
     told: list[str] = []
     script = f'trap "echo cleaned > $SAID; exit 0" TERM; {STAND_STILL}'
     task = asyncio.ensure_future(run(script, line, stopping=lambda: told.append("stopping")))
@@ -119,7 +114,7 @@ async def test_cancellation_sends_sigterm_and_allows_cleanup(line: Any) -> None:
 
 
 async def test_cancellation_kills_child_that_ignores_sigterm(line: Any) -> None:
-    """After the grace time nothing of it goes on under a lock that somebody else may hold."""
+    """After the grace period another process may hold the lock, so the command must no longer run."""
     task = asyncio.ensure_future(run(STUBBORN, line, grace=0.05))
     assert await line.said() == "up"
     task.cancel()
@@ -129,7 +124,6 @@ async def test_cancellation_kills_child_that_ignores_sigterm(line: Any) -> None:
 
 @needs_pidfd
 async def test_cancellation_kills_grandchildren(line: Any) -> None:
-    """A grandchild that ignores SIGTERM does not live on when the command itself obeys."""
     task = asyncio.ensure_future(run([sys.executable, "-c", WITH_GRANDCHILD], line))
     grandchild = asyncio.ensure_future(end_of(int(await line.said())))
     await asyncio.sleep(0)  # it has to be looked at while it lives
@@ -140,13 +134,11 @@ async def test_cancellation_kills_grandchildren(line: Any) -> None:
 
 
 async def test_missing_executable_raises_file_not_found() -> None:
-    """The caller turns it into 127 and gives the lock back."""
     with pytest.raises(FileNotFoundError):
         await run(["/nonexistent/command"])
 
 
 async def test_signal_relay_restores_handlers_on_exit() -> None:
-    """Ctrl-C means what it meant before."""
     with SignalRelay(no_interruption):
         pass
     assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
@@ -171,7 +163,10 @@ asyncio.run(main())
 
 
 async def killed_wrapper_of(line: Any, grace: float, *command: str) -> asyncio.Task[None]:
-    """Kill the wrapper as soon as the command has said a process id. What is returned is done when that process has ended."""
+    """Start a command under the wrapper, and kill the wrapper as soon as the command reports a process id.
+
+    Return a task that finishes when the reported process has exited.
+    """
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", WRAPPER, str(grace), *command),
         env=line.environment,
@@ -188,7 +183,7 @@ async def killed_wrapper_of(line: Any, grace: float, *command: str) -> asyncio.T
 
 
 async def end_of(pid: int) -> None:
-    """Returns when a process that is not our child has ended."""
+    """Wait until the process `pid` exits; it need not be a child of this process."""
     descriptor = os.pidfd_open(pid)
     ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     loop = asyncio.get_running_loop()
@@ -204,7 +199,7 @@ async def end_of(pid: int) -> None:
 @needs_pidfd
 @pytest.mark.parametrize("grace", [30.0, 0.1])
 async def test_child_exits_when_wrapper_is_killed(line: Any, grace: float) -> None:
-    """Out of memory, or kill -9: nobody works on under a lock that runs out. After the grace time also not who ignores SIGTERM."""
+    """If the wrapper dies from SIGKILL, its lock expires, so the command must stop even if it ignores SIGTERM."""
     stubborn = "trap '' TERM; " if grace < 1 else ""
     script = f'{stubborn}echo $$ > "$SAID"; while :; do read nothing < "$NEVER"; done'
     await (await killed_wrapper_of(line, grace, "/bin/sh", "-c", script))
@@ -212,7 +207,7 @@ async def test_child_exits_when_wrapper_is_killed(line: Any, grace: float) -> No
 
 @needs_pidfd
 async def test_grandchildren_exit_when_wrapper_is_killed(line: Any) -> None:
-    """The kernel would end the command itself only."""
+    """The kernel's parent-death signal would end only the direct child, not the child's descendants."""
     await (await killed_wrapper_of(line, 0.1, sys.executable, "-c", WITH_GRANDCHILD))
 
 
@@ -230,7 +225,7 @@ print(daemon.pid, file=open(os.environ["SAID"], "w"), flush=True)
 async def test_background_process_is_awaited(
     line: Any, monkeypatch: pytest.MonkeyPatch, has_proc: bool
 ) -> None:
-    """Without /proc, as on macOS, the notice names the group."""
+    """Without /proc, as on macOS, the notice about leftover processes names the process group instead of their ids."""
     notices: list[str] = []
     monkeypatch.setattr(child, "print_notice", notices.append)
     monkeypatch.setattr(child, "LEFTOVER_NOTICE_SECONDS", 0.02)
@@ -286,6 +281,5 @@ async def test_child_runs_with_a_notice_if_the_witness_cannot_start(
 async def test_child_still_runs_on_a_system_without_a_shell(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """In an image that has none."""
     monkeypatch.setattr(watchdog, "SHELL", "/nonexistent/sh")
     assert await run([sys.executable, "-c", "raise SystemExit(3)"]) == 3

@@ -1,4 +1,4 @@
-"""`holdfast once`, `lock` and `elect` as real processes, with real terminals: leftovers, interruptions and descriptors."""
+"""Tests of `holdfast once`, `lock` and `elect` on real terminals: leftover processes, signals and file descriptors."""
 
 # ruff: noqa: S603, S607 - the tests run their own command lines
 
@@ -37,7 +37,7 @@ LEFTOVER = "(trap '' TERM; echo $$ > ready; read go < never; echo paid > paid) &
 
 
 class Terminal:
-    """A pseudo-terminal with one session."""
+    """A pseudo-terminal that runs a command as the leader of a new session."""
 
     def __init__(self, *words: str) -> None:
         master, slave = pty.openpty()
@@ -85,7 +85,7 @@ def open_terminal():
 
 
 def wait_until_ready() -> int:
-    """Return the id of the command's group, when it has written that to the file `ready`."""
+    """Wait until the command has written its process group id to the file `ready`, and return the id."""
     return block_until(lambda: int(Path("ready").read_text()), ignoring=(OSError, ValueError))
 
 
@@ -122,7 +122,7 @@ def test_interrupted_command_whose_trap_exits_0_leaves_doubt(open_terminal, clie
 
 
 def test_end_of_input_from_a_closed_terminal_leaves_doubt(open_terminal, client):
-    """The session's leader survives, so no SIGHUP reaches holdfast or the command."""
+    """The terminal's session leader survives the hangup, so neither holdfast nor the command receives SIGHUP."""
     once = shlex.join([*HOLDFAST, "once", "k", "sh", "-c", "read go; echo $$ > ready; cat; true"])
     terminal = open_terminal("sh", "-c", f"trap : HUP; {once}; exit $?")
     terminal.type("go\n")

@@ -1,4 +1,4 @@
-"""`holdfast members add` names the address that does not answer."""
+"""Tests that `holdfast members add` names the address that does not respond."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`members apply`: the members become those of the file, one at a time, and what cannot become so is told."""
+"""Tests of `holdfast members apply`, which changes one member at a time until the cluster matches the config file."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ def addresses(name: str) -> NodeAddresses:
 
 @dataclass
 class Nodes:
-    """Fulfils `World`. A node that is added needs a moment until it votes. `refusals`: the next answers to any change."""
+    """A fake of the cluster's membership API, in which an added node becomes a voter after a delay.
+
+    `refusals` lists the reasons with which the next membership changes are refused.
+    """
 
     members: dict[str, Member] = field(
         default_factory=lambda: {name: Member(addresses(name), True) for name in ("n1", "n2", "n3")}
@@ -69,7 +72,6 @@ class Nodes:
 
 
 async def test_missing_nodes_are_added_one_after_the_other() -> None:
-    """The second one only when the first one votes."""
     nodes = Nodes()
     assert await nodes.become("n1", "n2", "n3", "n4", "n5") == []
     assert nodes.done == ["+n4", "+n5"]
@@ -97,7 +99,6 @@ async def test_apply_shows_the_progress_of_a_slow_learner() -> None:
 
 
 async def test_apply_is_noop_when_members_match_config() -> None:
-    """So a script can run it at any time."""
     nodes = Nodes(patience=0)
     assert await nodes.become("n1", "n2", "n3") == []
     assert (nodes.done, nodes.said) == ([], [])
@@ -114,7 +115,6 @@ async def test_apply_removes_members_missing_from_the_config_only_when_asked_to(
 
 
 async def test_refused_membership_change_is_retried_and_reported_once() -> None:
-    """The reason is told once, however often it comes."""
     nodes = Nodes(refusals=["an election was a moment ago"] * 3)
     await nodes.become("n1", "n2", "n3", "n4")
     assert nodes.done == ["+n4"]
@@ -122,7 +122,7 @@ async def test_refused_membership_change_is_retried_and_reported_once() -> None:
 
 
 async def test_apply_waits_for_leader_election() -> None:
-    """A cluster that is just being founded has none for a moment."""
+    """A newly founded cluster has no leader for a moment."""
     nodes = Nodes(has_leader=False)
 
     def elect() -> None:
@@ -158,7 +158,6 @@ async def test_apply_times_out_and_names_pending_step() -> None:
 async def test_apply_fails_fast_on_wrong_cluster_or_duplicate_address(
     cluster: str, name: str, where: str, said: str
 ) -> None:
-    """A file of another cluster, or with an address that another member has: nothing is added or removed."""
     nodes = Nodes(patience=0)
     wanted = {"n1": addresses("n1"), "n2": addresses("n2"), name: addresses(where)}
     with pytest.raises(MembershipChangeError, match=said):

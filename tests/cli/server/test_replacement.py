@@ -1,4 +1,4 @@
-"""`replace-node --config`: each step is done when it is safe, refused with a sentence when it is not, and never done twice."""
+"""Tests of `holdfast replace-node --config`: each step runs only when it is safe, and is never repeated."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def place(name: str) -> NodeAddresses:
 
 @dataclass
 class Cluster:
-    """Fulfils `World`: nodes of a cluster of which n3 has died. Whatever is asked of it is noted in `done`."""
+    """A fake cluster for node replacement, in which n3 is down. Requested changes are recorded in `done`."""
 
     names: tuple[str, ...] = ("n1", "n2", "n3")
     epochs: dict[str, int] = field(default_factory=dict)
@@ -96,7 +96,7 @@ class Cluster:
         return self.patience > 0
 
     async def replace(self, **changes: object) -> list[str]:
-        """What it said."""
+        """Run the replacement of n3 with `changes` applied to the plan, and return the printed messages."""
         addresses = {name: place(name) for name in self.names} | {"n3": NEW}
         plan = replace(ReplacementPlan("c", 8, "n3", addresses), **changes)  # type: ignore[arg-type]
         said: list[str] = []
@@ -111,7 +111,7 @@ class Cluster:
 
 
 def started(cluster: Cluster) -> Cluster:
-    """n3 runs on its new machine, with an empty directory."""
+    """Mark n3 as running on its new machine with an empty data directory, and return the cluster."""
     cluster.down.discard("n3")
     return cluster
 
@@ -189,7 +189,6 @@ async def test_repeated_replacement_is_noop() -> None:
 
 @pytest.mark.parametrize("done", [1, 2])
 async def test_interrupted_replacement_resumes_at_next_step(done: int) -> None:
-    """After the first, or the second node has read the new address."""
     cluster = started(Cluster(epochs=dict.fromkeys(("n1", "n2")[:done], 8)))
     await cluster.replace()
     assert cluster.done == STEPS[done:]
@@ -211,7 +210,7 @@ async def test_replacement_aborts_without_adding_the_new_node_if_it_never_starts
 
 
 async def test_replacement_lets_the_new_node_join_only_after_its_peers_connect_to_it() -> None:
-    """They dial it; until then there is no directory to admit."""
+    """The peers learn the id of the new node's data directory by connecting, and cannot admit the node before that."""
     cluster = started(Cluster(has_come=False))
 
     def come() -> None:
@@ -223,7 +222,7 @@ async def test_replacement_lets_the_new_node_join_only_after_its_peers_connect_t
 
 
 async def test_node_moved_with_its_data_directory_rejoins_after_only_a_peer_config_reload() -> None:
-    """The others know the directory, and let it in as soon as they look in the right place."""
+    """The peers already know the moved data directory, so they need only the new address and no admission step."""
     cluster = started(Cluster(has_come=False))
 
     def connect() -> None:
@@ -236,7 +235,7 @@ async def test_node_moved_with_its_data_directory_rejoins_after_only_a_peer_conf
 
 
 async def test_replacement_is_refused_while_another_node_is_down() -> None:
-    """With one more gone, nobody would be left if anything went wrong; and of three it is no majority."""
+    """Replacing a node while a second one is down leaves no margin for failure, and no quorum in a three-node cluster."""
     cluster = started(Cluster())
     cluster.down.add("n2")
     await cluster.refuses("n2 does not respond at http://n2:7601; restart it first")
@@ -246,7 +245,6 @@ async def test_replacement_is_refused_while_another_node_is_down() -> None:
 async def test_replacement_in_a_five_node_cluster_succeeds_if_one_down_peer_is_explicitly_excluded() -> (
     None
 ):
-    """Then three are asked, which are a majority of five."""
     cluster = started(Cluster(names=("n1", "n2", "n3", "n4", "n5")))
     cluster.down.add("n4")
     await cluster.refuses("--without n4")
@@ -263,7 +261,7 @@ async def test_replacement_is_refused_in_one_or_two_node_cluster() -> None:
 
 @pytest.mark.parametrize("address", ["old:7601", "old:7701"])
 async def test_replacement_is_refused_while_old_node_is_listening(address: str) -> None:
-    """By HTTP, or to other nodes: it is cut off from the cluster, not dead."""
+    """An old node that still listens on its HTTP or Raft port is partitioned from the cluster, not dead."""
     cluster = started(Cluster(listening={address}))
     await cluster.refuses(f"the old n3 is still listening at {address}")
 
@@ -277,7 +275,7 @@ async def test_replacement_is_refused_while_old_node_is_connected() -> None:
 async def test_replacement_is_refused_when_a_peer_runs_a_different_config_version(
     epoch: int,
 ) -> None:
-    """It has missed a change, or the file is an old one."""
+    """An unexpected epoch means that the peer missed a config change or that the operator's file is outdated."""
     cluster = started(Cluster(epochs={"n2": epoch}))
     await cluster.refuses(f"n2 uses epoch {epoch}, but the file has 8")
 
@@ -304,7 +302,6 @@ async def test_replacement_is_refused_when_nodes_disagree_on_leader() -> None:
 
 
 async def test_replacement_is_refused_on_cluster_id_mismatch() -> None:
-    """Such as the one before a restore."""
     await started(Cluster(cluster="c#1")).refuses(
         "belongs to cluster c#1, but the file describes cluster c"
     )
@@ -313,7 +310,6 @@ async def test_replacement_is_refused_on_cluster_id_mismatch() -> None:
 async def test_replacement_is_refused_if_config_also_changes_another_address_or_the_membership() -> (
     None
 ):
-    """Of an address, or of who there is."""
     cluster = started(Cluster())
     addresses = {name: place(name) for name in cluster.names} | {"n3": NEW}
     await cluster.refuses(
@@ -330,7 +326,7 @@ async def test_replacement_is_refused_when_config_has_old_address() -> None:
 
 
 async def test_replacement_aborts_when_peer_rejects_address_reload() -> None:
-    """Its own machine may have been given another file; and the nodes after it are not asked."""
+    """A peer may have been given a different config file. After its refusal, the remaining peers are not asked."""
     cluster = started(Cluster(reload_refusals={"n1": "epoch is 7 there"}))
     await cluster.refuses("n1 did not confirm the reload of the new address: epoch is 7 there")
 

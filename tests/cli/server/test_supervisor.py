@@ -1,4 +1,4 @@
-"""The supervisor of `holdfast up`, on a clock of the test's own: who is started, when again, and what ends it all."""
+"""Tests of how the supervisor of `holdfast up` starts, restarts and stops nodes, on a fake clock."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class FakeChild:
 
 
 class FakeWorld:
-    """Time moves only by `advance`. Nodes are ready as soon as they are in `ready`."""
+    """Fake processes and a fake clock for the supervisor. Time moves only by `advance`; nodes in `ready` are ready."""
 
     def __init__(self) -> None:
         self.time = 0.0
@@ -102,13 +102,13 @@ class FakeWorld:
 
 
 async def settle() -> None:
-    """Let every task go as far as it can without time."""
+    """Yield to the event loop until all tasks are blocked, without advancing the fake clock."""
     for _ in range(30):
         await asyncio.sleep(0)
 
 
 class Running:
-    """A supervisor at work, and everything it has reported."""
+    """A running supervisor and the events that it has reported."""
 
     def __init__(self, world: FakeWorld, *, restart: bool) -> None:
         self.world = world
@@ -139,7 +139,6 @@ async def up(running: Running) -> None:
 
 
 async def test_supervisor_starts_all_nodes_and_emits_one_event_when_all_are_ready() -> None:
-    """Three processes; each is told when it can serve, and the cluster when all can."""
     async with supervising() as running:
         assert [event.node for event in running.told("started")] == ["n1", "n2", "n3"]
         running.world.ready.add("n2")
@@ -151,7 +150,6 @@ async def test_supervisor_starts_all_nodes_and_emits_one_event_when_all_are_read
 
 
 async def test_killed_node_is_reported_with_pid_and_restarted() -> None:
-    """The report names the process id and the signal; the new process comes after the pause and not before."""
     async with supervising() as running:
         await up(running)
         first = running.world.last("n2")
@@ -171,7 +169,6 @@ async def test_killed_node_is_reported_with_pid_and_restarted() -> None:
 
 
 async def test_restart_backoff_doubles_up_to_maximum() -> None:
-    """Nobody burns a processor on a node that cannot stay up."""
     async with supervising() as running:
         await up(running)
         for _ in range(8):
@@ -182,7 +179,6 @@ async def test_restart_backoff_doubles_up_to_maximum() -> None:
 
 
 async def test_restart_backoff_resets_after_stable_uptime() -> None:
-    """A node that ran for long died of something new."""
     async with supervising() as running:
         await up(running)
         running.world.last("n1").die(1)
@@ -194,7 +190,6 @@ async def test_restart_backoff_resets_after_stable_uptime() -> None:
 
 
 async def test_supervisor_with_restart_disabled_exits_1_after_the_last_node_dies() -> None:
-    """The exit code is 1: a cluster without a node is not what was asked for."""
     async with supervising(restart=False) as running:
         await up(running)
         running.world.last("n1").die(KILLED)
@@ -209,7 +204,6 @@ async def test_supervisor_with_restart_disabled_exits_1_after_the_last_node_dies
 async def test_supervisor_stops_all_nodes_and_returns_the_exit_code_of_one_that_refuses_to_start() -> (
     None
 ):
-    """A wrong data directory: the others are stopped, and its exit code is ours."""
     async with supervising() as running:
         running.world.ready |= {"n1", "n3"}
         await running.world.advance(READY_POLL_SECONDS)
@@ -221,7 +215,7 @@ async def test_supervisor_stops_all_nodes_and_returns_the_exit_code_of_one_that_
 
 
 async def test_a_node_that_is_killed_before_it_is_ready_is_started_again() -> None:
-    """Killed by a signal is a fault, not a refusal."""
+    """Death by a signal during startup counts as a crash, not as a refusal to start."""
     async with supervising() as running:
         running.world.last("n2").die(KILLED)
         await running.world.advance(RESTART_SECONDS_MIN)
@@ -229,7 +223,6 @@ async def test_a_node_that_is_killed_before_it_is_ready_is_started_again() -> No
 
 
 async def test_spawn_failure_is_reported_and_exits_1() -> None:
-    """The machine is out of processes: a sentence and exit code 1, not a traceback."""
     world = FakeWorld()
     world.cannot_start = True
     async with supervising(world) as running:
@@ -238,7 +231,6 @@ async def test_spawn_failure_is_reported_and_exits_1() -> None:
 
 
 async def test_stop_terminates_all_nodes_gracefully_and_exits_0() -> None:
-    """SIGTERM to each, and exit code 0."""
     async with supervising() as running:
         await up(running)
         running.supervisor.request_stop()
@@ -248,7 +240,6 @@ async def test_stop_terminates_all_nodes_gracefully_and_exits_0() -> None:
 
 
 async def test_stop_during_backoff_cancels_restart() -> None:
-    """Ctrl-C right after a death ends at once."""
     async with supervising() as running:
         await up(running)
         running.world.last("n1").die(KILLED)
@@ -259,7 +250,6 @@ async def test_stop_during_backoff_cancels_restart() -> None:
 
 
 async def test_node_ignoring_sigterm_is_killed_after_timeout() -> None:
-    """A hung node cannot keep the supervisor."""
     world = FakeWorld()
     world.obeys = False
     async with supervising(world) as running:
@@ -273,7 +263,6 @@ async def test_node_ignoring_sigterm_is_killed_after_timeout() -> None:
 
 
 async def test_second_stop_request_kills_nodes_immediately() -> None:
-    """Ctrl-C twice: kill."""
     world = FakeWorld()
     world.obeys = False
     async with supervising(world) as running:
@@ -286,7 +275,6 @@ async def test_second_stop_request_kills_nodes_immediately() -> None:
 
 
 async def test_slow_startup_names_the_unready_nodes() -> None:
-    """A node that replays a long journal is not a riddle."""
     async with supervising() as running:
         running.world.ready |= {"n1", "n3"}
         await running.world.advance(SLOW_START_SECONDS)
@@ -294,7 +282,6 @@ async def test_slow_startup_names_the_unready_nodes() -> None:
 
 
 async def test_a_cancelled_supervisor_leaves_no_process() -> None:
-    """Whatever goes wrong above it, the nodes do not outlive it."""
     async with supervising() as running:
         await up(running)
         running.done.cancel()
@@ -307,12 +294,10 @@ async def test_a_cancelled_supervisor_leaves_no_process() -> None:
     [(0, "exit code 0"), (3, "exit code 3"), (-15, "signal 15 (SIGTERM)"), (-200, "signal 200")],
 )
 def test_exit_status_is_formatted_as_readable_text(status: int, words: str) -> None:
-    """A number alone says nothing to the person who has to act."""
     assert describe_exit_status(status) == words
 
 
 def test_event_json_omits_empty_fields() -> None:
-    """One line a script can read, without empty fields."""
     assert SupervisorEvent("died", node="n1", pid=7, how="signal 9 (SIGKILL)").as_json() == {
         "event": "died",
         "node": "n1",

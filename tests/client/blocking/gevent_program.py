@@ -1,6 +1,7 @@
-"""Scenarios for the blocking client under gevent, run by test_gevent.py as `gevent_program.py WHEN ADDRESS [SCENARIO...]`.
+"""Scenarios for the blocking client under gevent, which test_gevent.py runs in a subprocess.
 
-WHEN is the moment of patching: `first`, `after-import` or `after-fork`.
+Usage: `gevent_program.py WHEN ADDRESS [SCENARIO...]`.
+WHEN is the moment of monkey-patching: `first`, `after-import` or `after-fork`.
 """
 
 # ruff: noqa: E402 - the order of patching and importing is under test

@@ -1,4 +1,4 @@
-"""The blocking client under gevent, in subprocesses because patching cannot be undone."""
+"""Tests of the blocking client under gevent, run in subprocesses because monkey-patching cannot be undone."""
 
 from __future__ import annotations
 

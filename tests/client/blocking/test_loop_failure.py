@@ -1,4 +1,4 @@
-"""A blocking client whose event loop thread fails raises instead of hanging."""
+"""Tests that a blocking client raises an error instead of hanging when its event loop thread fails."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The blocking API: the same client on a background thread, for many threads, and across a fork."""
+"""Tests of the blocking client, including its use from several threads, from signal handlers and after a fork."""
 
 from __future__ import annotations
 
@@ -37,7 +37,6 @@ def hf(threaded_cluster: Any) -> Iterator[holdfast.Client]:
 def test_acquire_lock_and_release_lock_return_success_as_bool(
     hf: Any, threaded_cluster: Any
 ) -> None:
-    """As in the readme: acquire, work, release in a `finally`."""
     assert hf.acquire_lock("k") is True
     assert hf.grant_of("k").fence == 1
     assert hf.acquire_lock("k") is False
@@ -47,7 +46,6 @@ def test_acquire_lock_and_release_lock_return_success_as_bool(
 
 
 def test_with_block_holds_lock_and_releases_on_exit(hf: Any, threaded_cluster: Any) -> None:
-    """A grant inside, nothing held outside; a held lock raises and the object can be used again."""
     lock = hf.lock("k")
     with lock as grant:
         assert grant.safe_for(5.0)
@@ -61,7 +59,6 @@ def test_with_block_holds_lock_and_releases_on_exit(hf: Any, threaded_cluster: A
 
 
 def test_blocking_client_reads_status_and_locks(hf: Any) -> None:
-    """The same reads as the asynchronous client."""
     assert hf.status().leader == "n1"
     assert len(hf.statuses()) == 3
     assert hf.read_lock("k").holders == ()
@@ -69,7 +66,6 @@ def test_blocking_client_reads_status_and_locks(hf: Any) -> None:
 
 
 def test_a_key_has_one_holder_among_many_threads(hf: Any) -> None:
-    """Though all of them use one client."""
     together = threading.Barrier(8)
 
     def compete() -> bool:
@@ -82,7 +78,10 @@ def test_a_key_has_one_holder_among_many_threads(hf: Any) -> None:
 
 
 def test_grant_lookup_is_safe_during_concurrent_registry_changes() -> None:
-    """`grant_of` reads the books on the caller's thread, and the client's loop writes them: here, in the middle of the reading."""
+    """`grant_of` reads the hold registry on the caller's thread while the client's event loop may change it.
+
+    The test simulates that race by adding holds in the middle of the lookup.
+    """
     books = HoldRegistry()
 
     class Hold:
@@ -106,7 +105,10 @@ def test_grant_lookup_is_safe_during_concurrent_registry_changes() -> None:
 
 
 def test_lock_loss_calls_on_lost_and_raises_on_exit(threaded_cluster: Any) -> None:
-    """No thread can be cancelled: `on_lost` is called on a thread from which the client may be used, and leaving raises."""
+    """A thread cannot be cancelled, so a lost lock is reported through `on_lost` and an error at the end of the block.
+
+    The callback must run on a thread from which it can use the client.
+    """
     told = threading.Event()
 
     def on_lost(grant: holdfast.Grant) -> None:
@@ -128,12 +130,12 @@ def test_lock_loss_calls_on_lost_and_raises_on_exit(threaded_cluster: Any) -> No
 
 
 class Interrupted(BaseException):
-    """What a signal handler raises, as that of Ctrl-C does."""
+    """The exception that the tests' signal handlers raise, like KeyboardInterrupt."""
 
 
 @pytest.fixture
 def on_signal() -> Iterator[Callable[[Callable[[], object]], None]]:
-    """What the main thread does when SIGUSR1 comes."""
+    """Yield a function that installs a callback as the SIGUSR1 handler, and restore the old handler afterwards."""
     before = signal.getsignal(signal.SIGUSR1)
     yield lambda act: signal.signal(signal.SIGUSR1, lambda *_: act()) and None
     signal.signal(signal.SIGUSR1, before)
@@ -144,7 +146,6 @@ def interrupt() -> None:
 
 
 def test_interrupted_wait_withdraws_waiter(hf: Any, threaded_cluster: Any, on_signal: Any) -> None:
-    """Ctrl-C while waiting: the waiter is withdrawn."""
     threaded_cluster.take("k")
     hf._ensure_loop_thread()
     on_signal(interrupt)
@@ -163,7 +164,7 @@ def test_interrupted_wait_withdraws_waiter(hf: Any, threaded_cluster: Any, on_si
 
 
 def test_interrupt_just_after_grant_releases_lock(hf: Any, threaded_cluster: Any) -> None:
-    """Nothing falls between finishing and being abandoned."""
+    """The interrupt arrives after the event loop has finished the acquire but before the caller has taken the grant."""
     core = hf._ensure_loop_thread()
     work = core.core.acquirer.acquire(
         ("k",), DEFAULTS, hf._thread_holder(), object(), blocking=BlockingAcquire(0.0)
@@ -178,7 +179,7 @@ def test_interrupt_just_after_grant_releases_lock(hf: Any, threaded_cluster: Any
 def test_a_signal_handler_may_use_the_client(
     hf: Any, threaded_cluster: Any, on_signal: Any
 ) -> None:
-    """At any line of a call that the main thread is in the middle of: here before it has handed it over, and after that."""
+    """The signal arrives in the middle of a call by the main thread, as the call is handed to the client's event loop."""
     core = hf._ensure_loop_thread()
     tell = core._loop.call_soon_threadsafe
     given_back: list[bool] = []
@@ -206,7 +207,7 @@ def test_a_signal_handler_may_use_the_client(
 def test_a_signal_handler_may_be_the_first_to_use_the_client(
     threaded_cluster: Any, on_signal: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While the main thread is just starting it: there is one event loop in the end, and both have their lock."""
+    """The signal arrives while the main thread is starting the client. Both callers must end up on the same event loop."""
     hf = holdfast.connect_sync(threaded_cluster.urls)
     got: list[bool] = []
     asked: list[None] = []
@@ -227,7 +228,6 @@ def test_a_signal_handler_may_be_the_first_to_use_the_client(
 
 
 def test_close_releases_locks_stops_thread_and_wakes_waiters(threaded_cluster: Any) -> None:
-    """Releases, ends the thread, wakes who waits, and refuses further use."""
     hf = holdfast.connect_sync(threaded_cluster.urls)
     assert hf.acquire_lock("mine")
     threaded_cluster.take("k")
@@ -249,7 +249,7 @@ def test_close_releases_locks_stops_thread_and_wakes_waiters(threaded_cluster: A
 def test_running_thread_keeps_its_locks_when_client_is_closed(
     threaded_cluster: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Ctrl-C in the main thread must not hand a payment to the next worker while this one captures it."""
+    """Ctrl-C in the main thread must not release a payment's lock while another thread is still working on the payment."""
     # What Python 3.11 says of a thread after Ctrl-C has ended the wait for it (bpo-45274).
     monkeypatch.setattr(threading.Thread, "is_alive", lambda _: False)
     hf = holdfast.connect_sync(threaded_cluster.urls)
@@ -283,7 +283,6 @@ def test_running_thread_keeps_its_locks_when_client_is_closed(
 def test_garbage_collected_client_releases_the_lock_of_a_dropped_lock_object(
     threaded_cluster: Any,
 ) -> None:
-    """Forgotten without `close`: its session is closed when it is collected."""
     hf = holdfast.connect_sync(threaded_cluster.urls)
     hf.lock("k").acquire()
     thread = hf._ensure_loop_thread()._thread
@@ -294,7 +293,6 @@ def test_garbage_collected_client_releases_the_lock_of_a_dropped_lock_object(
 
 
 def test_call_from_clients_own_event_loop_raises_instead_of_deadlocking(hf: Any) -> None:
-    """Used from its own event loop it would wait for itself: refused with an explanation."""
     core = hf._ensure_loop_thread()
     outcome: list[BaseException] = []
     done = threading.Event()
@@ -312,7 +310,6 @@ def test_call_from_clients_own_event_loop_raises_instead_of_deadlocking(hf: Any)
 
 
 def test_clock_and_randomness_factory_is_called_on_first_use(threaded_cluster: Any) -> None:
-    """Whoever replaces time or randomness is asked when the client starts, not before."""
     made: list[Ports] = []
 
     def ports() -> Ports:
@@ -360,7 +357,6 @@ with holdfast.connect_sync(sys.argv[1].split(",")) as hf:
 
 
 def test_a_forked_child_gets_a_fresh_client(threaded_cluster: Any) -> None:
-    """Another session, none of the parent's holds; and the parent's go on undisturbed."""
     urls = ",".join(threaded_cluster.urls)
     run = subprocess.run(  # noqa: S603 - our own script
         [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKING, urls],
@@ -396,7 +392,6 @@ assert hf.acquire_lock("k")
 
 
 def test_process_exit_without_close_releases_locks(threaded_cluster: Any) -> None:
-    """Without `close`, and without a word on stderr."""
     run = subprocess.run(  # noqa: S603 - our own script
         [sys.executable, "-c", LEAVING, threaded_cluster.urls[0]],
         capture_output=True,
@@ -409,7 +404,7 @@ def test_process_exit_without_close_releases_locks(threaded_cluster: Any) -> Non
 
 
 def test_call_submitted_after_loop_end_raises_client_closed(threaded_cluster: Any) -> None:
-    """Handed over after the loop's last turn, when nobody would run it any more: it ends instead of waiting for ever."""
+    """A call submitted after the event loop's last iteration would never run, so it must fail instead of hanging."""
     hf = holdfast.connect_sync(threaded_cluster.urls)
     core = hf._ensure_loop_thread()
     hf.close()

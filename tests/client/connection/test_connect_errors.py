@@ -1,4 +1,4 @@
-"""A cluster that is not there: what the first call of a program says of it, and who goes on waiting."""
+"""Tests of the errors and retries of a client that cannot reach its cluster."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CLOSED = ["http://127.0.0.1:1", "http://localhost:1"]
 
 @pytest.fixture
 def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
-    """What the machine knows of names: an address, an error, or an event until which nobody answers."""
+    """Fake DNS with a dict that maps each host name to an address, an error, or an event that blocks the lookup."""
     known: dict[str, Any] = {}
     real = socket.getaddrinfo
 
@@ -42,7 +42,7 @@ def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
 
 
 class Door:
-    """Between a client and its cluster: as long as it is closed there is nobody."""
+    """A wrapper of a client's transport that makes every connection fail until `is_open` is set."""
 
     def __init__(self, client: Any) -> None:
         self.is_open = False
@@ -59,10 +59,9 @@ class Door:
 
 
 class TestNobodyThere:
-    """No endpoint has anybody, and none ever had. Time stands still in these tests: whoever waited would wait for ever."""
+    """Tests of a client that has never reached a node. The clock is manual, so an unintended wait hangs the test."""
 
     async def test_refused_connection_raises_unreachable_immediately(self, kit: Any) -> None:
-        """With what to do about it on this machine, whatever was asked."""
         client = kit.client(urls=CLOSED)
         for ask in (client.acquire_lock("k"), client.status(), client.watch().begin()):
             with pytest.raises(holdfast.Unreachable, match=r"refused.*`holdfast up` starts"):
@@ -73,8 +72,6 @@ class TestNobodyThere:
     async def test_https_to_http_node_fails_immediately_and_error_suggests_http_url(
         self, kit: Any
     ) -> None:
-        """With the address that works."""
-
         async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await reader.read(1)
             writer.write(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n")
@@ -92,7 +89,6 @@ class TestNobodyThere:
     async def test_error_for_remote_cluster_does_not_suggest_holdfast_up(
         self, kit: Any, names: dict[str, Any]
     ) -> None:
-        """Who looks for a cluster elsewhere does not want one here."""
         names["n1.internal"] = "127.0.0.1"
         with pytest.raises(holdfast.Unreachable, match="refused") as told:
             await kit.client(urls=["http://n1.internal:1"]).status()
@@ -101,13 +97,11 @@ class TestNobodyThere:
     async def test_unknown_host_name_raises_unreachable(
         self, kit: Any, names: dict[str, Any]
     ) -> None:
-        """A mistake in the address, most likely."""
         names["n1.internal"] = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         with pytest.raises(holdfast.Unreachable, match=r"n1.internal:7601 .* not known"):
             await kit.client(urls=["http://n1.internal:7601"]).acquire_lock("k")
 
     async def test_waiting_acquire_waits_for_cluster_to_start(self, kit: Any) -> None:
-        """It is being started: a wait was asked for, and is kept to."""
         client = kit.client()
         door = Door(client)
         waiting = asyncio.create_task(client.acquire_lock("k", wait=5.0))
@@ -118,7 +112,6 @@ class TestNobodyThere:
         assert await waiting is True
 
     async def test_waiting_acquire_raises_unreachable_at_timeout(self, kit: Any) -> None:
-        """As ever."""
         client, began = kit.client(timeout=4.0), kit.clock.now()
         Door(client)
         waiting = asyncio.create_task(client.acquire_lock("k", wait=None))
@@ -131,7 +124,6 @@ class TestNobodyThere:
 async def test_previously_connected_client_retries_refused_connections_until_timeout(
     kit: Any,
 ) -> None:
-    """A client that has had an answer rides it out, also where no wait was asked for."""
     client = kit.client(timeout=3.0)
     await client.status()
     Door(client)
@@ -146,7 +138,7 @@ async def test_previously_connected_client_retries_refused_connections_until_tim
 async def test_dns_timeout_raises_unreachable_not_unknown_outcome(
     kit: Any, names: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing was sent to anybody, so the outcome is no unknown one. The look-up goes on, and serves who asks again."""
+    """After a DNS timeout no request was sent, so the outcome is known. The lookup continues and serves the next call."""
     monkeypatch.setattr(resolver, "DNS_TIMEOUT_SECONDS", 0.01)
     names["n1.internal"] = answered = threading.Event()
     url = kit.cluster.urls[0].replace("127.0.0.1", "n1.internal")
@@ -163,7 +155,7 @@ async def test_dns_timeout_raises_unreachable_not_unknown_outcome(
 
 @pytest.mark.parametrize("code", ["overloaded", "no_leader"])
 async def test_full_or_read_only_store_error_is_not_retried(kit: Any, step: Any, code: str) -> None:
-    """A store that is full or read-only says so; asking for fifteen seconds would change nothing."""
+    """A full or read-only store marks its refusal as lasting, because retrying until the timeout would not help."""
     client = kit.client()
     assert await client.acquire_lock("warm")
     kit.cluster.script("locks/acquire", step(refuse=code, extra={"lasting": True}))

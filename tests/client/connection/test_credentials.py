@@ -1,4 +1,4 @@
-"""What a client shows, and how it knows whom it shows it to."""
+"""Tests of the credentials that a client presents, and of how it verifies a node's TLS certificate."""
 
 # ruff: noqa: ASYNC240 - the tests rotate small files between two requests
 
@@ -41,7 +41,7 @@ def ca() -> trustme.CA:
 
 @pytest.fixture
 def files(tmp_path: Path, ca: trustme.CA) -> dict[str, str]:
-    """The variables of the environment, and the files that they name."""
+    """Write a CA, a client certificate and a bearer token to files, and return environment variables that name them."""
     ca.cert_pem.write_to_path(tmp_path / "ca.pem")
     leaf = ca.issue_cert("worker.example")
     leaf.cert_chain_pems[0].write_to_path(tmp_path / "worker.pem")
@@ -61,7 +61,7 @@ Told = list[tuple[dict[str, str], Any]]
 
 @pytest.fixture
 async def node(ca: trustme.CA) -> AsyncIterator[Callable[..., Any]]:
-    """A node of TLS that answers everything with `{}`, and says what it was told: headers and the caller's certificate."""
+    """Yield a function that starts a fake TLS node, which answers `{}` and records headers and client certificates."""
     servers: list[asyncio.Server] = []
 
     async def start(*names: str, callers: trustme.CA | None = None) -> tuple[str, Told]:
@@ -107,7 +107,6 @@ async def ask(endpoint: str, shown: holdfast.Credentials) -> None:
 async def test_client_sends_token_and_certificate_configured_in_environment(
     node: Callable[..., Any], ca: trustme.CA, files: dict[str, str]
 ) -> None:
-    """To a node that is verified by its host name."""
     endpoint, told = await node("localhost", callers=ca)
     await ask(endpoint, holdfast.credentials_from_environment(files))
     _, (headers, certificate) = told  # the first one only asks whether the node takes this client
@@ -118,7 +117,6 @@ async def test_client_sends_token_and_certificate_configured_in_environment(
 async def test_no_request_is_sent_to_node_with_wrong_host_name_or_ca(
     node: Callable[..., Any], ca: trustme.CA, files: dict[str, str]
 ) -> None:
-    """And the request certainly took no effect."""
     shown = holdfast.credentials_from_environment(files)
     elsewhere, told = await node("another.example")
     with pytest.raises(NotSent, match="certificate"):
@@ -134,7 +132,6 @@ async def test_no_request_is_sent_to_node_with_wrong_host_name_or_ca(
 async def test_rejected_client_certificate_is_named_in_error(
     node: Callable[..., Any], ca: trustme.CA, files: dict[str, str], tmp_path: Path, stream: bool
 ) -> None:
-    """Of another authority, expired, or none at all: definitely refused, at once, and nothing was asked for before."""
     endpoint, told = await node("localhost", callers=ca)
     long_ago = datetime(2020, 1, 31, 12, tzinfo=UTC)
     wrong = {
@@ -187,7 +184,6 @@ def test_empty_environment_gives_empty_credentials() -> None:
 def test_invalid_credentials_error_names_cause_and_hides_token(
     files: dict[str, str], changes: dict[str, str | None], words: str
 ) -> None:
-    """Before anything is sent."""
     environ: dict[str, str] = {}
     for name, value in (files | changes).items():
         if value is not None:
@@ -208,7 +204,7 @@ def test_a_certificate_and_its_key_may_be_one_file(files: dict[str, str]) -> Non
 
 
 def publish(folder: Path, way: str, data: bytes) -> None:
-    """Give `folder / "file"` new content, as an editor, a deployment tool or Kubernetes does."""
+    """Replace the content of `folder / "file"` as an editor, a deployment tool or Kubernetes would, depending on `way`."""
     file, staged = folder / "file", folder / "staged"
     if way == "in place":
         file.write_bytes(data)
@@ -376,7 +372,6 @@ async def test_admin_session_sends_the_present_token(
 
 
 def test_credential_command_generates_random_token_with_matching_digest() -> None:
-    """As a line each for a person, as JSON for a script; `digest` says the same of one that comes from elsewhere."""
     runner = CliRunner()
     made = [
         json.loads(runner.invoke(command, ["credential", "new", "--json"]).stdout) for _ in "ab"
@@ -396,7 +391,6 @@ def test_credential_command_generates_random_token_with_matching_digest() -> Non
 def test_command_names_unusable_credential_file(
     files: dict[str, str], arguments: list[str]
 ) -> None:
-    """And asks nobody."""
     environ = files | {"HOLDFAST_KEY_FILE": files["HOLDFAST_CA_FILE"]}
     done = CliRunner().invoke(command, arguments, env=environ)
     assert done.exit_code == 2
@@ -407,7 +401,6 @@ def test_command_names_unusable_credential_file(
 def test_cli_ignores_credential_variables_for_sqlite_url(
     files: dict[str, str], tmp_path: Path
 ) -> None:
-    """Whoever has a credential in the environment can use `sqlite://` all the same."""
     url = f"sqlite:///{tmp_path}/locks.db"
     done = CliRunner().invoke(command, ["lock", "--endpoints", url, "k", "true"], env=files)
     assert done.exit_code == 0, done.output

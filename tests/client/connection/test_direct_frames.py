@@ -1,4 +1,4 @@
-"""The frames of a direct stream: its fast path agrees with the `websockets` library, however the bytes are cut."""
+"""Tests that the direct stream's fast frame parser agrees with the `websockets` library, however the bytes are split."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PING = Frame(Opcode.PING, b"\x01")
 
 
 class ScriptedSocket:
-    """Accepts the handshake, and then returns `reads` one by one."""
+    """A fake socket that accepts the WebSocket handshake and then returns the items of `reads` one by one."""
 
     def __init__(self):
         self.server = ServerProtocol()
@@ -59,7 +59,7 @@ def open_stream():
 
 
 def response(number, size=0):
-    """Return a frame for a call. Its kind does not matter here, but has a text of any size."""
+    """Return a WebSocket frame with a response to call `number`, padded with `size` characters."""
     return Frame(Opcode.BINARY, msgspec.msgpack.encode([SessionEndedEntry(number, "x" * size)]))
 
 

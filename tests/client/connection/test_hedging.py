@@ -1,4 +1,4 @@
-"""Hedging and endpoint choice in virtual time, against nodes that are slow or silent."""
+"""Tests of request hedging and endpoint choice with slow or silent nodes, in virtual time."""
 
 from __future__ import annotations
 

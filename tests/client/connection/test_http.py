@@ -1,4 +1,4 @@
-"""Addresses, encodings, and what comes of one attempt."""
+"""Tests of the HTTP transport: endpoint parsing, encodings, and the errors of a single request."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ CLUSTER = StatusBody()
 
 
 def test_parse_endpoints_accepts_only_address_strings_or_sequences() -> None:
-    """A string with commas or a sequence; the scheme may be left out; nothing else is taken."""
     assert parse_endpoints("http://a:1/, b:2 ,a:1") == ("http://a:1", "http://b:2")
     assert parse_endpoints(["https://a"]) == ("https://a",)
     assert parse_endpoints("http://a:1/ui/,ui:2,http://a:1/ui/#/locks") == (
@@ -34,7 +33,7 @@ def test_parse_endpoints_accepts_only_address_strings_or_sequences() -> None:
 
 
 def test_a_client_stays_with_an_endpoint_until_it_fails() -> None:
-    """Where it begins is random; a failure that somebody else has noticed before moves nothing."""
+    """The first endpoint is chosen at random, and a second report of the same failure must not skip another endpoint."""
     endpoints = Endpoints(("a", "b", "c"), draw=lambda: 0.99)
     assert endpoints.current == "c"
     endpoints.fail_over_from("c")
@@ -55,13 +54,11 @@ def test_a_client_stays_with_an_endpoint_until_it_fails() -> None:
     ],
 )
 def test_invalid_client_argument_raises_value_error_naming_it(wrong: dict[str, Any]) -> None:
-    """A ValueError that names the argument."""
     with pytest.raises(ValueError, match=next(iter(wrong))):
         holdfast.connect("http://a", **wrong)
 
 
 async def test_invalid_lock_arguments_raise_before_any_request(kit: Any) -> None:
-    """Likewise: no key, a negative wait, an impossible TTL."""
     client = kit.client()
     calls: tuple[Callable[[], object], ...] = (
         lambda: client.lock([]),
@@ -75,7 +72,6 @@ async def test_invalid_lock_arguments_raise_before_any_request(kit: Any) -> None
 
 
 async def test_client_calls_work_with_msgpack_encoding(kit: Any) -> None:
-    """Every call in the other encoding; problems stay JSON."""
     client = kit.client(encoding="msgpack", token="secret-of-mine")  # noqa: S106
     assert await client.acquire_lock("k")
     with pytest.raises(holdfast.NotAcquired):
@@ -91,8 +87,6 @@ async def test_client_calls_work_with_msgpack_encoding(kit: Any) -> None:
 async def test_connection_failure_raises_not_sent(
     clock: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A refused connection, a name that does not exist, an address that is none."""
-
     def no_such_name(*_: object, **__: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
@@ -108,7 +102,7 @@ async def test_connection_failure_raises_not_sent(
 async def test_malformed_or_oversized_http_response_raises_no_response_error(
     cluster: Any, clock: Any, step: Any, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A proxy's page, a wrong shape, an endless body: the outcome is not known from that."""
+    """An unreadable response does not tell whether the request took effect, so it must count as no response."""
     from aiohttp import web
 
     monkeypatch.setattr("holdfast.connection.http.RESPONSE_BYTES_MAX", 100)
@@ -126,7 +120,6 @@ async def test_malformed_or_oversized_http_response_raises_no_response_error(
 
 
 async def test_a_closed_transport_opens_no_connection(clock: Any) -> None:
-    """Whatever still runs in the background hears that it is over."""
     transport = HttpTransport(clock=clock)
     await transport.aclose()
     with pytest.raises(holdfast.ClientClosed):

@@ -1,4 +1,4 @@
-"""Which requests leave on a stream together, and when."""
+"""Tests of how the stream's outbox batches requests into frames, and when it sends them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from holdfast.connection.stream.outbox import Outbox
 
 
 class Box:
-    """An outbox, and what has no answer yet."""
+    """An `Outbox` together with its unanswered requests and the numbers of the requests that it refused."""
 
     def __init__(self, operations_max: int = 512, bytes_max: int = 1_000) -> None:
         self.asked: dict[int, object] = {}
@@ -35,7 +35,6 @@ class Box:
 
 
 def test_requests_queue_while_two_frames_are_in_flight_and_are_then_sent_in_order() -> None:
-    """As soon as anything of one of them is answered, or given up."""
     box = Box()
     for number in (1, 2):
         box.ask(number, number + 10)
@@ -48,7 +47,6 @@ def test_requests_queue_while_two_frames_are_in_flight_and_are_then_sent_in_orde
 
 
 def test_withdrawn_request_is_not_sent() -> None:
-    """It says whether that was in time."""
     box = Box()
     box.ask(1, 2)
     assert box.outbox.remove_if_unsent(1)
@@ -58,7 +56,7 @@ def test_withdrawn_request_is_not_sent() -> None:
 
 @pytest.mark.parametrize(("kind", "left"), [("waits", 5), ("renewals", 2)])
 def test_pending_waits_and_renewals_do_not_delay_other_requests(kind: str, left: int) -> None:
-    """Acquires that wait leave at once. A third frame of nothing but renewals gathers, and a call takes them along."""
+    """Waiting acquires are sent at once. Renewals are queued after two frames, and then leave with the next other request."""
     box = Box()
     for number in range(5):
         box.ask(number, kind=kind)
@@ -71,7 +69,6 @@ def test_pending_waits_and_renewals_do_not_delay_other_requests(kind: str, left:
 
 @pytest.mark.parametrize("operations_max", [1, 2, 512])
 def test_frames_respect_node_limits_and_oversized_request_is_refused(operations_max: int) -> None:
-    """What no frame can carry is refused, wherever it stands, and holds up nothing behind it."""
     box = Box(operations_max=operations_max, bytes_max=100)
     box.ask(1, size=200)
     box.ask(2, 3, size=40)

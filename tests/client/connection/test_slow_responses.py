@@ -1,4 +1,4 @@
-"""Only slow responses in a row lengthen the hedge delay, also if the calls between them take the fast path."""
+"""Tests that only consecutive slow responses lengthen the hedge delay, even if other calls take the fast path."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SLOW_SECONDS = 0.45
 
 
 class Proxy:
-    """A transport and its only stream in one, with a requester that uses them. Each call moves the time by its latency."""
+    """A fake that is both a transport and its only stream, with a requester. Each call advances time by its latency."""
 
     endpoint = "proxy"
 

@@ -1,4 +1,4 @@
-"""The client's side of the stream, against a node that does what the test says."""
+"""Tests of the client side of the WebSocket stream protocol, against a scripted fake node."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ GREETING = [
 
 
 def begin_watch(entry: list[Any]) -> list[Any] | None:
-    """After revision 7."""
+    """Answer a watch request with a watch that starts after revision 7, and ignore all other requests."""
     return [*entry[:2], 7, 1] if entry[0] == numbers.WATCH else None
 
 
@@ -48,7 +48,7 @@ def renewal(session: str = SESSION) -> Request:
 
 
 def releasing(number: int) -> Request:
-    """What is answered at once, in one word."""
+    """Return a release request for the token `number`, as an example of a request that is answered at once."""
     return build_request("/v1/locks/release", {"session": SESSION, "token": number})
 
 
@@ -59,7 +59,7 @@ def acquiring(number: int) -> Request:
 
 @dataclass
 class Node:
-    """Speaks the stream, or refuses to. `answer` makes the answers to a frame; None: silence."""
+    """A fake node that serves or refuses the stream. `answer` returns the response to an entry, or None for no response."""
 
     window: int = numbers.WINDOW
     refuses_with: int = 0
@@ -138,7 +138,6 @@ async def transport() -> AsyncIterator[StreamTransport]:
 
 
 async def test_requests_of_one_loop_iteration_share_one_frame(serve, transport):
-    """And one connection serves all of them."""
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
     asked = [
@@ -152,7 +151,6 @@ async def test_requests_of_one_loop_iteration_share_one_frame(serve, transport):
 
 
 async def test_requests_are_batched_while_two_frames_are_in_flight(serve, transport):
-    """Two frames are on their way; the rest leaves as one, as soon as one of them is answered, given up, or cancelled."""
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
     node.answer = lambda entry: None
@@ -185,7 +183,7 @@ async def test_requests_are_batched_while_two_frames_are_in_flight(serve, transp
 
 
 async def test_request_timed_out_in_queue_raises_not_sent_and_is_dropped(serve, transport):
-    """`NotSent`, and it does not leave later: by then its caller has asked elsewhere."""
+    """A request that timed out in the queue must not be sent later, because its caller has already tried another node."""
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
     node.answer = lambda entry: None
@@ -210,7 +208,6 @@ async def test_request_timed_out_in_queue_raises_not_sent_and_is_dropped(serve, 
 
 
 async def test_unencodable_request_fails_only_its_caller(serve, transport):
-    """Others of the same moment are answered; the connection goes on."""
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
     bad, good = await asyncio.gather(
@@ -225,7 +222,7 @@ async def test_unencodable_request_fails_only_its_caller(serve, transport):
 
 @pytest.mark.parametrize("behind", [False, True])
 async def test_oversized_request_is_refused_without_affecting_others(serve, transport, behind):
-    """Definite, as by the plain call. A frame of it would end the connection, and leave the outcomes of all others unknown."""
+    """Sending an oversized frame would close the connection and leave the outcomes of all other requests unknown."""
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
     body = {"session": SESSION, "token": 1, "value": "x" * 65_536}
@@ -241,7 +238,7 @@ async def test_oversized_request_is_refused_without_affecting_others(serve, tran
 
 
 async def test_renewals_are_batched_without_delaying_other_requests(serve, transport):
-    """A node gathers them too, for 50 ms, and answers at once when something else comes."""
+    """A node delays its responses to renewals by up to 50 ms, so unanswered renewals must not hold back other requests."""
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
     node.answer = lambda entry: None
@@ -275,7 +272,7 @@ async def test_renewals_are_batched_without_delaying_other_requests(serve, trans
 
 
 async def test_waiting_acquires_do_not_block_later_frames(serve, transport):
-    """They are answered when somebody lets go, which may be long."""
+    """A waiting acquire is answered only when the lock is released, so it must not count as a frame in flight."""
     node = await serve(Node(answer=lambda entry: None))
     asked = []
     for number in range(4):
@@ -289,7 +286,6 @@ async def test_waiting_acquires_do_not_block_later_frames(serve, transport):
 
 
 async def test_out_of_order_responses_reach_their_callers(serve, transport):
-    """In whatever order they come."""
     node = await serve(Node(answer=lambda entry: None))
     asked = [
         asyncio.ensure_future(transport.send_once(node.url, acquiring(n), seconds=50))
@@ -320,7 +316,7 @@ async def test_out_of_order_responses_reach_their_callers(serve, transport):
 async def test_client_falls_back_to_http_when_node_has_no_stream(
     serve, transport, monkeypatch, status
 ):
-    """An old node, or a proxy that lets no WebSocket through. It is tried again later."""
+    """An old node or a proxy may refuse WebSockets. The client tries the stream again later."""
     node = await serve(Node(refuses_with=status))
     for _ in range(3):
         assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
@@ -336,14 +332,12 @@ async def test_client_falls_back_to_http_when_node_has_no_stream(
     "hello", [[], "?", [[numbers.HELLO, 0, {"version": 2}]], [[numbers.HELLO, 0, {}]]]
 )
 async def test_unknown_stream_version_falls_back_to_http(serve, transport, hello):
-    """A version that this client does not know, or something else altogether."""
     node = await serve(Node(hello=hello))
     assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
     assert node.plain == ["/v1/sessions/renew"]
 
 
 async def test_call_falls_back_to_http_when_websocket_upgrade_hangs(serve, transport, monkeypatch):
-    """Then plain calls go on at once."""
     monkeypatch.setattr(stream_transport, "CONNECT_SECONDS_MAX", 0.05)
     never = asyncio.Event()
 
@@ -360,7 +354,7 @@ async def test_call_falls_back_to_http_when_websocket_upgrade_hangs(serve, trans
 
 
 async def test_request_that_the_stream_format_cannot_encode_is_sent_over_http(serve, transport):
-    """So that the node itself says what is wrong with it."""
+    """Falling back to HTTP lets the node itself report what is wrong with the request."""
     node = await serve(Node())
     implicit = bodies.AcquireBody("k", session=SESSION, request_id=1, ttl_ms=1_000)
     for request in (implicit, bodies.OpenSessionBody(1_000)):
@@ -372,13 +366,11 @@ async def test_request_that_the_stream_format_cannot_encode_is_sent_over_http(se
 
 
 async def test_unreachable_node_raises_not_sent(transport):
-    """`NotSent`: the caller may say that nothing happened."""
     with pytest.raises(NotSent):
         await transport.send_once("http://127.0.0.1:1", renewal(), seconds=50)
 
 
 async def test_broken_connection_fails_in_flight_requests_with_no_response(serve, transport):
-    """`NoResponse`, for each that was on its way; the next call connects anew."""
     node = await serve(Node(answer=lambda entry: None))
     asked = [
         asyncio.ensure_future(transport.send_once(node.url, acquiring(n), seconds=50))
@@ -396,7 +388,7 @@ async def test_broken_connection_fails_in_flight_requests_with_no_response(serve
 
 @pytest.mark.parametrize("which", [0, 1])
 async def test_connection_is_replaced_after_its_tasks_are_cancelled(serve, transport, which):
-    """The end of `asyncio.run` cancels them with everything else; a body that then gives its lock back must not wait in vain."""
+    """`asyncio.run` cancels the connection's tasks when it ends, and a release sent after that must not hang."""
     node = await serve(Node(answer=lambda entry: None))
     asked = asyncio.ensure_future(transport.send_once(node.url, acquiring(1), seconds=60))
     await asyncio.wait_for(node.heard.wait(), 50)
@@ -409,7 +401,6 @@ async def test_connection_is_replaced_after_its_tasks_are_cancelled(serve, trans
 
 
 async def test_silent_node_times_out_and_its_connection_is_dropped(serve, transport):
-    """A frozen node: the call has no answer in its time, and the connection is not used again."""
     node = await serve(Node())
     assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
     node.answer = lambda entry: None
@@ -421,7 +412,6 @@ async def test_silent_node_times_out_and_its_connection_is_dropped(serve, transp
 
 
 async def test_one_late_response_does_not_close_an_active_connection(serve, transport):
-    """Others are answered on it meanwhile."""
     node = await serve(
         Node(answer=lambda entry: None if entry[2].endswith("late") else [2, entry[1], 10_000, []])
     )
@@ -439,7 +429,6 @@ async def test_one_late_response_does_not_close_an_active_connection(serve, tran
 async def test_renewal_is_sent_even_when_waiting_acquires_reach_the_in_flight_limit(
     serve, transport
 ):
-    """The window is full of acquires: one more waits in the client, and a renewal does not."""
     room = 3
     node = await serve(
         Node(
@@ -467,7 +456,6 @@ async def test_renewal_is_sent_even_when_waiting_acquires_reach_the_in_flight_li
 
 
 async def test_close_fails_in_flight_requests(serve, transport):
-    """Nobody waits for an answer that cannot come."""
     node = await serve(Node(answer=lambda entry: None))
     asked = asyncio.ensure_future(transport.send_once(node.url, acquiring(1), seconds=20))
     await asyncio.wait_for(node.heard.wait(), 50)
@@ -478,7 +466,7 @@ async def test_close_fails_in_flight_requests(serve, transport):
 
 
 async def test_watch_without_heartbeats_raises_no_response(serve, transport):
-    """Its signs of life do not come. Others of the same connection count as well: then it is this watch alone that ends."""
+    """A watch that times out ends alone if its connection has other traffic; a silent connection is dropped as well."""
     node = await serve(Node(hello=GREETING, answer=begin_watch))
     feed = await transport.open_feed(node.url, "", None, seconds=50)
     assert feed.revision == 7
@@ -497,7 +485,7 @@ async def test_watch_without_heartbeats_raises_no_response(serve, transport):
 
 @pytest.mark.parametrize("push", ["ended", "forced"])
 async def test_lock_loss_pushed_by_node_cancels_the_with_block_immediately(serve, push):
-    """Long before a renewal would tell it (never, in the time of this test)."""
+    """The TTL is one hour, so no renewal can report the loss during the test; only the node's notification can."""
     entries: list[list[Any]] = []
 
     def answer(entry: list[Any]) -> list[Any] | None:
@@ -529,7 +517,6 @@ async def test_lock_loss_pushed_by_node_cancels_the_with_block_immediately(serve
 
 
 async def test_lost_response_is_retried_with_same_request_id(serve):
-    """The connection breaks after the acquire, and again after the release: each is sent anew as the same request."""
     entries: list[list[Any]] = []
 
     def answer(entry: list[Any]) -> list[Any] | None:
@@ -559,8 +546,10 @@ async def test_lost_response_is_retried_with_same_request_id(serve):
 async def test_unanswered_waiting_acquire_is_retried_with_same_id_while_session_lives(
     serve, monkeypatch, options, ends
 ):
-    """Both ways to ask, that of an ordinary lock and that of one with terms, do the same: as long as the session lives it is the
-    same request, and the silence of a node that has nothing to tell ends no connection."""
+    """Plain acquires and acquires with extra options take different code paths, and both must be retried the same way.
+
+    A node that is silent because the lock is still held must not cause the connection to be closed.
+    """
     monkeypatch.setattr(requester, "RESEND_INTERVAL_SECONDS", 0.05 if ends == "silence" else 60.0)
     entries: list[list[Any]] = []
 
@@ -592,7 +581,6 @@ async def test_unanswered_waiting_acquire_is_retried_with_same_id_while_session_
 
 
 async def test_stream_false_sends_each_call_over_http(serve):
-    """`stream=False`: a request for each call."""
     node = await serve(Node())
     hf = holdfast.connect(node.url, stream=False)
     answer = await hf._requester.transport.send_once(node.url, renewal(), seconds=50)
@@ -603,7 +591,6 @@ async def test_stream_false_sends_each_call_over_http(serve):
 
 
 async def test_bearer_token_is_sent_in_handshake(serve):
-    """The connection is its client's from then on."""
     node = Node()
     shown: list[str | None] = []
     speak = node.stream
@@ -622,7 +609,7 @@ async def test_bearer_token_is_sent_in_handshake(serve):
 
 @pytest.fixture
 def endpoints(transport, monkeypatch) -> Callable[..., Endpoints]:
-    """Those that the transport may choose among; it moves at once."""
+    """Return a function that creates an `Endpoints` list in which the transport follows the leader without delay."""
     monkeypatch.setattr(leader_endpoint, "SWITCH_INTERVAL_SECONDS", 0.01)
 
     def steered(*urls: str) -> Endpoints:
@@ -634,7 +621,6 @@ def endpoints(transport, monkeypatch) -> Callable[..., Endpoints]:
 
 
 async def test_client_switches_to_leader_and_drains_old_stream(serve, transport, endpoints):
-    """Once it has a stream there. What waits on the old one is answered on it, and then that is over."""
     node, leader = await serve(Node(answer=lambda entry: None)), await serve(Node())
     chosen = endpoints(node.url, leader.url)
     waiting = asyncio.ensure_future(transport.send_once(node.url, acquiring(1), seconds=20))
@@ -651,7 +637,7 @@ async def test_client_switches_to_leader_and_drains_old_stream(serve, transport,
 
 
 async def test_client_renews_session_immediately_after_switching_to_leader(serve, monkeypatch):
-    """A node pushes the loss of a lock only where its session was used. The next renewal would come in twenty minutes."""
+    """A node reports lost locks only on connections that have used the session, and the next renewal is 20 minutes away."""
     monkeypatch.setattr(leader_endpoint, "SWITCH_JITTER_SECONDS", 0.0)
     renewed = asyncio.Event()
 
@@ -682,7 +668,6 @@ async def test_client_renews_session_immediately_after_switching_to_leader(serve
 async def test_watch_keeps_its_connection_when_client_switches_to_leader(
     serve, transport, endpoints
 ):
-    """Its connection stays open for it, and for the next one."""
     node, leader = await serve(Node(hello=GREETING, answer=begin_watch)), await serve(Node())
     chosen = endpoints(node.url, leader.url)
     feed = await transport.open_feed(node.url, "", None, seconds=50)
@@ -695,7 +680,6 @@ async def test_watch_keeps_its_connection_when_client_switches_to_leader(
 
 
 async def test_leader_hint_in_first_frame_switches_client_to_leader(serve, transport, endpoints):
-    """What a node says of the leader stands behind its first entry."""
     leader = await serve(Node())
     told = {"version": 1, "node": "n1", "window": 1_000, "frame_operations_max": 512, "frame_bytes_max": 65_536}  # fmt: skip
     hello = [[numbers.HELLO, 0, told], [numbers.LEADER, 0, "n2", leader.url]]
@@ -707,7 +691,7 @@ async def test_leader_hint_in_first_frame_switches_client_to_leader(serve, trans
 
 
 async def test_leader_hint_outside_known_endpoints_is_ignored(serve, transport, endpoints):
-    """It would show its credential there."""
+    """Following a hint to an unknown address would send the client's credential to that address."""
     node, stranger = await serve(Node()), await serve(Node())
     chosen = endpoints(node.url)
     await transport.send_once(node.url, renewal(), seconds=50)
@@ -721,7 +705,6 @@ async def test_leader_hint_outside_known_endpoints_is_ignored(serve, transport, 
 async def test_client_learns_new_member_addresses_and_fails_over_to_them(
     serve, transport, endpoints
 ):
-    """From a node that it uses. It goes there when its own has gone."""
     node, new = await serve(Node()), await serve(Node())
     chosen = endpoints(node.url, "http://127.0.0.1:1")
     await transport.send_once(node.url, renewal(), seconds=50)
@@ -741,14 +724,12 @@ async def test_client_learns_new_member_addresses_and_fails_over_to_them(
     ],
 )
 def test_client_ignores_insecure_or_unusable_member_addresses(told_by, addresses, known):
-    """Not where the connection would be plain, nor what is of no use to it."""
     chosen = Endpoints(("https://a", "https://b"), lambda: 0.0)
     chosen.update_members(told_by, addresses)
     assert chosen.all == known
 
 
 def test_failover_from_removed_node_goes_to_a_remaining_member():
-    """It was learnt, and is no member any more."""
     chosen = Endpoints(("http://a",), lambda: 0.0)
     chosen.update_members("http://a", ["http://a", "http://d"])
     chosen.switch_to("http://d")
@@ -761,7 +742,6 @@ def test_failover_from_removed_node_goes_to_a_remaining_member():
 async def test_client_keeps_its_node_while_leader_refuses_streams(
     serve, transport, endpoints, refuses_with
 ):
-    """Nothing that works is given up for it."""
     node = await serve(Node())
     url = "http://127.0.0.1:1"
     if refuses_with is not None:
@@ -780,7 +760,7 @@ async def test_client_keeps_its_node_while_leader_refuses_streams(
 
 
 async def test_endpoint_switches_are_rate_limited_when_leader_hints_conflict(clock):
-    """Whatever they say, a second move follows the first at once, and then one in ten seconds."""
+    """Even if nodes keep naming each other as leader, the client switches twice at once and then once per ten seconds."""
     chosen = Endpoints(("a", "b"), lambda: 0.0)
     left: list[str] = []
 
@@ -800,7 +780,7 @@ async def test_endpoint_switches_are_rate_limited_when_leader_hints_conflict(clo
 
 @dataclass
 class Opening:
-    """Opens a stream when the test says how that ends."""
+    """A fake for opening a stream, whose attempts succeed or fail according to the values that the test puts into `ends`."""
 
     asked: list[str] = field(default_factory=list)
     ends: asyncio.Queue[bool] = field(default_factory=asyncio.Queue)
@@ -821,7 +801,6 @@ async def opening(clock) -> AsyncIterator[tuple[Opening, leader_endpoint.LeaderT
 
 
 async def test_leader_hint_received_during_switch_is_followed_afterwards(opening, clock):
-    """Whatever comes of the attempt at the last one."""
     one, made, chosen = opening
     made.set_leader("b")
     await until(lambda: one.asked == ["b"])
@@ -835,7 +814,7 @@ async def test_leader_hint_received_during_switch_is_followed_afterwards(opening
 
 
 async def test_switch_is_retried_after_leader_refused_stream(opening, clock):
-    """Nobody says again that it leads; one attempt in ten seconds."""
+    """The leader hint is not repeated, so the client must retry on its own, once every ten seconds."""
     one, made, chosen = opening
     made.set_leader("b")
     for attempt in range(1, 4):
@@ -848,7 +827,7 @@ async def test_switch_is_retried_after_leader_refused_stream(opening, clock):
 
 
 async def test_client_switches_back_to_leader_after_overload_made_it_fail_over(opening, clock):
-    """Although nobody says anything, for the streams to all nodes are open. Not sooner than ten seconds after the last time."""
+    """No new leader hint arrives on streams that are already open, so the client must return to the leader on its own."""
     one, made, chosen = opening
     for _ in range(3):
         one.ends.put_nowait(True)
@@ -872,7 +851,6 @@ async def test_client_switches_back_to_leader_after_overload_made_it_fail_over(o
 async def test_client_plans_to_return_to_an_overloaded_node_but_not_to_a_leaderless_one(
     clock, code, comes_back
 ):
-    """A node without a leader is not where the client should be."""
     refusal = response_from_http(503, {"code": code}, 0.0, "a")
 
     class Refusing:
@@ -905,7 +883,7 @@ async def test_slow_fast_path_call_wakes_caller_at_hedge_delay_and_still_gets_it
 
 
 async def test_malformed_notification_closes_the_connection(serve, transport):
-    """It may have reported a lost lock, so it is not skipped like an entry of an unknown kind."""
+    """A malformed notification may have reported a lost lock, so it must not be skipped like an entry of unknown kind."""
     node = await serve(Node(answer=lambda entry: None))
     asked = asyncio.ensure_future(transport.send_once(node.url, acquiring(1), seconds=50))
     await asyncio.wait_for(node.heard.wait(), 50)

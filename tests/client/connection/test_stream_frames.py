@@ -1,4 +1,4 @@
-"""Entries keep the lengths that older peers accept, and a grant means the same on the stream, in a store and over HTTP."""
+"""Tests that stream entries keep the lengths that older peers accept, and that all transports decode a grant alike."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A value is part of a key only if its text identifies it."""
+"""Tests that a value may become part of a lock key only if its text identifies the value."""
 
 from __future__ import annotations
 

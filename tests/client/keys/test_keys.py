@@ -1,4 +1,4 @@
-"""What can be a key: the same rule for the client, for templates and for HTTP, and what was stored before it is still reached."""
+"""Tests that the client, key templates and the HTTP API validate keys alike, and that old keys stay reachable."""
 
 from __future__ import annotations
 
@@ -35,7 +35,6 @@ BAD = {
 
 @pytest.mark.parametrize("key", GOOD)
 def test_visible_text_in_any_script_is_valid_key(key: str) -> None:
-    """In any script, and with the joiners that belong into words and emoji."""
     assert invalid_key_reason(key) is None
     assert requests.parse_acquire_request(_acquire(key), str, Limits()).keys == (key,)
     assert KeyTemplates(lambda order: order, "{order}")((key,), {}) == [key]
@@ -43,10 +42,9 @@ def test_visible_text_in_any_script_is_valid_key(key: str) -> None:
 
 @pytest.mark.parametrize(("key", "told"), BAD.items(), ids=map(ascii, BAD))
 class TestLooksLikeAnother:
-    """Two workers would have two locks for what both of them read as one name."""
+    """Tests of keys that look like other keys, with which two workers would take different locks for one visible name."""
 
     async def test_client_refuses_confusable_key(self, kit: Any, key: str, told: str) -> None:
-        """As the cluster would, with what to write; nothing is sent."""
         client = kit.client()
         for ask in (
             client.acquire_lock(key),
@@ -61,12 +59,10 @@ class TestLooksLikeAnother:
     def test_lock_key_template_refuses_argument_with_lookalike_characters(
         self, key: str, told: str
     ) -> None:
-        """With the name of the argument."""
         with pytest.raises(ValueError, match=f"order .*{told}"):
             KeyTemplates(lambda order: order, "customer:{order}:collect")((key,), {})
 
     def test_node_refuses_confusable_key(self, key: str, told: str) -> None:
-        """From whatever client, alone or among others."""
         for body in (_acquire(key), _acquire(None, ["a", key])):
             with pytest.raises(Problem, match=told):
                 requests.parse_acquire_request(body, str, Limits())
@@ -74,7 +70,7 @@ class TestLooksLikeAnother:
     def test_existing_confusable_key_is_accepted_by_read_force_release_and_resolve(
         self, key: str, told: str
     ) -> None:
-        """An older version has granted it: an operator reads, forces and resolves it under the key that it has."""
+        """An older version may have granted a key that is now invalid, and operators must still be able to manage that key."""
         del told
         assert requests.parse_read_locks_request(
             bodies.ReadLocksBody(key=key), 100
@@ -90,7 +86,6 @@ def _acquire(key: str | None, keys: list[str] | None = None) -> bodies.AcquireBo
 
 
 async def test_unnormalized_key_held_by_older_client_is_readable_and_releasable(kit: Any) -> None:
-    """Its release names a token; and who looks for the key finds it."""
     kit.cluster.take(DECOMPOSED)
     client = kit.client()
     assert (await client.read_lock(DECOMPOSED)).holders
@@ -99,16 +94,16 @@ async def test_unnormalized_key_held_by_older_client_is_readable_and_releasable(
 
 
 def test_composed_and_decomposed_fixtures_differ_only_in_normalization() -> None:
-    """An editor may have composed this file."""
+    """An editor could silently normalize the Unicode literals in this file, which would weaken the other tests."""
     assert unicodedata.normalize("NFC", DECOMPOSED) == COMPOSED != DECOMPOSED
 
 
 @pytest.mark.parametrize("of", [holdfast.connect, holdfast.connect_sync])
 class TestSentences:
-    """What people type who know other locks, and what they are told to write."""
+    """Tests of the error messages for arguments that users of other lock libraries commonly pass."""
 
     def test_non_text_key_raises_explanatory_error(self, of: Any) -> None:
-        """Kafka gives keys as bytes, databases ids as numbers."""
+        """Kafka delivers keys as bytes and databases return ids as numbers, so both are likely mistakes."""
         hf = of("memory://")
         for key, told in {
             1234: r"not int: write str\(key\)",
@@ -124,7 +119,7 @@ class TestSentences:
 
     @pytest.mark.parametrize("wrong", [True, "5", -1, float("nan")])
     def test_invalid_duration_raises_value_error(self, of: Any, wrong: Any) -> None:
-        """`wait=True` was one second, without a word."""
+        """Without validation, `wait=True` would silently mean a wait of one second."""
         hf = of("memory://")
         told = "None for no limit; not"
         with pytest.raises(ValueError, match=told):
@@ -139,7 +134,7 @@ class TestSentences:
 
 
 def test_lock_key_template_refuses_bytes_and_none_arguments() -> None:
-    """In a template they were rendered as `b'1234'`: another lock than that of the worker who had text."""
+    """Bytes would be rendered as `b'1234'`, which is a different lock from that of a worker that passes the text."""
     hf = holdfast.connect_sync("memory://")
     for wrong in (b"1234", bytearray(b"1234"), None):
         with pytest.raises(ValueError, match="customer is"):
@@ -147,7 +142,6 @@ def test_lock_key_template_refuses_bytes_and_none_arguments() -> None:
 
 
 async def test_bytes_key_error_suggests_decode_in_every_call(kit: Any) -> None:
-    """Not as what a codec has to say about them."""
     client, key = kit.client(), b"k"
     operator = {"reason": "r", "operator": "o"}
     for ask in (

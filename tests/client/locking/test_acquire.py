@@ -1,4 +1,4 @@
-"""Asking for locks: what is sent, what is repeated, what the caller is told."""
+"""Tests of acquiring and releasing locks: the requests, their retries, and the results and errors for the caller."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ACQUIRE = "locks/acquire"
 
 
 async def expired(kit: Any, key: str) -> int:
-    """Somebody had `key` until his lease ended; returns the token."""
+    """Let another client acquire `key` and lose it by expiry, and return the token of that hold."""
     assert await kit.client().acquire_lock(key)
     kit.cluster.expire()
     return int(kit.cluster.last_token)
@@ -23,7 +23,6 @@ async def expired(kit: Any, key: str) -> int:
 async def test_grant_exposes_fencing_token_keys_previous_holder_and_remaining_time(
     kit: Any,
 ) -> None:
-    """Token, fence, keys, how the hold before ended, and how long it is sure."""
     token = await expired(kit, "1234collectPayment")
     async with kit.client().lock("1234collectPayment") as grant:
         assert (grant.token, grant.fence, grant.keys) == (2, 2, ("1234collectPayment",))
@@ -38,7 +37,6 @@ async def test_grant_exposes_fencing_token_keys_previous_holder_and_remaining_ti
 
 
 async def test_multi_key_acquire_returns_one_grant(kit: Any) -> None:
-    """All or none, one token, and what is known of each key."""
     token = await expired(kit, "order/1")
     async with kit.client().lock(["order/1", "customer/2"]) as grant:
         assert grant.keys == ("order/1", "customer/2")
@@ -53,7 +51,6 @@ async def test_multi_key_acquire_returns_one_grant(kit: Any) -> None:
 async def test_lock_held_by_another_raises_not_acquired_and_with_block_does_not_run(
     kit: Any,
 ) -> None:
-    """A held lock raises, and says who holds it and how many wait."""
     token = kit.cluster.take("k")
     waiting = [asyncio.create_task(kit.client().acquire_lock("k", wait=60)) for _ in range(2)]
     await until(lambda: len(kit.cluster.waiters) == 2)
@@ -69,7 +66,6 @@ async def test_lock_held_by_another_raises_not_acquired_and_with_block_does_not_
 
 
 async def test_acquire_lock_and_release_lock_return_success_as_bool(kit: Any) -> None:
-    """True once, False while it is held, True again after the release; a second release is False."""
     first, second = kit.client(), kit.client()
     assert await first.acquire_lock("k") is True
     assert await second.acquire_lock("k") is False
@@ -83,7 +79,6 @@ async def test_acquire_lock_and_release_lock_return_success_as_bool(kit: Any) ->
 
 
 async def test_task_reacquiring_own_lock_is_refused_without_request(kit: Any) -> None:
-    """Re-entry is refused at once, even with a wait, and without asking the cluster."""
     client = kit.client()
     async with client.lock("k"):
         asked = len(kit.cluster.seen)
@@ -95,7 +90,6 @@ async def test_task_reacquiring_own_lock_is_refused_without_request(kit: Any) ->
 
 
 async def test_first_acquire_opens_one_session_for_all_locks(kit: Any) -> None:
-    """Looking opens none; any number of concurrent acquires opens one."""
     client = kit.client(owner="worker-3")
     await client.status()
     assert kit.cluster.sessions == {}
@@ -107,7 +101,6 @@ async def test_first_acquire_opens_one_session_for_all_locks(kit: Any) -> None:
 async def test_acquires_carry_increasing_request_ids_and_acknowledge_earlier_responses(
     kit: Any,
 ) -> None:
-    """1, 2, 3, ...; each acquire tells which outcomes the cluster may forget."""
     client = kit.client()
     for key in ("a", "b", "c"):
         await client.acquire_lock(key)
@@ -120,7 +113,6 @@ async def test_acquires_carry_increasing_request_ids_and_acknowledge_earlier_res
 async def test_lost_response_is_retried_with_same_request_id(
     kit: Any, step: Any, fault: str
 ) -> None:
-    """Whether the request was lost or its reply: asked again elsewhere, it acts once, and the token is the one it got."""
     client = kit.client()
     await client.acquire_lock("warm")
     gate = kit.cluster.gate()
@@ -149,7 +141,6 @@ async def test_lost_response_is_retried_with_same_request_id(
 
 @pytest.mark.parametrize("code", ["no_leader", "overloaded"])
 async def test_busy_cluster_is_retried_after_backoff(kit: Any, step: Any, code: str) -> None:
-    """A refusal that took no effect is not the caller's business as long as there is time."""
     client = kit.client()
     await client.acquire_lock("warm")
     busy = step(refuse=code, extra={"retry_after_ms": 300})
@@ -169,7 +160,6 @@ def pause_has_begun(kit: Any) -> bool:
 
 
 async def test_connection_failure_raises_unreachable(kit: Any) -> None:
-    """No connection: nothing can have happened, and the caller is told so."""
     client = kit.client(urls=["http://127.0.0.1:1"], timeout=0.01)
     with pytest.raises(holdfast.Unreachable):
         await client.acquire_lock("k")
@@ -180,7 +170,7 @@ async def test_connection_failure_raises_unreachable(kit: Any) -> None:
 async def test_failure_before_acquire_is_sent_raises_unreachable_not_unknown_outcome(
     kit: Any, step: Any
 ) -> None:
-    """Only the session may have been opened. Nobody has to look into a payment for that."""
+    """If only the request to open a session went unanswered, the lock was definitely not acquired."""
     kit.cluster.script("sessions", *[step(loses_reply=True)] * 1000)
     asking = asyncio.create_task(kit.client(timeout=5.0).acquire_lock("k"))
     await kit.drive(asking.done, by=0.1)
@@ -190,7 +180,7 @@ async def test_failure_before_acquire_is_sent_raises_unreachable_not_unknown_out
 
 
 async def test_timeout_error_includes_earlier_no_leader_refusal(kit: Any, step: Any) -> None:
-    """A node has said why, and the last attempt has no time left for an answer. Nobody should look for a slow network."""
+    """A bare timeout would suggest a slow network, although a node has already reported the real cause."""
     client = kit.client(timeout=5.0)
     await client.acquire_lock("warm")
     silent = step(acts=False, gate=kit.cluster.gate())
@@ -204,7 +194,7 @@ async def test_timeout_error_includes_earlier_no_leader_refusal(kit: Any, step: 
 async def test_unanswered_acquire_raises_unknown_outcome_and_is_withdrawn(
     kit: Any, step: Any
 ) -> None:
-    """Never a refusal; and what it may have got is given back in the background, under the same id."""
+    """An unanswered acquire may have been granted, so the client cancels it in the background under the same request id."""
     client = kit.client(timeout=5.0)
     await client.acquire_lock("warm")
     kit.cluster.script(ACQUIRE, *[step(loses_reply=True)] * 100)
@@ -217,7 +207,7 @@ async def test_unanswered_acquire_raises_unknown_outcome_and_is_withdrawn(
 
 
 async def test_outcome_stays_unknown_when_retry_fails_authentication(kit: Any, step: Any) -> None:
-    """A credential that is refused on the repeat says nothing about the first attempt, which took effect."""
+    """A retry that is refused for its credential says nothing about the first attempt, which may have taken effect."""
     client = kit.client()
     await client.acquire_lock("warm")
     kit.cluster.script(ACQUIRE, step(loses_reply=True), step(refuse="unauthenticated"))
@@ -238,7 +228,6 @@ async def test_outcome_stays_unknown_when_retry_fails_authentication(kit: Any, s
 async def test_refusal_codes_map_to_typed_exceptions(
     kit: Any, step: Any, code: str, kind: type[Exception], name: str, value: object
 ) -> None:
-    """What the caller has to mend is in the exception."""
     kit.cluster.script(ACQUIRE, step(refuse=code, extra={"field": "key", "limit": "keys_held_max"}))
     with pytest.raises(kind) as refused:
         await kit.client().acquire_lock("k")
@@ -246,7 +235,6 @@ async def test_refusal_codes_map_to_typed_exceptions(
 
 
 async def test_a_waiter_is_granted_when_the_holder_releases(kit: Any) -> None:
-    """The wait is the cluster's: one call stays open, nobody polls."""
     kit.cluster.take("k")
     asking = asyncio.create_task(kit.client().acquire_lock("k", wait=20))
     await until(lambda: kit.cluster.waiters)
@@ -257,7 +245,6 @@ async def test_a_waiter_is_granted_when_the_holder_releases(kit: Any) -> None:
 
 
 async def test_long_wait_is_resent_with_same_id_and_keeps_queue_position(kit: Any) -> None:
-    """Well before the call ends it is asked again under the same id through another node; the superseded call is ignored."""
     kit.cluster.take("k")
     client = kit.client(ttl=600.0)
     asking = asyncio.create_task(client.acquire_lock("k", wait=100))
@@ -278,7 +265,6 @@ async def test_long_wait_is_resent_with_same_id_and_keeps_queue_position(kit: An
 async def test_acquire_is_retried_with_new_request_id_if_node_times_out_the_wait_early(
     kit: Any,
 ) -> None:
-    """`wait_timeout` with time left is no answer yet; with none left it is the answer."""
     kit.cluster.take("k")
     client = kit.client()
     asking = asyncio.create_task(client.acquire_lock("k", wait=5))
@@ -294,7 +280,7 @@ async def test_acquire_is_retried_with_new_request_id_if_node_times_out_the_wait
 
 
 async def test_retry_after_does_not_extend_wait_deadline(kit: Any, step: Any) -> None:
-    """It wants to be left alone for five seconds, and the caller waits for two: then it is asked for the last time."""
+    """The node asks for a retry after five seconds, but the caller's wait of two seconds takes precedence."""
     client = kit.client()
     assert await client.acquire_lock("warm")
     kit.cluster.take("k")
@@ -307,7 +293,6 @@ async def test_retry_after_does_not_extend_wait_deadline(kit: Any, step: Any) ->
 
 
 async def test_waiter_fails_over_to_another_node_with_same_request_id(kit: Any, step: Any) -> None:
-    """The connection breaks: asked again elsewhere at once, under the same id."""
     kit.cluster.take("k")
     kit.cluster.script(ACQUIRE, step(acts=False, loses_reply=True))
     asking = asyncio.create_task(kit.client().acquire_lock("k", wait=20))
@@ -320,7 +305,6 @@ async def test_waiter_fails_over_to_another_node_with_same_request_id(kit: Any, 
 
 
 async def test_a_cancelled_waiter_leaves_the_queue(kit: Any) -> None:
-    """Cancelling the acquire withdraws it, and it is a plain cancellation for the caller."""
     kit.cluster.take("k")
     client = kit.client()
     asking = asyncio.create_task(client.acquire_lock("k", wait=20))
@@ -333,7 +317,6 @@ async def test_a_cancelled_waiter_leaves_the_queue(kit: Any) -> None:
 
 
 async def test_cancelled_acquire_leaks_no_lock(kit: Any, step: Any) -> None:
-    """Granted by the cluster while the caller went away: given back."""
     client = kit.client()
     await client.acquire_lock("warm")
     kit.cluster.script(ACQUIRE, step(gate=kit.cluster.gate()))
@@ -346,7 +329,6 @@ async def test_cancelled_acquire_leaks_no_lock(kit: Any, step: Any) -> None:
 
 
 async def test_withdrawal_is_retried_until_acknowledged(kit: Any, step: Any) -> None:
-    """Lost or refused for now, it is sent again until it is acknowledged."""
     kit.cluster.take("k")
     client = kit.client()
     asking = asyncio.create_task(client.acquire_lock("k", wait=20))
@@ -368,7 +350,7 @@ PASSING = ["unauthenticated", "limit_reached"]
 async def test_withdrawal_is_retried_after_transient_refusal(
     kit: Any, step: Any, code: str
 ) -> None:
-    """The hold that it may have got would be renewed until the client is closed. Its id is settled when it is withdrawn."""
+    """If the client gave up the withdrawal, it would keep renewing a lock that no caller holds until it is closed."""
     client = kit.client()
     await client.acquire_lock("warm")
     kit.cluster.script(ACQUIRE, step(gate=kit.cluster.gate()))
@@ -408,7 +390,7 @@ async def test_reacquire_succeeds_when_it_arrives_before_the_clients_own_delayed
 async def test_release_is_retried_after_transient_refusal(
     kit: Any, step: Any, code: str, ttl: float | None
 ) -> None:
-    """Nobody holds it any more, and its session goes on being renewed: without that the lock would be stranded."""
+    """If the client gave up the release, its session renewals would keep the unused lock held."""
     client = kit.client()
     kit.cluster.script("locks/release", *[step(refuse=code)] * 3)
     async with client.lock("k", ttl=ttl):
@@ -419,7 +401,6 @@ async def test_release_is_retried_after_transient_refusal(
 
 
 async def test_release_is_not_retried_after_not_held(kit: Any, step: Any) -> None:
-    """`not_held` says that there is nothing left to release."""
     client = kit.client()
     kit.cluster.script("locks/release", step(refuse="not_held", extra={"ended": "expired"}))
     assert await client.acquire_lock("k")
@@ -430,7 +411,6 @@ async def test_release_is_not_retried_after_not_held(kit: Any, step: Any) -> Non
 
 
 async def test_a_cancelled_release_is_completed(kit: Any, step: Any) -> None:
-    """Whoever cancels the `finally` does not strand the lock."""
     client = kit.client()
     gate = kit.cluster.gate()
     kit.cluster.script("locks/release", step(acts=False, gate=gate, loses_reply=True))
@@ -447,7 +427,7 @@ async def test_a_cancelled_release_is_completed(kit: Any, step: Any) -> None:
 
 
 async def test_release_returns_false_instead_of_raising(kit: Any, step: Any) -> None:
-    """Nothing out of a `finally`; and the release goes on in the background."""
+    """`release_lock` is typically called in `finally`, so it must not raise. The release continues in the background."""
     client = kit.client(timeout=1.0)
     assert await client.acquire_lock("k")
     kit.cluster.script("locks/release", *[step(refuse="no_leader")] * 40)
@@ -459,7 +439,6 @@ async def test_release_returns_false_instead_of_raising(kit: Any, step: Any) -> 
 
 
 async def test_a_session_that_ended_while_idle_is_replaced(kit: Any) -> None:
-    """The caller never hears of it."""
     client = kit.client()
     assert await client.acquire_lock("a")
     assert await client.release_lock("a")
@@ -470,7 +449,6 @@ async def test_a_session_that_ended_while_idle_is_replaced(kit: Any) -> None:
 
 
 async def test_waiter_requeues_with_a_new_session_when_its_session_expires(kit: Any) -> None:
-    """It queues again, through a new session, for the time that is left."""
     kit.cluster.take("k")
     asking = asyncio.create_task(kit.client().acquire_lock("k", wait=8))
     await until(lambda: kit.cluster.waiters)
@@ -483,8 +461,12 @@ async def test_waiter_requeues_with_a_new_session_when_its_session_expires(kit: 
 async def test_outcome_stays_unknown_when_session_ends_after_lost_grant(
     kit: Any, step: Any
 ) -> None:
-    """time 0: the lock is granted, and the answer is lost; time 1: the session has ended; time 2: no node opens another.
-    That nothing took effect would be a lie."""
+    """The client must not report a definite refusal for an acquire that was granted.
+
+    time 0: the lock is granted, and the response is lost
+    time 1: the session ends
+    time 2: no node opens a new session
+    """
     client = kit.client(timeout=5.0)
     await client.acquire_lock("warm")
     kit.cluster.script(ACQUIRE, step(loses_reply=True), step(refuse="session_expired"))
@@ -496,7 +478,6 @@ async def test_outcome_stays_unknown_when_session_ends_after_lost_grant(
 
 
 async def test_repeated_session_loss_raises_session_lost(kit: Any, step: Any) -> None:
-    """Not for ever: the caller is told that nothing is held."""
     kit.cluster.script(ACQUIRE, *[step(refuse="session_expired")] * 10)
     asking = asyncio.create_task(kit.client().acquire_lock("k"))
     await kit.drive(asking.done, by=0.1)
@@ -507,7 +488,6 @@ async def test_repeated_session_loss_raises_session_lost(kit: Any, step: Any) ->
 async def test_grant_arriving_after_lease_deadline_is_released_and_reacquired(
     kit: Any, step: Any
 ) -> None:
-    """The answer took longer than the lease: never entered; the lock is asked for again in a new session."""
     client = kit.client(ttl=2.0, timeout=60.0)
     await client.acquire_lock("warm")
     gate = kit.cluster.gate()
@@ -531,7 +511,6 @@ async def test_grant_arriving_after_lease_deadline_is_released_and_reacquired(
 async def test_lock_with_custom_ttl_gets_a_separate_session_that_closes_on_release(
     kit: Any,
 ) -> None:
-    """It is renewed by itself, and gone with the lock."""
     client = kit.client()
     async with client.lock("k", ttl=60.0) as grant:
         assert grant.remaining() > 50
@@ -547,7 +526,10 @@ async def test_lock_with_custom_ttl_gets_a_separate_session_that_closes_on_relea
 async def test_client_opens_new_session_when_a_long_wait_pins_too_many_cached_responses(
     kit: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Too many outcomes behind one old wait: new acquires get a fresh session, the old one lives as long as it is needed."""
+    """The cluster retains the outcomes of all requests after a session's oldest pending one.
+
+    New acquires therefore move to a new session, and the old session stays open for as long as it is in use.
+    """
     monkeypatch.setattr("holdfast.sessions.session.RETAINED_OUTCOMES_MAX", 3)
     kit.cluster.take("k")
     client = kit.client()
@@ -569,7 +551,6 @@ async def test_client_opens_new_session_when_a_long_wait_pins_too_many_cached_re
 
 
 async def test_close_releases_all_locks(kit: Any) -> None:
-    """One call ends the session; afterwards the client refuses to be used."""
     client = kit.client()
     assert await client.acquire_lock("a")
     assert await client.acquire_lock("b")
@@ -583,7 +564,6 @@ async def test_close_releases_all_locks(kit: Any) -> None:
 
 
 async def test_close_fails_pending_wait_with_client_closed(kit: Any) -> None:
-    """A task that waits hears of it at once."""
     kit.cluster.take("k")
     client = kit.client()
     asking = asyncio.create_task(client.acquire_lock("k", wait=None))
@@ -594,7 +574,6 @@ async def test_close_fails_pending_wait_with_client_closed(kit: Any) -> None:
 
 
 async def test_status_and_lock_reads_parse_responses_with_unknown_fields(kit: Any) -> None:
-    """Cluster, one lock, a list; unknown fields of a newer node disturb nothing."""
     client = kit.client(urls=[*kit.cluster.urls, "http://127.0.0.1:1"])
     assert (await client.status()).nodes[0].match_index == 9
     everybody = await client.statuses()

@@ -1,4 +1,4 @@
-"""A client's admission in virtual time: more work makes it slower, but no call fails and no lock is lost."""
+"""Tests of the client's admission control in virtual time: overload slows calls, but fails none and loses no lock."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TIMEOUT = 15.0
 
 
 class Shop:
-    """A client with a small capacity, whose requests take `latency` seconds and are recorded, and a second client."""
+    """A client with a small admission capacity, whose requests are recorded and take `latency` seconds, and a second client."""
 
     def __init__(self, cluster, **settings):
         self.cluster, self.latency = cluster, 0.1
@@ -48,7 +48,7 @@ class Shop:
         return [each.key for each in self.sent if type(each) is bodies.AcquireBody]
 
     async def cycle(self, key, seconds=0.0, **options):
-        """Hold `key` for `seconds`, and return the time of the grant, or the error and its time."""
+        """Hold `key` for `seconds`. Return `(None, time of the grant)`, or `(error, time of the error)` on failure."""
         try:
             async with self.hf.lock(key, **options):
                 granted_at = self.cluster.now()

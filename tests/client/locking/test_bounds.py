@@ -1,4 +1,4 @@
-"""Holds that end although they could be renewed, and calls that are not started because they could not end in time."""
+"""Tests of the time limits `max_hold` and `progress_within`, of lease deadlines, and of `grant.guard`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ RENEW = "sessions/renew"
 
 
 class CutOff:
-    """No connection comes about."""
+    """A fake transport on which every request fails with `NotSent`."""
 
     async def send_once(self, endpoint: str, request: object, *, seconds: float) -> Response:
         raise NotSent(f"{endpoint} cannot be reached")
@@ -27,14 +27,13 @@ class CutOff:
 
 
 async def turns(count: int = 30) -> None:
-    """Let everything that is ready run."""
+    """Yield to the event loop `count` times, so that all ready tasks run."""
     for _ in range(count):
         await asyncio.sleep(0)
 
 
 async def test_lock_is_lost_after_max_hold_seconds_despite_successful_renewals(kit: Any) -> None:
-    """The body is cancelled at the bound, warned before; the session is not renewed and not closed: it expires, as if the
-    worker had died."""
+    """At `max_hold` the session is neither renewed nor closed, so that it expires as if the worker had crashed."""
     told: list[tuple[str, float]] = []
     client = kit.client(ttl=3.0)
     with pytest.raises(holdfast.LockLost) as lost:  # noqa: PT012
@@ -66,7 +65,6 @@ async def test_lock_is_lost_after_max_hold_seconds_despite_successful_renewals(k
 
 
 async def test_lock_with_progress_timeout_is_lost_only_when_progress_reports_stop(kit: Any) -> None:
-    """Each sign of progress counts anew; a body that gives none is taken for hung."""
     client = kit.client(ttl=3.0)
     with pytest.raises(holdfast.LockLost) as lost:  # noqa: PT012
         async with client.lock("k", progress_within=4.0) as grant:
@@ -86,7 +84,6 @@ async def test_lock_with_progress_timeout_is_lost_only_when_progress_reports_sto
 async def test_exceeding_max_hold_on_one_lock_does_not_affect_the_clients_other_locks(
     kit: Any,
 ) -> None:
-    """A hung worker loses its lock; whatever else the client holds goes on."""
     client = kit.client(ttl=9.0)
     async with client.lock("fine") as fine:
         with pytest.raises(holdfast.LockLost):  # noqa: PT012
@@ -98,7 +95,6 @@ async def test_exceeding_max_hold_on_one_lock_does_not_affect_the_clients_other_
 
 
 async def test_no_renewal_is_sent_after_event_loop_stalls_past_max_hold(kit: Any) -> None:
-    """Nothing ran for a while. What runs first afterwards must not be one more renewal."""
     client = kit.client(ttl=60.0)
     with pytest.raises(holdfast.LockLost):  # noqa: PT012
         async with client.lock("k", max_hold=21.0) as grant:
@@ -113,7 +109,6 @@ async def test_no_renewal_is_sent_after_event_loop_stalls_past_max_hold(kit: Any
 
 
 async def test_leaving_with_block_before_max_hold_releases_the_lock(kit: Any) -> None:
-    """The bound costs nothing to whoever keeps it, and the session goes with the lock."""
     client = kit.client(ttl=9.0)
     async with client.lock("k", max_hold=5.0, progress_within=3.0):
         pass
@@ -127,7 +122,6 @@ async def test_leaving_with_block_before_max_hold_releases_the_lock(kit: Any) ->
 
 
 async def test_max_hold_and_progress_timeout_must_be_positive_and_finite(kit: Any) -> None:
-    """A zero, a NaN and infinity are no bounds."""
     for name in ("max_hold", "progress_within"):
         for wrong in (0.0, -1.0, float("nan"), float("inf")):
             with pytest.raises(ValueError, match=name):
@@ -137,7 +131,7 @@ async def test_max_hold_and_progress_timeout_must_be_positive_and_finite(kit: An
 async def test_on_at_risk_is_called_for_lock_granted_while_renewals_are_failing(
     kit: Any, step: Any
 ) -> None:
-    """Renewal was already failing when the lock was granted; nobody would warn it otherwise."""
+    """The session is already at risk when the second lock is granted, so no later state change would trigger a warning."""
     told: list[float] = []
     client = kit.client(ttl=9.0)
     assert await client.acquire_lock("first")
@@ -154,7 +148,6 @@ async def test_on_at_risk_is_called_for_lock_granted_while_renewals_are_failing(
 
 
 async def test_failed_renewals_are_counted_and_named_in_loss_reason(kit: Any, step: Any) -> None:
-    """A count that goes back to zero, and the last failure in the reason of the loss."""
     client = kit.client(ttl=9.0)
     with pytest.raises(holdfast.LockLost) as lost:  # noqa: PT012
         async with client.lock("k") as grant:
@@ -171,7 +164,6 @@ async def test_failed_renewals_are_counted_and_named_in_loss_reason(kit: Any, st
 
 
 async def test_unreachable_cluster_does_not_lose_lock_before_deadline(kit: Any, step: Any) -> None:
-    """A cluster that cannot be reached loses nobody's lock before the deadline; new acquires are told, and change nothing."""
     client = kit.client(ttl=9.0, timeout=1.0)
     async with client.lock("k") as grant:
         real, client._requester.transport = client._requester.transport, CutOff()
@@ -188,7 +180,7 @@ async def test_unreachable_cluster_does_not_lose_lock_before_deadline(kit: Any, 
 async def test_with_block_is_cancelled_before_the_cluster_expires_the_lease(
     kit: Any, step: Any
 ) -> None:
-    """The client's deadline counts from the send and keeps a margin, so the two never overlap."""
+    """The client counts its deadline from the send time and subtracts a margin, so it gives up before the cluster does."""
     client = kit.client(ttl=9.0)
     sent_at = kit.clock.now()
     kit.cluster.script(RENEW, *[step(refuse="no_leader")] * 10_000)
@@ -202,10 +194,9 @@ async def test_with_block_is_cancelled_before_the_cluster_expires_the_lease(
 
 
 class TestGuard:
-    """`grant.guard(seconds)`: an outside call that could not end within the hold is not started."""
+    """Tests of `grant.guard(seconds)`, which refuses to start an external call that could outlast the hold."""
 
     async def test_guard_raises_not_enough_time_only_if_lease_is_too_short(self, kit: Any) -> None:
-        """The refusal is a sentence with both numbers, and says what to do."""
         async with kit.client(ttl=9.0).lock("k") as grant:
             with grant.guard(5.0) as same:
                 assert same is grant
@@ -219,7 +210,6 @@ class TestGuard:
     async def test_guard_call_raises_on_too_short_lease_even_without_with_statement(
         self, kit: Any
     ) -> None:
-        """Whoever forgets `with` is not left unprotected."""
         async with kit.client(ttl=9.0).lock("k") as grant:
             with pytest.raises(holdfast.NotEnoughTime):
                 grant.guard(9.0)
@@ -233,7 +223,6 @@ class TestGuard:
     async def test_guard_created_earlier_raises_on_entry_if_the_lease_is_now_too_short(
         self, kit: Any
     ) -> None:
-        """Time may have passed since it was made."""
         async with kit.client(ttl=9.0).lock("k") as grant:
             guard = grant.guard(5.0)
             kit.clock._now += 5.0
@@ -241,7 +230,6 @@ class TestGuard:
                 pytest.fail("started too late")
 
     async def test_guard_exit_after_lock_loss_raises_lock_lost(self, kit: Any) -> None:
-        """The call took longer than it said, and the lock is gone: nothing that follows may run. Errors of the call come first."""
         with pytest.raises(holdfast.LockLost):  # noqa: PT012
             async with kit.client(ttl=9.0).lock("k") as grant:
                 with grant.guard(1.0):
@@ -254,7 +242,6 @@ class TestGuard:
                     raise KeyError
 
     async def test_guard_raises_if_the_requested_time_would_exceed_max_hold(self, kit: Any) -> None:
-        """What is left of `max_hold` is all that is left."""
         async with kit.client(ttl=9.0).lock("k", max_hold=2.0) as grant:
             grant.guard(1.9)
             with pytest.raises(holdfast.NotEnoughTime):
@@ -264,7 +251,7 @@ class TestGuard:
     def test_lease_time_remaining_when_renewal_is_due_equals_the_guaranteed_minimum(
         self, ttl: float
     ) -> None:
-        """Just before a renewal is due, at the worst moment, that much is left; and 60 % of the TTL is less (as documented)."""
+        """The least lease time is left just before a renewal. The documentation promises more than 60 % of the TTL."""
         lease = Lease.for_new_session(ttl, sent_at=0.0, remaining=ttl)
         assert lease.remaining(lease.renewal_due_at()) == pytest.approx(
             guaranteed_lease_seconds(ttl)
@@ -273,17 +260,15 @@ class TestGuard:
         assert guaranteed_lease_seconds(suggest_ttl(ttl)) >= ttl
 
     async def test_guard_rejects_negative_seconds(self, kit: Any) -> None:
-        """Not for a negative one."""
         async with kit.client().lock("k") as grant:
             with pytest.raises(ValueError, match="seconds"):
                 grant.guard(-1.0)
 
 
 class TestBound:
-    """The pure part."""
+    """Tests of the deadline arithmetic of `HoldTimeLimit`."""
 
     def test_reporting_progress_extends_the_lock_deadline_up_to_max_hold(self) -> None:
-        """And never past `max_hold`."""
         bound = HoldTimeLimit(100.0, max_hold=10.0, progress_within=4.0)
         assert bound.ends_at() == 104.0
         bound.record_progress(103.0)
@@ -296,7 +281,7 @@ class TestBound:
 
 
 def test_a_hung_thread_loses_its_lock(threaded_cluster: Any) -> None:
-    """The thread cannot be stopped, but its hold is not renewed any more: the background thread sees to that, and says so."""
+    """A hung thread cannot be stopped, but the background thread stops renewing its lock and calls `on_lost`."""
     told = threading.Event()
     with holdfast.connect_sync(threaded_cluster.urls) as hf:
         lock = hf.lock("k", progress_within=0.05, on_lost=lambda _: told.set())
@@ -310,7 +295,7 @@ def test_a_hung_thread_loses_its_lock(threaded_cluster: Any) -> None:
 
 
 async def test_reprs_show_state_and_no_keys(kit: Any) -> None:
-    """Keys may be personal data, endpoints may carry credentials."""
+    """Keys may be personal data and endpoints may contain credentials, so neither may appear in a repr."""
     client = kit.client()
     lock = client.lock("1234collectPayment")
     shown = [repr(client), repr(lock)]

@@ -1,7 +1,7 @@
-"""Cancelled, or out of time, at every single step: no lock and no waiter stays behind, and the client goes on working.
+"""Tests that a cancellation or timeout at any point leaves no lock or waiter behind, and the client still works.
 
-A step is one turn of the event loop. Each story is told again and again, and each time it is cancelled one turn later, until it
-ends before it can be cancelled; so no point at which the client waits is left out, known to the test or not.
+Each scenario is run repeatedly and cancelled one event loop iteration later each time, until it finishes before the
+cancellation. This covers every point at which the client waits, including points that the test does not know.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ TURNS_MAX = 2000
 
 
 async def fresh(cluster: Cluster, hf: holdfast.AsyncClient, other: holdfast.AsyncClient) -> None:
-    """The session has to be opened first."""
+    """Set up nothing, so that the scenario has to open a session first."""
 
 
 async def warm(cluster: Cluster, hf: holdfast.AsyncClient, other: holdfast.AsyncClient) -> None:
-    """The session is there."""
+    """Open the client's session before the scenario starts."""
     async with hf.lock("warm"):
         pass
 
@@ -38,7 +38,7 @@ async def warm(cluster: Cluster, hf: holdfast.AsyncClient, other: holdfast.Async
 async def contended(
     cluster: Cluster, hf: holdfast.AsyncClient, other: holdfast.AsyncClient
 ) -> None:
-    """Somebody holds it, and releases it on the way."""
+    """Let another client hold the lock and release it while the scenario runs."""
     await warm(cluster, hf, other)
     assert await other.acquire_lock("k")
     grant = other.grant_of("k")
@@ -52,7 +52,7 @@ async def contended(
 
 
 async def losing(cluster: Cluster, hf: holdfast.AsyncClient, other: holdfast.AsyncClient) -> None:
-    """Every call loses a reply and a request before it gets through."""
+    """Make every kind of call lose one response and one request before it succeeds."""
     for call in ("open", "acquire", "release", "cancel", "close"):
         cluster.lose_reply(hf, call)  # type: ignore[arg-type]
         cluster.lose_request(hf, call)  # type: ignore[arg-type]
@@ -101,7 +101,6 @@ STORIES = [block, block_of_its_own_session, plain_calls, wait_for_around_the_cal
 async def test_cancellation_at_any_loop_iteration_leaves_no_lock_or_waiter(
     setting: Setting, story: Story
 ) -> None:
-    """Whatever was on its way is taken back, and the next one gets the lock at once."""
     for turn in range(TURNS_MAX):
         async with Cluster() as cluster:
             hf, other = cluster.connect(), cluster.connect()
@@ -126,7 +125,7 @@ async def test_cancellation_at_any_loop_iteration_leaves_no_lock_or_waiter(
 async def left_nothing(
     cluster: Cluster, hf: holdfast.AsyncClient, other: holdfast.AsyncClient, turn: int
 ) -> None:
-    """Nothing is held, nobody waits, and both clients can have the lock."""
+    """Assert that no lock or waiter is left, and that both clients can still acquire the lock."""
     assert cluster.held() == {}, f"a lock stayed behind after turn {turn}"
     assert cluster.waiting("k") == 0, f"a waiter stayed behind after turn {turn}"
     asking = asyncio.ensure_future(take_turns(hf, other))
@@ -147,7 +146,6 @@ async def take_turns(*clients: holdfast.AsyncClient) -> None:
 
 @pytest.mark.parametrize("setting", [warm, losing])
 async def test_cancelled_aclose_still_releases_locks(setting: Setting) -> None:
-    """`aclose` that is cancelled at any turn goes on: what was held is not left to the TTL."""
     for turn in range(TURNS_MAX):
         async with Cluster() as cluster:
             hf, other = cluster.connect(), cluster.connect()
@@ -172,7 +170,6 @@ async def test_cancelled_aclose_still_releases_locks(setting: Setting) -> None:
 
 @pytest.mark.parametrize("after", [n / 20 for n in range(1, 40)])
 async def test_caller_timeout_at_any_moment_leaves_no_lock_or_waiter(after: float) -> None:
-    """A caller's own time-out in the middle of lost messages: `TimeoutError`, and nothing stays behind."""
     async with Cluster() as cluster:
         hf, other = cluster.connect(), cluster.connect()
         cluster.lose_reply(hf, "acquire", times=4)
@@ -192,7 +189,6 @@ async def test_caller_timeout_at_any_moment_leaves_no_lock_or_waiter(after: floa
 
 
 async def test_release_completes_despite_second_cancellation() -> None:
-    """Ctrl-C twice: the `finally` is cancelled as well, and the release goes on without it."""
     for turn in range(1, 60):
         async with Cluster() as cluster:
             hf, other = cluster.connect(), cluster.connect()

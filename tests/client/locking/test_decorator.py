@@ -1,4 +1,4 @@
-"""`locked`: functions under a lock whose key comes from their arguments, in both APIs; and re-entry."""
+"""Tests of the `locked` decorator, its key templates and reentrant locks, in the async and blocking APIs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Order:
 
 
 class Plain:
-    """Prints its address."""
+    """A class with the default repr, which contains the object's memory address."""
 
 
 class Kind(enum.Enum):
@@ -37,10 +37,9 @@ def collect(customer_id: int, amount: int = 1, *more: int, note: str = "", **res
 
 
 class TestTemplates:
-    """Pure: a function, a template, a call; the keys."""
+    """Tests of how `KeyTemplates` derives lock keys from the arguments of a call."""
 
     def test_key_template_resolves_positional_keyword_default_and_dotted_arguments(self) -> None:
-        """By position, by name, by default, behind a dot."""
         keys = KeyTemplates(collect, ["customer:{customer_id}:collect", "{amount}/{note}"])
         assert keys((7,), {"note": "x"}) == ["customer:7:collect", "1/x"]
         assert keys((), {"customer_id": 7, "amount": 2, "note": "y"}) == [
@@ -72,7 +71,6 @@ class TestTemplates:
     def test_invalid_lock_key_template_raises_value_error_at_decoration(
         self, template: Any, told: str
     ) -> None:
-        """Not at the first payment; and the sentence says what is wrong."""
         with pytest.raises(ValueError, match=told.replace("(", r"\(")):
             KeyTemplates(collect, template)
 
@@ -80,30 +78,29 @@ class TestTemplates:
     def test_argument_unusable_in_a_lock_key_raises_value_error_when_called(
         self, value: Any
     ) -> None:
-        """Two payments must not share a lock unnoticed, nor one have a lock of its own in each process. The value, which
-        may be personal data, is not repeated."""
+        """An unusable value could give two payments the same lock, or one payment a different lock in each process.
+
+        The error must not contain the value, which may be personal data.
+        """
         with pytest.raises(ValueError, match="customer_id") as refused:
             KeyTemplates(collect, "customer:{customer_id}")((value,), {})
         assert repr(value) not in str(refused.value) or value in (None, "")
 
     def test_key_template_formats_numbers_enums_and_text_with_str(self) -> None:
-        """Numbers, enumerations, dataclasses."""
         keys = KeyTemplates(collect, "{customer_id}")
         assert keys((Kind.CARD,), {}) == ["Kind.CARD"]
         assert keys((1.5,), {}) == ["1.5"]
         assert keys(("zäh/ß",), {}) == ["zäh/ß"]
 
     def test_call_with_missing_argument_raises_type_error_naming_the_argument(self) -> None:
-        """As without the decorator."""
         with pytest.raises(TypeError, match="customer_id"):
             KeyTemplates(collect, "{customer_id}")((), {})
 
 
 class TestAsync:
-    """The asynchronous API."""
+    """Tests of `locked` on the asynchronous client."""
 
     async def test_async_function_runs_under_lock_keyed_by_its_arguments(self, kit: Any) -> None:
-        """The fence is at hand inside, the result comes out, nothing is held afterwards; the function keeps its signature."""
         hf = kit.client()
 
         @hf.locked("customer:{customer_id}:collect")
@@ -121,7 +118,6 @@ class TestAsync:
     async def test_on_held_option_selects_whether_async_call_raises_skips_or_waits(
         self, kit: Any
     ) -> None:
-        """Raise, skip, wait, wait for a while."""
         hf, ran = kit.client(), []
 
         async def work(key: str) -> str:
@@ -147,7 +143,7 @@ class TestAsync:
     async def test_call_skipped_because_previous_holder_crashed_is_logged_as_in_doubt(
         self, holdfast_cluster: Any, caplog: pytest.LogCaptureFixture
     ) -> None:
-        """Nobody works on it, and nobody will: the log says so where the caller only sees None or False."""
+        """The caller sees only None or False, so the log is the only sign that nobody is doing the work."""
         dying, hf = holdfast_cluster.connect(), holdfast_cluster.connect()
         holdfast_cluster.expire(await dying.lock("k", on_unclean="refuse").acquire())
 
@@ -163,7 +159,7 @@ class TestAsync:
     async def test_not_acquired_raised_inside_decorated_function_propagates_despite_skip_option(
         self, kit: Any
     ) -> None:
-        """A body that fails to get a lock of its own did not "skip": it failed halfway."""
+        """A body that fails to get an inner lock has failed halfway, which must not be reported as a skipped call."""
         hf = kit.client()
         kit.cluster.take("inner")
 
@@ -176,7 +172,7 @@ class TestAsync:
             await work()
 
     async def test_async_decorator_rejects_plain_functions_and_generators(self, kit: Any) -> None:
-        """A plain function or a generator would run after the lock was released."""
+        """The decorator cannot hold the lock while a plain function's awaitable or a generator's body runs later."""
         hf = kit.client()
 
         async def later() -> AsyncIterator[int]:
@@ -187,7 +183,6 @@ class TestAsync:
                 hf.locked("k")(wrong)
 
     async def test_options_are_checked_at_decoration(self, kit: Any) -> None:
-        """Every one of them."""
         hf = kit.client()
         for wrong in ({"wait": -1}, {"ttl": 0}, {"max_hold": 0}, {"on_held": "ignore"}):
             with pytest.raises(ValueError, match=next(iter(wrong))):
@@ -198,7 +193,6 @@ class TestAsync:
             hf.locked("k", tll=3.0)
 
     async def test_losing_the_lock_cancels_the_function(self, kit: Any) -> None:
-        """As in a block."""
         hf = kit.client(ttl=9.0)
 
         @hf.locked("k", max_hold=2.0)
@@ -210,7 +204,6 @@ class TestAsync:
             await work()
 
     async def test_concurrent_calls_each_see_their_own_current_grant(self, kit: Any) -> None:
-        """`current_grant` is the caller's, not the last one's."""
         hf = kit.client()
 
         @hf.locked("{key}")
@@ -222,7 +215,7 @@ class TestAsync:
 
 
 class TestBlocking:
-    """The blocking API."""
+    """Tests of `locked` on the blocking client."""
 
     @pytest.fixture
     def hf(self, threaded_cluster: Any) -> Iterator[holdfast.Client]:
@@ -232,8 +225,6 @@ class TestBlocking:
     def test_blocking_function_and_method_run_under_lock(
         self, hf: Any, threaded_cluster: Any
     ) -> None:
-        """Also as a method."""
-
         class Worker:
             @hf.locked(["customer:{customer_id}", "order:{order.id}"])
             def collect(self, customer_id: int, order: Order) -> tuple[int, list[str]]:
@@ -245,14 +236,13 @@ class TestBlocking:
     def test_blocking_call_on_held_lock_raises_by_default_and_returns_none_with_skip(
         self, hf: Any, threaded_cluster: Any
     ) -> None:
-        """Raise or skip."""
         threaded_cluster.take("k")
         with pytest.raises(holdfast.NotAcquired):
             hf.locked("k")(pytest.fail)("ran")
         assert hf.locked("k", on_held="skip")(pytest.fail)("ran") is None
 
     def test_sync_decorator_rejects_coroutine_and_generator_functions(self, hf: Any) -> None:
-        """A coroutine function returns before its body has begun."""
+        """Coroutine and generator functions return before their body starts, so the body would run without the lock."""
 
         async def coroutine() -> None: ...
 
@@ -264,8 +254,6 @@ class TestBlocking:
                 hf.locked("k")(wrong)
 
     def test_thread_reenters_lock_with_same_grant(self, hf: Any, threaded_cluster: Any) -> None:
-        """The same grant; released by the outermost."""
-
         @hf.locked("tree/{depth}", reentrant=True)
         def walk(depth: int, again: bool) -> int:
             token = holdfast.current_grant().token
@@ -278,10 +266,9 @@ class TestBlocking:
 
 
 class TestReentry:
-    """`reentrant=True`, in the client alone: the cluster knows nothing of it."""
+    """Tests of `reentrant=True`, which the client implements without involving the cluster."""
 
     async def test_same_task_reenters_with_same_grant(self, kit: Any) -> None:
-        """Nothing is asked of the cluster, the token stays, and only the last one out releases."""
         hf = kit.client()
         async with hf.lock(["a", "b"]) as outer:
             asked = len(kit.cluster.seen)
@@ -295,7 +282,6 @@ class TestReentry:
         assert kit.cluster.holds == {}
 
     async def test_another_task_cannot_reenter_lock(self, kit: Any) -> None:
-        """A hold belongs to its task."""
         hf = kit.client()
 
         async def other() -> None:
@@ -307,7 +293,7 @@ class TestReentry:
                 await asyncio.create_task(other())
 
     async def test_reentered_lock_is_held_until_the_last_with_block_exits(self, kit: Any) -> None:
-        """Whichever that is: an exit stack may leave the outer one first."""
+        """An exit stack may leave the outer block before the inner one."""
         hf = kit.client()
         outer, inner = hf.lock("a"), hf.lock("a", reentrant=True)
         await outer.__aenter__()
@@ -321,7 +307,6 @@ class TestReentry:
     async def test_lock_taken_with_acquire_lock_can_be_reentered_by_a_with_block(
         self, kit: Any
     ) -> None:
-        """And is still released by name."""
         hf = kit.client()
         assert await hf.acquire_lock("a")
         async with hf.lock("a", reentrant=True):
@@ -331,7 +316,6 @@ class TestReentry:
         assert kit.cluster.holds == {}
 
     async def test_lock_loss_in_nested_blocks_raises_lock_lost_once(self, kit: Any) -> None:
-        """One LockLost comes out, and the task is not left cancelled."""
         hf = kit.client(ttl=9.0)
         with pytest.raises(holdfast.LockLost):  # noqa: PT012
             async with hf.lock("a"), hf.lock("a", reentrant=True):
@@ -343,7 +327,6 @@ class TestReentry:
         await asyncio.sleep(0)
 
     async def test_reentrant_acquire_of_a_lost_lock_gets_a_new_grant(self, kit: Any) -> None:
-        """It is asked for anew."""
         hf = kit.client(ttl=9.0)
         assert await hf.acquire_lock("a")
         hf._core.sessions._shared.end("for a test")

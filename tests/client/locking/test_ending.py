@@ -1,5 +1,4 @@
-"""Ends that nobody planned: a dropped client, a signal, a fork, an interpreter that just stops. No lock stays behind that a
-reachable cluster could have been told of, and nothing hangs."""
+"""Tests that garbage collection, signals, forks and interpreter exit neither strand a lock nor hang the client."""
 
 from __future__ import annotations
 
@@ -24,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def run(script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """A Python process of its own; it may not take longer than a bound."""
+    """Run `script` in a new Python process with a timeout, and return the completed process."""
     return subprocess.run(  # noqa: S603 - our own script
         [sys.executable, "-W", "ignore::DeprecationWarning", "-c", script, *arguments],
         capture_output=True,
@@ -35,12 +34,12 @@ def run(script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def is_quiet() -> bool:
-    """No task of ours is left."""
+    """Return whether all of Holdfast's asyncio tasks have ended."""
     return not any("holdfast" in each.get_name() for each in asyncio.all_tasks())
 
 
 async def test_a_dropped_client_is_closed_when_it_is_collected(cluster: Any) -> None:
-    """Forgotten without `aclose`: its session must not be renewed for ever by tasks that nobody can reach."""
+    """If a client is dropped without `aclose`, its background tasks must not renew the session forever."""
     client = holdfast.connect(cluster.urls)
     assert await client.acquire_lock("k")
     assert await client.release_lock("k")
@@ -53,8 +52,6 @@ async def test_a_dropped_client_is_closed_when_it_is_collected(cluster: Any) -> 
 
 
 async def test_a_client_in_use_is_not_collected(cluster: Any) -> None:
-    """A block keeps its client, though nothing else does."""
-
     def lock() -> Any:
         return holdfast.connect(cluster.urls).lock("k")
 
@@ -72,7 +69,6 @@ async def test_a_client_in_use_is_not_collected(cluster: Any) -> None:
 def test_client_collected_after_its_loop_ended_logs_without_traceback(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Nothing can be sent without a loop; the TTL does the rest, and nobody is shown a traceback."""
     client = holdfast.connect("http://127.0.0.1:1")
     loop = client._core.loop.current = asyncio.new_event_loop()
     loop.close()
@@ -83,7 +79,7 @@ def test_client_collected_after_its_loop_ended_logs_without_traceback(
 
 
 def test_garbage_collection_of_client_never_blocks(threaded_cluster: Any) -> None:
-    """It may come by on any thread, at any line: it only asks for the end."""
+    """The garbage collector can run on any thread at any point, so the finalizer may only request the shutdown."""
     hf = holdfast.connect_sync(threaded_cluster.urls)
     hf.lock("k").acquire()
     core = hf._ensure_loop_thread()
@@ -148,7 +144,6 @@ finally:
 
 @pytest.mark.parametrize("script", [SIGTERM_BLOCKING, SIGTERM_ASYNC, SIGTERM_WAITING])
 def test_sigterm_releases_locks_and_exits_143(threaded_cluster: Any, script: str) -> None:
-    """The process ends in order: blocks unwind first, then everything is released; 143 as a shell would say."""
     threaded_cluster.take("taken")
     process = subprocess.Popen(  # noqa: S603 - our own script
         [sys.executable, "-c", script, threaded_cluster.urls[0]],
@@ -190,7 +185,6 @@ print("a second one does not interrupt the unwinding")
 
 
 def test_existing_signal_handler_is_not_replaced() -> None:
-    """Only the default, which would kill on the spot, is replaced."""
     ran = run(THEIR_HANDLER)
     assert ran.stderr == ""
     assert ran.stdout == "theirs\n143\na second one does not interrupt the unwinding\n"
@@ -224,7 +218,7 @@ print(json.dumps(told))
 def test_normal_exit_of_forked_child_does_not_break_the_parents_connections(
     threaded_cluster: Any, child: str
 ) -> None:
-    """Its destructors would take the shared connections out of the parent's selector, and the parent would wait in vain."""
+    """Destructors in the child could remove the shared sockets from the parent's selector, making the parent hang."""
     ran = run(CHILD_THAT_ENDS_NORMALLY, ",".join(threaded_cluster.urls), child)
     assert (ran.returncode, ran.stderr) == (0, "")
     assert json.loads(ran.stdout) == {"status": 0, "again": True, "release": True, "failed": 0}
@@ -237,8 +231,11 @@ def test_normal_exit_of_forked_child_does_not_break_the_parents_connections(
 def test_process_exit_waits_for_dropped_client_to_close(
     threaded_cluster: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Time 0: the last reference to a client goes, and its closing begins. Time 1: the process ends. Without the wait the thread
-    would be killed before it has told the cluster, and the lock would stay until its lease is over."""
+    """Without a wait at exit, the client's thread would be killed before it releases its locks.
+
+    time 0: the last reference to a client is dropped, and the client starts to close
+    time 1: the process exits
+    """
     monkeypatch.setattr(loop_thread, "_threads", weakref.WeakSet())  # of this test alone
     hf = holdfast.connect_sync(threaded_cluster.urls, ttl=20.0)
     assert hf.acquire_lock("k")
@@ -291,7 +288,7 @@ print(json.dumps({"status": status}))
 
 
 def test_connections_of_idle_parent_loop_survive_forked_child(threaded_cluster: Any) -> None:
-    """What the child inherits is never collected in it, so the parent's selector goes on knowing its connections."""
+    """The child must never garbage-collect inherited connections, which would remove them from the parent's selector."""
     ran = run(CHILD_OF_AN_IDLE_LOOP, ",".join(threaded_cluster.urls))
     assert (ran.returncode, ran.stderr) == (0, "")
     assert json.loads(ran.stdout) == {"status": 0}
@@ -336,7 +333,6 @@ asyncio.run(parent())
 
 
 def test_async_client_in_forked_child_has_new_session_and_no_locks(threaded_cluster: Any) -> None:
-    """Made, and even used, before the fork: the child has another session and none of the holds."""
     ran = run(ASYNC_FORK, ",".join(threaded_cluster.urls))
     assert (ran.returncode, ran.stderr) == (0, "")
     assert json.loads(ran.stdout) == {"child": 0, "remaining": True, "own": True}
@@ -385,7 +381,7 @@ for address in ("memory://", "memory://" + sys.argv[1]):
 
 
 def test_forked_child_does_not_share_the_parents_in_memory_locks(tmp_path: Path) -> None:
-    """A store forgets the parent's in a child as well; the client opens it only when it is used, whatever comes first."""
+    """A forked child gets its own empty `memory://` table, and cannot use a table whose file the parent has open."""
     ran = run(MEMORY_FORK, str(tmp_path / "locks"))
     assert (ran.returncode, ran.stderr) == (0, "")
 
@@ -413,7 +409,7 @@ if __name__ == "__main__":
 def test_prefork_workers_using_the_parents_client_each_open_their_own_session(
     threaded_cluster: Any,
 ) -> None:
-    """Celery's and gunicorn's shape: made once in the parent, used in every worker, a session for each process."""
+    """Celery and gunicorn create the client once in the parent process and use it in every forked worker."""
     ran = run(PREFORK, ",".join(threaded_cluster.urls))
     assert (ran.returncode, ran.stderr) == (0, "")
     sessions = {each.body["session"] for each in threaded_cluster.calls("locks/acquire")}
@@ -432,7 +428,6 @@ sys.stdin.readline()
 def test_process_exit_closes_all_clients_within_one_timeout_when_cluster_is_down(
     threaded_cluster: Any,
 ) -> None:
-    """Five clients whose cluster has gone end together within the bound of one, not after the sum."""
     process = subprocess.Popen(  # noqa: S603 - our own script
         [sys.executable, "-c", DEAD_CLUSTER, threaded_cluster.urls[0]],
         stdin=subprocess.PIPE,
@@ -451,7 +446,7 @@ def test_process_exit_closes_all_clients_within_one_timeout_when_cluster_is_down
 
 
 async def test_sessions_are_closed_in_the_order_in_which_they_were_opened(kit: Any) -> None:
-    """The order of their addresses would be another one in each run, and a seed of the simulator would not repeat."""
+    """Closing sessions in the order of their memory addresses would make seeded simulator runs irreproducible."""
     client = kit.client()
     ended: list[str] = []
     for number in range(20):

@@ -1,4 +1,4 @@
-"""Every way to leave work unfinished keeps the checkpoint and tells the next holder."""
+"""Tests that every way of leaving work unfinished keeps the checkpoint and is reported to the next holder."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def test_storing_a_result_on_a_multi_key_lock_logs_a_warning_unless_a_key_is_giv
 async def test_closing_a_client_does_not_erase_an_earlier_holders_crash_and_saved_progress(
     holdfast_cluster, lost
 ):
-    """The close must not overtake a failed release, or the withdrawal of a grant that never arrived."""
+    """Closing the session must not overtake a release marked as failed, or the withdrawal of a grant that never arrived."""
     async with holdfast_cluster as cluster:
         crashed = await (first := cluster.connect()).lock("k").acquire()
         await crashed.checkpoint("charged")

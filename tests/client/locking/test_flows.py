@@ -1,4 +1,4 @@
-"""What the drivers of `once` and `locked` guarantee for every flow."""
+"""Tests of the guarantees that the drivers of `once` and `locked` give for every flow."""
 
 import pytest
 
@@ -10,7 +10,7 @@ both_decorators = pytest.mark.parametrize("decorator", ["once", "locked"])
 
 @pytest.fixture
 def lose_before_the_body(monkeypatch):
-    """End the session on the client's side just before the next body."""
+    """Make the client's lease run out just before the next decorated function starts."""
     begin_work = ClientHold.begin_work
 
     def lose_and_begin(hold, user):
@@ -72,7 +72,7 @@ def test_exception_from_decorated_function_reaches_caller_unchanged(
 
 
 def test_closing_the_client_inside_a_run_once_function_keeps_its_key_locked(holdfast_cluster):
-    """A signal handler may close the client, and then return to the payment."""
+    """A signal handler may close the client and then return to the interrupted function, which still needs its lock."""
     hf, held = holdfast_cluster.connect_sync(), []
 
     @hf.once("k")
@@ -99,7 +99,7 @@ def test_release_inside_a_reentrant_block_keeps_the_lock_until_the_outer_block_e
 def test_failed_run_once_function_is_not_rerun_after_an_interrupted_nested_acquire(
     holdfast_cluster, monkeypatch
 ):
-    """The event loop undoes the inner acquire only after the thread has left the body."""
+    """The event loop undoes the inner acquire only after the calling thread has left the function's body."""
     hf, leave = holdfast_cluster.connect_sync(), ClientHold.leave
 
     def leave_and_undo(hold, *arguments):

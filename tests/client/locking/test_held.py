@@ -1,4 +1,4 @@
-"""Checkpoints, done records, and holds that an operator ends."""
+"""Tests of checkpoints, done records and force releases in the client."""
 
 from __future__ import annotations
 
@@ -27,7 +27,6 @@ def not_held(step: Any, ended: str) -> Any:
 async def test_saving_progress_sends_the_lock_token_and_is_retried_as_the_same_request(
     kit: Any, step: Any
 ) -> None:
-    """With its token; a lost answer is asked for again, as the same request."""
     kit.cluster.script(
         CHECKPOINT,
         step(refuse="unknown_outcome"),
@@ -47,7 +46,6 @@ async def test_saving_progress_sends_the_lock_token_and_is_retried_as_the_same_r
 async def test_next_holder_receives_the_progress_saved_by_the_previous_holder(
     kit: Any, step: Any
 ) -> None:
-    """Of one key and of several; None where nobody noted anything."""
     note = {"token": 7, "value": "psp_called"}
     client = kit.client()
     kit.cluster.script("locks/acquire", step(extra={"checkpoint": note}))
@@ -65,7 +63,6 @@ async def test_next_holder_receives_the_progress_saved_by_the_previous_holder(
 async def test_with_block_sends_no_release_after_grant_complete_has_ended_the_lock(
     kit: Any, step: Any
 ) -> None:
-    """No release is sent after it, nothing is lost, and the key may be asked for again."""
     kit.cluster.script(COMPLETE, answers(step, {"completed": True, "remaining_ms": 60_000}))
     client = kit.client()
     async with client.lock("k") as grant:
@@ -81,7 +78,6 @@ async def test_with_block_sends_no_release_after_grant_complete_has_ended_the_lo
 
 
 async def test_lock_stays_held_when_the_cluster_refuses_grant_complete(kit: Any, step: Any) -> None:
-    """The cluster can remember no more: the holder goes on, and releases as ever."""
     kit.cluster.script(COMPLETE, step(refuse="limit_reached", extra={"limit": "done_max"}))
     async with kit.client().lock("k") as grant:
         with pytest.raises(holdfast.LimitReached):
@@ -93,7 +89,6 @@ async def test_lock_stays_held_when_the_cluster_refuses_grant_complete(kit: Any,
 async def test_grant_complete_call_can_be_retried_after_unknown_outcome(
     kit: Any, step: Any
 ) -> None:
-    """Its outcome is not taken for a refusal, and asking again with the same result is answered."""
     client = kit.client(timeout=1.0)
     async with client.lock("k") as grant:
         kit.cluster.script(COMPLETE, *[step(refuse="unknown_outcome")] * 500)
@@ -111,7 +106,6 @@ async def test_grant_complete_call_can_be_retried_after_unknown_outcome(
 async def test_not_held_response_marks_lock_lost_immediately(
     kit: Any, step: Any, call: str
 ) -> None:
-    """`not_held` from the cluster: the lock is lost here and now, not when the lease would have told."""
     kit.cluster.script(call, not_held(step, "expired"))
     with pytest.raises(holdfast.LockLost) as lost:  # noqa: PT012 - raised when the block is left
         async with kit.client().lock("k") as grant:
@@ -123,7 +117,6 @@ async def test_not_held_response_marks_lock_lost_immediately(
 
 
 async def test_invalid_progress_value_or_result_is_refused_before_any_request(kit: Any) -> None:
-    """Before anything is sent, and the hold goes on."""
     async with kit.client().lock("k") as grant:
         with pytest.raises(TypeError):
             await grant.complete(b"bytes", retain=60)
@@ -139,8 +132,7 @@ async def test_invalid_progress_value_or_result_is_refused_before_any_request(ki
 async def test_holder_learns_of_force_release_at_next_renewal_and_gets_lock_lost(
     kit: Any, step: Any
 ) -> None:
-    """Its body is cancelled, `on_lost` called, and its token released, which tells the cluster that we know; the session and its
-    other locks go on."""
+    """The client acknowledges a force release by releasing the token. The session and its other locks are unaffected."""
     told: list[Any] = []
     client = kit.client(ttl=9.0)
     async with client.lock("other") as other:
@@ -161,7 +153,6 @@ async def test_holder_learns_of_force_release_at_next_renewal_and_gets_lock_lost
 async def test_lock_reacquired_after_loss_is_releasable_by_key(
     kit: Any, step: Any, how: str
 ) -> None:
-    """What was lost is out of the books: the fence and the release by name are those of the new hold, in the same task."""
     client = kit.client(ttl=9.0)
     assert await client.acquire_lock("k")
     lost = client.grant_of("k")
@@ -185,7 +176,7 @@ async def test_lock_reacquired_after_loss_is_releasable_by_key(
 async def test_client_sends_release_when_renewal_reports_an_unknown_force_released_token(
     kit: Any, step: Any
 ) -> None:
-    """Else the cluster would tell it for ever."""
+    """The cluster repeats a force-released token in every renewal response until the client releases that token."""
     client = kit.client(ttl=9.0)
     async with client.lock("k"):
         kit.cluster.script(RENEW, step(extra={"forced": [999]}))
@@ -195,7 +186,10 @@ async def test_client_sends_release_when_renewal_reports_an_unknown_force_releas
 
 
 async def test_grant_force_released_while_in_flight_is_lost(kit: Any, step: Any) -> None:
-    """A renewal told of it before anybody knew the grant: the cluster must tell it again, or it is believed in for ever."""
+    """A renewal reports the force release before the grant arrives, so the client must not acknowledge the report yet.
+
+    Otherwise the cluster would not repeat the report, and the client would believe in the lock forever.
+    """
     client = kit.client(ttl=3.0)
     async with client.lock("warm"):
         gate = kit.cluster.gate()
@@ -224,7 +218,6 @@ async def test_grant_force_released_while_in_flight_is_lost(kit: Any, step: Any)
 
 
 def test_sync_client_can_save_progress_and_store_a_result(threaded_cluster: Any, step: Any) -> None:
-    """`checkpoint` and `complete` wait, and leaving the block afterwards is clean."""
     cluster = threaded_cluster
     cluster.script(CHECKPOINT, answers(step, {"written": True}))
     cluster.script(COMPLETE, answers(step, {"completed": True, "remaining_ms": 1}))
@@ -239,7 +232,7 @@ def test_sync_client_can_save_progress_and_store_a_result(threaded_cluster: Any,
 async def test_retried_force_release_sends_the_same_token_as_the_first_attempt(
     kit: Any, step: Any
 ) -> None:
-    """Without a token the holder is looked up first: a repeat after a lost answer must never strike the next one."""
+    """The client looks up the holder's token first, so that a retry after a lost response cannot evict the next holder."""
     token = kit.cluster.take("k")
     kit.cluster.script(
         "locks/force-release",
@@ -266,7 +259,6 @@ def semaphore_of(*tokens: int) -> dict[str, Any]:
 async def test_force_release_of_semaphore_skips_holders_that_already_released(
     kit: Any, step: Any
 ) -> None:
-    """What was ended is told. Only if all had ended by themselves it is a refusal, which says that nothing was done."""
     force = {"reason": "hung", "operator": "olga"}
     client = kit.client()
     for released in ([17], [18], []):
@@ -286,7 +278,7 @@ async def test_force_release_of_semaphore_skips_holders_that_already_released(
 async def test_partial_force_release_of_semaphore_raises_unknown_outcome(
     kit: Any, step: Any
 ) -> None:
-    """A refusal would say that nothing was done."""
+    """A refusal would wrongly promise that no holder was evicted."""
     kit.cluster.script("locks/read", answers(step, semaphore_of(17, 18)))
     kit.cluster.script(
         "locks/force-release",
@@ -300,7 +292,7 @@ async def test_partial_force_release_of_semaphore_raises_unknown_outcome(
 async def test_force_release_removes_all_holders_of_a_large_semaphore(
     holdfast_cluster: Any,
 ) -> None:
-    """A read names a hundred of them; the others are found by reading again."""
+    """One read lists at most 100 holders, so the client has to read again to find the others."""
     hf, admin = holdfast_cluster.connect(), holdfast_cluster.connect()
     grants = [await hf.semaphore("s", 130).acquire() for _ in range(130)]
     forced = await admin.force_release("s", reason="drill", operator="me")

@@ -1,4 +1,4 @@
-"""A lock object serves any number of callers, and `locked` holds its lock for the block of a context manager."""
+"""Tests that a lock object serves many callers, and that `locked` holds its lock during a context manager's block."""
 
 import asyncio
 import contextvars

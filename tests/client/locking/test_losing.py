@@ -1,4 +1,4 @@
-"""Holding a lock, being at risk, and losing it."""
+"""Tests of lease renewal, at-risk warnings and the loss of a lock."""
 
 from __future__ import annotations
 
@@ -18,13 +18,12 @@ def renewals(kit: Any) -> int:
 
 
 async def turns(count: int = 30) -> None:
-    """Let everything that is ready run."""
+    """Yield to the event loop `count` times, so that all ready tasks run."""
     for _ in range(count):
         await asyncio.sleep(0)
 
 
 async def test_one_renewal_extends_all_locks_of_session(kit: Any) -> None:
-    """After a third of the TTL, and it moves the deadline of every grant."""
     client = kit.client(ttl=9.0)
     async with client.lock("a") as first, client.lock("b") as second:
         kit.clock.advance(2.9)
@@ -37,7 +36,6 @@ async def test_one_renewal_extends_all_locks_of_session(kit: Any) -> None:
 
 
 async def test_deadline_counts_from_renewal_send_time(kit: Any, step: Any) -> None:
-    """An answer that takes a second makes nobody believe a second longer."""
     client = kit.client(ttl=9.0)
     async with client.lock("k") as grant:
         gate = kit.cluster.gate()
@@ -51,7 +49,6 @@ async def test_deadline_counts_from_renewal_send_time(kit: Any, step: Any) -> No
 
 
 async def test_unanswered_renewal_is_resent_to_another_node(kit: Any, step: Any) -> None:
-    """A renewal that gets no answer is sent again, through another node."""
     client = kit.client(ttl=9.0)
     async with client.lock("k") as grant:
         kit.cluster.script(RENEW, step(acts=False, gate=kit.cluster.gate(), loses_reply=True))
@@ -64,7 +61,7 @@ async def test_unanswered_renewal_is_resent_to_another_node(kit: Any, step: Any)
 
 
 async def test_refused_renewal_is_retried_at_another_node(kit: Any, step: Any) -> None:
-    """Its access file may be older than that of the others: that alone costs no lock."""
+    """One node may have an outdated access file, and its refusal alone must not cost a lock."""
     client = kit.client(ttl=9.0)
     async with client.lock("k") as grant:
         node = kit.cluster.calls("locks/acquire")[0].node
@@ -81,7 +78,6 @@ async def fail_renewals(kit: Any, step: Any, until_done: Any) -> None:
 
 
 async def test_at_risk_warning_precedes_lock_loss(kit: Any, step: Any) -> None:
-    """With a third of the TTL left the holder is warned; at the deadline the body is cancelled and LockLost comes out."""
     told: list[tuple[str, float]] = []
     client = kit.client(
         ttl=9.0,
@@ -119,7 +115,6 @@ async def test_at_risk_warning_precedes_lock_loss(kit: Any, step: Any) -> None:
 
 
 async def test_timely_renewal_clears_at_risk_state(kit: Any, step: Any) -> None:
-    """Warned once for each time; the body goes on."""
     told: list[float] = []
     client = kit.client(ttl=9.0)
     async with client.lock("k", on_at_risk=lambda _, left: told.append(left)) as grant:
@@ -132,7 +127,6 @@ async def test_timely_renewal_clears_at_risk_state(kit: Any, step: Any) -> None:
 
 
 async def test_session_ended_by_cluster_loses_lock_immediately(kit: Any) -> None:
-    """An ended session is lost at once, not at the deadline; async callbacks are awaited."""
     told = asyncio.Event()
 
     async def on_lost(grant: holdfast.Grant) -> None:
@@ -153,7 +147,7 @@ async def test_session_ended_by_cluster_loses_lock_immediately(kit: Any) -> None
 async def test_with_block_that_finishes_normally_after_lock_loss_still_raises_lock_lost(
     kit: Any,
 ) -> None:
-    """The loop was blocked past the deadline: nobody could cancel, but the caller has to know."""
+    """The event loop is blocked past the deadline, so the body cannot be cancelled, but the caller must learn of the loss."""
     client = kit.client(ttl=9.0)
     with pytest.raises(holdfast.LockLost):  # noqa: PT012
         async with client.lock("k") as grant:
@@ -166,8 +160,11 @@ async def test_with_block_that_finishes_normally_after_lock_loss_still_raises_lo
 async def test_with_block_ending_after_undetected_lease_expiry_raises_lock_lost(
     kit: Any, bound: dict[str, float]
 ) -> None:
-    """time 0: the process stands still, for a minute; time 1: it goes on, and the body ends at once. It is a loss like any other:
-    `on_lost` is called, and the next holder does not see a clean end."""
+    """A loss that is noticed only at the end of the block must still call `on_lost` and must not release the lock.
+
+    time 0: the process is suspended for a minute
+    time 1: the process resumes, and the body ends at once
+    """
     lost: list[holdfast.Grant] = []
     with pytest.raises(holdfast.LockLost):
         async with kit.client().lock("k", on_lost=lost.append, **bound) as grant:
@@ -178,7 +175,7 @@ async def test_with_block_ending_after_undetected_lease_expiry_raises_lock_lost(
 
 
 async def test_lock_loss_does_not_mask_exception_raised_in_the_with_block(kit: Any) -> None:
-    """A refused fence tells more than that the lock was lost."""
+    """The body's own exception, such as a rejected fencing token, is more informative than `LockLost`."""
     with pytest.raises(KeyError):  # noqa: PT012
         async with kit.client().lock("k"):
             kit.clock._now += 20.0
@@ -186,7 +183,6 @@ async def test_lock_loss_does_not_mask_exception_raised_in_the_with_block(kit: A
 
 
 async def test_external_cancellation_takes_precedence_over_lock_loss(kit: Any) -> None:
-    """Cancelled from outside and lost at the same time: it stays a cancellation."""
     client = kit.client(ttl=9.0)
     entered = asyncio.Event()
 
@@ -205,7 +201,6 @@ async def test_external_cancellation_takes_precedence_over_lock_loss(kit: Any) -
 
 
 async def test_cancelling_a_task_inside_the_with_block_releases_the_lock(kit: Any) -> None:
-    """A plain cancellation gives the lock back and stays what it is."""
     client = kit.client()
     entered = asyncio.Event()
 
@@ -223,7 +218,6 @@ async def test_cancelling_a_task_inside_the_with_block_releases_the_lock(kit: An
 
 
 async def test_asyncio_timeout_around_block_raises_timeout_error(kit: Any) -> None:
-    """`asyncio.timeout` and the lock do not confuse each other's cancellations."""
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0), kit.client().lock("k"):
             await asyncio.Event().wait()
@@ -232,7 +226,7 @@ async def test_asyncio_timeout_around_block_raises_timeout_error(kit: Any) -> No
 async def test_client_does_not_close_a_lost_session_that_still_holds_locks(
     kit: Any, step: Any
 ) -> None:
-    """Closing it would record the hold as released, and the next holder would think that the work is done."""
+    """Closing the session would record the hold as released, and the next holder would assume that the work is done."""
     client = kit.client(ttl=9.0)
     assert await client.acquire_lock("k")
     grant = client.grant_of("k")
@@ -247,7 +241,6 @@ async def test_client_does_not_close_a_lost_session_that_still_holds_locks(
 
 
 async def test_client_closes_a_lost_session_that_holds_no_locks(kit: Any, step: Any) -> None:
-    """Nobody's work is half done: the cluster need not keep it."""
     client = kit.client(ttl=9.0)
     assert await client.acquire_lock("k")
     assert await client.release_lock("k")
@@ -256,7 +249,6 @@ async def test_client_closes_a_lost_session_that_holds_no_locks(kit: Any, step: 
 
 
 async def test_a_session_that_the_cluster_ended_is_not_renewed_any_more(kit: Any) -> None:
-    """One renewal learns of the end; asking on for ever would be a leak."""
     client = kit.client(ttl=9.0)
     assert await client.acquire_lock("k")
     kit.cluster.expire()
@@ -269,7 +261,6 @@ async def test_a_session_that_the_cluster_ended_is_not_renewed_any_more(kit: Any
 
 
 async def test_closing_the_client_while_a_with_block_runs_raises_lock_lost(kit: Any) -> None:
-    """The lock is gone, so the body ends."""
     client = kit.client()
     entered = asyncio.Event()
 
@@ -288,7 +279,7 @@ async def test_closing_the_client_while_a_with_block_runs_raises_lock_lost(kit: 
 async def test_close_finishes_pending_release_and_keeps_the_lock_of_a_running_thread(
     kit: Any, step: Any
 ) -> None:
-    """A release is on its way when the client is closed under a thread that goes on, whose lock keeps the session."""
+    """A running thread's lock keeps the session open, so `aclose` must finish the pending release of the other lock itself."""
     client, release = kit.client(), "locks/release"
     working = await client.lock("of the thread").acquire()
     await client.acquire_lock("k")
@@ -306,8 +297,6 @@ async def test_close_finishes_pending_release_and_keeps_the_lock_of_a_running_th
 async def test_failing_callback_does_not_prevent_lock_lost(
     kit: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Somebody else's mistake does not keep the body alive."""
-
     def on_lost(grant: holdfast.Grant) -> None:
         raise ZeroDivisionError
 
@@ -320,7 +309,6 @@ async def test_failing_callback_does_not_prevent_lock_lost(
 
 
 async def test_lock_object_is_reusable_but_not_nestable(kit: Any) -> None:
-    """Again after it was left, but not within itself."""
     lock = kit.client().lock("k")
     async with lock:
         with pytest.raises(holdfast.NotAcquired, match="caller itself"):
@@ -331,7 +319,7 @@ async def test_lock_object_is_reusable_but_not_nestable(kit: Any) -> None:
 
 
 async def test_on_renewed_receives_remaining_lease_time(kit: Any) -> None:
-    """For metrics: two thirds of the TTL when all is well. One that fails does not stop the renewing."""
+    """A timely renewal reports about two thirds of the TTL. A callback that raises must not stop the renewals."""
     told: list[float] = []
 
     def on_renewed(seconds_left: float) -> None:
@@ -345,7 +333,7 @@ async def test_on_renewed_receives_remaining_lease_time(kit: Any) -> None:
 
 
 def test_async_and_blocking_clients_accept_on_renewed() -> None:
-    """The blocking one calls it off its event loop."""
+    """The blocking client wraps `on_renewed`, so that the callback does not run on the client's event loop."""
     told: list[float] = []
     client = holdfast.connect("http://127.0.0.1:1", on_renewed=told.append)
     assert client._settings.on_renewed == told.append

@@ -1,5 +1,7 @@
-"""Taking a lock in one thread or task, and giving it back in another: it works, never takes a lock from anybody else, and whoever
-gets False is told why."""
+"""Tests of releasing a lock from another thread or task.
+
+Such a release must work, must never free another caller's lock, and must log the reason when it returns False.
+"""
 
 from __future__ import annotations
 
@@ -25,18 +27,17 @@ def hf(holdfast_cluster: Cluster) -> holdfast.Client:
 
 @pytest.fixture
 def elsewhere() -> Iterator[Callable[..., Any]]:
-    """Runs a call on another thread, always the same one."""
+    """Yield a function that runs a call on a second thread, always the same one, and returns the result."""
     with ThreadPoolExecutor(1, "elsewhere") as pool:
         yield lambda work, *arguments: pool.submit(work, *arguments).result(10)
 
 
 class TestThreads:
-    """The blocking client."""
+    """Tests of releases across threads with the blocking client."""
 
     def test_another_thread_can_release_by_key_or_grant(
         self, hf: holdfast.Client, elsewhere: Any, holdfast_cluster: Cluster
     ) -> None:
-        """By the key, and by the grant."""
         assert elsewhere(hf.acquire_lock, "k")
         assert hf.release_lock("k")
         assert elsewhere(hf.acquire_lock, "k")
@@ -46,8 +47,10 @@ class TestThreads:
     def test_release_follows_request_context_across_pool_threads(
         self, hf: holdfast.Client, elsewhere: Any
     ) -> None:
-        """As FastAPI does: each half of a request runs on some thread, in a copy of the request's context. That the same thread was
-        refused the key for another request means nothing."""
+        """FastAPI runs each part of a request on an arbitrary pool thread, in a copy of the request's context.
+
+        A thread that was refused the key for one request must still be able to release the key for another request.
+        """
         first, second = contextvars.copy_context(), contextvars.copy_context()
         assert first.copy().run(hf.acquire_lock, "k")
         assert elsewhere(second.copy().run, hf.acquire_lock, "k") is False
@@ -57,7 +60,7 @@ class TestThreads:
     def test_refused_thread_cannot_release_holders_lock(
         self, hf: holdfast.Client, elsewhere: Any, caplog: pytest.LogCaptureFixture, by_grant: bool
     ) -> None:
-        """`finally: release_lock(key)` after a refusal would make two workers. The log names key, holder and remedy."""
+        """A `finally: release_lock(key)` after a refused acquire must not free the lock while its real holder is working."""
         assert hf.acquire_lock("k")
         grant = hf.grant_of("k")
         assert grant is not None
@@ -73,7 +76,7 @@ class TestThreads:
     def test_double_release_does_not_release_next_holders_lock(
         self, hf: holdfast.Client, elsewhere: Any
     ) -> None:
-        """Once in the body, once in its `finally`; somebody else came in between."""
+        """Code may release in the body and again in `finally`, and another thread may acquire the lock in between."""
         assert hf.acquire_lock("k")
         assert hf.release_lock("k")
         assert elsewhere(hf.acquire_lock, "k")
@@ -83,7 +86,6 @@ class TestThreads:
     def test_release_lock_does_not_release_lock_of_with_block(
         self, hf: holdfast.Client, elsewhere: Any, caplog: pytest.LogCaptureFixture
     ) -> None:
-        """Only what `acquire_lock` got is released by its key."""
         with hf.lock("k") as grant:
             assert elsewhere(hf.release_lock, "k") is False
             assert "a block of thread 'MainThread' holds the lock" in caplog.text
@@ -93,12 +95,11 @@ class TestThreads:
 
 
 class TestToldWhy:
-    """False, with a word."""
+    """Tests that `release_lock` logs the reason when it returns False."""
 
     def test_release_of_unheld_lock_returns_false_with_reason(
         self, hf: holdfast.Client, caplog: pytest.LogCaptureFixture, holdfast_cluster: Cluster
     ) -> None:
-        """Before the first call, after a release, by a grant of another client, after the end."""
         assert hf.release_lock("k") is False
         assert hf.acquire_lock("k")
         grant = hf.grant_of("k")
@@ -127,12 +128,12 @@ class TestToldWhy:
 
 
 class TestTasks:
-    """The asynchronous client."""
+    """Tests of releases across tasks with the asynchronous client."""
 
     async def test_acquire_made_from_another_thread_belongs_to_no_task(
         self, holdfast_cluster: Cluster, elsewhere: Any
     ) -> None:
-        """As in `run_coroutine_threadsafe(hf.acquire_lock("k"), loop)`, while a task runs on the loop of the client."""
+        """With `run_coroutine_threadsafe(hf.acquire_lock("k"), loop)`, the loop's current task must not become the owner."""
         hf = holdfast_cluster.connect()
         assert await hf.acquire_lock("mine")
         made = elsewhere(hf.acquire_lock, "k")  # waits for the thread without leaving this task
@@ -141,7 +142,7 @@ class TestTasks:
         assert hf.grant_of("k") is None
 
     async def test_another_task_can_release_lock(self, holdfast_cluster: Cluster) -> None:
-        """Each line of a prompt is one; some prompts keep the context from line to line, and some do not."""
+        """An async REPL runs each line in a new task, and only some REPLs keep the context from line to line."""
         client = holdfast_cluster.connect()
         mine, fresh = contextvars.copy_context(), contextvars.Context()
         create = asyncio.get_running_loop().create_task
@@ -161,7 +162,7 @@ class TestTasks:
     async def test_refused_task_cannot_release_holders_lock(
         self, holdfast_cluster: Cluster
     ) -> None:
-        """Also where `wait_for` runs the call in a task of its own."""
+        """The refused acquire goes through `asyncio.wait_for`, which may run it in a separate task."""
         client = holdfast_cluster.connect()
         assert await client.acquire_lock("k")
 

@@ -1,4 +1,4 @@
-"""What a lock is asked for besides its keys, and what a refused one says."""
+"""Tests of how lock options are sent to the cluster, and of the details in the errors for refused acquires."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ CLOSED = {"key": "k", "token": 7, "ended": "expired", "remaining_ms": 1500, "res
 
 
 async def asked(kit: Any, lock: Any) -> dict[str, Any]:
-    """What entering this lock sends, without what every request has."""
+    """Enter `lock`, and return the body of its acquire request without the fields that every acquire has."""
     async with lock:
         body = dict(kit.cluster.calls(ACQUIRE)[-1].body)
     for name in ("session", "request_id", "wait_ms", "key", "settled", "context"):
@@ -23,12 +23,11 @@ async def asked(kit: Any, lock: Any) -> dict[str, Any]:
 
 
 async def test_lock_with_default_options_sends_no_optional_request_fields(kit: Any) -> None:
-    """So that it is the same request as ever, also for a store that knows no terms."""
+    """A lock with default options must also work on stores that do not support the optional fields."""
     assert await asked(kit, kit.client().lock("k")) == {}
 
 
 async def test_mode_limit_and_unclean_options_are_sent_in_request(kit: Any) -> None:
-    """Shared, a semaphore, and what becomes of the key after an unclean end; seconds become milliseconds."""
     client = kit.client()
     assert await asked(kit, client.shared("k")) == {"mode": "shared"}
     assert await asked(kit, client.semaphore("k", 3)) == {"mode": "shared", "limit": 3}
@@ -56,7 +55,6 @@ async def test_mode_limit_and_unclean_options_are_sent_in_request(kit: Any) -> N
     ],
 )
 def test_invalid_lock_options_raise_before_any_request(keywords: Any) -> None:
-    """As a `ValueError`, by both APIs."""
     with pytest.raises(ValueError, match=r"\w"):
         holdfast.connect("http://127.0.0.1:1").lock("k", **keywords)
     with holdfast.connect_sync("http://127.0.0.1:1") as client, pytest.raises(ValueError):  # noqa: PT011
@@ -76,7 +74,6 @@ async def refused(kit: Any, step: Any, code: str, **extra: Any) -> Any:
 async def test_acquire_of_key_marked_done_raises_already_done_with_the_stored_result(
     kit: Any, step: Any
 ) -> None:
-    """Not acquired, and there is nothing left to do."""
     done = CLOSED | {"by": "done", "ended": "completed", "result": "psp-77"}
     error = await refused(kit, step, "already_done", closed=done)
     assert isinstance(error, holdfast.AlreadyDone)
@@ -86,7 +83,7 @@ async def test_acquire_of_key_marked_done_raises_already_done_with_the_stored_re
 async def test_in_doubt_error_reports_token_of_the_holder_whose_lease_expired(
     kit: Any, step: Any
 ) -> None:
-    """Its token is what `resolve` asks for."""
+    """An operator needs the token of the expired hold to call `resolve`."""
     doubt = CLOSED | {"by": "in_doubt", "remaining_ms": None}
     error = await refused(kit, step, "in_doubt", closed=doubt)
     assert isinstance(error, holdfast.InDoubt)
@@ -102,7 +99,6 @@ async def test_acquire_during_lock_delay_raises_key_closed_with_the_remaining_ti
 
 
 async def test_deadlock_error_lists_wait_cycle(kit: Any, step: Any) -> None:
-    """Beginning with the request that would have closed it."""
     cycle = [
         {"session_ref": "a", "context": "task 1", "owner": None, "key": "k", "token": 1},
         {"session_ref": "b", "context": "task 2", "owner": "bert", "key": "j", "token": None},
@@ -116,7 +112,6 @@ async def test_deadlock_error_lists_wait_cycle(kit: Any, step: Any) -> None:
 
 
 async def test_semaphore_grant_has_no_fencing_token(kit: Any, step: Any) -> None:
-    """`fence` is None, and whoever must have one is told by a TypeError."""
     kit.cluster.script(ACQUIRE, step(extra={"fence": None, "mode": "shared", "limit": 2}))
     async with kit.client().semaphore("k", 2) as grant:
         assert (grant.fence, dict(grant.fences), grant.limit) == (None, {}, 2)
@@ -127,7 +122,7 @@ async def test_semaphore_grant_has_no_fencing_token(kit: Any, step: Any) -> None
 async def test_shared_lock_on_several_keys_has_one_fencing_token_per_key(
     kit: Any, step: Any
 ) -> None:
-    """Their phases began at different times; one key has one fence however it is held."""
+    """The shared phases of the keys began at different times, so their fencing tokens differ."""
     kit.cluster.script(ACQUIRE, step(extra={"fence": {"a": 3, "b": 5}, "mode": "shared"}))
     async with kit.client().shared(["a", "b"]) as grant:
         assert grant.fence is None
@@ -138,7 +133,6 @@ async def test_shared_lock_on_several_keys_has_one_fencing_token_per_key(
 
 
 async def test_two_tasks_sharing_a_lock_each_release_their_own_grant(kit: Any, step: Any) -> None:
-    """The books of the client keep both; the second release is not lost because the first has gone."""
     client = kit.client()
     kit.cluster.script(ACQUIRE, step(extra={"mode": "shared"}))
     async with client.shared("k") as first:
@@ -159,7 +153,6 @@ async def context_of(kit: Any) -> str:
 
 
 async def test_each_task_sends_its_own_stable_name_with_its_acquires(kit: Any) -> None:
-    """The same for all it asks for, and no other task of the client has it."""
     client = kit.client()
 
     async def two_locks() -> tuple[str, str]:
@@ -175,7 +168,7 @@ async def test_each_task_sends_its_own_stable_name_with_its_acquires(kit: Any) -
 
 
 async def test_context_option_is_sent_as_a_prefix_of_the_task_name(kit: Any) -> None:
-    """Two tasks with the same text must not be one to the cluster; and a task that holds something keeps its name."""
+    """Two tasks with the same `context` must stay distinct for the cluster, and a task that holds a lock keeps its name."""
     client = kit.client()
     async with client.lock("a", context="collect"):
         assert await context_of(kit) == "collect (task 1)"
@@ -188,7 +181,7 @@ async def test_context_option_is_sent_as_a_prefix_of_the_task_name(kit: Any) -> 
 async def test_retried_acquire_sends_the_same_task_name_and_request_body(
     kit: Any, step: Any
 ) -> None:
-    """Else it would be another request to the cluster, under the same id."""
+    """If a retry had a different body, the cluster would see two different requests under one request id."""
     kit.cluster.script(ACQUIRE, step(loses_reply=True))
     async with kit.client().lock("k", context="collect"):
         first, second = kit.cluster.calls(ACQUIRE)
@@ -196,7 +189,6 @@ async def test_retried_acquire_sends_the_same_task_name_and_request_body(
 
 
 async def test_shared_lock_cannot_be_reentered_in_exclusive_mode(kit: Any, step: Any) -> None:
-    """A reader that wants to write is not let in because it reads."""
     client = kit.client()
     kit.cluster.script(ACQUIRE, step(extra={"mode": "shared"}))
     async with client.shared("k", reentrant=True) as grant:
@@ -209,7 +201,6 @@ async def test_shared_lock_cannot_be_reentered_in_exclusive_mode(kit: Any, step:
 
 
 async def test_rate_limit_error_has_quota_name_and_retry_after(kit: Any, step: Any) -> None:
-    """In seconds, with the name of the quota."""
     extra = {"limit": "quota.acquires_per_second:pay/", "retry_after_ms": 250}
     kit.cluster.script(ACQUIRE, step(refuse="limit_reached", extra=extra))
     with pytest.raises(holdfast.LimitReached) as refused:

@@ -1,7 +1,7 @@
-"""What went wrong in other lock clients, each as a test of this one.
+"""Tests that Holdfast's client avoids bugs that were reported in other lock libraries.
 
-The names in brackets are the public threads and sources in which the trap was seen. Two clients here are two processes; time and
-faults come from `holdfast.testing`.
+Each test's docstring describes the bug and names projects in which it was seen. Two clients stand for two processes;
+time and faults come from `holdfast.testing`.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ def cluster(holdfast_cluster: Cluster) -> Cluster:
 
 
 class TestLosing:
-    """The lock is lost, or about to be."""
+    """Tests of a lock that is lost or about to be lost."""
 
     async def test_holder_is_notified_of_risk_and_then_of_loss(self, cluster: Cluster) -> None:
-        """Lock lost and nobody told [redisson#4698, etcd#6127, go-zookeeper#20, kazoo#565, db-scheduler#402]."""
+        """Other clients have lost locks without notifying the holder (Redisson, etcd, go-zookeeper, kazoo, db-scheduler)."""
         told: list[str] = []
         hf = cluster.connect(
             on_at_risk=lambda *_: told.append("at risk"), on_lost=lambda _: told.append("lost")
@@ -44,7 +44,7 @@ class TestLosing:
         assert told == ["at risk", "lost"]
 
     async def test_a_lost_lock_never_looks_held(self, cluster: Cluster) -> None:
-        """`is_acquired` that stays True after LOST [kazoo]."""
+        """In the kazoo library, `is_acquired` has stayed True after the session was lost."""
         hf = cluster.connect()
         assert await hf.acquire_lock("k")
         grant = hf.grant_of("k")
@@ -57,8 +57,10 @@ class TestLosing:
         assert hf.grant_of("k") is None
 
     async def test_lease_deadline_counts_from_send_time(self, cluster: Cluster) -> None:
-        """`now at receipt + TTL` believes for too long if the answer was slow [etcd Go client]. The answer to the opening takes
-        three seconds here (less than a renewal would), and they are not added to the lease."""
+        """A deadline of "time of receipt + TTL", as in etcd's Go client, is too late if the response was slow.
+
+        Here the response that opens the session takes three seconds, which must not be added to the lease.
+        """
         hf = cluster.connect(ttl=10.0)
         sent_at = cluster.now()
         entering = asyncio.create_task(hf.acquire_lock("k"))
@@ -72,8 +74,10 @@ class TestLosing:
         assert hf._core.sessions._shared.lease.deadline < sent_at + 10.0
 
     async def test_partitioned_holder_loses_lock_before_next_grant(self, cluster: Cluster) -> None:
-        """Both active for 90 s after a partition [consul#9788, #1843; TTL is not exclusive: etcd#11457, curator#727]. Whatever the
-        length of the lease: no instant at which two clients believe in the lock."""
+        """In other systems, two holders have been active at once after a partition (Consul, etcd, Curator).
+
+        For any TTL, there must be no instant at which two clients believe that they hold the lock.
+        """
         for ttl in (1.0, 5.0, 30.0):
             old, new = cluster.connect(ttl=ttl), cluster.connect()
             key = f"k/{ttl}"
@@ -90,8 +94,7 @@ class TestLosing:
             assert await waiting
 
     async def test_leader_election_does_not_lose_lock(self, cluster: Cluster) -> None:
-        """A leader election that ends every job [consul#1162, #5437, #830]: without a cluster for half of the lease the body goes
-        on, and afterwards everything is well."""
+        """In Consul, a leader election has ended the jobs of all lock holders. Here an outage of half the TTL ends none."""
         hf = cluster.connect(ttl=9.0)
         async with hf.lock("k") as grant:
             await cluster.advance(2.9)
@@ -106,7 +109,7 @@ class TestLosing:
     async def test_loss_code_distinguishes_outage_from_ended_session(
         self, cluster: Cluster
     ) -> None:
-        """Cannot tell outage from loss [dynamodb-lock-client#6, #29]."""
+        """Users of dynamodb-lock-client have been unable to tell an outage from the loss of a lock."""
         hf, other = cluster.connect(timeout=1.0), cluster.connect()
         with pytest.raises(holdfast.LockLost) as lost:  # noqa: PT012
             async with hf.lock("k") as grant:
@@ -125,8 +128,7 @@ class TestLosing:
         assert ended.value.code is holdfast.LossCode.SESSION_ENDED
 
     async def test_renewals_resume_after_outage(self, cluster: Cluster) -> None:
-        """A renewer that silently stops, after a reconnect for instance [redisson#5698, #3194, #3712, dynamolock#14,
-        node-consul#54]."""
+        """Other clients have silently stopped renewing, for example after a reconnect (Redisson, dynamolock, node-consul)."""
         hf = cluster.connect(ttl=6.0)
         async with hf.lock("k") as grant:
             for _ in range(20):
@@ -141,8 +143,10 @@ class TestLosing:
     async def test_lock_of_a_hung_task_expires_after_the_progress_timeout(
         self, cluster: Cluster
     ) -> None:
-        """A lock kept alive by a zombie [kubernetes python#2075, etcd#17470, redisson#7272, dynamodb-lock-client#1]: a body that
-        hangs and even swallows its cancellation."""
+        """Other clients have kept renewing the lock of a hung worker (Kubernetes' Python client, etcd, Redisson, DynamoDB).
+
+        The task in this test hangs and also swallows its cancellation.
+        """
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
         over = asyncio.Event()
 
@@ -168,7 +172,7 @@ class TestLosing:
     async def test_forgotten_lock_of_an_ended_task_is_logged_when_it_blocks_a_caller_much_later(
         self, cluster: Cluster, caplog: pytest.LogCaptureFixture, has_ended: bool
     ) -> None:
-        """At first it cannot be told from a lock that was handed to a background task."""
+        """The warning is delayed, because a forgotten lock at first looks like one that was handed to a background task."""
         hf = cluster.connect(ttl=60)
 
         async def acquire() -> bool:
@@ -194,7 +198,7 @@ class TestLosing:
         assert ["It is renewed until release_lock" in each for each in caplog.messages] == [True]
 
     async def test_the_renewer_does_not_outlive_the_client(self, cluster: Cluster) -> None:
-        """Renewed for ever by a task that nobody can reach [the same threads]."""
+        """Other clients have renewed a lease forever from a background task that the program could no longer reach."""
         hf = cluster.connect()
         assert await hf.acquire_lock("k")
         assert await hf.release_lock("k")
@@ -205,11 +209,13 @@ class TestLosing:
 
 
 class TestEntering:
-    """What it means to have a lock."""
+    """Tests of what a caller can rely on when it tries to enter a lock."""
 
     async def test_protected_code_never_runs_when_the_acquire_fails(self, cluster: Cluster) -> None:
-        """`__enter__` that ignores acquire()'s False [etcd3gw, python-etcd3#599, #1314, redis-py#621, kazoo, shakenfist#276]: at
-        once, after a wait in vain, when nobody can be reached, when nobody knows, and through the decorator."""
+        """In other clients, `__enter__` has ignored a failed acquire (etcd3gw, python-etcd3, redis-py, kazoo).
+
+        The test covers an immediate refusal, a wait that times out, the decorator, a partition and an unknown outcome.
+        """
         holder, hf = cluster.connect(), cluster.connect(timeout=1.0)
         assert await holder.acquire_lock("k")
 
@@ -235,8 +241,10 @@ class TestEntering:
     async def test_grant_that_expired_during_a_client_pause_is_replaced_before_with_block_runs(
         self, cluster: Cluster
     ) -> None:
-        """Granted after the requester's own lease was dead [etcd#11456, #9921, curator#1121]: the process stands still between
-        its acquire and the answer, for longer than its lease."""
+        """Other systems have granted a lock after the requester's own lease had expired (etcd, Curator).
+
+        Here the client is paused between its acquire and the response for longer than its lease.
+        """
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
         assert await other.acquire_lock("k")
         tokens: list[int] = []
@@ -262,8 +270,7 @@ class TestEntering:
     async def test_wait_timeout_and_lease_ttl_do_not_affect_each_other(
         self, cluster: Cluster
     ) -> None:
-        """`timeout` that sets the lease and not the wait [tooz etcd3gw]; a lease time that the blocking call ignores [Redisson
-        lockAndGetToken]."""
+        """Other clients have applied `timeout` to the lease instead of the wait (tooz), or ignored the lease time (Redisson)."""
         hf, other = cluster.connect(), cluster.connect()
         blocking = cluster.connect_sync()
         async with hf.lock("k", ttl=2.0, wait=30.0) as grant:
@@ -277,7 +284,7 @@ class TestEntering:
         await asyncio.to_thread(lock.__exit__, None, None, None)
 
     async def test_refusal_names_current_holder(self, cluster: Cluster) -> None:
-        """Cannot see whose lock it is; contention invisible [hazelcast#1055, terraform#27033, ShedLock#317, OpenCTI#17341]."""
+        """Users of other systems have been unable to see who holds a lock (Hazelcast, Terraform, ShedLock, OpenCTI)."""
         hf, other = cluster.connect(owner="worker-3"), cluster.connect()
         assert await hf.acquire_lock("k")
         with pytest.raises(holdfast.NotAcquired) as refused:
@@ -287,10 +294,10 @@ class TestEntering:
 
 
 class TestTokens:
-    """The number that the resource compares."""
+    """Tests of fencing tokens, and of what a grant says about the previous hold."""
 
     async def test_stale_holder_keeps_its_own_token(self, cluster: Cluster) -> None:
-        """A zombie that asks for "the token" gets the next holder's, and passes the fence [Redisson RFencedLock.getToken]."""
+        """With Redisson's `RFencedLock.getToken`, a stale holder can read the next holder's token and pass the fencing check."""
         zombie, heir = cluster.connect(ttl=5.0), cluster.connect()
         assert await zombie.acquire_lock("k")
         grant = zombie.grant_of("k")
@@ -309,7 +316,7 @@ class TestTokens:
             guard.raise_floor("k", grant.fence)
 
     async def test_reentry_does_not_change_the_fencing_token(self, cluster: Cluster) -> None:
-        """Re-entry increments the token, and what the outer block started is refused [Redisson]."""
+        """If re-entry raised the token, as in Redisson, the resource would reject the writes of the outer block."""
         hf = cluster.connect()
         async with hf.lock("k") as outer, hf.lock("k", reentrant=True) as inner:
             assert inner.fence == outer.fence
@@ -317,8 +324,10 @@ class TestTokens:
     async def test_tokens_increase_after_key_was_freed_and_forgotten(
         self, cluster: Cluster
     ) -> None:
-        """LockIndex, sequence and leaseTransitions restart when the key is deleted [python-consul#164, ZooKeeper containers,
-        fleetlock#4]; a random id has no order at all [redis-py, DynamoDB lock client]. Over all keys, and over clients."""
+        """In other systems, a lock's counter restarts when its key is deleted (Consul, ZooKeeper, fleetlock).
+
+        Random ids, as in redis-py and the DynamoDB lock client, have no order at all.
+        """
         tokens: list[int] = []
         for _ in range(20):
             hf = cluster.connect()
@@ -329,8 +338,10 @@ class TestTokens:
         assert tokens == sorted(set(tokens))
 
     async def test_next_holder_learns_how_previous_hold_ended(self, cluster: Cluster) -> None:
-        """A crashed attempt looks like none [powertools-lambda#8049, #1038]; a job outlives its lock and money moves twice
-        [Truxify#14889, gumroad#7109, medusa#13301, lago-api#3017]: released, expired, and a client that gave up by itself."""
+        """In other systems, a crashed attempt has looked like no attempt (AWS Lambda Powertools).
+
+        Jobs that outlived their lock have also moved money twice (Truxify, Gumroad, Medusa, Lago).
+        """
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
         async with other.lock("k") as first:
             assert first.previous is None
@@ -347,12 +358,12 @@ class TestTokens:
 
 
 class TestLongWork:
-    """Work that takes longer than the lease."""
+    """Tests of work that takes longer than the lease."""
 
     async def test_lock_is_renewed_beyond_its_ttl_while_the_with_block_runs(
         self, cluster: Cluster
     ) -> None:
-        """TTL as maximum run time [SuperteamDAO/earn#1493, celery#5306, kombu#337, ShedLock#9, factcast#2854]."""
+        """In other systems, the TTL has acted as a maximum run time (Celery, kombu, ShedLock, factcast)."""
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
         async with hf.lock("k"):
             for _ in range(10):
@@ -362,7 +373,7 @@ class TestLongWork:
     async def test_guard_raises_not_enough_time_when_lease_would_expire_during_the_call(
         self, cluster: Cluster
     ) -> None:
-        """The lock expires in the middle of a transfer [gumroad#7109]."""
+        """Without a check beforehand, a lock can expire in the middle of a money transfer, as reported in Gumroad."""
         hf = cluster.connect(ttl=10.0)
         with pytest.raises(holdfast.LockLost):  # noqa: PT012
             async with hf.lock("k") as grant:
@@ -376,10 +387,10 @@ class TestLongWork:
 
 
 class TestGivingUp:
-    """Cancelled, timed out, killed (each at every point: `test_cancellation.py`; processes: `test_ending.py`)."""
+    """Tests of cancelled, timed-out and killed callers. test_cancellation.py and test_ending.py have more cases."""
 
     async def test_cancelled_release_still_frees_lock(self, cluster: Cluster) -> None:
-        """async release cancelled, then a deadlock [redis-py#3847]."""
+        """In redis-py, cancelling an async release has left the lock held and caused a deadlock."""
         hf, other = cluster.connect(), cluster.connect()
         assert await hf.acquire_lock("k")
         cluster.lose_reply(hf, "release", times=3)
@@ -389,8 +400,7 @@ class TestGivingUp:
         assert await cluster.run(other.acquire_lock("k", wait=5.0))
 
     async def test_a_wait_that_timed_out_is_not_granted_later(self, cluster: Cluster) -> None:
-        """Timed out but granted [etcd-cpp-apiv3#115]; a waiter's node left behind blocks everybody [curator#600, #1193,
-        kazoo#760, #732, aiozk#34]."""
+        """Other clients have granted a wait that had timed out (etcd-cpp-apiv3), or left it in the queue (Curator, kazoo)."""
         hf, gone, other = cluster.connect(), cluster.connect(), cluster.connect()
         assert await hf.acquire_lock("k")
         with pytest.raises(TimeoutError):  # noqa: PT012
@@ -408,7 +418,7 @@ class TestGivingUp:
     async def test_lock_acquired_under_wait_for_belongs_to_calling_task(
         self, cluster: Cluster
     ) -> None:
-        """`wait_for` runs a call in a task of its own (Python 3.11), which then owns the lock, and nobody can release it."""
+        """On Python 3.11, `wait_for` runs the call in a new task. If that task owned the lock, nobody could release it."""
         hf = cluster.connect()
         assert await asyncio.wait_for(hf.acquire_lock("k"), 60)
         assert hf.grant_of("k") is not None
@@ -416,7 +426,7 @@ class TestGivingUp:
         assert cluster.held() == {}
 
     async def test_late_release_does_not_free_next_holders_lock(self, cluster: Cluster) -> None:
-        """Reacquire that deletes another's lock and returns True [redis-py#4279]: the late release of a holder that lost it."""
+        """In redis-py, a client that had lost its lock could delete the next holder's lock and report success."""
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
         assert await hf.acquire_lock("k")
         cluster.pause(hf)
@@ -428,7 +438,7 @@ class TestGivingUp:
         assert await other.release_lock("k") is True
 
     async def test_lock_of_dead_process_is_freed_within_its_lease(self, cluster: Cluster) -> None:
-        """Lock stuck after SIGKILL or a deploy [sidekiq-unique-jobs#546, celery-once#147, celery-singleton#40, terraform#16652]."""
+        """Other libraries have left locks stuck after SIGKILL or a deploy (sidekiq-unique-jobs, celery-once, Terraform)."""
         hf, other = cluster.connect(ttl=10.0), cluster.connect()
         assert await hf.acquire_lock("k")
         cluster.pause(hf)
@@ -438,11 +448,13 @@ class TestGivingUp:
 
 
 class TestCost:
-    """What it costs the cluster, and the client."""
+    """Tests of the load and the state that locks cause in the cluster and in the client."""
 
     async def test_waiting_acquire_does_not_poll(self, cluster: Cluster) -> None:
-        """Herd and polling: 0.1 s [consul#7523, #9469, python-redis-lock#104, lablup/backend.ai#1501]. One call, asked again every
-        10 s, and the release wakes it at once."""
+        """Waiters in other systems have polled as often as every 0.1 s (Consul, python-redis-lock, Backend.AI).
+
+        A Holdfast waiter repeats its one request every 10 s, and a release wakes it at once.
+        """
         hf, other = cluster.connect(), cluster.connect()
         assert await hf.acquire_lock("k")
         sent: list[str] = []
@@ -462,7 +474,7 @@ class TestCost:
         assert cluster.now() == before
 
     async def test_released_lock_leaves_no_client_state(self, cluster: Cluster) -> None:
-        """Per-lock state leaks, deadly with a lock for each payment [redisson#6510, Hazelcast]."""
+        """Other clients have leaked state for each lock (Redisson, Hazelcast), which is fatal with one lock per payment."""
         hf = cluster.connect()
         for number in range(500):
             async with hf.lock(f"payments/{number}"):
@@ -475,7 +487,7 @@ class TestCost:
         assert len(session._background._tasks) == 2  # the renewer and the watcher
 
     async def test_several_keys_in_any_order_do_not_deadlock(self, cluster: Cluster) -> None:
-        """Two orders of two keys [redisson#1160, node-redlock#305, DistributedLock#236, medusa#16284]."""
+        """Other libraries have deadlocked when callers listed the same keys in different orders (Redisson, node-redlock)."""
         clients = [cluster.connect() for _ in range(6)]
         done: list[int] = []
 
@@ -490,11 +502,10 @@ class TestCost:
 
 
 class TestReaching:
-    """The network is not there."""
+    """Tests of the client during network outages, and of its independence from wall clocks and threads."""
 
     async def test_every_call_terminates_during_partition(self, cluster: Cluster) -> None:
-        """Acquire hangs after a reconnect, calls without a deadline [kazoo#282, #646, python-etcd3#616, #2098, etcd#13097,
-        hazelcast#17436, redisson#4822]."""
+        """Calls in other clients have hung without a deadline or after a reconnect (kazoo, python-etcd3, Hazelcast, Redisson)."""
         hf = cluster.connect(timeout=5.0)
         assert await hf.acquire_lock("mine")
         cluster.partition(hf)
@@ -505,7 +516,7 @@ class TestReaching:
         await cluster.run(hf.aclose(), limit=60.0)
 
     async def test_unlimited_wait_survives_outage(self, cluster: Cluster) -> None:
-        """Hangs after the reconnect, though the lock is free [kazoo#282, open since 2015]: the session is lost meanwhile, too."""
+        """In kazoo, a waiter has hung after a reconnect although the lock was free. Here the outage also ends the session."""
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
         assert await other.acquire_lock("k")
         waiting = asyncio.create_task(hf.acquire_lock("k", wait=None))
@@ -519,7 +530,7 @@ class TestReaching:
     async def test_lease_never_reads_wall_clock(
         self, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Leases compared on clients' wall clocks [kazoo NonBlockingLease, Consul lock-delay]."""
+        """Other systems have compared leases on wall clocks, which can jump (kazoo's NonBlockingLease, Consul's lock-delay)."""
 
         def jumped() -> float:
             raise AssertionError("somebody looked at a wall clock")
@@ -533,7 +544,7 @@ class TestReaching:
     def test_threads_sharing_a_client_use_one_session_and_still_exclude_each_other(
         self, cluster: Cluster
     ) -> None:
-        """Many threads, one client, one session; a lock belongs to its thread [python-etcd3#150, #1107]."""
+        """A lock must belong to its thread even when threads share a client, a problem reported for python-etcd3."""
         hf = cluster.connect_sync()
         together, got = threading.Barrier(8), []
 

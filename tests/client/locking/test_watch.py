@@ -1,4 +1,4 @@
-"""Following events: in order, each once, over the death of a node, and never with a silent gap."""
+"""Tests that a watch delivers each event once and in order, across node failures, and never skips events silently."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def gone(reason: str) -> str:
 
 
 def stream(step: Any, *parts: str, **more: Any) -> Any:
-    """A stream that ends (as when its node dies) after these parts."""
+    """Return a scripted response that sends `parts` as an event stream and then ends, as if the node had died."""
     body = "".join(parts)
     return step(raw=web.Response(text=body, content_type="text/event-stream"), **more)
 
@@ -66,7 +66,6 @@ async def take(watch: Any, count: int) -> list[int]:
 
 
 async def test_watch_resumes_at_another_node_without_gap_or_duplicate(kit: Any, step: Any) -> None:
-    """Three nodes die one after the other; one of them sends again what was had already."""
     kit.cluster.script(
         EVENTS,
         stream(step, at(4), record(5)),
@@ -85,7 +84,6 @@ async def test_watch_resumes_at_another_node_without_gap_or_duplicate(kit: Any, 
 
 
 async def test_truncated_event_is_received_whole_from_next_node(kit: Any, step: Any) -> None:
-    """Half an event is none."""
     half = record(6)[:40]
     kit.cluster.script(EVENTS, stream(step, at(4), record(5), half), stream(step, at(5), record(6)))
     async with kit.client().watch() as watch:
@@ -95,7 +93,7 @@ async def test_truncated_event_is_received_whole_from_next_node(kit: Any, step: 
 
 
 async def test_heartbeat_advances_watch_revision(kit: Any, step: Any) -> None:
-    """So that a prefix to which nothing happens does not fall behind what is kept."""
+    """Without heartbeats that advance the revision, a watch of an idle prefix would fall behind the retained history."""
     kit.cluster.script(EVENTS, stream(step, at(4), ": alive\nid: 90\n\n"), stream(step, at(90)))
     async with kit.client().watch("quiet/") as watch:
         waiting = asyncio.create_task(anext(watch))
@@ -106,7 +104,6 @@ async def test_heartbeat_advances_watch_revision(kit: Any, step: Any) -> None:
 
 
 async def test_watch_fails_over_when_its_node_stops_sending_heartbeats(kit: Any, step: Any) -> None:
-    """A node that is silent for longer than its signs of life are apart is left."""
     never = kit.cluster.gate()
 
     async def silent(request: web.Request) -> web.StreamResponse:
@@ -129,7 +126,6 @@ async def test_watch_fails_over_when_its_node_stops_sending_heartbeats(kit: Any,
 async def test_watch_from_a_compacted_revision_raises_no_longer_kept_error(
     kit: Any, step: Any, how: str
 ) -> None:
-    """Whether the node refuses to begin there, or says so in the stream."""
     refused = step(refuse="no_longer_kept", extra={"first_revision": 40})
     said = stream(step, at(4), gone("no_longer_kept"))
     kit.cluster.script(EVENTS, refused if how == "410" else said)
@@ -143,7 +139,7 @@ async def test_watch_from_a_compacted_revision_raises_no_longer_kept_error(
 async def test_watch_with_restart_yields_restarted_marker_when_events_were_compacted(
     kit: Any, step: Any
 ) -> None:
-    """The marker comes when the new stream has begun: a state that is read then misses nothing of what follows."""
+    """The `Restarted` marker comes after the new stream has begun, so a caller that then rereads the state misses nothing."""
     kit.cluster.script(
         EVENTS,
         step(refuse="no_longer_kept", extra={"first_revision": 40}),
@@ -159,7 +155,6 @@ async def test_watch_with_restart_yields_restarted_marker_when_events_were_compa
 async def test_watch_dropped_by_the_node_resumes_after_the_last_received_event(
     kit: Any, step: Any, reason: str
 ) -> None:
-    """It goes on after the last event that it had."""
     kit.cluster.script(
         EVENTS, stream(step, at(4), record(5), gone(reason)), stream(step, at(5), record(6))
     )
@@ -170,7 +165,6 @@ async def test_watch_dropped_by_the_node_resumes_after_the_last_received_event(
 
 
 async def test_watch_raises_unreachable_after_timeout_and_stays_resumable(kit: Any) -> None:
-    """It gives up after the client's `timeout`, and may be iterated on: nothing is lost by that."""
     client = kit.client(urls=["http://127.0.0.1:1"], timeout=2.0)
     watch = client.watch(after=4)
     asking = asyncio.create_task(anext(watch))
@@ -181,7 +175,6 @@ async def test_watch_raises_unreachable_after_timeout_and_stays_resumable(kit: A
 
 
 async def test_watch_fails_over_when_node_is_at_watcher_limit(kit: Any, step: Any) -> None:
-    """The number of watchers is bounded on each node."""
     kit.cluster.script(
         EVENTS,
         step(refuse="limit_reached", extra={"limit": "watchers_max"}),
@@ -192,7 +185,6 @@ async def test_watch_fails_over_when_node_is_at_watcher_limit(kit: Any, step: An
 
 
 async def test_a_cancelled_wait_loses_no_event_and_a_closed_watch_ends(kit: Any, step: Any) -> None:
-    """Cancelling is how one bounds a wait."""
     gate = kit.cluster.gate()
 
     async def later(request: web.Request) -> web.StreamResponse:
@@ -216,7 +208,6 @@ async def test_a_cancelled_wait_loses_no_event_and_a_closed_watch_ends(kit: Any,
 
 
 async def test_watch_on_sqlite_backend_is_refused_as_unsupported(tmp_path: Path) -> None:
-    """At once, and not by waiting for some that never come."""
     async with holdfast.connect(f"sqlite:///{tmp_path / 'locks.db'}") as client:
         with pytest.raises(holdfast.Unsuitable) as lacking:
             client.watch()
@@ -224,7 +215,6 @@ async def test_watch_on_sqlite_backend_is_refused_as_unsupported(tmp_path: Path)
 
 
 def test_the_blocking_watch_is_an_iterator_with_a_timeout(threaded_cluster: Any, step: Any) -> None:
-    """It ends when nothing came in time, and may be iterated on."""
     cluster = threaded_cluster
     gate = cluster.gate()
 
@@ -287,7 +277,7 @@ with holdfast.connect_sync(sys.argv[1].split(",")) as hf:
 
 
 def test_forked_child_does_not_disturb_parents_watch(threaded_cluster: Any, step: Any) -> None:
-    """It neither waits for a thread that it does not have, nor ends or collects what is the parent's, which reads on."""
+    """A forked child must neither wait for the parent's thread nor close the parent's watch, which keeps reading."""
     cluster = threaded_cluster
     child_has_ended, end = cluster.gate(), cluster.gate()
 
@@ -335,7 +325,7 @@ def lock_body(token: int | None, previous: int | None = None) -> dict[str, Any]:
 
 
 async def test_observe_yields_current_leader_and_each_change(kit: Any, step: Any) -> None:
-    """The stream begins before the state is read, so its first events may be older than the state: they change nothing."""
+    """The event stream starts before the state is read, so events that are older than the state must be ignored."""
     kit.cluster.script(
         EVENTS,
         stream(
@@ -360,7 +350,6 @@ async def test_observe_yields_current_leader_and_each_change(kit: Any, step: Any
 
 
 async def test_resign_releases_leadership_once_and_block_exits_without_error(kit: Any) -> None:
-    """Its epoch is its token; after `resign` it leads no more, and leaving the block raises nothing."""
     client = kit.client()
     async with client.election("boss").campaign() as leadership:
         assert leadership.is_leader
@@ -376,7 +365,6 @@ async def test_resign_releases_leadership_once_and_block_exits_without_error(kit
 
 
 def test_sse_parser_gives_same_events_for_any_chunking() -> None:
-    """Byte by byte it says the same as in one piece."""
     whole = (at(4) + ": alive\nid: 5\n\n" + record(6).replace("\n", "\r\n")).encode()
     pieces = SseParser()
     found = [frame for byte in whole for frame in pieces.feed(bytes([byte]))]
@@ -389,7 +377,6 @@ def test_sse_parser_gives_same_events_for_any_chunking() -> None:
 
 
 def test_sse_parser_refuses_unbounded_event() -> None:
-    """In one line or in many."""
     with pytest.raises(MalformedEventStream):
         SseParser().feed(b"x" * (EVENT_BYTES_MAX + 1))
     parser = SseParser()

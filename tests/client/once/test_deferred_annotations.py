@@ -1,6 +1,7 @@
-"""Annotations may name classes that are defined later, or that only type checkers import.
+"""Tests of annotations that name classes which are defined later or imported only for type checkers.
 
-Python 3.14 defers every annotation. Each program runs with `from __future__ import annotations`, and there also without it.
+Each program runs with `from __future__ import annotations`. On Python 3.14, which defers every annotation, it also
+runs without that import.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ def traced(function):
 
 @pytest.fixture(params=HEADERS.values(), ids=HEADERS.keys())
 def load(request, holdfast_cluster, monkeypatch):
-    """Return a function that runs source text as a module, which has the client `hf` and the Decimal `TEN`."""
+    """Return a function that runs source text as a module, with the client `hf` and the Decimal `TEN` predefined."""
 
     def load_module(source, **names):
         module = ModuleType("deferred_program")

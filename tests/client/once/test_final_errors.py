@@ -1,4 +1,4 @@
-"""A final error comes back with its class, text and safe attributes, and is never read as a result."""
+"""Tests that a stored final error keeps its class, message and safe attributes, and is never read as a result."""
 
 from __future__ import annotations
 
@@ -296,7 +296,7 @@ def test_damaged_error_is_neither_decoded_nor_taken_for_a_result(rest):
 
 @pytest.mark.parametrize("annotation", [str, Any, object, dict, type(None), str | None, Money])
 def test_result_codec_never_reads_an_error(annotation):
-    """Every release unpacks the value of a leading `$holdfast` into two items, whatever the annotation."""
+    """Every Holdfast version unpacks a result's `$holdfast` tag into two items, so an error's three-item tag fails to decode."""
     text = FinalErrorCodec((Declined,)).encode(Declined("no"))
     assert text.startswith('{"$holdfast":')
     assert len(json.loads(text)["$holdfast"]) == 3

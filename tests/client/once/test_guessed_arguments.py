@@ -1,4 +1,4 @@
-"""`reconcile` trusts "not found" only if it has the arguments of the attempt, whatever a deploy has changed since."""
+"""Tests that `reconcile` trusts a "not found" only if it has the attempt's original arguments, even after a deploy."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Kept arguments come back equal, with the same digest and keys, or are refused before the body runs."""
+"""Tests that arguments stored with `keep` are read back with the same value, digest and keys, or are refused up front."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The warnings of different work under one key."""
+"""Tests of the warnings that `once` gives when different work uses the same key."""
 
 import functools
 import json

@@ -1,4 +1,4 @@
-"""What the client of `once` checks and decides. `tests/conformance` has the guarantees on every store."""
+"""Tests of the client-side checks and decisions of `once`. `tests/conformance` tests its guarantees on every store."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ def test_function_is_not_rerun_if_the_lease_expires_during_the_recover_callback(
 
 
 def test_an_ordinary_lock_has_no_idempotency_key(hf):
-    """One key for all payments of a customer would make the provider drop the second payment."""
+    """A lock key may cover all payments of a customer, so as an idempotency key it would make the provider drop payments."""
     with hf.lock("customer") as grant:
         assert not hasattr(grant, "idempotency_key")
 

@@ -1,4 +1,4 @@
-"""`payment` on a virtual clock: when it sends again, gives up or asks for a person, and which handlers it refuses."""
+"""Tests of when `payment` resends, gives up or needs an operator, and of which handlers it rejects, in virtual time."""
 
 from __future__ import annotations
 

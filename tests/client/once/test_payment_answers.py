@@ -1,4 +1,4 @@
-"""`payment` on a virtual clock, when `find` cannot tell, hands over an action, or contradicts the recorded outcome."""
+"""Tests of `payment` when `find` is inconclusive, returns an action, or contradicts the recorded outcome."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`reconcile` and `settle` on a virtual clock: ages, backoff, pacing, crashes, and the arguments that a pass rebuilds."""
+"""Tests of `reconcile` and `settle` in virtual time: key ages, backoff, pacing, crashes and rebuilt arguments."""
 
 from __future__ import annotations
 
@@ -317,7 +317,7 @@ def test_argument_that_was_not_kept_is_never_guessed(hf, uses_card):
 @pytest.mark.parametrize("keep", [True, "amount"])
 @pytest.mark.parametrize("rerun", [False, True])
 def test_default_is_not_taken_for_an_optional_argument_that_was_not_kept(hf, keep, rerun):
-    """This holds also after a deploy that keeps it, and where `recover` only compares it with None."""
+    """The default must not replace an unstored argument, even if a later deploy keeps it or `recover` only tests for None."""
     accounts = []
 
     def find(payment: str, amount: int, account: str | None) -> str | holdfast.NotDone:

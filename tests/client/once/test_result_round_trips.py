@@ -1,4 +1,4 @@
-"""Every value of an accepted return annotation reaches a duplicate, and every other annotation is refused beforehand."""
+"""Tests that `once` returns every value of a supported return type to duplicate calls, and rejects other types early."""
 
 import collections
 import dataclasses
@@ -37,7 +37,7 @@ NUMBERS = itertools.count()
 
 
 def round_trip(annotation, value):
-    """Read with a second codec, as the process of a duplicate does."""
+    """Encode `value`, and decode it with a second codec, as a duplicate call in another process would."""
     text = ResultCodec(annotation, {}).encode(value)
     assert HIDDEN not in text
     return ResultCodec(annotation, {}).decode(text)
@@ -111,14 +111,17 @@ def _wrap(draw, hint, values):
 
 
 def _double(amount):
-    """A conversion that must not be applied twice, and that rejects its own output."""
+    """Double an odd amount and raise for an even one, so that applying the conversion twice is detected."""
     if amount % 2 == 0:
         raise RuntimeError("converted twice")
     return amount * 2
 
 
 def _field_type(hint):
-    """Validating a nested record would run its conversions again, and pydantic rebuilds generic ones."""
+    """Return the pydantic field type for `hint`, with validation turned off for nested records.
+
+    Validating a nested record would run its conversions again, and pydantic rebuilds generic records.
+    """
     is_nested = "Record" in repr(hint) or "Box" in repr(hint)
     return pydantic.SkipValidation[hint] if is_nested else hint
 
@@ -266,7 +269,7 @@ def test_value_of_generated_record_type_round_trips(data):
 
 
 class Money:
-    """A class that pydantic can handle only with the user's help."""
+    """A plain class that pydantic cannot serialize without a user-supplied schema."""
 
     def __init__(self, cents):
         self.cents = cents

@@ -1,4 +1,4 @@
-"""Secrets and excluded fields reach neither the store nor an error message, and a digest never compares masks."""
+"""Tests that secrets and excluded fields stay out of the store and errors, and that digests do not hash masked values."""
 
 import dataclasses
 import traceback

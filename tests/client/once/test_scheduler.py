@@ -1,4 +1,4 @@
-"""The order, pace and rests of `reconcile` on a virtual clock, in a single pass and in a running reconciler."""
+"""Tests of the order, rate and pauses of `reconcile` lookups, in a single pass and in a running reconciler."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ class Shop:
         return TimedHandler(self.cluster, hf or self.hf, template)
 
     def start(self, *providers, **options):
-        """Start a running reconciler, as the command does."""
+        """Start a continuously running reconciler, as `holdfast reconcile` does."""
         clock, functions = self.hf._ports.clock, {}
         for each in providers:
             functions.setdefault(each.hf, []).extend(bind_functions([each.collect], is_async=True))
@@ -101,7 +101,7 @@ class Shop:
         self.task = asyncio.create_task(self.driver.run())
 
     async def measure_delay(self, provider, name="new"):
-        """Lose a payment now, and return the seconds from when it is due until it is booked."""
+        """Leave a payment in doubt, and return the seconds between when it is due for a lookup and when it is booked."""
         await provider.send(name)
         due_at = self.cluster.now() + 60
         await self.cluster.advance(120)

@@ -1,4 +1,4 @@
-"""Results of `once` come back with their types, and digests of arguments are stable."""
+"""Tests that results of `once` keep their types when they are read back, and that argument digests are stable."""
 
 from __future__ import annotations
 
@@ -219,7 +219,7 @@ def digest(function, *args, payload=None, **kwargs):
 
 
 def test_argument_digest_matches_a_fixed_reference_value():
-    """Changing the encoding would turn every stored duplicate into a mismatch."""
+    """If the encoding changed, duplicate calls would no longer match the argument digests that are already stored."""
     value = {
         "z": [None, True, 1.5, TEN, b"\1", {2, 1}],
         "t": (NOON, NOON.date(), timedelta(seconds=1)),

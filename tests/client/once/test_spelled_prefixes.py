@@ -1,4 +1,4 @@
-"""White space and escapes in the prefix of a stored text do not change its meaning for a client."""
+"""Tests that whitespace and escapes in the prefix of a stored value do not change how the client interprets it."""
 
 import json
 

@@ -1,4 +1,7 @@
-"""A timeout, a connection error or a server fault leaves a `once` key in doubt, whichever base class or wrapper is listed."""
+"""Tests that timeouts, connection errors and server faults leave a `once` key in doubt.
+
+This must hold even if the handler's options list a base class or a wrapper of the error as a definite failure.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +100,7 @@ def hf(tmp_path):
 
 @pytest.fixture
 def judge(hf):
-    """Return a function that fails a new key with an error or a function, and tells what the key has become."""
+    """Return a function that makes a `once` call on a new key fail in a given way, and returns the key's resulting state."""
     keys = iter(range(1000))
 
     def judge(failure, **options):

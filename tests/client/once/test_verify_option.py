@@ -1,4 +1,4 @@
-"""The option `verify` of `once` in the clients, in Celery tasks and in traces."""
+"""Tests of the `verify` option of `once` in the clients, in Celery tasks and in traces."""
 
 import pytest
 from celery import Celery

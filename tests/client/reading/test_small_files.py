@@ -1,4 +1,4 @@
-"""Small files and variables as people and their editors save them: the same value, or a sentence with the cause."""
+"""Tests of reading secrets from small files and environment variables, in the forms in which editors save them."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ VALUE = "holdfast_0123456789abcdef"
     ],
 )
 def test_secret_file_is_stripped_of_bom_and_whitespace(data: bytes) -> None:
-    """A mark, spaces and line ends around it are the editor's."""
+    """Editors add byte order marks, spaces and line endings, which are not part of the secret."""
     assert strip_bom_and_whitespace(data) == VALUE.encode()
     assert parse_bearer_token(data) == VALUE
 
 
 @given(st.binary(min_size=16, max_size=64))
 def test_binary_secret_is_kept_except_for_trailing_line_ends(data: bytes) -> None:
-    """`openssl rand 32 > secret` is a secret, too. Only line ends behind it never counted."""
+    """A secret may be raw bytes, such as the output of `openssl rand 32`."""
     data = b"\x80" + data + b"\xff"
     assert strip_bom_and_whitespace(data) == data
     assert strip_bom_and_whitespace(data + b"\r\n") == data
@@ -71,7 +71,7 @@ def test_invalid_token_is_not_quoted_in_error() -> None:
 
 
 def test_empty_credential_environment_variable_is_treated_as_unset(tmp_path: Path) -> None:
-    """`HOLDFAST_BEARER=` is what an env file and Compose leave of an unset variable."""
+    """Env files and Docker Compose turn an unset variable into an empty one, such as `HOLDFAST_BEARER=`."""
     file = tmp_path / "token"
     file.write_bytes(f"{VALUE}\r\n".encode("utf-16"))
     environ = {"HOLDFAST_BEARER": "", "HOLDFAST_BEARER_FILE": str(file), "HOLDFAST_CA_FILE": ""}
@@ -81,7 +81,6 @@ def test_empty_credential_environment_variable_is_treated_as_unset(tmp_path: Pat
 
 
 def test_non_utf8_variable_keeps_its_bytes() -> None:
-    """Python keeps what is not UTF-8 as surrogates."""
     assert env_variable_bytes(b"Zo\xeb".decode("utf-8", "surrogateescape")) == b"Zo\xeb"
 
 

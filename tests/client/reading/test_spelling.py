@@ -1,4 +1,4 @@
-"""What a person sees of a text: unseen characters are found, and what looks the same is spelled the same."""
+"""Tests of the detection of invisible characters, and of the normalization of texts that look identical."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_invisible_character_is_found_and_named(text: str, name: str) -> None:
     ],
 )
 def test_ordinary_words_of_any_script_have_no_invisible_characters(text: str) -> None:
-    """Joiners belong into Persian and Hindi words and into emoji."""
+    """Zero-width joiners are a normal part of Persian and Hindi words and of emoji."""
     assert find_invisible_character(text) is None
 
 
@@ -70,13 +70,12 @@ def test_ordinary_words_of_any_script_have_no_invisible_characters(text: str) ->
     ],
 )
 def test_lookalike_texts_normalize_to_same_text(text: str, seen: str) -> None:
-    """But a character inside that shows nothing stays: it has to be told."""
+    """An invisible character inside a text survives normalization, so that it can be reported."""
     assert normalize_text(text) == seen
 
 
 @given(st.text())
 def test_normalization_is_idempotent(text: str) -> None:
-    """Spelled once or twice, it is the same; nothing unseen is left at its ends."""
     seen = normalize_text(text)
     assert normalize_text(seen) == seen
     assert strip_invisible(seen) == seen

@@ -44,7 +44,7 @@ def drop(clients: list[Any]) -> None:
 
 
 def blocking_client(address: str) -> None:
-    """Children use, close or drop a client whose parent holds a lock."""
+    """Fork children that use, close or drop a blocking client while the parent holds a lock."""
     clients = [holdfast.connect_sync(address, ttl=TTL_SECONDS)]
     assert clients[0].acquire_lock("blocking/parent")
     for _ in range(12):  # enough calls for a direct stream
@@ -69,7 +69,7 @@ def blocking_client(address: str) -> None:
 
 
 def async_client(address: str, *, stream: bool = True) -> None:
-    """Children use, close, drop or ignore a client whose event loop is still open in the parent."""
+    """Fork children that use, close, drop or ignore an async client whose event loop is still open in the parent."""
     loop = asyncio.new_event_loop()
     clients: list[Any] = [holdfast.connect(address, ttl=TTL_SECONDS, stream=stream)]
     clients.append(clients[0].lock("async/parent"))
@@ -143,7 +143,7 @@ def clients(address: str) -> None:
 
 
 class SlowReset:
-    """An object whose first reset is interrupted by `interrupt`."""
+    """An object whose first reset after a fork calls `interrupt` midway."""
 
     def __init__(self, interrupt: Callable[[], object]) -> None:
         self.pid = os.getpid()
@@ -157,7 +157,7 @@ class SlowReset:
 
 
 def noticed_twice() -> None:
-    """A second thread, a signal handler or an exception arrives while the child resets."""
+    """Check that a child's reset after a fork survives a second thread, a signal handler or an exception."""
     seen: list[tuple[int, set[int]]] = []
     threads: list[threading.Thread] = []
     interrupts: list[Callable[[], object]] = []
@@ -196,7 +196,7 @@ def noticed_twice() -> None:
 
 
 def shared_helpers() -> None:
-    """The parent has an idle pool thread, and holds the mutex of a guard."""
+    """Fork while the parent has an idle pool thread and holds the mutex of a `MemoryGuard`, and use both in the child."""
     guard = MemoryGuard()
     guard.raise_floor("k", 7)
     assert CALLBACK_EXECUTOR.submit(os.getpid).result(WITHIN_SECONDS) == os.getpid()

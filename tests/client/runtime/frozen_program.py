@@ -1,4 +1,4 @@
-"""Scenarios of test_frozen_clock.py. Each needs its own process, because freezegun changes every module that is loaded.
+"""Scenarios for test_frozen_clock.py. Each needs its own process, because freezegun patches every loaded module.
 
 Holdfast is imported inside the scenarios, so that a scenario decides whether the clock is frozen at that moment.
 """
@@ -58,7 +58,7 @@ def read_real_time() -> float:
 
 
 def define_model() -> type:
-    """Return a pydantic model. pydantic itself cannot define one while the clock is frozen."""
+    """Return a pydantic model with date fields. Call this before freezing the clock, or pydantic cannot define it."""
     from datetime import date, datetime
 
     import pydantic
@@ -73,7 +73,7 @@ def load_shop(model: type) -> dict:
 
 
 def describe_cases(shop: dict) -> dict[str, list]:
-    """Return the key, the digest, the kept argument and the stored result of each case, after checking that they are read back."""
+    """Return the key, digest, kept argument and stored result of each case, after checking that the values round-trip."""
     from holdfast.keys.key_templates import KeyTemplates, canonical_key_text
     from holdfast.once.serialization.arguments import ArgumentKeeper
     from holdfast.once.serialization.digest import ArgumentHasher
@@ -93,7 +93,7 @@ def describe_cases(shop: dict) -> dict[str, list]:
 
 
 def store_values(first_use: str) -> None:
-    """Print how values are stored before, during and after a freeze."""
+    """Print how values are stored before, while and after freezegun freezes the clock."""
     model, stages = define_model(), {}
     if first_use == "before":
         stages["before"] = describe_cases(early := load_shop(model))
@@ -108,7 +108,7 @@ def store_values(first_use: str) -> None:
 
 @freeze_time(DAY)
 def pay(address: str, books: str) -> None:
-    """Import Holdfast in the freeze, and take dates through `payment`, `reconcile`, the ledger, `once` and a stored error."""
+    """Import Holdfast under a frozen clock, and pass dates through `payment`, `reconcile`, `once`, the ledger and an error."""
     from datetime import UTC, date, datetime
 
     import holdfast
@@ -156,7 +156,7 @@ def pay(address: str, books: str) -> None:
 
 
 async def wait_and_renew(address: str) -> None:
-    """Hold locks with clients from before and inside a freeze, while the clock stops, jumps and runs again."""
+    """Check waits and renewals of clients created before and during a freeze, while the clock stops, jumps and resumes."""
     import holdfast
 
     async def check_waits_and_renewals() -> None:
@@ -203,7 +203,7 @@ async def wait_and_renew(address: str) -> None:
 
 @freeze_time(DAY)
 def use_virtual_time() -> None:
-    """Let a wait end and a lease be renewed on the virtual clock of `holdfast.testing`, with both clients."""
+    """Check that waits end and leases are renewed on the virtual clock of `holdfast.testing`, with both kinds of client."""
     from holdfast.testing import Cluster
 
     async def use_async_client() -> None:

@@ -1,4 +1,4 @@
-"""Background tasks of a client: what becomes of a failure that nobody waits for any more."""
+"""Tests of a client's background tasks: failures that no caller awaits, and the order of cancellation."""
 
 from __future__ import annotations
 
@@ -10,8 +10,12 @@ from holdfast.runtime.background import BackgroundTasks
 
 
 async def test_background_failure_after_caller_cancellation_is_not_reported() -> None:
-    """time 0: a caller waits for a session to be opened; time 1: the caller is cancelled, the client closed; time 2: the opening
-    fails because of that. Nobody is left to look, and there is nothing to report: no traceback appears."""
+    """A background failure that only results from closing the client must not print a traceback.
+
+    time 0: a caller waits for a session to be opened
+    time 1: the caller is cancelled, and the client is closed
+    time 2: opening the session fails because the client is closed
+    """
     reported: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
     chores = BackgroundTasks()
@@ -28,7 +32,7 @@ async def test_background_failure_after_caller_cancellation_is_not_reported() ->
 
 
 async def test_tasks_are_cancelled_in_the_order_in_which_they_began() -> None:
-    """The order of their addresses would be another one in each run, and a seed of the simulator would not repeat."""
+    """Cancelling tasks in the order of their memory addresses would make seeded simulator runs irreproducible."""
     ended: list[int] = []
     chores = BackgroundTasks()
 

@@ -1,4 +1,4 @@
-"""One asynchronous client on several event loops, one after the other: `asyncio.run` for each call."""
+"""Tests of one asynchronous client on successive event loops, as with a separate `asyncio.run` for each call."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ async def within(hf: holdfast.AsyncClient, key: str) -> int:
 def test_client_keeps_session_across_successive_event_loops(
     hf: Any, threaded_cluster: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """As in a Celery task: a new connection each time, and the session of before. Nobody is warned of anything."""
     caplog.set_level("WARNING", "holdfast")
     assert [asyncio.run(within(hf, "k")) for _ in range(3)] == [1, 2, 3]
     assert len(threaded_cluster.calls("sessions")) == 1
@@ -40,7 +39,7 @@ def test_client_keeps_session_across_successive_event_loops(
 def test_lock_stays_held_across_event_loops(
     hf: Any, threaded_cluster: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It is renewed while one runs. That nobody does it in between is said when the loop ends, with key and remedy."""
+    """A lock is renewed only while an event loop runs, so the client logs a warning when a loop ends with a lock held."""
     assert asyncio.run(hf.acquire_lock("k"))
     assert "the event loop has ended, and 'k' (token 1) is still held" in caplog.text
     assert "holdfast.connect_sync" in caplog.text
@@ -62,7 +61,6 @@ def test_lock_stays_held_across_event_loops(
 def test_lock_acquired_on_one_event_loop_can_be_marked_done_on_the_next(
     hf: Any, threaded_cluster: Any
 ) -> None:
-    """The calls of a grant come home as those of its client do."""
     assert asyncio.run(hf.acquire_lock("k"))
     grant = hf.grant_of("k")
     asyncio.run(grant.complete("done", retain=60))
@@ -70,7 +68,6 @@ def test_lock_acquired_on_one_event_loop_can_be_marked_done_on_the_next(
 
 
 def test_lock_lost_between_event_loops_is_reported_on_next_call(threaded_cluster: Any) -> None:
-    """With the next call, which finds out."""
     lost: list[str] = []
     hf = holdfast.connect(threaded_cluster.urls, on_lost=lambda grant: lost.append(grant.key))
     assert asyncio.run(hf.acquire_lock("k"))
@@ -85,7 +82,7 @@ def test_lock_lost_between_event_loops_is_reported_on_next_call(threaded_cluster
 
 
 def test_pending_withdrawal_resumes_on_next_event_loop(hf: Any, threaded_cluster: Any) -> None:
-    """The loop ended while an acquire was withdrawn: the next one renews the session, and would keep a lock that nobody has."""
+    """If the withdrawal ended with its event loop, the next loop's renewals would keep a lock that no caller holds."""
     Step = type(threaded_cluster._next_step("nothing", 0))
     assert asyncio.run(within(hf, "warm"))
 
@@ -110,7 +107,7 @@ def test_pending_withdrawal_resumes_on_next_event_loop(hf: Any, threaded_cluster
 def test_lock_is_lost_when_event_loop_closes_inside_its_block(
     hf: Any, threaded_cluster: Any
 ) -> None:
-    """Its body will never go on, so nobody renews for it; and its work may be half done, so it is left to expire."""
+    """The block can never finish and its work may be half done, so the lock is left to expire instead of being released."""
     loop = asyncio.new_event_loop()
     lock = hf.lock("k")
 
@@ -128,7 +125,6 @@ def test_lock_is_lost_when_event_loop_closes_inside_its_block(
 
 @pytest.mark.filterwarnings("error")
 def test_a_loop_that_ends_leaves_no_connection_open(threaded_cluster: Any) -> None:
-    """Without `aclose`: the connections are closed on their loop, and nobody is warned when they are collected."""
     hf = holdfast.connect(threaded_cluster.urls)
     asyncio.run(within(hf, "k"))
     assert all(not each for each in (hf._requester.transport._plain._sessions,))

@@ -1,4 +1,4 @@
-"""Clients survive a fork, with or without Python's fork hooks, and the child leaves its parent's connections alone."""
+"""Tests that clients survive a fork, with or without Python's fork hooks, and leave the parent's connections intact."""
 
 from __future__ import annotations
 
@@ -36,25 +36,21 @@ def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 def test_database_backend_clients_work_after_fork_and_parent_keeps_lock_and_connections(
     address: str,
 ) -> None:
-    """Whether a child uses, closes, drops or ignores a blocking or asynchronous client, its parent notices nothing."""
     run_program(PROGRAM, "clients", address)
 
 
 async def test_forked_cluster_clients_work_and_parent_keeps_lock_and_connections(
     new_cluster: ClusterFactory,
 ) -> None:
-    """The same holds for a cluster, with the stream, a direct stream, plain HTTP and a watch."""
     async with new_cluster(nodes=1) as cluster:
         await asyncio.to_thread(run_program, PROGRAM, "clients", cluster.endpoints)
 
 
 def test_threads_and_signal_handlers_never_see_half_reset_state_after_fork() -> None:
-    """The fork is counted once, and `count_forks` returns to nobody before all resets have run."""
     run_program(PROGRAM, "noticed_twice")
 
 
 def test_forked_child_does_not_wait_for_the_parents_pool_threads_or_mutex() -> None:
-    """The child waits neither for its parent's threads nor for a mutex that was held at the fork."""
     run_program(PROGRAM, "shared_helpers")
 
 
@@ -74,6 +70,6 @@ print("counted")
 
 @pytest.mark.parametrize("evidence", ["marker", "pid"])
 def test_fork_from_c_code_is_detected_with_and_without_kernel_support(evidence: str) -> None:
-    """Only Linux clears the marker; other systems compare the process id."""
+    """Only Linux clears the fork marker in a child process; on other systems the client compares process ids."""
     command = [sys.executable, "-c", FORK_IN_C, evidence]
     assert subprocess.check_output(command, text=True, timeout=60) == "counted\n"  # noqa: S603 - a constant

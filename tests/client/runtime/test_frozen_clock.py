@@ -1,4 +1,7 @@
-"""freezegun changes neither what is stored nor how long a wait or a lease lasts. frozen_program.py has the scenarios."""
+"""Tests that freezegun changes neither stored values nor the length of waits and leases.
+
+The scenarios are in frozen_program.py.
+"""
 
 from __future__ import annotations
 

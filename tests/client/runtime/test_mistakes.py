@@ -1,4 +1,4 @@
-"""Calls that would silently do nothing, or something else than it seems, raise or warn; their correct forms stay silent."""
+"""Tests that misuses of the API which would fail silently raise or warn, and that the correct forms do not."""
 
 import asyncio
 import contextvars
@@ -34,7 +34,7 @@ async def client(holdfast_cluster):
 
 @pytest.fixture
 def pool():
-    """Run each call as a web framework does: on the same thread, in a new context."""
+    """Yield a function that runs each call as a web framework does: on one pool thread, in a new context."""
     with ThreadPoolExecutor(1) as threads:
         yield lambda *call: threads.submit(contextvars.Context().run, *call).result(10)
 
@@ -255,7 +255,10 @@ class TestCallers:
         assert pool(hf.release_lock, winner)
 
     def test_holder_whose_lock_a_refused_caller_has_released_is_told_so(self, hf, pool, caplog):
-        """With one key object and no context, the first release cannot be told from the holder's own."""
+        """If two callers share a thread and a key object, a refused caller's release looks like the holder's own.
+
+        The client can therefore warn only at the second release.
+        """
         assert [pool(hf.acquire_lock, "k") for _ in range(2)] == [True, False]
         assert pool(hf.release_lock, "k")
         assert caplog.text == ""

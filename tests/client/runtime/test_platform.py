@@ -1,4 +1,4 @@
-"""The client on a system without POSIX calls, such as Windows: what works, and how the rest is refused."""
+"""Tests of the client on a system without POSIX calls, such as Windows: what works, and how the rest is refused."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def test_command_is_refused_without_posix_calls():
 def test_connect_error_of_windows_is_not_described_by_its_errno(
     monkeypatch, cause, text, is_lasting
 ):
-    """The proactor event loop reports most errors with the number of "Invalid argument"."""
+    """The proactor event loop of Windows reports most connection errors with the errno of "Invalid argument"."""
     monkeypatch.setattr(connect_errors, "HAS_POSIX", False)
     error = aiohttp.ClientConnectorError(Mock(), cause)
     failure = connect_errors.classify_connect_error("http://node:7601", error)

@@ -1,4 +1,4 @@
-"""The threads for calls that block: few, with a line of bounded length, and no reason for a process not to end."""
+"""Tests of `StoreThreadPool`, the small pool of daemon threads with a bounded queue for blocking store calls."""
 
 from __future__ import annotations
 
@@ -28,7 +28,6 @@ async def test_long_queue_refuses_no_call_and_is_closed_to_application_threads()
 
 
 async def test_cancelled_queued_call_never_runs() -> None:
-    """The caller has gone, and withdraws by itself; a call from the past would only come too late."""
     gate, ended, made = threading.Event(), threading.Event(), []
     few = DaemonThreadPool("test", 1, ended.set)
     first, second = few.submit(gate.wait), few.submit(lambda: made.append(1))
@@ -42,7 +41,6 @@ async def test_cancelled_queued_call_never_runs() -> None:
 
 
 async def test_worker_exception_propagates_to_caller() -> None:
-    """Whatever it is."""
     few = DaemonThreadPool("test", 2)
 
     def fail() -> None:

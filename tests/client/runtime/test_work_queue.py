@@ -1,4 +1,4 @@
-"""The queue of the client's thread pools."""
+"""Tests of the work queue of the client's thread pools."""
 
 import os
 from concurrent.futures import ThreadPoolExecutor

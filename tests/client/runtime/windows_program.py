@@ -41,7 +41,7 @@ CALLS = 20
 
 
 class ProactorEventLoop(asyncio.SelectorEventLoop):
-    """The default loop of Windows, as far as it shows: it watches no descriptors, and takes the signal wake-ups."""
+    """An imitation of the default event loop of Windows, which cannot watch descriptors and sets the signal wakeup fd."""
 
     def __init__(self):
         super().__init__()
@@ -69,7 +69,7 @@ def refuse_sockets(call):
 
 
 def remove_posix_calls():
-    """Make this interpreter look like one of Windows, except for `sys.platform` and `os.name`."""
+    """Remove the POSIX calls that Windows lacks from this interpreter, leaving `sys.platform` and `os.name` unchanged."""
     import selectors
 
     pair = socket.socketpair
@@ -204,7 +204,7 @@ def use_ledger(target):
 
 
 def interrupt_wait():
-    """Ctrl-C on Windows sets a flag from another thread, and wakes no thread that waits for a lock or a queue."""
+    """Check that Ctrl-C interrupts a waiting acquire, although on Windows it wakes no thread that is blocked on a lock."""
     from holdfast.testing import Cluster
 
     with Cluster() as cluster:

@@ -1,4 +1,4 @@
-"""The fast path of a session sends the same entries and returns the same results as the general path."""
+"""Tests that a session's fast path sends the same entries and returns the same results as the general path."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ FIRST_REPLIES = (
 
 
 class ScriptedNode:
-    """A transport and its stream in one. `first` replaces the first reply to an operation."""
+    """A fake that is both a transport and its stream. `first` maps an operation to the reply to its first request."""
 
     endpoint = "a"
 
@@ -80,7 +80,7 @@ class ScriptedNode:
         self.connections = None
 
     async def run(self, keys: tuple[str, ...], options: LockOptions) -> list[object]:
-        """Run one cycle that releases and one that completes, and return all that the caller sees."""
+        """Acquire and release a lock, then acquire and complete it, and return everything that the caller observed."""
         seen: list[object] = []
         ports = Ports(self._clock, lambda: 0.0, lambda: "s" * 16, self)
         async with AsyncClient(Settings(("a", "b")), ports) as client:
@@ -120,7 +120,6 @@ class ScriptedNode:
 async def test_fast_and_general_path_send_the_same_requests_and_return_the_same_results(
     clock: Any, options: LockOptions, grant: list[Any]
 ) -> None:
-    """For every shape of a grant, and every kind of first reply to each operation."""
     keys = ("k", "l")[: len(grant[0])]
     for kind, reply in itertools.product((ACQUIRE, RELEASE, COMPLETE), FIRST_REPLIES):
         fast = ScriptedNode(clock, grant, {kind: reply}, fast=True)
@@ -134,7 +133,7 @@ async def test_fast_and_general_path_send_the_same_requests_and_return_the_same_
 async def test_option_unknown_to_the_fast_path_is_sent_over_http(
     clock: Any, monkeypatch: pytest.MonkeyPatch, attempt: bool
 ) -> None:
-    """Neither the fast path nor the stream encoder knows the new field, so the request is sent as plain HTTP."""
+    """The test adds a request field that neither the fast path nor the stream encoder knows, which must not be dropped."""
 
     class PriorityBody(bodies.AcquireBody, frozen=True):
         priority: int = 0

@@ -1,4 +1,4 @@
-"""The hand-over of a grant: every order of transitions has one owner, and follows the diagram."""
+"""Tests that the hand-over state machine gives a grant exactly one owner for every order of transitions."""
 
 import itertools
 import re

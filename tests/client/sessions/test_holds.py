@@ -1,4 +1,4 @@
-"""The books of one client: whose hold is whose, and what `release_lock` finds under a key."""
+"""Tests of a client's `HoldRegistry`: who owns each hold, and which hold `release_lock` finds for a key."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SHARED = LockOptions(mode="shared")
 
 
 class Clock:
-    """Stands still until it is set."""
+    """A fake clock whose time changes only when a test sets `time`."""
 
     time = 0.0
 
@@ -37,7 +37,7 @@ class Clock:
 
 
 class Books(HoldRegistry):
-    """With grants that last ten seconds."""
+    """A `HoldRegistry` with a fake clock and a helper that registers grants with a ten-second lease."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -72,7 +72,6 @@ class Books(HoldRegistry):
 
 @pytest.mark.parametrize("plain", [True, False])
 def test_registry_counts_grants_per_holder_until_unregistered(plain: bool) -> None:
-    """Several keys of one grant count once."""
     books = Books()
     assert books.counts() == {}
     one, two = books.grant("a", "b", plain=plain), books.grant("c", plain=plain)
@@ -86,7 +85,6 @@ def test_registry_counts_grants_per_holder_until_unregistered(plain: bool) -> No
 
 
 def test_list_of_manually_acquired_locks_omits_expired_ones_and_those_of_with_blocks() -> None:
-    """Those of blocks are given back by their blocks."""
     books = Books()
     plain, _ = books.grant("a"), books.grant("b", plain=False)
     assert books.manual_grants() == [plain]
@@ -120,7 +118,6 @@ class TestWhatIsReleased:
         assert books.find_hold_to_release(grant.grant, ME) == NOT_HELD_MESSAGE
 
     def test_first_release_of_a_lost_lock_has_nothing_more_to_log(self, monkeypatch) -> None:
-        """Unless the key was acquired again, or too many locks were lost."""
         monkeypatch.setattr(holds, "LOST_REMEMBERED_MAX", 2)
         books = Books()
         for grant in [books.grant(f"k{number}") for number in range(5)]:
@@ -133,7 +130,6 @@ class TestWhatIsReleased:
 
 class TestTheSameHolderAgain:
     def test_holder_reenters_valid_grant_that_covers_requested_keys(self) -> None:
-        """In the same mode, and while that is valid."""
         books = Books()
         grant = books.grant("a", "b")
         assert books.find_reenterable(("a",), DEFAULTS, ME) is grant
@@ -148,7 +144,6 @@ class TestTheSameHolderAgain:
         assert books.find_reenterable(("a",), DEFAULTS, ME) is None
 
     def test_acquire_that_would_wait_for_the_callers_own_lock_is_refused(self) -> None:
-        """At once. Another holder may ask, and a reader beside a reader."""
         books = Books()
         grant = books.grant("b")
         with pytest.raises(NotAcquired, match="'b' is held by the caller itself") as refused:
@@ -166,7 +161,6 @@ class TestTheSameHolderAgain:
 
 
 def test_describe_grants_truncates_long_lists() -> None:
-    """And says how many more there are."""
     books = Books()
     grants = [books.grant(f"k{number}") for number in range(LOGGED_LOCKS_MAX + 1)]
     assert describe_grants(grants[:2]) == "'k0' (token 1), 'k1' (token 2)"

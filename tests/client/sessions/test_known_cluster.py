@@ -1,4 +1,4 @@
-"""The silence that a client reports to another cluster is never too short."""
+"""Tests that a client never understates the time since its known cluster last responded, when it meets another cluster."""
 
 import pickle
 from types import SimpleNamespace
@@ -21,7 +21,7 @@ def clocks(monkeypatch):
 
 @pytest.fixture
 def known(clocks):
-    """Return the memory of a client whose cluster has just answered a request of two seconds ago."""
+    """Return a `KnownCluster` whose cluster has just answered a request that was sent two seconds ago."""
     known = KnownCluster(clock=clocks)
     known.learn(None, OWN, clocks.boot - 2)
     return known

@@ -1,4 +1,4 @@
-"""What a client may believe, in numbers."""
+"""Tests of the client's arithmetic for lease deadlines, retry backoff and hold time limits."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from holdfast.sessions.lease import (
 
 
 def test_lease_deadline_counts_from_send_time_minus_margin() -> None:
-    """1 % and 10 ms before the cluster may end the session, counted from when the request left."""
+    """The safety margin of a lease deadline is 1 % of the TTL plus 10 ms."""
     assert safe_lease_deadline(100.0, 10.0) == pytest.approx(100.0 + 9.9 - 0.01)
 
 
@@ -29,14 +29,12 @@ def test_lease_deadline_counts_from_send_time_minus_margin() -> None:
 def test_client_deadline_never_exceeds_cluster_expiry_under_delay_and_skew(
     sent: float, travel: float, remaining: float, skew: float
 ) -> None:
-    """Whenever the cluster applied the request, its end of the session is not before the client's, on clocks within 0.5 %."""
     applied = sent + travel
     cluster_ends = applied + remaining * skew
     assert safe_lease_deadline(sent, remaining) <= cluster_ends
 
 
 def test_lease_goes_from_valid_to_at_risk_to_ended() -> None:
-    """A third of the TTL before the deadline the holder is at risk; at the deadline it is over."""
     lease = Lease.for_new_session(9.0, sent_at=0.0, remaining=9.0)
     assert lease.deadline == pytest.approx(8.9)
     assert lease.renewal_due_at() == pytest.approx(3.0)
@@ -47,7 +45,6 @@ def test_lease_goes_from_valid_to_at_risk_to_ended() -> None:
 
 
 def test_late_response_never_shortens_lease() -> None:
-    """An older request that is acknowledged after a younger one changes nothing."""
     lease = Lease.for_new_session(10.0, sent_at=0.0, remaining=10.0)
     lease.record_renewal(5.0, 10.0)
     deadline = lease.deadline
@@ -62,7 +59,7 @@ def ask(failure: FailureKind, tries: int, **changes: float) -> float | None:
 
 
 def test_untried_endpoints_are_tried_without_backoff() -> None:
-    """A dead endpoint costs no backoff as long as another one was not tried; a refusal for lack of a leader does."""
+    """A failed connection moves on to the next endpoint at once, but a refusal, such as `no_leader`, always causes a backoff."""
     assert ask(FailureKind.NOT_SENT, 1) == 0.0
     assert ask(FailureKind.UNKNOWN, 2) == 0.0
     assert ask(FailureKind.NOT_SENT, 3)
@@ -76,7 +73,6 @@ def test_first_retries_after_stalled_node_have_no_backoff() -> None:
 
 
 def test_backoff_grows_to_ceiling_with_jitter() -> None:
-    """Exponential, between half and all of the ceiling, never longer than a second on its own."""
     pauses = [ask(FailureKind.REFUSED, tries, draw=0.999) for tries in range(1, 12)]
     assert pauses == sorted(p for p in pauses if p is not None)
     assert pauses[-1] == pytest.approx(1.0, abs=0.01)
@@ -84,19 +80,16 @@ def test_backoff_grows_to_ceiling_with_jitter() -> None:
 
 
 def test_retry_after_from_node_lengthens_backoff() -> None:
-    """`retry_after_ms` counts when it is longer than our own pause."""
     assert ask(FailureKind.REFUSED, 1, retry_after=3.0) == 3.0
 
 
 def test_retries_stop_at_deadline_or_try_limit() -> None:
-    """No try after the budget, none that could only start after it, and never endlessly many."""
     assert ask(FailureKind.NOT_SENT, 1, now=10.0) is None
     assert ask(FailureKind.REFUSED, 1, now=9.99) is None
     assert ask(FailureKind.NOT_SENT, 10_000) is None
 
 
 def test_successful_renewal_extends_lease_deadline_and_resets_failure_count() -> None:
-    """Any answer that says so does. A renewal also counts as success after failures."""
     lease = Lease.for_new_session(8.0, sent_at=0.0, remaining=8.0)
     lease.renewals_failed = 3
     lease.extend_deadline(2.0, 8.0)
@@ -115,7 +108,6 @@ def test_successful_renewal_extends_lease_deadline_and_resets_failure_count() ->
 
 
 def test_hold_time_limit_is_the_earlier_of_max_hold_and_progress_timeout() -> None:
-    """The whole time, which nothing moves, or the time without progress."""
     bound = HoldTimeLimit(100.0, max_hold=60.0, progress_within=9.0)
     assert (bound.ends_at(), bound.warning_due_at(30.0)) == (109.0, 106.0)
     bound.record_progress(155.0)

@@ -1,4 +1,4 @@
-"""What a session does when it is refused for something that may pass."""
+"""Tests of a session's renewal task: its backoff after temporary refusals, and when it stops."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast.sessions.lease_keeper import RETRY_FRACTION, fail_over_and_back_of
 
 
 async def test_renewal_backs_off_after_transient_refusal(clock: Any) -> None:
-    """Clients that asked again at once would be a storm."""
+    """Without a backoff, all refused clients would retry at once and overload the cluster."""
     failed: list[str] = []
     requester = SimpleNamespace(
         clock=clock, endpoints=SimpleNamespace(fail_over_from=failed.append)
@@ -30,7 +30,7 @@ async def test_renewal_backs_off_after_transient_refusal(clock: Any) -> None:
 async def test_renewal_task_stops_after_the_only_lock_of_its_session_is_force_released(
     holdfast_cluster: Any,
 ) -> None:
-    """It reports the forced release of a dedicated session's only hold. A further one would find the client closed."""
+    """The renewal that reports the force release ends the lock's dedicated session, so no further renewal may be sent."""
     async with holdfast_cluster as cluster:
         hf, operator = cluster.connect(), cluster.connect()
         grant = await hf.lock("k", ttl=9.0).acquire()

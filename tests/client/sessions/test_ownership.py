@@ -1,4 +1,4 @@
-"""Each case of the rule for whose lock it is, with the correct program and with its nearest careless one."""
+"""Tests of the rules for which caller owns a lock, each with a correct program and a similar faulty one."""
 
 import asyncio
 import contextvars
@@ -26,7 +26,7 @@ def hf(holdfast_cluster):
 
 @pytest.fixture(params=["blocking", "async"])
 def call(request, holdfast_cluster):
-    """Call a method of either client in the current task."""
+    """Return an async function that calls a method of the async or the blocking client in the current task."""
     is_async = request.param == "async"
     client = holdfast_cluster.connect() if is_async else holdfast_cluster.connect_sync()
 
@@ -39,7 +39,7 @@ def call(request, holdfast_cluster):
 
 @pytest.fixture
 def threads():
-    """Two threads of a pool. Each runs a function as a new job, in the thread's own context."""
+    """Yield two functions, each of which runs a job on its own pool thread, in that thread's context."""
     with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as two:
         yield [lambda *job, pool=pool: pool.submit(*job).result(60) for pool in (one, two)]
 
@@ -179,7 +179,7 @@ class TestPoolThreads:
 class TestWaitingOnAReusedThread:
     @pytest.fixture
     def start(self, has_context):
-        """Start a job on one thread."""
+        """Yield a function that submits a job to a single pool thread, in a new context if `has_context` is true."""
         with ThreadPoolExecutor(1) as pool:
             yield lambda job: pool.submit(*([contextvars.Context().run] * has_context), job)
 

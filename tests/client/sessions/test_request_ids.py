@@ -1,4 +1,4 @@
-"""Request ids are consecutive and unique, and the settled mark never passes an open one."""
+"""Tests that request ids are consecutive and unique, and that the settled mark never passes a pending id."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A request id is settled only when the cluster no longer needs it to find the grant."""
+"""Tests that a request id is settled only when the cluster no longer needs it to find the grant."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ from holdfast.stores.memory.transport import MemoryTransport
 
 
 class StallingTransport(MemoryTransport):
-    """Grants acquires without responding, and holds cancels back until `may_cancel` is set."""
+    """A transport that grants acquires without responding, and delays cancels until `may_cancel` is set."""
 
     def __init__(self, clock):
         super().__init__(MemoryNode(clock, wall_ms=lambda: 0), clock)
@@ -29,7 +29,7 @@ class StallingTransport(MemoryTransport):
 
 
 async def test_acquire_stays_pending_after_session_ends_until_its_cancel_is_acknowledged():
-    """Otherwise a late acquire reports the id as settled, the cancel finds no grant, and the key stays held for a TTL."""
+    """If a later acquire reported the id as settled, the cancel would find no grant and the key would stay held for a TTL."""
     clock = BootClock()
     transport = StallingTransport(clock)
     settings = Settings(("http://127.0.0.1:1",))

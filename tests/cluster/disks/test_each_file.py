@@ -1,6 +1,7 @@
-"""Each kind of file in a data directory is removed or damaged, on one node or on all, while they run or while they are stopped.
+"""Tests that remove or damage each kind of file in a data directory, on one node or all, running or stopped.
 
-By default each kind meets one of these cases; `HOLDFAST_TEST_ALL_FILE_FAULTS=1` runs them all, in about twenty minutes.
+By default each kind of file gets one of these cases; `HOLDFAST_TEST_ALL_FILE_FAULTS=1` runs all of them, which takes
+about twenty minutes.
 """
 
 import asyncio
@@ -80,7 +81,10 @@ async def pay(cluster, count, names):
 
 @pytest.fixture(scope="module")
 def prepared(runner, new_shared_cluster):
-    """A stopped cluster with a copy of its data in `intact`, and its receipts, of which the last are only in the journal."""
+    """Provide a stopped cluster, with a copy of its data in `intact`, and the receipts of its payments.
+
+    The last payments are only in the journal, not in a snapshot.
+    """
     cluster = new_shared_cluster(settings="snapshots: {keep_entries: 1, scrub_seconds: 1}")
 
     async def prepare():
@@ -206,7 +210,7 @@ async def check_case(cluster, receipts, kind, harm, scope, state):
 
 
 async def check_rescue(cluster, receipts, kind):
-    """Follow the advice for a cluster of which no node starts."""
+    """Check the recommended rescue of a cluster in which no node starts, beginning with a backup of a data directory."""
     backup, config = cluster.directory / "data" / "rescue", cluster.config_path.read_text()
     result = await asyncio.to_thread(run, "backup", "--data-dir", cluster.data_dir("n1"), backup)
     if kind.startswith("journal"):

@@ -1,4 +1,4 @@
-"""Three real nodes whose snapshots fail: first on all of them, then on the leader alone."""
+"""Tests of three real nodes whose snapshots fail, first on all of them and then only on the leader."""
 
 from __future__ import annotations
 

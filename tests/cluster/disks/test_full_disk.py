@@ -1,4 +1,4 @@
-"""D24: a disk that is full ends one node, with a sentence, and nothing that was acknowledged is lost."""
+"""Tests that a full disk stops only the affected node, with a clear error, and loses no acknowledged data (D24)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ KEYS, KEY_CHARS = 64, 500
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of its own for node n3."""
+    """Mount a small tmpfs as the data directory of node n3."""
     where = tmp_path / "data" / "n3"
     where.mkdir(parents=True)
     options = f"size={DISK_BYTES},mode=700"
@@ -43,7 +43,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 async def acquire(http: aiohttp.ClientSession, url: str, number: int) -> int:
-    """Take many long keys at once; the token."""
+    """Acquire and release many long keys in one request to fill the journal, and return the token."""
     keys = [f"{number}/{place}/".ljust(KEY_CHARS, "x") for place in range(KEYS)]
     body = {"keys": keys, "ttl_ms": 60_000}
     grant = await acquire_with_retries(http, url, body)
@@ -58,8 +58,12 @@ async def acquire(http: aiohttp.ClientSession, url: str, number: int) -> int:
 async def test_node_with_full_disk_exits_1_while_peers_keep_granting(
     small_disk: Path, new_cluster: ClusterFactory
 ) -> None:
-    """time 0: the journal of n3 needs more space than there is; time 1: n3 says so and ends, as an error and not by a signal;
-    time 2: the others grant as before."""
+    """A node with a full disk must exit with an error message, not by a signal.
+
+    time 0: the journal of n3 needs more space than is left
+    time 1: n3 logs the cause and exits with code 1
+    time 2: the other nodes keep granting locks
+    """
     async with new_cluster(small_disk) as cluster, aiohttp.ClientSession() as http:
         ending = asyncio.ensure_future(cluster.wait_for_exit("n3"))
         number = token = 0
@@ -80,7 +84,7 @@ async def test_node_with_full_disk_exits_1_while_peers_keep_granting(
 async def test_full_disk_during_a_snapshot_loses_no_stored_payment_result(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
-    """A lone node has no peer to recover from. Its next store does not fit, and it is killed on the full disk."""
+    """A single node has no peer to recover from. Its next record store does not fit, and it is killed on the full disk."""
     settings = "snapshots: {after_entries: 40, keep_entries: 5}"
     cluster, data = new_cluster(nodes=1, settings=settings), tmp_path / "data" / "n1"
     charges: list[int] = []
@@ -104,7 +108,10 @@ async def test_full_disk_during_a_snapshot_loses_no_stored_payment_result(
             return f"receipt {number}"
 
         async def pay_until(condition: Callable[[], object]) -> None:
-            """Pay enough for a snapshot, then slowly: the snapshot process has the lowest priority."""
+            """Make enough payments to trigger a snapshot, then keep paying slowly until `condition` holds.
+
+            The slow pace leaves CPU time for the snapshot process, which has the lowest priority.
+            """
             for _ in range(25):
                 await pay(len(charges))
 

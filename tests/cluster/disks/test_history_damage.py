@@ -1,4 +1,4 @@
-"""A real node with a damaged history keeps serving, salvages the history by itself, and reports the gap."""
+"""Tests that a real node with a damaged history keeps serving, salvages the history and reports the gap."""
 
 import asyncio
 import json
@@ -21,7 +21,7 @@ async def command(*arguments):
 async def test_node_serves_and_reports_the_gap_after_damage_to_its_history(
     tmp_path, new_cluster, caplog
 ):
-    """The only node is idle, so no peer can repair it, and it must append an entry before it can take a snapshot."""
+    """The cluster has one idle node, so no peer can repair it, and it must append an entry before it can take a snapshot."""
     settings, file = "limits: {trail_blocks_max: 1}", tmp_path / "events.jsonl"
     async with new_cluster(tmp_path / "cluster", nodes=1, settings=settings) as cluster:
         endpoints = "--endpoints", cluster.endpoints

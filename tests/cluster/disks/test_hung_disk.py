@@ -1,4 +1,4 @@
-"""A real node whose disk hangs refuses clients, is diagnosed by `holdfast doctor`, and resumes."""
+"""Tests that a real node whose disk hangs refuses clients, is diagnosed by `holdfast doctor`, and later resumes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real nodes with a damaged store refuse clients, stay in the quorum, and heal without an operator."""
+"""Tests that real nodes with a damaged record store refuse clients, stay in the quorum and repair themselves."""
 
 import asyncio
 import json
@@ -20,7 +20,7 @@ PAYMENTS = 40
 
 
 def overwrite_first_block(data_dir):
-    """Damage the done records in place, where a running node reads them."""
+    """Flip one bit in each file of done records, in place, so that a running node reads the damage."""
     for table in data_dir.glob("store-*[0-9]/records/*.sst"):
         with table.open("r+b") as file:
             byte = os.pread(file.fileno(), 1, 100)[0]

@@ -1,4 +1,4 @@
-"""A node loses its data directory: it is refused until an operator admits it, catches up, and counts again."""
+"""Tests of replacing a node that has lost its data directory, and of transferring the leadership."""
 
 from __future__ import annotations
 
@@ -23,8 +23,14 @@ async def acquire(http: aiohttp.ClientSession, url: str, key: str) -> dict[str, 
 async def test_peers_reject_a_node_with_a_wiped_disk_until_the_operator_runs_replace_node(
     new_cluster: ClusterFactory,
 ) -> None:
-    """time 0: n3's disk is lost; time 1: it comes back empty, all refuse it, and it says why; time 2: replace-node; time 3: it has
-    caught up; time 4: another node dies, and the two that are left go on granting, with higher tokens."""
+    """A node with a wiped disk counts towards the quorum again only after an operator admits it.
+
+    time 0: the disk of n3 is lost
+    time 1: n3 restarts empty, its peers refuse it, and it logs why
+    time 2: the operator runs `replace-node`
+    time 3: n3 has caught up
+    time 4: another node dies, and the remaining two keep granting locks with higher tokens
+    """
     async with new_cluster() as cluster, aiohttp.ClientSession() as http:
         before = await acquire(http, cluster.url("n1"), "a")
         status, said = await holdfast_command(
@@ -62,7 +68,6 @@ async def test_peers_reject_a_node_with_a_wiped_disk_until_the_operator_runs_rep
 async def test_step_down_and_sigterm_transfer_leadership(
     new_cluster: ClusterFactory,
 ) -> None:
-    """By the command, and by stopping the leader in an orderly way."""
     async with new_cluster() as cluster, aiohttp.ClientSession() as http:
         first = await leader_of(cluster, http)
         status, said = await holdfast_command("step-down", "--endpoints", cluster.endpoints)

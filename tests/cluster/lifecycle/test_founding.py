@@ -1,4 +1,4 @@
-"""`holdfast found` against real nodes."""
+"""Tests of `holdfast found` against real nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Payments are redelivered after a restore or a move, to a provider that has forgotten its idempotency keys."""
+"""Tests of payments that are redelivered after a restore or a migration, when the provider no longer deduplicates."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def run(*arguments, exit_code=0):
 
 
 async def lose_data(cluster, incarnation):
-    """Kill the nodes, set the incarnation, and return the directory to which their data has moved."""
+    """Kill the nodes, move their data away, set the incarnation in the config, and return the data's new location."""
     for name in cluster.running:
         await cluster.kill(name)
     old = cluster.directory.parent / "old"
@@ -72,7 +72,7 @@ async def restore(cluster, *source):
 
 
 async def test_redelivery_after_each_kind_of_restore_charges_nobody_twice(tmp_path, new_cluster):
-    """The last delivery is the control: without `verify`, a payment whose record was lost is charged again."""
+    """The last delivery is a control: without `verify`, a payment whose record was lost is charged again."""
     provider, file = OnceProvider(), tmp_path / "the.backup"
     async with new_cluster(tmp_path / "cluster", nodes=1) as cluster:
         await deliver(provider, cluster, range(3))
@@ -132,7 +132,7 @@ async def test_verifying_function_does_not_run_on_a_level_7_backup_before_its_pe
 async def test_import_survives_snapshots_restarts_a_leader_change_and_a_restore(
     tmp_path, new_cluster
 ):
-    """The import moves the tokens to incarnation 17, while cluster.yml and the revisions stay at 0."""
+    """The import raises the tokens to the range of incarnation 17, while cluster.yml and the revisions stay at incarnation 0."""
     records = [
         PortableRecord(f"pay/{each}", None, f'"receipt {each}"', 3_600_000) for each in range(400)
     ]

@@ -1,4 +1,4 @@
-"""A cluster grows, loses nodes, and moves to other machines while it serves, by the commands of an operator."""
+"""Tests of adding, removing and replacing members with `holdfast members` while a real cluster serves clients."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ pytestmark = pytest.mark.timeout(300)
 
 
 async def members(cluster: LocalCluster, *arguments: object) -> tuple[int, str]:
-    """`holdfast members ...`, asked of the nodes that run."""
+    """Run `holdfast members` against the running nodes, and return its exit code and output."""
     endpoints = ",".join(cluster.url(name) for name in cluster.running)
     return await holdfast_command("members", *arguments, "--endpoints", endpoints)
 
 
 async def add(cluster: LocalCluster, name: str) -> None:
-    """Write it into cluster.yml, start it with an empty directory, and give it a vote."""
+    """Add node `name` to cluster.yml, start it with an empty data directory, and make it a voter."""
     cluster.add_node_to_config(name)
     await cluster.start_without_waiting(name)
     await vote(cluster, name)
@@ -53,7 +53,7 @@ async def voters(cluster: LocalCluster) -> set[str]:
 async def test_growing_shrinking_and_replacing_members_loses_no_grant(
     new_cluster: ClusterFactory,
 ) -> None:
-    """A lock is held all the time, others come and go, and no grant is lost or given twice."""
+    """One lock stays held during all membership changes, while other locks are acquired and released continuously."""
     lost: list[str] = []
     async with new_cluster() as cluster:
         # As the deployment kit does it: both come at once, and are told to found a cluster, which they do not.

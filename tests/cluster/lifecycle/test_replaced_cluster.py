@@ -1,4 +1,4 @@
-"""Workers outlive their cluster, an empty one takes its addresses, and the messages are delivered again."""
+"""Tests of workers whose cluster is replaced by an empty one at the same addresses before messages are redelivered."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ for _ in range(2):
 
 
 class Worker:
-    """Handlers of each kind, for a provider that charges for every request."""
+    """A worker with each kind of payment handler, whose fake provider charges for every request."""
 
     def __init__(self, client, charges):
         async def send(order: int) -> holdfast.Outcome:
@@ -189,7 +189,7 @@ async def test_client_for_each_message_stops_only_the_keys_of_its_identity(new_c
 
 
 async def test_new_client_trusts_a_new_unprotected_local_cluster(new_cluster):
-    """Test suites reuse ports in this way."""
+    """Users' test suites often start a new local cluster on the ports of an earlier one, which must not cause refusals."""
     async with new_cluster(nodes=1) as cluster:
         async with holdfast.connect(cluster.endpoints) as client:
             await Worker(client, Counter()).deliver()

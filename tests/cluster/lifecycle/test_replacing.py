@@ -1,4 +1,4 @@
-"""A machine dies under load, and its node comes back on another one, at another address, while the cluster serves."""
+"""Tests that a node whose machine dies under load can be replaced at a new address while the cluster serves."""
 
 from __future__ import annotations
 
@@ -30,8 +30,14 @@ def move_node(cluster: LocalCluster, name: str, epoch: int) -> None:
 async def test_a_node_moves_to_another_machine_and_no_lock_is_lost(
     new_cluster: ClusterFactory,
 ) -> None:
-    """time 0: n3's machine dies; time 1: every machine gets the new file, and the command begins; time 2: n3 starts at its new
-    address, with an empty directory; time 3: it has caught up; time 4: n1 dies, and n2 and n3 are a majority."""
+    """The cluster serves clients throughout the replacement of n3.
+
+    time 0: the machine of n3 dies
+    time 1: every machine gets the new config file, and `replace-node` starts
+    time 2: n3 starts at its new address with an empty data directory
+    time 3: n3 has caught up
+    time 4: n1 dies, and n2 and n3 form a majority
+    """
     lost: list[str] = []
     async with (
         new_cluster() as cluster,

@@ -1,4 +1,4 @@
-"""A cluster is backed up while it serves, goes on, is lost, and begins again from the backup."""
+"""Tests of backing up a cluster under load, losing it, and restoring it from the backup."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ WITHIN_SECONDS = 40
 
 
 class Worker:
-    """Collects payments, each under a lock of its own, for as long as it is told to. What it was granted is in `grants`."""
+    """A worker that collects payments, each under its own lock, and records its keys and tokens in `grants`."""
 
     def __init__(self, http: aiohttp.ClientSession, url: str, ledger: Ledger) -> None:
         self.grants: list[tuple[str, int]] = []
@@ -67,7 +67,7 @@ async def acquire(http: aiohttp.ClientSession, url: str, key: str) -> dict[str, 
 
 @contextlib.asynccontextmanager
 async def working(worker: Worker, first: int) -> AsyncIterator[None]:
-    """Load, from payment `first` on; at least twenty payments were collected when the block is left."""
+    """Collect payments in the background during the block, starting at number `first`; at least twenty are collected."""
 
     async def work() -> None:
         number = first
@@ -88,8 +88,15 @@ async def working(worker: Worker, first: int) -> AsyncIterator[None]:
 async def test_restored_cluster_grants_locks_and_the_ledger_rejects_older_fencing_tokens(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
-    """time 0: a backup under load; time 1: the cluster goes on; time 2: it is lost; time 3: the backup is restored, and the cluster
-    serves; time 4: the ledger takes what is new and refuses what is old; time 5: a node of the old cluster comes back: in vain."""
+    """A cluster is restored from a backup that is older than its last grants.
+
+    time 0: a backup is taken under load
+    time 1: the cluster keeps granting locks
+    time 2: the cluster is lost
+    time 3: the backup is restored, and the new cluster serves
+    time 4: the ledger accepts new tokens and rejects old ones
+    time 5: a node of the old cluster comes back and is refused
+    """
     file = tmp_path / "the.backup"
     async with (
         new_cluster(tmp_path / "cluster") as cluster,
@@ -150,7 +157,7 @@ async def test_restored_cluster_grants_locks_and_the_ledger_rejects_older_fencin
 
 
 async def replace_emptied_node(cluster: LocalCluster, http: aiohttp.ClientSession) -> None:
-    """A node of the restored cluster that starts empty with `--bootstrap` waits until it is admitted."""
+    """Wipe n3 of the restored cluster, and check that it waits to be admitted even if started with `--bootstrap`."""
     await cluster.kill("n3")
     shutil.rmtree(cluster.data_dir("n3"))
     await cluster.start_without_waiting("n3", "--bootstrap")
@@ -184,7 +191,7 @@ async def holders(http: aiohttp.ClientSession, url: str, key: str) -> list[dict[
 
 
 async def begin_again(cluster: LocalCluster, file: Path) -> None:
-    """What an operator does: stop all, put the old directories away, raise the incarnation, restore node by node, start."""
+    """Restore the cluster as an operator would: stop it, move its data away, raise the incarnation, restore and start."""
     for name in cluster.names:
         await cluster.kill(name, signal.SIGKILL)
     data = cluster.data_dir("n1").parent

@@ -1,1 +1,1 @@
-"""What each store promises when its server, its file or a connection fails."""
+"""Tests of each store's guarantees when its server, its file or a connection fails."""

@@ -1,4 +1,4 @@
-"""One asynchronous client on several event loops at once, and the unpickled copies of a client, on every store."""
+"""Tests of one asynchronous client on several event loops at once, and of unpickled clients, on every store."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def observer(address: str, settings: dict[str, Any]) -> Iterator[holdfast.Client
 
 @contextmanager
 def running_loop() -> Iterator[Callable[[Any], Any]]:
-    """Yield a function that runs a coroutine on the loop of another thread. The loop is in debug mode, which checks threads."""
+    """Yield a function that runs a coroutine on another thread's event loop, whose debug mode detects cross-thread calls."""
     with asyncio.Runner(debug=True, loop_factory=asyncio.new_event_loop) as runner:
         loop = runner.get_loop()
         loop.slow_callback_duration = PATIENCE
@@ -250,7 +250,7 @@ def test_closing_a_loop_does_not_continue_the_tasks_of_the_application(hf, key):
 
 @pytest.fixture
 def copy_of(store: str) -> Callable[[Any], Any]:
-    """Unpickle a client. `memory://` cannot be pickled, so the settings of its copies are marked directly."""
+    """Return a function that copies a client by pickling. A `memory://` client cannot be pickled, so that is simulated."""
 
     def copy(client: Any) -> Any:
         if store == "memory":

@@ -1,4 +1,4 @@
-"""A connection to a database server that is cut or hangs ends no lease, blocks no call for long, and runs nothing twice."""
+"""Tests that a cut or hung database connection ends no lease, blocks no call for long, and runs nothing twice."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def connect_through_proxy(address, **settings):
 async def test_once_returns_and_runs_once_wherever_its_connection_is_cut_or_frozen(
     address, clients, has_pipeline, monkeypatch
 ):
-    """Without a pipeline, each statement is a request of its own. On PostgreSQL that is the driver psycopg2."""
+    """Without pipelining, as with psycopg2, each SQL statement is a separate request that can be interrupted."""
     if not has_pipeline:
         monkeypatch.setattr(pipeline, "enable_pipelines", lambda *_: None)
         address = address.replace("+psycopg:", "+psycopg2:")
@@ -85,7 +85,7 @@ async def test_once_returns_and_runs_once_wherever_its_connection_is_cut_or_froz
 
 
 async def test_holder_keeps_its_lock_when_all_its_connections_hang(address, key):
-    """Six connections hang, some in a call. The lease is shorter than their deadline."""
+    """At least six connections hang, some during a call, and the lease is shorter than their round-trip timeout."""
     lost, renewals = [], []
     async with connect_through_proxy(
         address, ttl=4.5, on_lost=lost.append, on_renewed=renewals.append
@@ -109,7 +109,7 @@ async def test_holder_keeps_its_lock_when_all_its_connections_hang(address, key)
 async def test_blocking_holder_keeps_its_lock_when_the_connections_of_its_fast_path_hang(
     address, monkeypatch
 ):
-    """The first renewal comes after the freeze, and finds those connections outside the pool."""
+    """The first renewal happens after the connections freeze, while the fast path keeps them outside the pool."""
     monkeypatch.setattr(threads, "has_greenlets", lambda: False)  # other tests import gevent
     lost, renewals = [], []
     async with Proxy(make_url(address).port) as proxy:

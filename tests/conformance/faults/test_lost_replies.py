@@ -1,4 +1,4 @@
-"""What every store does when the connection breaks in the middle: an unknown outcome is never taken for a refusal."""
+"""Tests that no store reports an unknown outcome as a refusal when the connection breaks during a request."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ PATIENCE_SECONDS = 1.5
 
 @pytest.fixture
 async def proxied(address: str) -> AsyncIterator[tuple[Proxy, str]]:
-    """A proxy before the store (before one node of the cluster), and the address through it."""
+    """Yield a proxy in front of the store, or of one cluster node, and the store's address through that proxy."""
     first = address.split(",")[0]
     match = re.search(r"127\.0\.0\.1:(\d+)", first)
     if match is None:
@@ -45,7 +45,7 @@ async def proxied(address: str) -> AsyncIterator[tuple[Proxy, str]]:
 
 
 async def takes(client: holdfast.AsyncClient, key: str) -> bool:
-    """A client of so little patience is asked again where a busy machine was too slow for it."""
+    """Call `acquire_lock`, retrying if the client's short timeout runs out on a busy machine, and return the result."""
     undecided = (holdfast.Unreachable, holdfast.UnknownOutcome)
     return await until(lambda: client.acquire_lock(key), lambda _: True, ignoring=undecided)
 
@@ -53,7 +53,6 @@ async def takes(client: holdfast.AsyncClient, key: str) -> bool:
 async def test_acquire_retried_after_lost_response_is_granted_once(
     proxied: tuple[Proxy, str], clients: Clients, store: str, key: str
 ) -> None:
-    """time 0: the acquire takes effect and its answer is lost; time 1: the client asks again and gets that very grant."""
     proxy, address = proxied
     client, looker = clients(address), clients()
     assert await client.acquire_lock(f"{key}/warm")
@@ -71,7 +70,6 @@ async def test_acquire_retried_after_lost_response_is_granted_once(
 async def test_release_retried_after_lost_response_succeeds(
     proxied: tuple[Proxy, str], clients: Clients, store: str, key: str
 ) -> None:
-    """The release has taken effect; its repeat says so."""
     proxy, address = proxied
     client = clients(address)
     assert await client.acquire_lock(key)
@@ -83,7 +81,6 @@ async def test_release_retried_after_lost_response_succeeds(
 async def test_acquire_with_lost_response_raises_unknown_outcome_and_its_lock_expires_with_session(
     proxied: tuple[Proxy, str], clients: Clients, store: str, key: str
 ) -> None:
-    """The answer is lost and nobody can be asked any more: `UnknownOutcome`, never a refusal; whatever was got is not stranded."""
     proxy, address = proxied
     client = clients(address, ttl=4.0, timeout=PATIENCE_SECONDS)
     await until(lambda: takes(client, f"{key}/warm"))
@@ -100,7 +97,6 @@ async def test_acquire_with_lost_response_raises_unknown_outcome_and_its_lock_ex
 async def test_client_cancels_an_acquire_with_unknown_outcome_once_the_store_is_reachable_again(
     proxied: tuple[Proxy, str], clients: Clients, store: str, key: str, is_free: IsFree
 ) -> None:
-    """The store can be asked again before the session has ended: the client takes back what it may have got."""
     proxy, address = proxied
     client = clients(address, ttl=30.0, timeout=PATIENCE_SECONDS)
     await until(lambda: takes(client, f"{key}/warm"))
@@ -115,7 +111,6 @@ async def test_client_cancels_an_acquire_with_unknown_outcome_once_the_store_is_
 async def test_unreachable_store_raises_unreachable_and_grants_nothing(
     proxied: tuple[Proxy, str], clients: Clients, key: str
 ) -> None:
-    """No connection: `Unreachable`, which says that nothing happened."""
     proxy, address = proxied
     proxy.stop_listening()
     with pytest.raises(holdfast.Unreachable):

@@ -1,4 +1,4 @@
-"""What locks in PostgreSQL promise (`capabilities.POSTGRESQL`) when the server is restarted, fails over, or is behind PgBouncer."""
+"""Tests of the guarantees in `capabilities.POSTGRESQL` across restarts and failovers, and behind PgBouncer."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ FAST = ("fsync=off",)
 
 @pytest.fixture
 async def connect() -> AsyncIterator[Connect]:
-    """`connect(address)`: a client that is closed at the end."""
+    """Yield a function that creates a client for an address. All clients are closed after the test."""
     made: list[holdfast.AsyncClient] = []
 
     def client(address: str, **settings: Any) -> holdfast.AsyncClient:
@@ -54,7 +54,7 @@ def through(proxy: Proxy, server: PostgresServer) -> str:
 
 
 async def decided(client: holdfast.AsyncClient, key: str) -> bool:
-    """An acquire whose outcome is known: the time of the first may be over in the middle of its last attempt."""
+    """Call `acquire_lock` until its outcome is known, because a call may time out during its last attempt."""
     undecided = (holdfast.UnknownOutcome,)
     return await until(lambda: client.acquire_lock(key), lambda _: True, ignoring=undecided)
 
@@ -69,7 +69,6 @@ async def token_of(client: holdfast.AsyncClient, key: str) -> int:
 async def test_lock_stays_held_and_fencing_tokens_keep_rising_after_a_server_crash(
     primary: PostgresServer, connect: Connect
 ) -> None:
-    """The server dies and recovers from its log: who held a lock still does, and nobody else gets it."""
     holder, other = connect(primary.url(), ttl=60.0), connect(primary.url())
     first = await token_of(holder, "k")
     primary.crash()
@@ -83,8 +82,13 @@ async def test_lock_stays_held_and_fencing_tokens_keep_rising_after_a_server_cra
 async def test_holder_is_told_its_lock_is_lost_after_failover_to_a_standby_that_lacks_it(
     primary: PostgresServer, connect: Connect
 ) -> None:
-    """time 0: a standby falls behind; time 1: a lock is granted; time 2: the standby takes over, with the session and without the
-    lock. Its first holder learns that it has lost it, and only then does somebody else get it, with a higher fence."""
+    """After a failover that loses a lock, the old holder must give it up before another client gets it.
+
+    time 0: a standby falls behind
+    time 1: a lock is granted
+    time 2: the standby takes over, with the holder's session but without the lock
+    time 3: the holder learns of the loss, and only then another client gets the lock, with a higher fencing token
+    """
     lost = asyncio.Event()
     async with Proxy(primary.port) as proxy:
         with Standby(primary, FAST) as standby:
@@ -103,7 +107,7 @@ async def test_holder_is_told_its_lock_is_lost_after_failover_to_a_standby_that_
 async def test_client_succeeds_at_once_when_its_address_switches_from_standby_back_to_primary(
     primary: PostgresServer, connect: Connect
 ) -> None:
-    """No connection to the server that only reads is made or kept, so the first attempt after that moment succeeds."""
+    """The client keeps no connection to a read-only standby, so its first attempt after the switch reaches the primary."""
     async with Proxy(primary.port) as proxy:
         with Standby(primary, FAST) as standby:
             await token_of(connect(primary.url()), "tables are made")
@@ -125,12 +129,12 @@ def bouncer(postgres_server: PostgresServer, external_programs: None) -> Iterato
 
 @pytest.fixture
 def pooled(bouncer: PgBouncer, postgres_url: str) -> str:
-    """An empty database, as PgBouncer shows it."""
+    """Return the URL of an empty database through PgBouncer."""
     return re.sub(r"127\.0\.0\.1:\d+", f"127.0.0.1:{bouncer.port}", postgres_url)
 
 
 def listening(url: str) -> bool:
-    """Whether a session of this database has listened last."""
+    """Return whether any session of the database has LISTEN as its most recent statement."""
     with psycopg.connect(url.replace("+psycopg", "")) as connection:
         found = connection.execute(
             "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'"
@@ -139,8 +143,7 @@ def listening(url: str) -> bool:
 
 
 async def test_mutual_exclusion_holds_behind_pgbouncer(pooled: str, connect: Connect) -> None:
-    """Clients share the sessions of the server, and each transaction finds another: nothing prepared is missing, nobody is
-    overtaken."""
+    """PgBouncer may run each transaction in a different server session, so prepared statements cannot be relied on."""
     inside, tokens = 0, []
 
     async def work(client: holdfast.AsyncClient) -> None:
@@ -160,7 +163,6 @@ async def test_mutual_exclusion_holds_behind_pgbouncer(pooled: str, connect: Con
 async def test_client_leaves_no_settings_or_listen_subscriptions_on_pooled_pgbouncer_connections(
     pooled: str, postgres_url: str, connect: Connect
 ) -> None:
-    """Neither settings nor a LISTEN stay in the sessions that others get next."""
     holder, waiter = connect(pooled), connect(pooled)
     assert await holder.acquire_lock("k")
     waiting = asyncio.create_task(waiter.acquire_lock("k", wait=PATIENCE_SECONDS))
@@ -176,7 +178,6 @@ async def test_client_leaves_no_settings_or_listen_subscriptions_on_pooled_pgbou
 async def test_waiter_behind_pgbouncer_runs_listen_on_a_connection_that_bypasses_the_pooler(
     pooled: str, postgres_url: str, connect: Connect
 ) -> None:
-    """`?direct=` names it."""
     found = re.search(r"127\.0\.0\.1:\d+", postgres_url)
     assert found is not None
     holder, waiter = connect(pooled), connect(f"{pooled}?direct={found[0]}")
@@ -199,7 +200,7 @@ async def test_waiter_behind_pgbouncer_runs_listen_on_a_connection_that_bypasses
 async def test_listen_connects_with_the_store_urls_password_and_options_and_logs_nothing(
     postgres_url: str, connect: Connect, caplog: pytest.LogCaptureFixture, more: str
 ) -> None:
-    """LISTEN connects as the engine does. The password has what people put into passwords."""
+    """The password contains characters that must be escaped in a URL."""
     caplog.set_level(logging.INFO, "holdfast")
     password = "my @secret/%+é"  # noqa: S105 - the server trusts everybody
     user, _, rest = postgres_url.partition("@")
@@ -218,7 +219,7 @@ async def test_listen_connects_with_the_store_urls_password_and_options_and_logs
 async def test_sql_ascii_database_stores_unicode_text(
     postgres_server: PostgresServer, connect: Connect
 ) -> None:
-    """One that was made under LC_ALL=C has SQL_ASCII: text is UTF-8 all the same."""
+    """A database that is created under LC_ALL=C has the encoding SQL_ASCII."""
     with psycopg.connect(postgres_server.url().replace("+psycopg", ""), autocommit=True) as made:
         made.execute("CREATE DATABASE ascii ENCODING 'SQL_ASCII' TEMPLATE template0 LOCALE 'C'")
     address = postgres_server.url("ascii")
@@ -230,7 +231,6 @@ async def test_sql_ascii_database_stores_unicode_text(
 async def test_fence_floor_url_option_raises_the_token_counter_and_never_lowers_it(
     postgres_url: str, connect: Connect
 ) -> None:
-    """`?fence_floor=` lifts a counter that is there, and never sets one back."""
     first = await token_of(connect(postgres_url), "k")
     floor = first + 10**9
     lifted = await token_of(connect(f"{postgres_url}?fence_floor={floor}"), "k/2")

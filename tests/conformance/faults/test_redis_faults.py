@@ -1,8 +1,7 @@
-"""What the store on Redis promises, under what happens to a Redis: it evicts keys, restarts empty or with older data, a replica
-takes over, it has no memory, no replicas, no disk, is a replica, is loading, runs somebody's script.
+"""Tests of the Redis store under eviction, restarts, failover, and servers that reject writes or are busy.
 
-Rule: each test has a server of its own, since it is changed. A refusal is definite, names the cause and comes at once: the clients
-here would go on asking for `PATIENCE_SECONDS`.
+Rule: each test has its own server, because it changes the server. A refusal must be definite, name its cause and
+come at once, although these clients would otherwise retry for `PATIENCE_SECONDS`.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ def server(external_programs: None) -> Iterator[RedisServer]:
 
 @pytest.fixture
 def admin(server: RedisServer) -> Iterator[redis.Redis]:
-    """What an operator types."""
+    """Yield a plain Redis client for administrative commands."""
     with server.client() as client:
         yield client
 
@@ -79,7 +78,6 @@ async def connect(server: RedisServer) -> AsyncIterator[Connect]:
 async def test_a_server_that_may_evict_locks_is_refused(
     admin: redis.Redis, connect: Connect, server: RedisServer, policy: str
 ) -> None:
-    """The first lock says which setting to change; once it is changed the same client works."""
     admin.config_set("maxmemory-policy", policy)
     client = connect()
     with pytest.raises(holdfast.Unsuitable, match=f"{policy}. Set it to noeviction"):
@@ -110,7 +108,7 @@ async def test_eviction_policy_is_checked_again_when_the_server_has_lost_the_ses
 async def test_lock_keys_are_not_evicted_under_a_volatile_eviction_policy(
     admin: redis.Redis, connect: Connect, policy: str
 ) -> None:
-    """No key of a lock has one, so a cache beside them is evicted to the last page, and no lock."""
+    """Volatile policies evict only keys with a TTL, and no Redis key of the lock store has one."""
     client, other = connect(ttl=60.0), connect()
     assert await client.acquire_lock("ended")
     assert await client.release_lock("ended")
@@ -131,7 +129,7 @@ async def test_lock_keys_are_not_evicted_under_a_volatile_eviction_policy(
 async def test_unreadable_eviction_policy_is_accepted_with_warning(
     admin: redis.Redis, connect: Connect, server: RedisServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A managed Redis may forbid INFO. That is no reason to stop a payment; the holds are compared at each renewal all the same."""
+    """A managed Redis may forbid INFO. The client can continue, because each renewal still checks that its holds exist."""
     admin.acl_setuser(
         "worker",
         enabled=True,
@@ -152,8 +150,13 @@ async def test_unreadable_eviction_policy_is_accepted_with_warning(
 async def test_holder_detects_deleted_lock_key_at_next_renewal(
     admin: redis.Redis, connect: Connect
 ) -> None:
-    """time 0: a lock is held, and its key vanishes; time 1: somebody else gets it; time 2: the first renews, and has lost it;
-    time 3: what the first leaves behind ends, and the second still holds."""
+    """A holder whose Redis key vanishes must notice, and its cleanup must not affect the next holder.
+
+    time 0: a lock is held, and its Redis key is deleted
+    time 1: a second client gets the lock
+    time 2: the first client renews and learns of the loss
+    time 3: the first client's session ends, and the second client still holds the lock
+    """
     renewals: list[float] = []
     first = connect(on_renewed=renewals.append)
     lost, fence = await _held_until_lost(first, "k")
@@ -174,7 +177,6 @@ async def test_holder_detects_deleted_lock_key_at_next_renewal(
 async def test_fences_keep_rising_after_empty_restart(
     server: RedisServer, connect: Connect
 ) -> None:
-    """The holder loses its lock when the server is back, and the next fence is above the last one."""
     client = connect()
     lost, fence = await _held_until_lost(client, "k")
     await asyncio.to_thread(server.kill)
@@ -187,7 +189,7 @@ async def test_fences_keep_rising_after_empty_restart(
 
 
 async def test_fences_keep_rising_after_flushall(admin: redis.Redis, connect: Connect) -> None:
-    """FLUSHALL breaks no connection, so nobody notices that way."""
+    """FLUSHALL breaks no connection, so a client cannot detect the loss of data by a reconnect."""
     async with connect().lock("k") as before:
         pass
     admin.flushall()
@@ -198,7 +200,7 @@ async def test_fences_keep_rising_after_flushall(admin: redis.Redis, connect: Co
 async def test_restart_from_stale_snapshot_never_reuses_fence(
     admin: redis.Redis, server: RedisServer, connect: Connect
 ) -> None:
-    """Its last copy knows the session and not the hold: the renewal notices, and the fence is not given again."""
+    """The Redis snapshot contains the holder's session but not its hold, so the renewal must detect the missing hold."""
     client = connect(ttl=20.0)
     assert await client.acquire_lock("other")
     admin.save()
@@ -218,8 +220,12 @@ async def test_restart_from_stale_snapshot_never_reuses_fence(
 async def test_promoted_lagging_replica_never_reuses_fence(
     admin: redis.Redis, server: RedisServer, connect: Connect
 ) -> None:
-    """time 0: a replica falls behind, and the primary grants a lock; time 1: the address leads to the replica, which is the primary
-    now; time 2: it grants the same lock with a higher fence, and the first holder loses its own."""
+    """A replica that never saw a grant must still issue a higher fencing token.
+
+    time 0: a replica falls behind, and the primary grants a lock
+    time 1: the replica is promoted, and the address now leads to it
+    time 2: the new primary grants the same lock with a higher token, and the first holder loses its lock
+    """
     with RedisServer() as replica, replica.client() as other:
         other.replicaof("127.0.0.1", str(server.port))
         block_until(lambda: other.info("replication")["master_link_status"] == "up")
@@ -239,7 +245,7 @@ async def test_promoted_lagging_replica_never_reuses_fence(
 async def test_client_reconnects_to_new_primary_after_demotion(
     admin: redis.Redis, connect: Connect
 ) -> None:
-    """A primary that is demoted goes on talking. Whoever is told that it is a replica asks the address again, before giving up."""
+    """A demoted primary keeps its connections open, so a client that gets a read-only error must reconnect."""
     client = connect()
     assert await client.acquire_lock("warm")
     admin.replicaof("127.0.0.1", "1")
@@ -254,7 +260,10 @@ async def test_client_reconnects_to_new_primary_after_demotion(
 async def test_token_counter_of_an_older_version_continues_with_a_warning_about_failover(
     admin: redis.Redis, connect: Connect, server: RedisServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """They began at 1 and may stand in small columns; `fence_floor` lets them follow the clock, and then nothing is said."""
+    """Older versions counted tokens from 1, and users may store them in small columns, so the counter must not jump.
+
+    Setting `fence_floor` switches to clock-based tokens and ends the warning.
+    """
     admin.set(f"{PREFIX}token", "41")
     async with connect().lock("k") as grant:
         assert grant.fence == 42
@@ -284,7 +293,7 @@ def _a_replica(admin: redis.Redis) -> None:
 
 
 def _a_full_disk(admin: redis.Redis) -> None:
-    """What it saves to is a directory."""
+    """Simulate a full disk by making Redis's snapshot fail: a directory takes the place of dump.rdb."""
     admin.config_set("save", "3600 1")
     (Path(admin.config_get("dir")["dir"]) / "dump.rdb").mkdir()
     admin.bgsave()
@@ -303,7 +312,6 @@ REFUSALS = {
 async def test_acquire_fails_fast_and_takes_no_lock_when_redis_rejects_writes(
     admin: redis.Redis, connect: Connect, server: RedisServer, fault: str
 ) -> None:
-    """With a session and without one; the sentence names the cause. Nothing was taken."""
     breaks, told = REFUSALS[fault]
     client = connect(ttl=60.0)
     assert await client.acquire_lock("warm")
@@ -331,7 +339,6 @@ async def test_acquire_fails_fast_and_takes_no_lock_when_redis_rejects_writes(
 async def test_out_of_memory_server_still_renews_releases_and_grants_waiter(
     admin: redis.Redis, connect: Connect
 ) -> None:
-    """Nobody loses a lock because a cache beside it is full, and who waits gets it."""
     renewed = asyncio.Event()
     client = connect(on_renewed=lambda left: renewed.set())
     async with client.lock("k") as grant:
@@ -347,7 +354,7 @@ async def test_out_of_memory_server_still_renews_releases_and_grants_waiter(
 async def test_waiter_keeps_queue_position_while_server_is_unavailable(
     admin: redis.Redis, connect: Connect
 ) -> None:
-    """Its place is kept, so a refusal would not be the end of it: it goes on, and gets its turn."""
+    """The waiter's queue entry survives the outage, so the client must keep waiting instead of reporting a refusal."""
     client = connect(ttl=60.0)
     assert await client.acquire_lock("k")
     waiting = asyncio.create_task(connect(ttl=60.0).acquire_lock("k", wait=30.0))
@@ -370,7 +377,7 @@ async def test_waiter_keeps_queue_position_while_server_is_unavailable(
 async def test_acquire_fails_fast_while_server_loads_data(
     admin: redis.Redis, server: RedisServer, connect: Connect
 ) -> None:
-    """It may take minutes."""
+    """Redis may take minutes to load its data, so the client must not wait for it."""
     admin.config_set("rdbcompression", "no")
     for number in range(20):
         admin.set(f"page:{number}", b"x" * LOADED_BETWEEN_ANSWERS)
@@ -386,7 +393,7 @@ async def test_acquire_fails_fast_while_server_loads_data(
 async def test_acquire_fails_fast_while_server_is_busy_with_script(
     admin: redis.Redis, server: RedisServer, connect: Connect
 ) -> None:
-    """As soon as Redis says so, which is after `lua-time-limit`."""
+    """Redis reports that it is busy only after `lua-time-limit`, which the test shortens."""
     client = connect(ttl=60.0)
     assert await client.acquire_lock("warm")
     admin.config_set("lua-time-limit", 1)
@@ -411,7 +418,6 @@ async def test_acquire_fails_fast_while_server_is_busy_with_script(
 async def test_wrong_password_fails_fast_without_leaking_it(
     admin: redis.Redis, server: RedisServer, connect: Connect
 ) -> None:
-    """It does not become right by asking again."""
     admin.config_set("requirepass", "right")
     async with asyncio.timeout(AT_ONCE_SECONDS):
         for url in (server.url, server.url.replace("//", "//:wrong@")):
@@ -421,7 +427,7 @@ async def test_wrong_password_fails_fast_without_leaking_it(
 
 
 def _fill(admin: redis.Redis, pages: int) -> None:
-    """What a cache does: a kilobyte for each, which may go."""
+    """Write `pages` cache entries of one kilobyte each, with a TTL so that Redis may evict them."""
     pipe = admin.pipeline(transaction=False)
     for number in range(pages):
         pipe.set(f"page:{number}", "x" * 1000, ex=3600)
@@ -439,8 +445,11 @@ def _is_busy(admin: redis.Redis) -> bool:
 async def _held_until_lost(
     client: holdfast.AsyncClient, key: str
 ) -> tuple[asyncio.Task[None], int]:
-    """What ends when the holder has lost the lock, and the fence. The holder has its answer: one that is lost on its way is asked
-    for again, and a server that knows nothing of it may give the lock to somebody else first."""
+    """Hold `key` in a task that ends when the lock is lost, and return the task and the fencing token.
+
+    This returns only after the grant has arrived. An acquire still in flight would be retried after the fault, and the
+    server could give the lock to another client first.
+    """
     has_it: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
     async def hold() -> None:

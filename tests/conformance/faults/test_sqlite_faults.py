@@ -1,5 +1,4 @@
-"""What locks in a SQLite file promise (`capabilities.SQLITE`) when it is removed, replaced, reached by two paths, or on a full
-disk."""
+"""Tests of the guarantees in `capabilities.SQLITE` when the file is deleted, replaced, aliased or on a full disk."""
 
 from __future__ import annotations
 
@@ -34,7 +33,7 @@ def file(tmp_path: Path) -> Path:
 
 @pytest.fixture
 async def connect(file: Path) -> AsyncIterator[Connect]:
-    """`connect()`: a client of the file that is closed at the end."""
+    """Yield a function that creates a client of the SQLite file. All clients are closed after the test."""
     made: list[holdfast.AsyncClient] = []
 
     def client(address: str = f"sqlite:///{file}", **settings: Any) -> holdfast.AsyncClient:
@@ -70,8 +69,12 @@ def replace_by_an_empty_one(file: Path) -> None:
 async def test_holder_loses_its_lock_and_tokens_keep_rising_after_the_database_is_deleted(
     file: Path, connect: Connect, harm: Callable[[Path], None]
 ) -> None:
-    """time 0: a cleaner or a deploy was here; time 1: somebody else gets the lock, with a higher fence; time 2: the first holder
-    renews, and learns that it has lost it."""
+    """A cleanup job or a deploy may delete the SQLite database while a lock is held.
+
+    time 0: the database is deleted
+    time 1: another client gets the lock, with a higher fencing token
+    time 2: the first holder renews and learns of the loss
+    """
     lost = asyncio.Event()
     holder = connect(ttl=TTL_SECONDS, on_lost=lambda _: lost.set())
     first = await token_of(holder, "k")
@@ -83,8 +86,10 @@ async def test_holder_loses_its_lock_and_tokens_keep_rising_after_the_database_i
 
 
 async def test_deleted_wal_file_leaves_at_most_one_holder(file: Path, connect: Connect) -> None:
-    """A cleaner took `locks.db-wal`, where the newest changes are. Either its user has saved them before anybody else came, and
-    holds the lock; or the next one has it, and the first learns that."""
+    """Deleting `locks.db-wal` removes the newest changes, and two outcomes are valid.
+
+    Either the holder saves the changes in time and keeps the lock, or another client gets it and the holder is notified.
+    """
     lost = asyncio.Event()
     holder, other = connect(ttl=3 * TTL_SECONDS, on_lost=lambda _: lost.set()), connect()
     first = await token_of(holder, "k")
@@ -102,7 +107,6 @@ async def test_deleted_wal_file_leaves_at_most_one_holder(file: Path, connect: C
 async def test_fences_keep_rising_after_the_database_file_is_replaced_by_an_older_copy(
     file: Path, connect: Connect
 ) -> None:
-    """A backup is put back while nobody uses the file: the fences go on above those that it does not know."""
     async with connect() as client:
         await token_of(client, "k")
     backup = file.with_name("backup")
@@ -116,7 +120,7 @@ async def test_fences_keep_rising_after_the_database_file_is_replaced_by_an_olde
 async def test_file_of_an_older_version_continues_its_tokens_and_honors_the_fence_floor_option(
     file: Path, connect: Connect
 ) -> None:
-    """Somebody may keep its fences in a column for small numbers. `?fence_floor=` lifts them, and sets none back."""
+    """Users of an older version may store its small tokens in small columns, so tokens jump only with `?fence_floor=`."""
     engine = create_engine(f"sqlite:///{file}")
     with engine.begin() as connection:
         tables.prepare_database(connection)
@@ -138,7 +142,7 @@ with holdfast.connect_sync(sys.argv[1]) as client, client.lock("k"):
 async def test_database_file_mounted_without_its_directory_is_refused(
     file: Path, connect: Connect
 ) -> None:
-    """Two containers that are given the file and not its folder: each would see its own locks."""
+    """Two containers that mount only the database file would have separate WAL files, and each would see its own locks."""
     assert await connect().acquire_lock("k")
     second = file.parent / "container" / "locks.db"
     second.parent.mkdir()
@@ -150,7 +154,7 @@ async def test_database_file_mounted_without_its_directory_is_refused(
 
 
 async def test_hard_linked_database_file_is_refused(file: Path, connect: Connect) -> None:
-    """By a hard link; by a symbolic one SQLite finds its files."""
+    """SQLite finds its WAL file through a symbolic link, but a hard link would get a separate one."""
     async with connect() as client:
         assert await client.acquire_lock("k")
         symbolic = file.with_name("symbolic.db")
@@ -165,7 +169,7 @@ async def test_hard_linked_database_file_is_refused(file: Path, connect: Connect
 async def test_a_file_on_a_network_drive_is_refused(
     file: Path, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another machine that mounts it shares no memory with this one."""
+    """SQLite's WAL mode needs shared memory, which machines that mount the same network drive do not have."""
     folder = str(file.parent).replace(" ", "\\040")
     table = file.with_name("mountinfo")
     table.write_text(
@@ -179,7 +183,6 @@ async def test_a_file_on_a_network_drive_is_refused(
 async def test_acquire_on_a_full_disk_fails_immediately_and_has_no_effect(
     file: Path, connect: Connect
 ) -> None:
-    """Nothing took effect, and nobody waits for as long as a call may take. With room again it goes on."""
     client = connect(ttl=60.0, timeout=3600.0)
     assert await client.acquire_lock("k")
     engine = client._transport._store._engine  # type: ignore[attr-defined]
@@ -206,7 +209,7 @@ async def test_acquire_on_a_full_disk_fails_immediately_and_has_no_effect(
 async def test_relative_path_is_resolved_at_client_creation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A daemon changes its folder afterwards."""
+    """A daemon may change its working directory after it has created the client."""
     monkeypatch.chdir(tmp_path)
     with holdfast.connect_sync("sqlite:///locks.db") as one:
         other = holdfast.connect_sync("sqlite:///locks.db")

@@ -1,4 +1,4 @@
-"""The application that the workers of test_celery_brokers.py run. It reports charges and task states to lists in Redis."""
+"""The Celery application for the workers of test_celery_brokers.py. It reports charges and task states to Redis."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A task that runs once at a time, in a real Celery worker on an in-memory broker."""
+"""Tests of `LockedTask` in a real Celery worker with an in-memory broker."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ Body = Callable[[Any], object]
 
 @dataclass(frozen=True)
 class Running:
-    """A worker with threads, since broker and locks are in this process, and tasks whose bodies a test brings."""
+    """A running Celery worker and its tasks, whose bodies each test supplies.
+
+    The worker uses threads, because the broker and the locks exist only in this process.
+    """
 
     app: Celery
     locks: Locks
@@ -40,7 +43,7 @@ class Running:
     ignoring: Any
 
     def send(self, task: Any, key: str, body: Body) -> Any:
-        """A message of `task` with `body`, to be worked on under `key`."""
+        """Enqueue `task` so that it runs `body` under the lock `key`, and return its async result."""
         name = str(len(self.bodies))
         self.bodies[name] = body
         return task.delay(key, body=name)
@@ -80,7 +83,7 @@ def celery(module_locks: Locks) -> Iterator[Running]:
 
 @pytest.fixture
 def app(locks: Locks) -> Iterator[Celery]:
-    """An app without a worker."""
+    """Yield a Celery app that has no worker."""
     app = new_app(locks)
     yield app
     client_of(app).close()
@@ -94,8 +97,13 @@ def new_app(locks: Locks, **settings: Any) -> Celery:
 
 
 def test_tasks_with_same_key_run_sequentially(celery: Running, signals: Signals) -> None:
-    """time 0: the first runs; time 1: the second comes, finds the key held and goes back to the queue; time 2: the first ends;
-    time 3: the second runs, with a higher fence. A message of another key does not wait."""
+    """A task whose key is held is requeued, while a task with another key runs without waiting.
+
+    time 0: the first task runs
+    time 1: the second task finds the key held and is requeued
+    time 2: the first task ends
+    time 3: the second task runs, with a higher fencing token
+    """
     let_go = threading.Event()
 
     def first_body(task: Any) -> int:
@@ -122,8 +130,7 @@ def test_tasks_with_same_key_run_sequentially(celery: Running, signals: Signals)
 
 
 def test_requeue_on_held_key_does_not_consume_task_retries(celery: Running) -> None:
-    """The task's own `max_retries` (0 here) are for its own errors; each attempt keeps the id, so whoever waits for the result gets
-    it."""
+    """`max_retries` is only for the task's own errors. A requeued task keeps its id, so its result still reaches the caller."""
     seen: list[tuple[int, int]] = []
     gone_back = threading.Event()
     original = LockedTask._requeue
@@ -149,7 +156,6 @@ def test_requeue_on_held_key_does_not_consume_task_retries(celery: Running) -> N
 
 
 def test_task_fails_with_not_acquired_after_last_requeue(celery: Running) -> None:
-    """A message that was never worked on is no success."""
     with celery.locks.client() as client:
         assert client.acquire_lock("k")
         with pytest.raises(holdfast.NotAcquired):
@@ -159,7 +165,7 @@ def test_task_fails_with_not_acquired_after_last_requeue(celery: Running) -> Non
 def test_task_in_ignore_mode_is_marked_revoked_when_its_lock_is_already_held(
     celery: Running,
 ) -> None:
-    """Whoever waits for the result is told, and does not wait for ever."""
+    """Marking the skipped task as revoked keeps callers from waiting forever for its result."""
     with celery.locks.client() as client:
         assert client.acquire_lock("a")
         with pytest.raises(TaskRevokedError, match="its lock is held"):
@@ -170,8 +176,6 @@ def test_task_in_ignore_mode_is_marked_revoked_when_its_lock_is_already_held(
 def test_task_is_not_requeued_when_its_own_code_raises_not_acquired_for_another_lock(
     celery: Running,
 ) -> None:
-    """A `NotAcquired` of a lock that the body wanted is no reason to go back to the queue, and the lock is released."""
-
     def wants_another(_task: Any) -> None:
         raise holdfast.NotAcquired("of another lock", keys=("other",))
 
@@ -181,7 +185,7 @@ def test_task_is_not_requeued_when_its_own_code_raises_not_acquired_for_another_
 
 
 def test_lost_lock_fails_task(celery: Running) -> None:
-    """The body ran to its end, and another may have run meanwhile: that is no success."""
+    """A task that lost its lock must fail even if its body finished, because another task may have run concurrently."""
 
     def loses(task: Any) -> None:
         grant = task.grant
@@ -193,7 +197,7 @@ def test_lost_lock_fails_task(celery: Running) -> None:
 
 
 def test_unreachable_cluster_requeues_task(app: Celery, unreachable: str) -> None:
-    """Nobody is known to work on the message, so it is kept, also where a held key would be ignored."""
+    """During an outage no other worker is known to be doing the work, so even a task in ignore mode must be kept."""
     app.conf.update(holdfast_address=unreachable, holdfast_options={"timeout": 0.1})
 
     @app.task(shared=False, base=LockedTask, lock="k", lock_when_held="ignore")
@@ -213,7 +217,7 @@ def test_unreachable_cluster_requeues_task(app: Celery, unreachable: str) -> Non
 
 @contextmanager
 def as_a_worker(task: Any) -> Iterator[None]:
-    """What the worker tells a task about the message."""
+    """Give `task` a request context, as if a Celery worker had delivered a message to it."""
     task.push_request(called_directly=False, id="1", args=(), kwargs={}, is_eager=False)
     yield
     task.pop_request()
@@ -222,8 +226,6 @@ def as_a_worker(task: Any) -> Iterator[None]:
 def test_task_called_outside_a_worker_takes_the_lock_and_raises_if_it_is_already_held(
     app: Celery, locks: Locks
 ) -> None:
-    """Outside a worker there is no queue to go back to: it raises."""
-
     @app.task(shared=False, base=LockedTask, bind=True, lock="k", lock_when_held="ignore")
     def collect(self: Any) -> bool:
         assert holdfast.current_grant() is self.grant
@@ -245,8 +247,6 @@ def test_task_called_outside_a_worker_takes_the_lock_and_raises_if_it_is_already
 def test_failed_requeue_returns_message_to_broker_if_acks_late_and_otherwise_fails_the_task(
     app: Celery, locks: Locks, acks_late: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With late acknowledgement the broker still has it, and gets it back; otherwise the task fails, which is seen."""
-
     @app.task(shared=False, base=LockedTask, lock="k", acks_late=acks_late)
     def collect() -> None:
         raise AssertionError("without the lock")
@@ -267,7 +267,7 @@ def test_failed_requeue_returns_message_to_broker_if_acks_late_and_otherwise_fai
 def test_task_definition_fails_if_the_lock_key_is_missing_or_names_an_unknown_argument(
     app: Celery,
 ) -> None:
-    """And so is a template that names no argument of it: at the start of the worker, not at the first payment."""
+    """A wrong lock key should fail when the worker starts, not when it processes the first payment."""
 
     def unlocked(payment: str) -> None:
         raise AssertionError(payment)
@@ -279,7 +279,6 @@ def test_task_definition_fails_if_the_lock_key_is_missing_or_names_an_unknown_ar
 
 
 def test_missing_holdfast_address_raises_improperly_configured(app: Celery) -> None:
-    """With a sentence that names the setting."""
     bare = Celery("bare", set_as_current=False)
     with pytest.raises(ImproperlyConfigured, match="holdfast_address"):
         client_of(bare)

@@ -1,4 +1,4 @@
-"""A prefork worker on real brokers: Redis, and RabbitMQ with quorum queues."""
+"""Tests of a Celery prefork worker on real brokers: Redis, and RabbitMQ with quorum queues."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ WITHIN_SECONDS = 90
 
 @dataclass(frozen=True)
 class Worker:
-    """Sends tasks to a worker that runs broker_app.py, and reads its reports."""
+    """A handle that sends tasks to a Celery worker running broker_app.py, and reads the worker's reports."""
 
     app: Celery
     connection: Connection
@@ -93,7 +93,6 @@ def worker(
 
 
 def test_requeued_tasks_are_not_lost(worker: Worker) -> None:
-    """Each task survives repeated delays, stays in its queue and runs once. Later duplicates get the stored result."""
     payments = [f"held-{number}" for number in range(20)]
     queues = ["celery", "urgent"] * 10
     with (
@@ -114,7 +113,7 @@ def test_requeued_tasks_are_not_lost(worker: Worker) -> None:
 def test_task_interrupted_after_the_charge_is_recovered_without_charging_twice(
     worker: Worker,
 ) -> None:
-    """A kill, a timeout and a soft time limit recover by themselves. A hard time limit fails visibly, and a resend recovers."""
+    """After a kill, a timeout or a soft time limit, a task recovers automatically. After a hard limit it must be resent."""
     hard = worker.send("once", "hard", "hang", time_limit=4)
     tasks = [
         worker.send("once", "killed", "kill"),

@@ -1,4 +1,4 @@
-"""Final errors, `Pending`, `settle` and `reconcile` for a `OnceTask`."""
+"""Tests of final errors, `Pending`, `settle` and `reconcile` for a Celery `OnceTask`."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def read_closure(payments):
 
 
 def on_decline(react):
-    """Return a layer that calls `react(error)` while it handles a decline."""
+    """Return a wrapper for a task call that catches `Declined` and returns `react(error)`."""
 
     def around(call):
         try:
@@ -376,7 +376,7 @@ def test_locked_task_fails_for_a_declined_key(payments, locks):
 
 @pytest.fixture(scope="module")
 def worker(module_locks):
-    """A task in a real worker, and the mock that stands for its provider."""
+    """Provide a task that runs in a real Celery worker, and the mock that stands for its payment provider."""
     app = Celery("tests", broker="memory://", backend="cache+memory://", set_as_current=False)
     app.conf.update(
         holdfast_address=module_locks.address,

@@ -1,4 +1,4 @@
-"""How each delivery of a Celery task ends, through Celery's own tracer and without a worker."""
+"""Tests of the outcome of each delivery of a Celery task, using Celery's tracer instead of a worker."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ both_orders = pytest.mark.parametrize("order", [1, -1], ids=["holdfast first", "
 
 
 class CardDeclined(Exception):
-    """The provider's refusal."""
+    """The payment provider declined the card."""
 
 
 class Payments:
-    """Defines a task that calls the mock `body`, delivers messages to it, and records what it publishes."""
+    """A harness that defines a task which calls the mock `body`, delivers messages to it, and records what it publishes."""
 
     def __init__(self, app: Celery) -> None:
         self.app = app
@@ -80,7 +80,7 @@ def payments(locks: Locks, monkeypatch: pytest.MonkeyPatch) -> Iterator[Payments
 
 
 def layer(around: Callable[[Callable[[], Any]], Any], *, uses_super: bool = False) -> type:
-    """Return a second base class whose `__call__` is `around(call_body)`."""
+    """Return an additional task base class whose `__call__` runs `around(call)`, where `call` runs the task's body."""
 
     class Layer(Task):
         def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -99,7 +99,6 @@ def swallow(call: Callable[[], Any]) -> None:
 def test_task_for_an_already_completed_key_returns_the_stored_result_without_running(
     payments: Payments, locks: Locks, when_held: str
 ) -> None:
-    """The duplicate is not requeued. A direct call still raises."""
     payments.define(LockedTask, lock_when_held=when_held)
     locks.complete(KEY, "receipt")
     assert payments.deliver() == "receipt"
@@ -112,7 +111,6 @@ def test_task_for_an_already_completed_key_returns_the_stored_result_without_run
 def test_task_fails_instead_of_returning_another_payments_result_from_a_shared_key(
     payments: Payments, locks: Locks, kind: type
 ) -> None:
-    """A payment never gets the receipt that another payment left on the customer's key."""
     payments.define(kind, lock=["customer", "payments/{payment}"])
     locks.complete("customer", "another receipt")
     assert payments.deliver() is holdfast.AlreadyDone
@@ -124,7 +122,6 @@ def test_task_fails_instead_of_returning_another_payments_result_from_a_shared_k
 def test_task_fails_without_retry_when_an_earlier_run_left_its_outcome_unknown(
     payments: Payments, locks: Locks, kind: type, when_held: str
 ) -> None:
-    """The task is neither requeued, retried nor dropped."""
     payments.define(kind, lock_when_held=when_held, autoretry_for=(Exception,))
     locks.fail_uncleanly(KEY)
     assert payments.deliver() is holdfast.InDoubt
@@ -134,7 +131,7 @@ def test_task_fails_without_retry_when_an_earlier_run_left_its_outcome_unknown(
 def test_task_in_ignore_mode_is_requeued_during_the_lock_delay_after_a_holders_failure(
     payments: Payments, locks: Locks
 ) -> None:
-    """No other worker does the work, so the task is kept."""
+    """During a lock delay no other worker is doing the work, so even a task in ignore mode must be kept."""
     payments.define(LockedTask, lock_when_held="ignore")
     locks.fail_uncleanly(KEY, "delay", delay=60)
     assert payments.deliver() is Retry
@@ -145,7 +142,6 @@ def test_task_in_ignore_mode_is_requeued_during_the_lock_delay_after_a_holders_f
 def test_task_requeued_for_a_held_key_keeps_user_headers_and_drops_broker_headers(
     payments: Payments, locks: Locks, kind: type, order: int
 ) -> None:
-    """The user's headers and retry count are kept, also with a second base class and autoretry."""
     payments.define(*(kind, layer(lambda call: call()))[::order], autoretry_for=(Exception,))
     names = [
         "x-death",
@@ -167,7 +163,6 @@ def test_task_requeued_for_a_held_key_keeps_user_headers_and_drops_broker_header
 def test_lock_is_held_until_the_tasks_other_base_class_has_finished(
     payments: Payments, locks: Locks, kind: type, order: int, uses_super: bool
 ) -> None:
-    """The body and a commit after it both run while the key is held."""
     other = layer(lambda call: [call(), locks.is_held(KEY)], uses_super=uses_super)
     payments.define(*(kind, other)[::order])
     payments.body.side_effect = lambda task: task.grant.key
@@ -176,8 +171,6 @@ def test_lock_is_held_until_the_tasks_other_base_class_has_finished(
 
 
 def test_lock_key_uses_arguments_modified_by_base_class(payments: Payments) -> None:
-    """The key is made from the arguments that reach `LockedTask`."""
-
     class Padding(LockedTask):
         def __call__(self, payment: str, **kwargs: Any) -> Any:
             return super().__call__(payment.zfill(3), **kwargs)
@@ -190,7 +183,6 @@ def test_lock_key_uses_arguments_modified_by_base_class(payments: Payments) -> N
 def test_task_body_holds_the_lock_even_when_a_base_class_runs_it_in_another_thread(
     payments: Payments,
 ) -> None:
-    """A base class cannot escape the lock through an executor."""
     with ThreadPoolExecutor(1) as pool:
         payments.define(layer(lambda call: pool.submit(call).result()), LockedTask)
         payments.body.side_effect = lambda task: task.grant.key
@@ -202,8 +194,6 @@ def test_task_body_holds_the_lock_even_when_a_base_class_runs_it_in_another_thre
 def test_task_exception_is_recorded_as_a_lock_holder_failure_and_keeps_saved_progress(
     payments: Payments, locks: Locks, order: int, around: Any
 ) -> None:
-    """The hold is recorded as failed, even if a base class catches the exception."""
-
     def body(task: Any) -> None:
         task.grant.checkpoint("half")
         raise TimeoutError
@@ -216,7 +206,6 @@ def test_task_exception_is_recorded_as_a_lock_holder_failure_and_keeps_saved_pro
 
 @both_classes
 def test_eagerly_executed_task_can_read_its_own_request_id(payments: Payments, kind: type) -> None:
-    """The body sees its id, as the body of a plain task does."""
     payments.define(kind)
     payments.body.side_effect = lambda task: task.request.id
     assert payments.task.apply(("1", 500), task_id="eager").get() == "eager"
@@ -226,7 +215,6 @@ def test_eagerly_executed_task_can_read_its_own_request_id(payments: Payments, k
 def test_nested_task_call_on_a_held_lock_raises_without_requeueing_the_outer_task(
     payments: Payments, locks: Locks, kind: type
 ) -> None:
-    """A task that calls itself for a held key gets the error."""
     payments.define(kind)
     payments.body.side_effect = lambda task: task("2", 500)
     with locks.client() as client, client.lock("payments/2"):
@@ -238,7 +226,6 @@ def test_nested_task_call_on_a_held_lock_raises_without_requeueing_the_outer_tas
 def test_duplicate_deliveries_and_calls_get_the_stored_result_without_rerunning_the_task(
     payments: Payments, result: object
 ) -> None:
-    """This holds for every way to call the task. Other arguments fail without a retry."""
     payments.define(OnceTask, autoretry_for=(Exception,))
     payments.body.return_value = result
     task = payments.task
@@ -250,7 +237,6 @@ def test_duplicate_deliveries_and_calls_get_the_stored_result_without_rerunning_
 def test_once_task_options_select_the_compared_arguments_and_limit_the_results_lifetime(
     payments: Payments, locks: Locks
 ) -> None:
-    """Only the chosen arguments count, and the record has the chosen lifetime."""
     payments.define(OnceTask, once_payload="payment", once_retain=600)
     assert payments.deliver() == payments.deliver(amount=501) == "charged"
     with locks.client() as client, pytest.raises(holdfast.AlreadyDone) as done:
@@ -276,7 +262,6 @@ def test_once_task_options_select_the_compared_arguments_and_limit_the_results_l
 def test_task_body_reruns_only_after_an_exception_declared_as_no_effect(
     payments: Payments, effect: Any, first: type, second: str
 ) -> None:
-    """Every other end leads to recovery. Errors of the body are never requeued."""
     payments.define(OnceTask)
     payments.body.side_effect = effect
     assert payments.deliver() is first
@@ -288,7 +273,6 @@ def test_task_body_reruns_only_after_an_exception_declared_as_no_effect(
 def test_autoretry_retries_exceptions_from_both_the_task_body_and_the_recover_callback(
     payments: Payments,
 ) -> None:
-    """A decline leaves no doubt, a failed recovery keeps the doubt, and `NOT_DONE` runs the body."""
     payments.define(OnceTask, autoretry_for=(Exception,))
     payments.body.side_effect = [CardDeclined, TimeoutError, "charged"]
     payments.find.side_effect = [CardDeclined, holdfast.NOT_DONE]
@@ -299,7 +283,6 @@ def test_autoretry_retries_exceptions_from_both_the_task_body_and_the_recover_ca
 def test_failed_task_without_recover_callback_raises_in_doubt_until_an_operator_resolves_it(
     payments: Payments, locks: Locks
 ) -> None:
-    """The task fails with `InDoubt` until the key is resolved."""
     payments.define(OnceTask, once_recover=None)
     payments.body.side_effect = TimeoutError
     assert [payments.deliver(), payments.deliver()] == [TimeoutError, holdfast.InDoubt]
@@ -311,7 +294,6 @@ def test_failed_task_without_recover_callback_raises_in_doubt_until_an_operator_
 def test_task_that_loses_its_lock_is_requeued_and_then_recovers_its_result(
     payments: Payments, locks: Locks
 ) -> None:
-    """The body has run but its result was refused, so the task comes back and finds it."""
     payments.define(OnceTask)
     payments.body.side_effect = lambda _: locks.expire_all()
     assert [payments.deliver(), payments.deliver()] == [Retry, "found"]
@@ -321,7 +303,7 @@ def test_task_that_loses_its_lock_is_requeued_and_then_recovers_its_result(
 def test_task_that_loses_its_lock_in_a_base_class_is_requeued_without_running_its_body(
     payments: Payments, kind: type
 ) -> None:
-    """The layer stands for a transaction that takes longer to begin than the lease lasts."""
+    """The stalling base class stands for a transaction that takes longer to begin than the lease lasts."""
 
     def stall(call: Callable[[], Any]) -> Any:
         holdfast.current_grant()._hold.lease.deadline = 0.0
@@ -347,7 +329,6 @@ def test_task_that_loses_its_lock_in_a_base_class_is_requeued_without_running_it
 def test_another_base_class_can_neither_hide_a_failure_nor_run_the_task_body_twice(
     payments: Payments, order: int, around: Any, effect: Any, first: type, second: str
 ) -> None:
-    """The key is done only if body and base class both succeed. Recovery runs inside the base class too."""
     behaviour = Mock(side_effect=around)
     payments.define(*(OnceTask, layer(behaviour))[::order])
     payments.body.side_effect = effect
@@ -360,7 +341,7 @@ def test_another_base_class_can_neither_hide_a_failure_nor_run_the_task_body_twi
 def test_recover_callback_still_runs_when_tracing_wraps_the_task_methods(
     payments: Payments,
 ) -> None:
-    """Annotations and tracing libraries replace the methods of a task's class."""
+    """Celery's `task_annotations` and tracing libraries replace the methods of a task's class with wrappers."""
 
     def traced(method: Any) -> Any:
         @functools.wraps(method)
@@ -379,8 +360,6 @@ def test_recover_callback_still_runs_when_tracing_wraps_the_task_methods(
 def test_class_based_task_calls_its_once_recover_method_on_retry_after_a_timeout(
     payments: Payments,
 ) -> None:
-    """`run` may call `super().run`, and `once_recover` is a method."""
-
     class Charge(OnceTask):
         def run(self, payment: str, amount: int) -> str:
             raise TimeoutError
@@ -414,7 +393,6 @@ def test_class_based_task_calls_its_once_recover_method_on_retry_after_a_timeout
 def test_invalid_options_raise_when_the_task_is_defined(
     payments: Payments, kind: type, options: dict[str, Any], error: type[Exception], message: str
 ) -> None:
-    """They do not wait for the first payment."""
     with pytest.raises(error, match=message):
         payments.define(kind, **options)
 
@@ -422,7 +400,6 @@ def test_invalid_options_raise_when_the_task_is_defined(
 def test_once_task_fails_without_running_because_the_redis_store_does_not_support_it(
     redis_url: str, payments: Payments
 ) -> None:
-    """It cannot keep attempts, so the body does not run."""
     payments.app.conf.holdfast_address = redis_url
     payments.define(OnceTask)
     assert payments.deliver() is holdfast.Unsuitable

@@ -1,4 +1,4 @@
-"""A `payment` handler as a Celery task, with a real worker and result backend."""
+"""Tests of a `payment` handler as a Celery task, with a real worker and result backend."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Celery as it runs in production: a worker that forks, in a process of its own, with the locks in a database."""
+"""Tests of a Celery prefork worker in a separate process, with the locks in a database."""
 
 from __future__ import annotations
 
@@ -62,8 +62,10 @@ def collect(self, customer):
 
 @pytest.fixture
 def sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[AsyncResult]]:
-    """Many messages of few customers, for a worker of four processes. It starts after them: this broker of files gives out messages
-    that are only half written."""
+    """Enqueue many messages for a few customers, start a four-process worker, and yield the async results.
+
+    The worker starts after the messages are sent, because the filesystem broker can deliver half-written messages.
+    """
     (tmp_path / "prefork_payments.py").write_text(PROGRAM)
     for folder in ("queue", "control", "results"):
         (tmp_path / folder).mkdir()
@@ -95,8 +97,6 @@ def sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Async
 def test_prefork_workers_use_separate_sessions_and_never_overlap_on_key(
     sent: list[AsyncResult],
 ) -> None:
-    """Many messages of few customers in four processes: none overlaps with another of its customer, each runs once, and each has a
-    fence of its own. Messages of different customers do not wait for each other."""
     results = [each.get(RESULT_WITHIN_SECONDS, interval=0.05) for each in sent]
     fences = [fence for fence, _ in results]
     assert len(set(fences)) == len(sent)

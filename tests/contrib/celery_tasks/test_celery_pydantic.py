@@ -1,4 +1,4 @@
-"""Tasks with `pydantic=True`, whose messages carry dicts and whose bodies get models."""
+"""Tests of Celery tasks with `pydantic=True`, whose messages carry dicts and whose bodies receive models."""
 
 from __future__ import annotations
 

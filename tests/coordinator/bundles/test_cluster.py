@@ -1,6 +1,6 @@
-"""From `holdfast init` to payments over TLS, a clean `doctor`, a fourth node and new certificates, and through a disaster.
+"""End-to-end tests of `holdfast init` bundles: payments over TLS, `doctor`, a fourth node, new certificates, a restore.
 
-Each node has its own network namespace. Where the test may not create them, the nodes share loopback, with ports of their own.
+Each node has its own network namespace. If the test may not create namespaces, the nodes use separate loopback ports.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ CHECKS_OF_THE_MACHINE = {"disk", "disk space", "clocks", "stalls", "timeouts", "
 
 
 class Machines:
-    """A staging root and a network for each node, on which the node runs as its unit says."""
+    """Simulated machines: a staging root and a network for each node, on which it runs as its systemd unit specifies."""
 
     def __init__(self, folder, network, stack):
         self.folder, self.network, self.stack = folder, network, stack
@@ -73,7 +73,7 @@ class Machines:
             self.nodes[name] = self.start(name)
 
     def start(self, name, unit="holdfast@.service"):
-        """Start the command of an installed unit, with the unit's environment."""
+        """Start the command of an installed systemd unit, with the unit's environment."""
         root = self.folder / name
 
         def read(file):
@@ -210,7 +210,7 @@ def test_nobody_is_charged_twice_after_the_loss_of_all_machines(tmp_path, monkey
         return asyncio.run(holdfast_command("found"))[1]
 
     def deliver(*payments, timeout=60):
-        """Handle messages in a new worker, which has seen no earlier cluster, and return a fence."""
+        """Process payments in a new worker that has seen no earlier cluster, and return a fencing token."""
         get_shared_memory.cache_clear()
         with holdfast.connect_sync(timeout=timeout) as hf, Ledger("sqlite://") as ledger:
             collect = define_handler(hf, provider, ledger)

@@ -1,4 +1,4 @@
-"""What `holdfast init` writes for a new cluster, and later for added nodes and new certificates."""
+"""Tests of the files that `holdfast init` writes for a new cluster, for added nodes and for new certificates."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ROOT = Path(__file__).parents[3]
 
 @pytest.fixture(autouse=True)
 def fast_disk(monkeypatch):
-    """A command syncs sixty files, and no test here depends on that."""
+    """Disable `os.fsync` for speed; `holdfast init` syncs sixty files, and no test here depends on that."""
     monkeypatch.setattr(os, "fsync", lambda _: None)
 
 
@@ -37,7 +37,7 @@ def read_tree(folder):
 
 
 def shake_hands(bundle, host, authority):
-    """Connect in memory to the node's HTTPS as a client on Python 3.13 does."""
+    """Perform an in-memory TLS handshake with a bundle's HTTPS certificate, with the strict checks of Python 3.13."""
     client = holdfast.tls_context(ca_file=authority)
     client.verify_flags |= ssl.VERIFY_X509_STRICT
     files = config.load(bundle / "cluster.yml", {}).http_tls.files_for_node(bundle.name)
@@ -152,7 +152,7 @@ def test_invalid_arguments_exit_2_and_write_nothing(tmp_path, arguments, message
 
 
 def fail_call(monkeypatch, owner, name, number, error=None):
-    """Let one call of a function raise `error`, or fail as on a full disk."""
+    """Make call number `number` of a function raise `error`, by default a full-disk error."""
     calls, original = iter(range(1, 1000)), getattr(owner, name)
 
     def failing(*arguments):
@@ -185,7 +185,7 @@ def test_unusable_parent_folder_is_named_with_the_remedy(tmp_path):
 
 
 def leave_staging(folder):
-    """Leave what a command leaves that is killed while it writes."""
+    """Create the half-written staging folder that a killed `holdfast init` leaves behind."""
     (folder / directory.STAGING_FOLDER / "n1").mkdir(parents=True)
     (folder / directory.STAGING_FOLDER / "n1/cluster.secret").write_text("half")
 

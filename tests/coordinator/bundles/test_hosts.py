@@ -1,4 +1,4 @@
-"""The HOST arguments of `holdfast init`."""
+"""Tests of the HOST arguments of `holdfast init`."""
 
 from __future__ import annotations
 

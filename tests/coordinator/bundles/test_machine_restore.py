@@ -1,4 +1,4 @@
-"""The incarnation that `install.sh --restore` chooses."""
+"""Tests of the incarnation number that `install.sh --restore` chooses."""
 
 from __future__ import annotations
 

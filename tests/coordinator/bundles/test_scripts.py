@@ -1,4 +1,4 @@
-"""The shell scripts of the bundles: install.sh below a staging root, and env.sh."""
+"""Tests of the bundles' shell scripts: install.sh, run under a staging root, and env.sh."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`access`, `http_tls` and `insecure`: who may call is typed, what is wrong is named, nothing is open by oversight."""
+"""Tests of the settings `access`, `http_tls` and `insecure`: parsing, error messages and secure defaults."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def raw(http: str = "127.0.0.1:7601", raft: str = "127.0.0.1:7701", **more: Any)
 
 
 def access(*may: Any, **more: Any) -> dict[str, Any]:
-    """One identity."""
+    """Return an `access` section with one identity that has the permissions `may`."""
     return {"identities": [{"name": "a", "bearer_sha256": [DIGEST], "may": list(may)} | more]}
 
 
@@ -53,7 +53,7 @@ def identity(directory: Path, *may: Any) -> Identity:
 
 
 def test_access_right_applies_only_under_granted_prefixes(tmp_path: Path) -> None:
-    """Prefixes are compared letter by letter: `pay` covers `payments`, `pay/` does not."""
+    """Prefixes are compared as plain strings: `pay` covers `payments`, but `pay/` does not."""
     who = identity(
         tmp_path,
         {"rights": ["acquire", "read"], "prefixes": ["pay/", "x"]},
@@ -84,8 +84,7 @@ prefixes = st.lists(st.text("ab/", min_size=1, max_size=3), min_size=1, max_size
 def test_key_listing_includes_exactly_the_keys_that_the_caller_may_read(
     granted: list[str], asked: str, keys: list[str]
 ) -> None:
-    """Whatever is granted and asked: a key is under one of the prefixes if, and only if, it begins with what was asked and may be
-    read; and it is under one of them only, or it would be shown twice."""
+    """Each readable key must match exactly one of the permitted prefixes, or a listing would show it twice."""
     from holdfast_coordinator import access as settings
 
     who = settings.parse_access(
@@ -107,7 +106,6 @@ def test_key_listing_includes_exactly_the_keys_that_the_caller_may_read(
 
 
 def test_credentials_and_certificates_map_to_identities(tmp_path: Path) -> None:
-    """Only digests are in the file; both an old and a new credential may be."""
     other = hashlib.sha256(b"another").hexdigest()
     content = access(bearer_sha256=[DIGEST, other])
     content["identities"].append({"name": "b", "certificate_names": ["B.example"]})
@@ -175,7 +173,6 @@ def test_credentials_and_certificates_map_to_identities(tmp_path: Path) -> None:
 def test_invalid_access_setting_is_reported_without_leaking_credentials(
     tmp_path: Path, content: dict[str, Any], where: str, words: str
 ) -> None:
-    """And what may be a credential, by mistake, is not repeated."""
     if not words:
         assert loaded(tmp_path, raw(access=content)).access is not None
         return
@@ -186,7 +183,6 @@ def test_invalid_access_setting_is_reported_without_leaking_credentials(
 
 
 def test_duplicate_identity_name_credential_or_certificate_is_rejected(tmp_path: Path) -> None:
-    """Neither by name, nor by credential, nor by certificate."""
     tls = TLS | {"ca": "ca.pem"}
     for other, where in (
         ({"name": "a", "bearer_sha256": ["0" * 64]}, "name"),
@@ -221,7 +217,6 @@ def test_invalid_http_tls_setting_is_reported_with_path(
 
 
 def test_config_check_validates_local_http_tls_files(tmp_path: Path) -> None:
-    """`holdfast config check` says what is wrong with them, or strange; addresses are https then."""
     found = loaded(tmp_path, raw(http_tls=TLS))
     assert found.endpoints == "https://127.0.0.1:7601"
     with pytest.raises(ConfigError, match="No such file") as caught:
@@ -246,7 +241,6 @@ ELSEWHERE = [("10.0.0.1:7601", "127.0.0.1:7701"), ("127.0.0.1:7601", "10.0.0.1:7
 def test_non_loopback_node_requires_secret_and_identities(
     tmp_path: Path, http: str, raft: str, secret: bool, who: bool
 ) -> None:
-    """Each of the two is asked for by itself; HTTP that stays on the machine needs no identities. The error says what to write."""
     content = raw(http, raft)
     content |= {"secret": SECRET} if secret else {}
     content |= {"access": access()} if who else {}
@@ -263,7 +257,6 @@ def test_non_loopback_node_requires_secret_and_identities(
 def test_insecure_mode_needs_the_exact_confirmation_phrase_and_produces_a_warning(
     tmp_path: Path, http: str, raft: str
 ) -> None:
-    """With a warning at each start; other words are not enough."""
     (warning,) = (
         each
         for each in loaded(tmp_path, raw(http, raft, insecure=INSECURE)).warnings
@@ -275,7 +268,7 @@ def test_insecure_mode_needs_the_exact_confirmation_phrase_and_produces_a_warnin
 
 
 def test_identities_without_tls_warn_unless_on_loopback(tmp_path: Path) -> None:
-    """Something else may encrypt it. On this machine nobody listens."""
+    """Missing TLS is only a warning, because a proxy or the network may provide encryption."""
     content = raw("10.0.0.1:7601", secret=SECRET, access=access())
     assert any("are sent unencrypted" in each for each in loaded(tmp_path, content).warnings)
     content["http_tls"] = TLS
@@ -325,7 +318,6 @@ few = settings(
 def test_loading_arbitrary_yaml_raises_no_exception_other_than_config_error(
     tmp_path: Path, content: Any
 ) -> None:
-    """Whatever stands where: `ConfigError`, and nothing else."""
     whole = content | raw() if isinstance(content, dict) else content
     for each in (content, whole):
         path = tmp_path / "cluster.yml"

@@ -1,4 +1,4 @@
-"""The files of `raft_tls`: what is wrong with them is said at the start, with the file and what to do."""
+"""Tests that problems with the `raft_tls` files are reported at startup, with the file name and a remedy."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def ca() -> trustme.CA:
 
 @pytest.fixture
 def files(tmp_path: Path, ca: trustme.CA) -> CertificateFiles:
-    """Good ones of node n1, where `loaded` looks for them."""
+    """Write valid certificate files for node n1 where the configuration from `loaded` expects them."""
     ca.cert_pem.write_to_path(tmp_path / "ca.pem")
     found = CertificateFiles(tmp_path / "ca.pem", tmp_path / "n1.pem", tmp_path / "n1.key")
     issue(ca, found, "n1")
@@ -59,7 +59,7 @@ def issue(ca: trustme.CA, files: CertificateFiles, name: str, **dates: datetime)
 
 
 def loaded(directory: Path, **changes: Any) -> ClusterConfig:
-    """cluster.yml beside the files, with three nodes."""
+    """Write a three-node cluster.yml with `changes` next to the certificate files, and load it."""
     raw = {
         "cluster": "c",
         "data_dir": "data",
@@ -86,12 +86,12 @@ def test_peer_tls_contexts_require_certificate_and_tls_1_3(
 
 
 def test_certificate_node_name_is_case_insensitive(ca: trustme.CA, files: CertificateFiles) -> None:
-    """No two nodes differ in them alone, and whoever makes certificates may lower them."""
+    """Certificate tools may lowercase names, and no two node names may differ only in case."""
     load_peer_tls_contexts(files, "N1")
 
 
 def test_pem_preamble_may_use_any_encoding(files: CertificateFiles) -> None:
-    """`openssl pkcs12` writes the friendly name there, in the code page of whoever made it."""
+    """`openssl pkcs12` writes a friendly name before the PEM block, in the code page of the file's creator."""
     for path in (files.ca, files.certificate, files.key):
         path.write_bytes(
             b"\xef\xbb\xbfBag Attributes\n    friendlyName: Z\xfcrich\n" + path.read_bytes()
@@ -196,7 +196,6 @@ def test_invalid_tls_file_is_reported_with_setting_and_path(
     field: str,
     words: list[str],
 ) -> None:
-    """By the loader, by `holdfast config check`, and by `holdfast serve`, which does not start."""
     spoil(ca, files)
     with pytest.raises(CertificateError) as caught:
         load_peer_tls_contexts(files, "n1")
@@ -217,7 +216,7 @@ def test_invalid_tls_file_is_reported_with_setting_and_path(
 def test_config_check_validates_only_locally_present_certificates(
     tmp_path: Path, ca: trustme.CA, files: CertificateFiles
 ) -> None:
-    """Those of the others are on other machines. If none is here at all, that is said."""
+    """The certificates of other nodes are normally on other machines, so it is an error only if none is present."""
     found = loaded(tmp_path)
     assert found.check_local_certificates() == []
     n3 = CertificateFiles(files.ca, tmp_path / "n3.pem", tmp_path / "n3.key")
@@ -238,7 +237,7 @@ def test_world_readable_private_key_is_warning(tmp_path: Path, files: Certificat
 
 
 def lax_pair(files: CertificateFiles) -> None:
-    """A certificate for n1 and 127.0.0.1 from an authority without `keyUsage`, as `openssl req -x509` makes one by default."""
+    """Write a certificate for n1 and 127.0.0.1 from a CA without `keyUsage`, as `openssl req -x509` creates by default."""
     now = datetime.now(UTC)
 
     def signed(
@@ -278,7 +277,7 @@ def lax_pair(files: CertificateFiles) -> None:
 def test_certificate_that_python_3_13_clients_would_reject_produces_a_warning(
     tmp_path: Path, files: CertificateFiles
 ) -> None:
-    """For the certificate between nodes and for the one that callers see: clusters that have such certificates go on."""
+    """The check only warns, so that clusters which already use such certificates keep running."""
     http_tls = {"certificate": "{node}.pem", "key": "{node}.key"}
     assert loaded(tmp_path).check_certificates("n1") == []
     lax_pair(files)
@@ -313,7 +312,6 @@ def test_invalid_raft_tls_setting_is_reported_with_path(
 
 
 def test_certificate_checks_are_skipped_without_raft_tls(tmp_path: Path) -> None:
-    """The files beside cluster.yml stay as they are."""
     found = loaded(tmp_path, raft_tls=None)
     assert found.raft_tls is None
     assert found.check_certificates("n1") == found.check_local_certificates() == []

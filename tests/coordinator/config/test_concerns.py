@@ -1,4 +1,4 @@
-"""Placeholders, wildcards and plaintext Raft: what is recognized, what is refused, and what `doctor` says."""
+"""Tests of how placeholders, wildcard addresses and plaintext Raft are detected, refused and reported by `doctor`."""
 
 from __future__ import annotations
 

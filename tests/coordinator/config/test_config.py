@@ -1,4 +1,4 @@
-"""cluster.yml: what is right is typed, what is wrong is named, and a secret is never shown."""
+"""Tests of loading cluster.yml: valid settings are parsed, invalid ones are named, and secrets are never shown."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def refused(path: Path, environ: dict[str, str] | None = None) -> ConfigError:
 
 
 def test_new_cluster_starts_with_the_default_limits_of_older_releases(write):
-    """Otherwise the nodes of a rolling upgrade would refuse each other."""
+    """If the initial limits differed between releases, the nodes of a rolling upgrade would refuse each other."""
     unset = load(write(good()), {})
     assert (unset.initial_limits.done_max, unset.machine_limits.done_max) == (100_000, 50_000_000)
     chosen = load(write(good() | {"limits": {"done_max": 50_000_000}}), {}).initial_limits
@@ -91,7 +91,6 @@ def test_history_is_kept_thirty_days_unless_the_file_sets_a_time(write):
 
 
 def test_shipped_cluster_yml_loads_without_warnings():
-    """Three nodes on loopback at the documented ports, without a secret and without a warning."""
     loaded = load(ROOT / "cluster.yml", {})
     assert loaded.cluster == "holdfast-local"
     assert [node.name for node in loaded.nodes] == ["n1", "n2", "n3"]
@@ -107,7 +106,6 @@ def test_shipped_cluster_yml_loads_without_warnings():
 
 
 def test_commented_settings_in_shipped_config_are_valid(write):
-    """The commented settings of the project's own file are the defaults, and would load."""
     text = (ROOT / "cluster.yml").read_text()
     for name in ("timing:", "  heartbeat_ms", "  election_ms_min", "  election_ms_max"):
         text = text.replace(f"# {name}", name)
@@ -126,7 +124,6 @@ def test_commented_settings_in_shipped_config_are_valid(write):
 
 
 def test_commented_tls_paths_in_shipped_config_resolve_per_node(write):
-    """Relative to the file, with the node's name in them."""
     text = (ROOT / "cluster.yml").read_text()
     for section in ("raft_tls", "http_tls", "access"):
         before, head, rest = text.partition(f"\n# {section}:\n")
@@ -151,7 +148,6 @@ def test_commented_tls_paths_in_shipped_config_resolve_per_node(write):
 
 
 def test_limits_are_split_into_state_machine_and_http_limits(write):
-    """Those of the machine and those of HTTP stand side by side in the file."""
     raw = good() | {"limits": {"ttl_ms_min": 50, "list_limit_max": 7}}
     loaded = load(write(raw), {})
     assert loaded.machine_limits.ttl_ms_min == 50
@@ -159,7 +155,6 @@ def test_limits_are_split_into_state_machine_and_http_limits(write):
 
 
 def test_quota_settings_load_as_cluster_wide_count_limits_and_per_node_rate_limits(write):
-    """What is held and waited for is counted by the machine, on all nodes alike; how often somebody asks, by each node alone."""
     quotas = [
         {"prefix": "pay/", "holds": 5, "waiters": 6, "acquires_per_second": 7},
         {"owner": "batch", "sessions": 2},
@@ -174,7 +169,6 @@ def test_quota_settings_load_as_cluster_wide_count_limits_and_per_node_rate_limi
 
 
 def test_limits_are_unchanged_after_serialization_for_the_snapshot_subprocess(write):
-    """They go to it as text, quotas and all."""
     quotas = [{"prefix": "pay/", "holds": 5}, {"owner": "batch", "sessions": 2}]
     limits = load(write(good() | {"quotas": quotas, "limits": {"done_max": 3}}), {}).machine_limits
     given = json.loads(json.dumps(compaction.serialize_limits(limits)))
@@ -375,7 +369,6 @@ def test_missing_or_unreadable_config_file_is_reported(tmp_path):
 
 
 def test_non_loopback_addresses_are_accepted_when_a_cluster_secret_is_set(write):
-    """And is what the file says, byte for byte."""
     raw = good() | {"secret": SECRET, "access": ACCESS}
     raw["nodes"][0] = {"name": "n1", "http": "db-1.example:7601", "raft": "10.0.0.1:7701"}
     loaded = load(write(raw), {})
@@ -384,7 +377,7 @@ def test_non_loopback_addresses_are_accepted_when_a_cluster_secret_is_set(write)
 
 
 def test_wildcard_address_is_rejected_for_raft_and_warned_for_http(write):
-    """0.0.0.0 is where to listen; the other nodes need where to connect. For HTTP it works, with a warning."""
+    """Peers must connect to a node's Raft address, and 0.0.0.0 is only an address to listen on."""
     raw = good() | {"secret": SECRET}
     raw["nodes"][0]["raft"] = "0.0.0.0:7701"
     assert "a wildcard address, which other nodes cannot connect to" in str(refused(write(raw)))
@@ -395,7 +388,7 @@ def test_wildcard_address_is_rejected_for_raft_and_warned_for_http(write):
 
 
 def test_secret_from_environment_overrides_config_file(write, tmp_path):
-    """So that the file can be shared and the secret kept elsewhere."""
+    """Taking the secret from the environment lets operators share the config file and store the secret elsewhere."""
     path = write(good() | {"secret": "x" * 20})
     assert load(path, {"HOLDFAST_SECRET": SECRET}).secret.reveal() == SECRET.encode()
     file = tmp_path / "s"
@@ -409,7 +402,6 @@ def test_secret_from_environment_overrides_config_file(write, tmp_path):
 
 
 def test_secret_file_is_relative_to_config_and_warns_if_world_readable(write, tmp_path):
-    """One that everybody can read works, with a warning."""
     file = tmp_path / "cluster.secret"
     file.write_bytes(SECRET.encode() + b"\r\n")
     file.chmod(0o600)
@@ -422,7 +414,7 @@ def test_secret_file_is_relative_to_config_and_warns_if_world_readable(write, tm
 
 
 def test_unreadable_secret_file_is_reported(write, monkeypatch):
-    """Permission is taken away in the call, because root may read everything."""
+    """The permission error is simulated, because the tests may run as root, which can read every file."""
     path = write(good() | {"secret_file": "cluster.secret"})
     really_open = Path.open
 
@@ -438,7 +430,7 @@ def test_unreadable_secret_file_is_reported(write, monkeypatch):
 
 
 def test_no_secret_is_ever_in_a_repr(write):
-    """Configurations end up in logs and tracebacks."""
+    """Configuration objects end up in logs and tracebacks, so their repr must hide the secret."""
     loaded = load(write(good() | {"secret": SECRET}), {})
     assert SECRET not in repr(loaded)
     assert SECRET not in repr(loaded.secret)
@@ -484,7 +476,6 @@ def test_address_round_trips_through_parse_and_str(text, address, is_loopback):
 
 
 def test_snapshot_settings_are_loaded_and_validated(write):
-    """The commented settings of the project's own file are the defaults; a value that cannot be is refused by path."""
     text = (ROOT / "cluster.yml").read_text()
     for name in ("snapshots:", "  after_entries", "  after_mib", "  keep_entries"):
         text = text.replace(f"# {name}", name)
@@ -509,7 +500,7 @@ def test_snapshot_settings_are_loaded_and_validated(write):
 def test_restore_counter_and_config_version_default_to_zero_and_are_range_checked(
     tmp_path: Path, line: str, path: str
 ) -> None:
-    """Tokens stay below 2^53: there are 8,191 incarnations."""
+    """The incarnation is limited to 8,191, so that tokens stay below 2^53."""
     file = tmp_path / "cluster.yml"
     text = "cluster: c\ndata_dir: ./data\nnodes: [{name: n1, http: '127.0.0.1:1', raft: '127.0.0.1:2'}]\n"
     file.write_text(text)

@@ -1,4 +1,4 @@
-"""A setting that is present but empty is refused, or means what its absence means where that is harmless."""
+"""Tests that a setting which is present but empty is refused, or treated as absent where that is harmless."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leases are counted on one clock in client and coordinator: the one that runs on while the machine is suspended."""
+"""Tests that client and coordinator time leases on the same clock, which keeps running during a system suspend."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ CLOCK_OF_THE_SYSTEM = re.compile(
 
 
 def test_system_clock_is_selected_in_exactly_one_module() -> None:
-    """A second choice could differ from it in suspend, or on macOS, where there is no CLOCK_BOOTTIME."""
+    """A second module could choose a clock that behaves differently in a suspend, or on macOS without CLOCK_BOOTTIME."""
     sources = [
         file for part in ("client", "coordinator") for file in sorted((ROOT / part).rglob("*.py"))
     ]

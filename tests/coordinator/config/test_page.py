@@ -1,4 +1,4 @@
-"""docs/reference/configuration.md says what the code does: made from it, complete, and with limits that are the real ones."""
+"""Tests that docs/reference/configuration.md is generated from the code, is complete, and states the real ranges."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def good() -> dict[str, Any]:
 
 
 def test_config_reference_matches_generated_output() -> None:
-    """Renew it with `python tools/pages/configuration_page.py > docs/reference/configuration.md`."""
+    """If this test fails, run `python tools/pages/configuration_page.py > docs/reference/configuration.md`."""
     assert PAGE.read_text() == configuration_page.render_config_reference()
 
 
@@ -63,7 +63,6 @@ def test_config_reference_lists_environment_variables() -> None:
 
 
 def test_every_documented_setting_has_unit_default_and_rationale() -> None:
-    """No cell of these is empty."""
     rows = [line.split(" | ") for line in PAGE.read_text().splitlines() if line.startswith("| `")]
     settings = [row for row in rows if len(row) == 5]
     assert len(settings) > 50
@@ -76,7 +75,6 @@ def test_every_documented_setting_has_unit_default_and_rationale() -> None:
 def test_undocumented_or_nonexistent_setting_fails_page_generation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Whoever adds one has to say what it is; and what is described must exist."""
     monkeypatch.delitem(SETTINGS, "timing.heartbeat_ms")
     with pytest.raises(
         UndocumentedSetting, match=r"timing\.heartbeat_ms: put a docstring below it"
@@ -89,7 +87,7 @@ def test_undocumented_or_nonexistent_setting_fails_page_generation(
 
 
 def bounded() -> Iterator[tuple[str, ValueRange]]:
-    """Every setting that the page gives a least and a greatest value."""
+    """Yield the path and range of every setting that has a documented minimum and maximum."""
     for path, setting in SETTINGS.items():
         if isinstance(setting.limits, ValueRange):
             yield path, NARROWED.get(path, setting.limits)
@@ -114,7 +112,6 @@ def with_setting(path: str, value: int) -> dict[str, Any]:
 
 @pytest.mark.parametrize(("path", "limits"), list(bounded()), ids=str)
 def test_documented_ranges_match_validation(path: str, limits: ValueRange, tmp_path: Path) -> None:
-    """The least and the greatest are taken, what lies just outside is refused."""
     file = tmp_path / "cluster.yml"
 
     def attempt(value: int) -> None:
@@ -133,7 +130,6 @@ def test_documented_ranges_match_validation(path: str, limits: ValueRange, tmp_p
 def test_unknown_setting_in_any_section_suggests_nearest_name(
     tmp_path: Path,
 ) -> None:
-    """In the file itself and in each of its sections, present and future: the types decide."""
     file = tmp_path / "cluster.yml"
     for path, fields in setting_paths.walk_sections(ClusterFile):
         raw = good()

@@ -1,4 +1,4 @@
-"""What may stand where in cluster.yml, read off types; and the line in which something stands."""
+"""Tests of deriving the valid setting paths of cluster.yml from types, and of finding a setting's line in the file."""
 
 from __future__ import annotations
 
@@ -36,7 +36,6 @@ class File(msgspec.Struct):
 
 
 def test_walk_sections_finds_optional_repeated_and_nested_sections() -> None:
-    """Optional, repeated, nested, annotated: a section that somebody adds is found without being named anywhere."""
     found = {path: [field.path for field in fields] for path, fields in walk_sections(File)}
     assert found == {
         "": ["cluster", "access", "extra"],
@@ -68,7 +67,6 @@ def test_setting_path_resolves_to_section_type(where: str, struct: type | None) 
 
 
 def test_setting_names_use_yaml_spelling() -> None:
-    """Under the name in the file, not in the code."""
     assert setting_names_at(File, "$.access") == ["people", "open"]
     assert setting_names_at(File, "$.cluster") == []
 
@@ -97,12 +95,12 @@ access:
     ],
 )
 def test_setting_path_resolves_to_line_number(where: str, line: int | None) -> None:
-    """What is not there is looked for where it would stand."""
+    """A setting that is missing from the file resolves to the line of the section in which it belongs."""
     assert find_setting_line(TEXT, where) == line
 
 
 @pytest.mark.slow
 def test_line_lookup_returns_none_for_invalid_yaml() -> None:
-    """Nor does it raise: this is only ever asked while another mistake is told."""
+    """The line lookup runs only while another error is being reported, so it must never raise."""
     assert find_setting_line("a: [", "$.a") is None
     assert find_setting_line("[" * 100_000, "$[0]") is None

@@ -1,4 +1,4 @@
-"""cluster.yml as people type and save it: what has one meaning is taken, and for the rest it is said what to write."""
+"""Tests of hand-written values in cluster.yml: unambiguous ones are accepted, and errors for others suggest a fix."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_config_loads_in_any_encoding_with_byte_order_mark(tmp_path: Path, encod
 
 
 def test_harmless_empty_setting_is_treated_as_absent(tmp_path: Path) -> None:
-    """As it is left when everything below it is commented out."""
+    """A section becomes empty when a user comments out everything in it."""
     plain = load(write(tmp_path, TEXT), {})
     names = ("timing", "snapshots", "limits", "quotas", "log", "history", "insecure", "epoch")
     emptied = load(write(tmp_path, TEXT + "".join(f"{name}:\n" for name in names)), {})
@@ -85,7 +85,7 @@ def test_tilde_is_expanded_in_every_path_setting(
 def test_existing_data_directory_literally_named_tilde_is_still_used_with_a_warning(
     tmp_path: Path,
 ) -> None:
-    """Earlier versions made one. A node that looked elsewhere would begin with nothing."""
+    """Earlier versions created a directory literally named `~`. A node that expanded the tilde would start without its data."""
     data = tmp_path / "~" / "holdfast"
     data.mkdir(parents=True)
     loaded = load(write(tmp_path, TEXT.replace("./data", "~/holdfast")), {})
@@ -160,7 +160,6 @@ def test_integer_is_marked_ambiguous_if_yaml_reads_it_differently_from_its_decim
 
 
 def test_hint_for_an_invalid_integer_suggests_no_number_when_none_is_equivalent() -> None:
-    """Half a millisecond and an unknown unit have none."""
     assert suggest_integer_spelling("$.timing.heartbeat_ms", "0.5ms") == "; write a whole number"
     assert (
         suggest_integer_spelling("$.timing.heartbeat_ms", "3 ticks") == "; write the number alone"
@@ -183,7 +182,7 @@ def test_hint_for_an_invalid_integer_suggests_no_number_when_none_is_equivalent(
 def test_secret_is_normalized_across_editor_encodings_with_warning(
     tmp_path: Path, data: bytes
 ) -> None:
-    """On every node, whatever editor saved it there. It is said, because nodes of before took it otherwise."""
+    """All nodes must read the same secret, whichever editor saved it. Older nodes read such files differently."""
     file = tmp_path / "secret"
     file.write_bytes(data)
     file.chmod(0o600)

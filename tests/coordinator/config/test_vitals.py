@@ -1,4 +1,4 @@
-"""What a node's process tells of itself: certificates and their ends, syncs, the settings that nodes ought to share."""
+"""Tests of a node's health report: certificate expiry, disk sync times, and digests of the settings that nodes share."""
 
 from __future__ import annotations
 
@@ -44,7 +44,6 @@ def written(directory: Path, **changes: Any) -> ClusterConfig:
 
 @pytest.mark.parametrize("ends", [ENDS, LATER])
 def test_earliest_expiry_is_read_from_certificate_bundle(tmp_path: Path, ends: datetime) -> None:
-    """Of the first to end, if a file holds several; whatever stands around them."""
     ca = trustme.CA()
     leaf = ca.issue_cert("n1", not_after=ends).cert_chain_pems[0].bytes()
     file = tmp_path / "n1.pem"
@@ -65,7 +64,6 @@ def test_ca_expiry_matches_ssl_module(tmp_path: Path) -> None:
 
 @pytest.mark.filterwarnings("ignore:Parsed a serial number")
 def test_corrupt_certificate_raises_only_value_error(tmp_path: Path) -> None:
-    """However it is cut or damaged."""
     file = tmp_path / "n1.pem"
     file.write_text("no certificate")
     with pytest.raises(ValueError, match="no certificate in PEM form"):
@@ -99,7 +97,6 @@ def test_certificate_report_gives_expiry_or_read_error(
 
 
 def test_health_report_summarizes_only_the_most_recent_fsync_durations(tmp_path: Path) -> None:
-    """A bounded number of them."""
     passed_on: list[float] = []
     signs = HealthCollector(written(tmp_path), "n1", stalls=lambda: 7)
     observe = signs.wrap_sync_observer(passed_on.append)
@@ -130,7 +127,6 @@ def test_health_report_summarizes_only_the_most_recent_fsync_durations(tmp_path:
 def test_settings_summary_differs_for_changed_settings_but_not_for_a_changed_secret(
     tmp_path: Path, changes: dict[str, Any], differ: set[str]
 ) -> None:
-    """And the secret never does, nor a digest of it."""
     usual, changed = (
         summarize_settings(written(tmp_path)),
         summarize_settings(written(tmp_path, **changes)),
@@ -139,7 +135,7 @@ def test_settings_summary_differs_for_changed_settings_but_not_for_a_changed_sec
 
 
 def test_settings_digests_are_identical_to_those_of_the_previous_release(tmp_path: Path) -> None:
-    """Otherwise `doctor` would report different settings during a rolling upgrade."""
+    """If the digests changed between releases, `doctor` would report different settings during a rolling upgrade."""
     may = [{"rights": ["read", "acquire"], "prefixes": ["a/"]}]
     access = {"identities": [{"name": "a", "bearer_sha256": ["0" * 64], "may": may}]}
     quotas = [{"prefix": "a/", "acquires_per_second": 5}]

@@ -1,4 +1,4 @@
-"""YAML as people mistype it: the error names the line to correct, and shows nothing that may be a secret."""
+"""Tests that YAML syntax errors name the line to correct, and show nothing that could be a secret."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_yaml_syntax_error_names_line_to_fix(
 
 @pytest.mark.parametrize("text", ["*{}", "!{}", "@{}", "%{} x", '"\\{}"', "{}", "{{secret:{}}}"])
 def test_yaml_error_does_not_leak_secret(tmp_path: Path, text: str) -> None:
-    """Also if the file of the secret is given instead of the configuration, or has no space after its colon."""
+    """The cases include a secret file that is passed as the configuration, and `secret:` with no space after the colon."""
     path = tmp_path / "cluster.yml"
     written = text.format("hunter2" * 4)
     for content in (written, GOOD.replace("correct-horse-battery-staple", written)):

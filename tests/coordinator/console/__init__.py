@@ -1,1 +1,1 @@
-"""A package, so that its servers stop after its last test."""
+"""The console tests. This folder is a package so that its package-scoped servers stop after its last test."""

@@ -1,4 +1,4 @@
-"""Debian's Chromium, or another one on the PATH, driven by Playwright."""
+"""Helpers that launch Debian's Chromium, or another Chromium on the PATH, through Playwright."""
 
 from __future__ import annotations
 

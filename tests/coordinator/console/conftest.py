@@ -1,4 +1,4 @@
-"""One cluster with trouble in it and one browser, for all tests of the console."""
+"""Fixtures that provide one real cluster and one browser for all tests of the web console."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def scene(cluster: LocalCluster) -> AsyncIterator[Scene]:
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def page(browser: Browser) -> AsyncIterator[Page]:
-    """A new one for each test. An error in a script of the page fails the test."""
+    """Yield a new browser page for each test. A JavaScript error on the page fails the test."""
     context = await browser.new_context()
     context.set_default_timeout(WAIT_MS)
     page = await context.new_page()

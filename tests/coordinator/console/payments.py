@@ -1,4 +1,4 @@
-"""Payments in every state of a closed key, for the console's tests and pictures."""
+"""Helpers that leave payments in every state of a closed key, for the console's tests and screenshots."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ OWNER = "payments worker 2"
 
 
 class CardDeclined(Exception):
-    """The provider's final answer."""
+    """The payment provider declined the card, which is a final error."""
 
 
 class RateLimited(Exception):
@@ -25,7 +25,10 @@ class RateLimited(Exception):
 async def attempt(
     hf: holdfast.AsyncClient, key: str, outcome: object, lookup: object = holdfast.NOT_DONE
 ) -> None:
-    """Call a `once` function whose body gives `outcome` and whose `recover` gives `lookup`. An exception is raised."""
+    """Call a `once` function whose body returns `outcome` and whose `recover` returns `lookup`.
+
+    If either value is an exception, it is raised instead of returned.
+    """
 
     def give(answer: object) -> object:
         if isinstance(answer, Exception):

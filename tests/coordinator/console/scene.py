@@ -1,6 +1,6 @@
-"""Trouble to look at: programs that hold, wait, hang, and wait for each other, on a real cluster.
+"""Helpers that create lock problems on a real cluster for the console to show: slow holders, waiters and deadlocks.
 
-They speak plain HTTP: a program can stop renewing its lease without a process that has to be frozen.
+The simulated programs use plain HTTP, so that one can stop renewing its lease without a process being frozen.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ HOSTILE = "<img src=x onerror=alert(1)>/javascript:alert(2)/\u05d0\u05d1/${7*7}?
 
 
 class Program:
-    """One session. It renews its lease until it is `frozen`."""
+    """A simulated client program with one session, which it renews until `freeze` is called."""
 
     def __init__(self, http: aiohttp.ClientSession, url: str, owner: str, ttl_ms: int) -> None:
         self._http = http
@@ -37,7 +37,7 @@ class Program:
         self.session = ""
 
     async def post(self, path: str, body: dict[str, Any]) -> Any:
-        """The answer; a busy node that refuses for the moment is asked again."""
+        """Post `body` to an API path and return the JSON response, retrying while the node answers 503."""
         while True:
             async with self._http.post(f"{self._url}/v1/{path}", json=body) as response:
                 if response.status != HTTPStatus.SERVICE_UNAVAILABLE:
@@ -55,13 +55,13 @@ class Program:
             await self.post("sessions/renew", {"session": self.session})
 
     async def lock(self, key: str, **how: Any) -> int:
-        """Its token."""
+        """Acquire `key`, and return the token."""
         answer = await self.post("locks/acquire", {"session": self.session, "key": key, **how})
         assert "token" in answer, answer
         return int(answer["token"])
 
     async def lock_many(self, keys: list[str]) -> None:
-        """Some under each token."""
+        """Acquire all `keys`, in batches of `KEYS_AT_ONCE` keys per hold."""
         some = [keys[first : first + KEYS_AT_ONCE] for first in range(0, len(keys), KEYS_AT_ONCE)]
         for first in range(0, len(some), REQUESTS_AT_ONCE):
             await asyncio.gather(*map(self._lock_all, some[first : first + REQUESTS_AT_ONCE]))
@@ -74,7 +74,7 @@ class Program:
         await self.post("locks/release", {"session": self.session, "token": token})
 
     def wait_for(self, key: str, **how: Any) -> None:
-        """As a client does it: it asks again under the same id before the wait ends, and so keeps its place."""
+        """Wait for `key` in the background, repeating the request under the same id to keep its place in the queue."""
         body = {"session": self.session, "key": key, "wait_ms": 30_000, **how}
         body["request_id"] = f"wait {len(self._waits)}"
         self._waits.add(asyncio.create_task(self._wait_for(body)))
@@ -86,7 +86,7 @@ class Program:
                 latest = asked.create_task(self._ask(body))
 
     async def _ask(self, body: dict[str, Any]) -> None:
-        """Again, as a client does it, if a busy node refuses for the moment, or has cut off a new connection."""
+        """Send an acquire, retrying if a busy node refuses it temporarily or drops the connection."""
         while True:
             with contextlib.suppress(aiohttp.ClientConnectionError):
                 await self.post("locks/acquire", body)
@@ -104,7 +104,7 @@ class Program:
 
 
 class Scene:
-    """`async with Scene(url) as scene:` ends every program that it has started."""
+    """An async context manager that starts simulated programs, and ends all of them on exit."""
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -138,7 +138,7 @@ class Scene:
     # -- troubles --------------------------------------------------------------------------------------------------------
 
     async def slow_holder(self, key: str, waiters: int = 3, usual_seconds: float = 0) -> Program:
-        """It lives, but takes much longer than those before it, which took `usual_seconds`."""
+        """Create a live holder of `key` with waiters, after earlier holders that each took only `usual_seconds`."""
         for number in range(1, 5):
             before = await self.program(f"payments worker {number} on eu-{number % 3 + 1}")
             token = await before.lock(key, context="capture")
@@ -152,7 +152,7 @@ class Scene:
         return holder
 
     async def frozen_holder(self, key: str, ttl_ms: int = 20_000) -> Program:
-        """It is not heard of any more, and somebody waits."""
+        """Create a holder of `key` that has stopped renewing its lease, and one waiter; return the holder."""
         holder = await self.program("payments worker 3 on eu-1", ttl_ms)
         await holder.lock(key, context="capture")
         holder.freeze()
@@ -160,7 +160,7 @@ class Scene:
         return holder
 
     async def late_write(self, key: str) -> tuple[int, int]:
-        """A worker was frozen for longer than its lease, and its ledger has refused what it wrote then. The fences."""
+        """Report a rejected late write by a holder whose lease expired, and return its fencing token and its successor's."""
         frozen = await self.program("payments worker 5 on eu-1", 5_000)
         fence = await frozen.lock(key, context="capture")
         frozen.freeze()
@@ -172,7 +172,7 @@ class Scene:
         return fence, highest
 
     async def deadlock(self, one: str, other: str) -> None:
-        """Without a context, which would have the second wait refused."""
+        """Make two programs wait for each other's lock. They send no context, so the cluster does not refuse the second wait."""
         first, second = await self.program("stock import"), await self.program("price import")
         await first.lock(one)
         await second.lock(other)
@@ -180,7 +180,7 @@ class Scene:
         second.wait_for(one)
 
     async def closed_keys(self, prefix: str) -> None:
-        """One of each: in doubt, delayed, done."""
+        """Create three closed keys under `prefix`: one in doubt, one delayed and one done."""
         holder = await self.program("refunds worker 1")
         token = await holder.lock(f"{prefix}/in-doubt", on_unclean="refuse")
         await self.force(f"{prefix}/in-doubt", token)

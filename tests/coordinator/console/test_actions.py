@@ -1,4 +1,4 @@
-"""What an operator does from the page happens to the hold that the page showed, and is recorded."""
+"""Tests that an operator's actions in the web console affect only the hold that was shown, and are recorded."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = [
 
 
 async def act(page: Page, button: str, verb: str) -> None:
-    """Open the dialog, say why and who, and confirm."""
+    """Click `button` to open a dialog, fill in a reason and a name, and confirm with the button `verb`."""
     await page.get_by_role("button", name=button).first.click()
     dialog = page.get_by_role("dialog")
     await dialog.get_by_label("Reason").fill("its machine is gone")
@@ -32,7 +32,7 @@ async def act(page: Page, button: str, verb: str) -> None:
 
 
 async def tab_to(target: Locator) -> None:
-    """Past whatever else has a link: a finding of the moment, for one."""
+    """Press Tab until `target` has the focus, because the number of links before it varies."""
     for _ in range(TABS_MAX):
         await target.page.keyboard.press("Tab")
         if await target.evaluate("element => element === document.activeElement"):
@@ -41,7 +41,6 @@ async def tab_to(target: Locator) -> None:
 
 
 async def test_force_release_of_frozen_holder_grants_next_waiter(cluster, scene, page):
-    """The page says that it is silent, and how long its lease lasts. The history says who ended it."""
     await scene.frozen_holder("frozen/1", ttl_ms=120_000)
     await page.goto(f"{cluster.url('n1')}/ui/#/lock/frozen%2F1")
     await expect(page.locator(".verdict")).to_contain_text("payments worker 3 on eu-1 has held it")
@@ -56,7 +55,6 @@ async def test_force_release_of_frozen_holder_grants_next_waiter(cluster, scene,
 async def test_force_release_from_an_outdated_dialog_does_not_release_the_next_holders_lock(
     cluster, scene, page
 ):
-    """The first hold ends while somebody still reads the dialog."""
     holder = await scene.program("first")
     token = await holder.lock("repeat/1")
     await page.goto(f"{cluster.url('n1')}/ui/#/lock/repeat%2F1")
@@ -73,7 +71,6 @@ async def test_force_release_from_an_outdated_dialog_does_not_release_the_next_h
 
 
 async def test_deadlock_is_shown_and_resolved_by_force_releasing_one_lock(cluster, scene, page):
-    """The page names both, and ending one lets the other go on."""
     await scene.deadlock("dead/one", "dead/other")
     await page.goto(f"{cluster.url('n1')}/ui/#/lock/dead%2Fone")
     await expect(page.locator(".verdict")).to_contain_text("Probably a deadlock")
@@ -86,7 +83,6 @@ async def test_deadlock_is_shown_and_resolved_by_force_releasing_one_lock(cluste
 async def test_operator_can_find_and_reopen_a_key_blocked_because_its_outcome_is_unknown(
     cluster, scene, page
 ):
-    """From the first screen."""
     await scene.closed_keys("closed")
     await page.goto(f"{cluster.url('n1')}/ui/")
     await page.get_by_role("link", name="Show", exact=True).click()
@@ -106,7 +102,7 @@ async def test_operator_can_find_and_reopen_a_key_blocked_because_its_outcome_is
 
 
 async def store_result(page: Page, button: str, result: str, outcome: str) -> None:
-    """Mark the key done for two days, and expect `outcome` in the dialog."""
+    """Click `button`, store `result` for two days in the dialog, and expect the message `outcome`."""
     await page.get_by_role("button", name=button).click()
     dialog = page.get_by_role("dialog")
     await expect(dialog.get_by_label("Result", exact=True)).to_be_focused()
@@ -122,7 +118,6 @@ async def store_result(page: Page, button: str, result: str, outcome: str) -> No
 async def test_operator_can_store_a_result_for_a_failed_run_once_job_and_then_correct_it(
     cluster, page
 ):
-    """The worker gets the operator's result, and markup in it stays text."""
     async with holdfast.connect(cluster.url("n1")) as hf:
 
         @hf.once("attempt")
@@ -147,7 +142,7 @@ async def test_operator_can_store_a_result_for_a_failed_run_once_job_and_then_co
 async def test_operator_can_mark_an_unlocked_key_completed_after_its_last_holder_failed(
     cluster, page
 ):
-    """Such a key has no closure, so the token is that of its last hold."""
+    """A key whose last holder merely failed is not closed, so the console must resolve it with the token of its last hold."""
     async with holdfast.connect(cluster.url("n1")) as hf, hf.lock("failing") as grant:
         grant.mark_failed()
     await page.goto(f"{cluster.url('n1')}/ui/#/lock/failing")
@@ -157,7 +152,6 @@ async def test_operator_can_mark_an_unlocked_key_completed_after_its_last_holder
 
 
 async def test_operator_can_force_release_all_locks_of_a_session(cluster, scene, page):
-    """From the name of the program, also where it holds more than one answer lists."""
     holder = await scene.program("runaway import")
     for number in range(7):
         await holder.lock(f"runaway/{number}")
@@ -172,7 +166,6 @@ async def test_operator_can_force_release_all_locks_of_a_session(cluster, scene,
 
 
 async def test_operator_can_transfer_leadership(cluster, page):
-    """The table then names another leader."""
     await page.goto(f"{cluster.url('n1')}/ui/#/cluster")
     leader = page.get_by_role("row").filter(has_text="leader")
     before = await leader.locator("strong").inner_text()
@@ -185,7 +178,6 @@ async def test_operator_can_transfer_leadership(cluster, page):
 async def test_operator_can_find_and_force_release_a_lock_using_only_the_keyboard(
     cluster, scene, page
 ):
-    """The focus goes where the person goes: to the new screen, into the dialog, to its end, and back."""
     await (await scene.program("hung worker")).lock("keyboard/1")
     await page.goto(f"{cluster.url('n1')}/ui/")
     await expect(page.get_by_label("Find locks")).to_be_visible()

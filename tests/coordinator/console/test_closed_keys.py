@@ -1,4 +1,4 @@
-"""The morning after an outage: an operator lists, exports and resolves closed keys, and opens a payment's page."""
+"""Tests of listing, exporting and resolving closed keys in the web console, and of opening a payment's page."""
 
 from __future__ import annotations
 
@@ -142,8 +142,6 @@ async def test_resolving_all_matches_covers_every_page_and_skips_changed_keys(cl
 async def test_lost_response_is_reported_as_unknown_and_the_repeat_changes_nothing(
     cluster, hf, page
 ):
-    """Replacing a stored result also needs consent."""
-
     async def lose_response(route):
         await route.fetch()
         await route.abort()
@@ -171,7 +169,7 @@ async def test_lost_response_is_reported_as_unknown_and_the_repeat_changes_nothi
 
 
 async def test_export_reads_every_page_and_saves_no_file_if_one_fails(cluster, hf, page):
-    """The mock is a node with a small `list_limit_max`, which at first refuses the second page."""
+    """The intercepted route imitates a node with a small `list_limit_max` that refuses the second page once."""
     keys = [f"export/{number}" for number in range(5)]
     await leave_in_doubt(hf, keys)
     refusals, downloads = [{"code": "forbidden", "detail": "no longer allowed"}], []

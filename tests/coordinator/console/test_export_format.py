@@ -1,4 +1,4 @@
-"""The console's CSV is that of the command line, which has a writer of its own and the only reader."""
+"""Tests that the web console exports the same CSV as the CLI, which has its own writer and the only reader."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The page goes on where it can, and says how old it is where it cannot."""
+"""Tests of the web console during node failures and quorum loss, and of its prompt for a bearer token."""
 
 from __future__ import annotations
 
@@ -22,7 +22,6 @@ access:
 
 
 async def test_open_page_survives_node_failure_and_quorum_loss(cluster, scene, page):
-    """First its own node dies, then another one, and then both come back."""
     await (await scene.program("survivor", 120_000)).lock("kept/1")
     await page.goto(f"{cluster.url('n3')}/ui/#/lock/kept%2F1")
     verdict = page.locator(".verdict")
@@ -46,7 +45,6 @@ async def test_open_page_survives_node_failure_and_quorum_loss(cluster, scene, p
 async def test_bearer_token_is_prompted_for_and_kept_only_in_page_memory(
     browser, page, new_cluster
 ):
-    """It is in no address and in no storage. An identity that may only read cannot force."""
     settings = ACCESS.format(hashlib.sha256(b"the token of ann").hexdigest())
     async with new_cluster(nodes=1, settings=settings) as cluster:
         requested: list[str] = []

@@ -1,4 +1,4 @@
-"""A stuck lock, as somebody finds it who has only the address of a node."""
+"""Tests of finding and inspecting locks in the web console."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ pytestmark = [
 async def test_overview_links_to_a_page_showing_holder_and_waiters_of_a_contended_lock(
     cluster, scene, page
 ):
-    """From the address of a node: two steps to who holds it, that it lives, and who waits."""
     await scene.slow_holder("payments/1", waiters=3)
     await page.goto(cluster.url("n2"))
     await page.get_by_role("link", name="payments/1", exact=True).click()
@@ -29,7 +28,7 @@ async def test_overview_links_to_a_page_showing_holder_and_waiters_of_a_contende
 
 
 async def test_focused_content_area_has_no_outline(cluster, scene, page):
-    """The focus goes there for screen readers. It is nothing that can be pressed."""
+    """The content area gets the focus only for screen readers, and an outline would make it look like a control."""
     await (await scene.program("anybody")).lock("frame/1")
     await page.goto(f"{cluster.url('n1')}/ui/")
     await page.get_by_role("link", name="Cluster").press("Enter")
@@ -38,7 +37,6 @@ async def test_focused_content_area_has_no_outline(cluster, scene, page):
 
 
 async def test_markup_in_lock_name_is_rendered_as_text(cluster, scene, page):
-    """In the list, on its own page, and in its address. A long name of its owner makes neither a page nor a dialog wider."""
     dialogs: list[str] = []
     page.on("dialog", lambda dialog: dialogs.append(dialog.message))
     await (await scene.program(HOSTILE + "o" * 150)).lock(HOSTILE, context=HOSTILE[:40])
@@ -60,7 +58,6 @@ async def test_markup_in_lock_name_is_rendered_as_text(cluster, scene, page):
 async def test_console_lists_most_contended_lock_first_and_searches_ten_thousand_locks(
     cluster, scene, page
 ):
-    """The page lists the top, and the others are found by the beginning of their names."""
     holder = await scene.program("bulk import", 120_000)
     await holder.lock_many([f"bulk/{number:05}" for number in range(10_000)])
     crowd = await scene.program("crowd", 120_000)
@@ -80,7 +77,6 @@ async def test_console_lists_most_contended_lock_first_and_searches_ten_thousand
 async def test_write_rejected_for_a_stale_fencing_token_is_shown_on_overview_and_lock_page(
     cluster, scene, page
 ):
-    """On the first screen, and with both fences beside the lock."""
     fence, highest = await scene.late_write("late/1")
     await page.goto(f"{cluster.url('n1')}/ui/")
     await page.locator(".news").get_by_role("link", name="late/1").click()
@@ -93,7 +89,6 @@ async def test_write_rejected_for_a_stale_fencing_token_is_shown_on_overview_and
 
 
 async def test_lock_history_and_list_of_completed_keys_are_paginated(cluster, scene, page):
-    """And a key's history says how far it reaches, and goes back to a time."""
     holder = await scene.program("archivist")
     for number in range(16):
         await holder.release(await holder.lock("paged", context=f"turn {number:02}"))

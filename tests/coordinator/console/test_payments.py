@@ -1,4 +1,4 @@
-"""What the console says about a payment in each state, and that no click discards an outcome unannounced."""
+"""Tests of how the web console shows each payment state, and that no click silently discards an outcome."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ async def test_reference_of_a_payment_without_an_outcome_reaches_book(cluster, h
 
 
 async def test_outcome_that_is_recorded_while_the_dialog_is_open_is_kept(cluster, hf, page):
-    """The key is overdue before and after, under the same token."""
+    """The key has the same state and token before and after the outcome is recorded, so neither reveals the change."""
     payment = await to_thread(Payment(hf, "gained").call, holdfast.Processing(0))
     await page.goto(f"{cluster.url('n1')}/ui/#/lock/gained")
     await button(page, "Resolve as done").click()

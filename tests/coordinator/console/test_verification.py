@@ -1,4 +1,4 @@
-"""The console shows verification periods and imported records."""
+"""Tests that the web console shows verification periods and imported records."""
 
 from __future__ import annotations
 

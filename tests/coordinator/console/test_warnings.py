@@ -1,4 +1,4 @@
-"""The console warns of a limit that is nearly reached, and of keys without a reconciler."""
+"""Tests that the web console warns of a nearly reached limit, and of keys without a reconciler."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Identities for tests. The credential of each is `credential of NAME`."""
+"""Helpers that build test identities. The bearer token of identity NAME is the text `credential of NAME`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def credential(name: str) -> str:
 
 
 def bearer(name: str) -> dict[str, str]:
-    """The header that says who calls."""
+    """Return the Authorization header of the test identity `name`."""
     return {"Authorization": f"Bearer {credential(name)}"}
 
 
@@ -31,5 +31,5 @@ def access_of(*identities: IdentitySettings, **more: Any) -> IdentityRegistry:
 
 
 def grant(right: str, *prefixes: str) -> PermissionSettings:
-    """Under these prefixes; none: for every key."""
+    """Return a permission that grants `right` under `prefixes`, or for all keys if none are given."""
     return PermissionSettings([right], list(prefixes) or None)

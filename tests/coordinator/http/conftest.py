@@ -1,4 +1,7 @@
-"""The HTTP layer over a real machine and no Raft: each operation is a log entry of its own, applied at once."""
+"""Fixtures that run the HTTP layer on a real lock table without Raft.
+
+Each operation is its own log entry and is applied immediately.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,11 @@ if TYPE_CHECKING:
 
 
 class FakeNode:
-    """A `NodePort` of one. `answers` (if any) are given in turn instead of the machine's; `withdrawn` are the callers that went."""
+    """A single-node `NodePort` that applies operations directly to a lock table.
+
+    Values in `answers` are returned in order instead of the lock table's results. `withdrawn` records the requests whose
+    callers went away.
+    """
 
     def __init__(self, limits: Limits | None = None, *, waits_end_at_once: bool = False) -> None:
         self.machine = Machine(limits or Limits())
@@ -100,7 +107,7 @@ class FakeNode:
             raise
 
     def submit_all(self, submissions: Sequence[Submission], tenant: str = "") -> None:
-        """In one entry, as a node does it."""
+        """Apply all submissions in one log entry, as a real node does."""
         origins = {}
         for submission in submissions:
             self.submitted.append(submission.operation)
@@ -138,7 +145,7 @@ class FakeNode:
             milliseconds -= 500
 
     def hash_but_for_counters(self) -> bytes:
-        """Of the whole state, without what counts requests: operations heard of each node, and deadlocks refused."""
+        """Return the hash of the lock table, ignoring the per-node operation counters and the deadlock counter."""
         copy = Machine.restore(self.machine.snapshot(), self.machine.state.limits)
         copy.state.origins.last.clear()
         copy.state.totals.deadlocks = 0
@@ -160,7 +167,7 @@ class FakeNode:
         return lambda: self._told.remove(told)
 
     def tell(self) -> None:
-        """As after an entry, or after a state was taken over."""
+        """Notify the listeners, as a real node does after applying an entry or installing a snapshot."""
         for told in self._told:
             told()
 
@@ -264,7 +271,7 @@ class FakeNode:
 
 @dataclass(frozen=True)
 class BytesReader:
-    """The payload of a backup."""
+    """A reader that serves a backup's payload from memory."""
 
     payload: bytes
 
@@ -288,7 +295,7 @@ class Reply:
 
     @property
     def code(self) -> str:
-        """The code of a problem, after checking that it is a well-formed one."""
+        """Check that the response is a well-formed `application/problem+json` document, and return its error code."""
         assert self.headers["Content-Type"] == "application/problem+json", self.raw
         body = msgspec.json.decode(self.raw)
         assert body["status"] == self.status
@@ -299,7 +306,7 @@ class Reply:
 
 
 class Caller:
-    """Plain HTTP to one server."""
+    """A plain HTTP client for one test server."""
 
     def __init__(self, http: aiohttp.ClientSession, server: HttpServer) -> None:
         self.http = http

@@ -1,4 +1,4 @@
-"""`openapi.yaml` as something to hold answers against."""
+"""Helpers that validate responses against the schemas in `openapi.yaml`."""
 
 from __future__ import annotations
 
@@ -16,5 +16,5 @@ SCHEMAS = DOCUMENT["components"]["schemas"]
 
 @cache
 def validator(name: str) -> Any:
-    """Of the schema `name`; `.schema` is that schema, `.validate(value)` raises."""
+    """Return a validator for the OpenAPI schema `name`. Its `validate(value)` raises on a mismatch."""
     return OAS31Validator({**SCHEMAS[name], "components": DOCUMENT["components"]})

@@ -1,4 +1,4 @@
-"""Whatever value a body or a stream entry holds, the node answers with a valid refusal, whether it is full or not."""
+"""Tests that a node, overloaded or not, gives a valid refusal for any awkward value in a body or stream entry."""
 
 from __future__ import annotations
 

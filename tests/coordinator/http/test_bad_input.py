@@ -1,4 +1,4 @@
-"""Whatever is wrong with a request ends as a problem that says what, and changes nothing."""
+"""Tests that a malformed request gets an error response that names the fault, and changes no state."""
 
 from __future__ import annotations
 
@@ -93,7 +93,6 @@ BAD_ACQUIRES = [
 async def test_invalid_acquire_field_returns_400_naming_the_field(
     caller, node, field, body, msgpack
 ):
-    """In either encoding, and before the node hears of it."""
     if msgpack:
         data, media = msgspec.msgpack.encode(body), wire.MEDIA_MSGPACK
     else:
@@ -233,7 +232,7 @@ async def test_invalid_field_in_a_request_other_than_acquire_returns_400_naming_
     ],
 )
 async def test_invalid_query_parameter_returns_400_naming_the_parameter(serve, node, path, field):
-    """The path is sent as it stands; a client library would mend it."""
+    """The request is sent as raw bytes, because an HTTP client library would correct the malformed query."""
     caller = await serve(node)
     status, problem = await _raw(caller.port, f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
     assert (status, problem["code"], problem["field"]) == (400, "bad_request", field)
@@ -241,7 +240,7 @@ async def test_invalid_query_parameter_returns_400_naming_the_parameter(serve, n
 
 @pytest.mark.parametrize("digits", [30, 5_000])
 async def test_an_integer_that_is_too_long_to_print_is_out_of_range(caller, digits):
-    """Python refuses to turn thousands of digits into text; the caller must not see that as a fault of ours."""
+    """Python refuses to convert an integer of thousands of digits to a string, which must not cause a 500 response."""
     data = b'{"key":"k","ttl_ms":%s}' % (b"9" * digits)
     headers = {"Content-Type": "application/json"}
     refused = await caller.send("POST", ACQUIRE, data=data, headers=headers)
@@ -250,7 +249,7 @@ async def test_an_integer_that_is_too_long_to_print_is_out_of_range(caller, digi
 
 
 async def test_query_parameter_on_a_route_that_takes_none_is_a_bad_request(caller):
-    """A key that somebody puts there would be ignored, and they would believe it was not."""
+    """Silently ignoring a query parameter would let the caller believe that it took effect."""
     refused = await caller.post(ACQUIRE, GOOD, "?wait_ms=5000")
     assert (refused.code, refused.body["field"]) == ("bad_request", "wait_ms")
 
@@ -313,7 +312,7 @@ async def test_json_content_type_variants_are_accepted(caller, media):
 
 
 async def test_compressed_body_is_refused_without_decompression(caller, node):
-    """Else a kilobyte could become a gigabyte here."""
+    """Decompressing request bodies would let a kilobyte of input expand to a gigabyte in the node's memory."""
     headers = {"Content-Type": "application/json", "Content-Encoding": "gzip"}
     data = gzip.compress(json.dumps(GOOD).encode())
     refused = await caller.send("POST", ACQUIRE, data=data, headers=headers)
@@ -345,7 +344,6 @@ async def test_error_responses_are_json_even_for_msgpack_clients(caller):
 
 
 async def test_oversized_body_returns_413_and_the_connection_stays_usable(serve, node):
-    """Exactly at the limit is not over it."""
     caller = await serve(node, http_limits=HttpLimits(body_bytes_max=100))
     body = json.dumps(GOOD).encode()
     headers = {"Content-Type": "application/json"}
@@ -366,7 +364,6 @@ async def test_listing_page_size_is_capped_by_list_limit_max(serve, node):
 
 
 async def test_ttl_and_wait_bounds_follow_configuration(serve, make_node):
-    """A test cluster may have shorter leases than a real one."""
     limits = Limits(ttl_ms_min=10, wait_ms_max=50, keys_per_acquire_max=1)
     caller = await serve(make_node(limits))
     assert (await caller.acquire("k", ttl_ms=10)).status == 200
@@ -408,7 +405,7 @@ async def test_unsupported_method_returns_405_with_an_allow_header(caller, metho
     ],
 )
 async def test_non_http_input_gets_400_and_is_not_logged(caller, capsys, request_bytes):
-    """The line that cannot be read may hold somebody's key."""
+    """An unparsable request line may contain a lock key, so it must appear in neither the log nor the response."""
     status, problem = await _raw(caller.port, request_bytes)
     assert (status, problem["code"]) == (400, "bad_request")
     assert "kkkk" not in json.dumps(problem)
@@ -420,7 +417,7 @@ async def test_non_http_input_gets_400_and_is_not_logged(caller, capsys, request
 async def test_expect_100_continue_is_supported_and_other_expectations_refused(
     caller, expect, status
 ):
-    """curl does so with larger bodies. Whatever else is expected is refused as a problem."""
+    """curl sends `Expect: 100-continue` for larger bodies."""
     reply = await caller.send("POST", ACQUIRE, json=GOOD, headers={"Expect": expect})
     assert reply.status == status
     if status == 400:
@@ -428,7 +425,6 @@ async def test_expect_100_continue_is_supported_and_other_expectations_refused(
 
 
 async def test_truncated_body_submits_nothing(caller, node):
-    """A caller that dies in the middle of a body asked for nothing."""
     _, writer = await asyncio.open_connection("127.0.0.1", caller.port)
     head = b"POST /v1/locks/acquire HTTP/1.1\r\nHost: x\r\nContent-Length: 90\r\n\r\n"
     writer.write(head + b'{"key":')
@@ -448,7 +444,7 @@ async def test_a_bad_chunk_is_a_bad_request(caller):
 
 
 async def _raw(port: int, request: bytes) -> tuple[int, dict[str, object]]:
-    """What a server answers to exactly these bytes."""
+    """Send raw bytes to the server, and return the status and body of its error response."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(request)
     head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()

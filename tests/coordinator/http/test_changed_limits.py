@@ -1,4 +1,4 @@
-"""The HTTP server follows the replicated limits, and leaves a possible retry to the lock table."""
+"""Tests that the HTTP server follows the replicated limits, and lets the lock table judge a possible retry."""
 
 from __future__ import annotations
 

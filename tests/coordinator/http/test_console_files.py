@@ -1,4 +1,4 @@
-"""The files of the console, as a browser gets them."""
+"""Tests of how the web console's static files are served to a browser."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ PAGE_BYTES_MAX = 60_000
 
 
 async def test_root_path_redirects_to_console_page(caller):
-    """Whoever types it need not know the path."""
     for path in ("/", "/ui"):
         answer = await caller.send("GET", path, allow_redirects=False)
         assert (answer.status, answer.headers["Location"]) == (307, "ui/")
@@ -22,7 +21,6 @@ async def test_root_path_redirects_to_console_page(caller):
 
 
 async def test_content_security_policy_allows_only_own_resources(caller):
-    """Nor does it stand in a frame, or call another address."""
     page = await caller.get("/ui/")
     policy = dict(
         part.strip().partition(" ")[::2]
@@ -37,7 +35,6 @@ async def test_content_security_policy_allows_only_own_resources(caller):
 
 
 async def test_every_referenced_file_is_served_and_revalidated(caller):
-    """A new version is seen at once, an old one costs a few bytes."""
     files, left, total = set(), {""}, 0
     while left:
         name = left.pop()
@@ -59,14 +56,12 @@ async def test_every_referenced_file_is_served_and_revalidated(caller):
 
 
 async def test_unknown_files_and_path_traversal_are_refused(caller):
-    """Least of all those outside of the folder."""
     nested = ("screens", "screens/", "screens/nothing.js", "screens/..%2f..%2f__init__.py")
     for name in ("nothing.js", "..%2f__init__.py", "%2e%2e/cluster.yml", "__init__.py", *nested):
         assert (await caller.get(f"/ui/{name}")).status in (400, 404)
 
 
 def test_disabled_console_has_no_routes(node):
-    """Then there is no such path."""
     paths = {route.resource.canonical for route in create_app(node, console=False).router.routes()}
     assert "/v1/locks" in paths
     assert not {path for path in paths if path == "/" or path.startswith("/ui")}

@@ -1,4 +1,4 @@
-"""openapi.yaml is what the server does: valid, complete, and held against the running server by generated requests."""
+"""Tests that `openapi.yaml` is valid and complete, and that a running server's responses conform to it."""
 
 from __future__ import annotations
 
@@ -46,7 +46,6 @@ async def test_openapi_document_is_served_unchanged(caller):
 
 
 async def test_openapi_document_lists_exactly_the_routes_of_the_server(node):
-    """In both directions, so that neither can be forgotten."""
     routes = {
         (route.resource.canonical, route.method.lower())
         for route in create_app(node).router.routes()
@@ -57,7 +56,6 @@ async def test_openapi_document_lists_exactly_the_routes_of_the_server(node):
 
 
 def test_openapi_bounds_match_default_limits():
-    """A number that stands in two places is held together here."""
     limits = Limits()
     assert SCHEMAS["Ttl"]["minimum"] == limits.ttl_ms_min
     assert SCHEMAS["Ttl"]["maximum"] == limits.ttl_ms_max
@@ -74,7 +72,6 @@ def test_openapi_bounds_match_default_limits():
 
 
 def test_openapi_enums_match_state_machine():
-    """A kind, an end or a reason that is added there must be told here."""
     assert set(SCHEMAS["Mode"]["enum"]) == set(get_args(Mode))
     assert set(SCHEMAS["OnUnclean"]["enum"]) == set(get_args(OnUnclean))
     outcomes = SCHEMAS["ReleaseRequest"]["properties"]["outcome"]["enum"]
@@ -106,7 +103,7 @@ def _unpack(context: Any, response: Any) -> Any:
 
 @pytest.fixture(scope="module")
 def base_url(make_node: Callable[..., Any]) -> Iterator[str]:
-    """A server on its own thread, because the generated requests are sent by a blocking client."""
+    """Run a server on its own thread and yield its URL, because a blocking client sends the generated requests."""
     started: Future[tuple[str, asyncio.AbstractEventLoop, asyncio.Event]] = Future()
 
     async def serve() -> None:
@@ -126,7 +123,6 @@ def base_url(make_node: Callable[..., Any]) -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def http() -> Iterator[requests.Session]:
-    """One connection for all."""
     with requests.Session() as session:
         yield session
 
@@ -149,7 +145,10 @@ schema = schemathesis.openapi.from_dict(
 
 @schema.hook
 def map_body(context: Any, body: Any) -> Any:
-    """To JSON Schema 5.0 is an integer. No client writes one so, and the server does not take it: it is sent as 5."""
+    """Convert whole floats such as 5.0 to integers in a generated body.
+
+    JSON Schema counts 5.0 as an integer, but the server rejects it and real clients do not send it.
+    """
     if isinstance(body, float) and body.is_integer():
         return int(body)
     if isinstance(body, dict):
@@ -193,12 +192,12 @@ def _is_answered_as_described(
 
 
 def _has_two_filters(fields: Any) -> bool:
-    """Return whether a listing has both `by` and `due`, which the document forbids only in words."""
+    """Return whether a listing request has both `by` and `due`, which `openapi.yaml` forbids only in prose."""
     return isinstance(fields, dict) and bool(fields.get("by") and fields.get("due"))
 
 
 def _has_misspelled_key(body: Any) -> bool:
-    """Return whether one of `keys` breaks the Unicode rules that the document states only in words."""
+    """Return whether one of the body's `keys` breaks the Unicode rules that `openapi.yaml` states only in prose."""
     keys = body.get("keys") if isinstance(body, dict) else None
     return isinstance(keys, list) and any(
         find_invisible_character(key) or key != unicodedata.normalize("NFC", key).strip()
@@ -215,7 +214,6 @@ def _has_misspelled_key(body: Any) -> bool:
 def test_responses_to_generated_requests_conform_to_openapi(
     method: str, path: str, base_url: str, http: requests.Session
 ):
-    """Whatever is sent, right or wrong: a described status, media type and body, and never a fault."""
     # `schema.parametrize` would make the requests of all calls in every process that collects tests: five seconds for each.
     load_all_checks()
     one = schema.include(method=method, path=path)

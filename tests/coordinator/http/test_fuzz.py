@@ -1,4 +1,4 @@
-"""Whatever is sent: a success, a problem of the 4xx, or the end of the connection; never a fault of the server."""
+"""Fuzz tests of the HTTP API: any input gets a success, a 4xx response or a closed connection, never a server error."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_fuzz_tests_cover_every_request_body_type() -> None:
 
 
 def understood(name: str, data: bytes, *, msgpack: bool) -> Any:
-    """The operation or read that the bytes are, if they are one; None: a problem that is the caller's own."""
+    """Decode a body into its operation or read request, or return None if it is refused as a bad request."""
     body, to_request = TO_REQUESTS[name]
     try:
         return to_request(bodies.Decoder(body).decode(data, msgpack=msgpack))
@@ -114,7 +114,7 @@ def understood(name: str, data: bytes, *, msgpack: bool) -> Any:
 
 
 def machine_takes(operation: Any) -> None:
-    """What was let through is an operation that the machine answers, and that means the same after it was written and read."""
+    """Assert that a lock table operation survives encoding and decoding unchanged. Ignore any other value."""
     if type(operation).__module__ != "holdfast.table.operations":
         return
     assert decode_operation(encode_operation(operation)) == operation
@@ -145,7 +145,6 @@ def test_random_structured_body_never_crashes_decoder_or_state_machine(
 @example(ACQUIRE, b"\xdd\xff\xff\xff\xff", True)
 @example(ACQUIRE, b"\xc6\xff\xff\xff\xff", True)
 def test_random_bytes_as_body_never_crash_decoder(name: str, data: bytes, msgpack: bool) -> None:
-    """Lengths that are not there, depths without end, numbers without end: refused without taking what they claim."""
     machine_takes(understood(name, data, msgpack=msgpack))
 
 
@@ -169,7 +168,6 @@ GOOD = {
     edits=st.integers(1, 4),
 )
 def test_mutated_valid_body_never_crashes_decoder(msgpack: bool, seed: int, edits: int) -> None:
-    """Nearly right is where a parser's edges are."""
     encode = msgspec.msgpack.encode if msgpack else msgspec.json.encode
     data, chance = bytearray(encode(GOOD)), random.Random(seed)  # noqa: S311
     for _ in range(edits):
@@ -272,7 +270,6 @@ STREAMS = 150
 async def test_random_bytes_on_connection_never_cause_5xx(
     serve: Callable[..., Any], node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Pieces of HTTP in any order: what comes back are answers without a 5xx, no fault is logged, and the next caller is served."""
     monkeypatch.setattr(handler_context, "BODY_READ_SECONDS_MAX", 0.1)
     caller: Caller = await serve(node, http_limits=HttpLimits(head_read_ms_max=100))
     chance = random.Random(2)  # noqa: S311

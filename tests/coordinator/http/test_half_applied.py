@@ -1,4 +1,4 @@
-"""While a log entry is half applied, whoever wants to look at the lock table waits: nobody gets an error, nobody sees the half."""
+"""Tests that readers of the lock table wait while a log entry is half applied, and see no error or partial state."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ CALLS: list[tuple[str, str, dict[str, Any]]] = [
 
 
 class Pausing:
-    """The node of a test, of which the table can be in the middle of an entry."""
+    """A wrapper around the fake node whose lock table can be paused in the middle of a log entry."""
 
     def __init__(self, node: FakeNode) -> None:
         self._node = node
@@ -63,7 +63,7 @@ class Pausing:
     table_for_diagnostics = readable_table
 
     async def barrier(self) -> Refused | Unknown | None:
-        """An entry of its own, so that it passes only behind the one that is half applied."""
+        """Wait for the half-applied entry first, as a real barrier does because it is a later log entry."""
         await self.readable_table()
         return await self._node.barrier()
 

@@ -1,4 +1,4 @@
-"""The transcripts of docs/guide/http.md show what a node responds."""
+"""Tests that the transcripts in docs/guide/http.md match a node's responses."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PAGE = (Path(__file__).parents[3] / "docs" / "guide" / "http.md").read_text()
 
 
 def shown_part(response: Any, shown: Any) -> Any:
-    """Return the fields of a response that the page shows."""
+    """Reduce `response` to the fields that appear in the documented response `shown`."""
     if isinstance(shown, list):
         return [shown_part(*pair) for pair in zip(response, shown, strict=True)]
     if not isinstance(shown, dict):
@@ -22,7 +22,7 @@ def shown_part(response: Any, shown: Any) -> Any:
 
 
 async def test_documented_http_calls_return_documented_responses(caller):
-    """The bodies are sent as written, after the one grant of the page's first section."""
+    """The test first acquires `pay/1`, as the page's first section does, and then sends the documented bodies unchanged."""
     await caller.acquire("pay/1")
     exchanges = re.findall(r"^\$ (curl [^']*'[^']*')\n(.*)$", PAGE, re.MULTILINE)
     assert len(exchanges) == PAGE.count("\n$ ") > 0

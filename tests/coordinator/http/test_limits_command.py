@@ -1,4 +1,4 @@
-"""`holdfast limits` and `holdfast reload` against the real routes."""
+"""Tests of `holdfast limits` and `holdfast reload` against the real HTTP routes."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 async def old_node() -> AsyncIterator[str]:
-    """Serve a node that has none of the routes."""
+    """Serve a stub of an older node that answers every request with 404."""
 
     async def not_found(request: web.Request) -> web.Response:
         return web.json_response({"code": "not_found", "detail": "no such path"}, status=404)

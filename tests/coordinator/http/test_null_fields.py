@@ -1,4 +1,4 @@
-"""Bodies as programs send them: an optional field that is null is as if absent, and an encoding that is not UTF-8 is named."""
+"""Tests that a null optional field is treated as absent, and that the error for a non-UTF-8 body names its encoding."""
 
 from __future__ import annotations
 
@@ -37,7 +37,6 @@ REQUIRED = {
 def test_null_optional_field_is_treated_as_absent(
     body: type[msgspec.Struct], msgpack: bool
 ) -> None:
-    """`wait_ms` too, whose default is a number. A required one is not."""
     encode = msgspec.msgpack.encode if msgpack else msgspec.json.encode
     decode = bodies.Decoder(body).decode
     fields = msgspec.structs.fields(body)
@@ -68,7 +67,7 @@ def test_non_utf8_body_error_names_the_encoding(encoding: str, words: str) -> No
 def test_null_optional_field_in_stream_entry_is_treated_as_absent(
     entry: type[msgspec.Struct],
 ) -> None:
-    """Where a field is told by its place, null is the way to leave one out before another that is given."""
+    """Stream entries are positional, so null is the only way to omit a field that precedes a given one."""
     kind, fields = entry.__struct_config__.tag, msgspec.structs.fields(entry)
     values = {"call": 7, "ttl_ms": 2000, "token": 1, "retain_ms": 1000, "request_id": 1, "count": 1}
     values["mark"] = "body"
@@ -82,7 +81,6 @@ def test_null_optional_field_in_stream_entry_is_treated_as_absent(
 
 
 def test_null_field_does_not_change_error_for_invalid_field() -> None:
-    """The fault is told, in the words that it has without the null."""
     with pytest.raises(Problem, match=r"ttl_ms: Expected .*, got `str`"):
         bodies.decode_acquire(b'{"key":"k","wait_ms":null,"ttl_ms":"2"}', msgpack=False)
     with pytest.raises(Problem, match="not valid JSON"):

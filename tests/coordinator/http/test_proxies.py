@@ -1,4 +1,4 @@
-"""The configurations of deploy/proxies, run by the real nginx and HAProxy in front of three HTTP servers."""
+"""Tests of the configurations in deploy/proxies, run by real nginx and HAProxy in front of three HTTP servers."""
 
 from __future__ import annotations
 

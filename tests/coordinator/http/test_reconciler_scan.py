@@ -1,4 +1,4 @@
-"""The count of open keys without a reconciler is repeated only after a change."""
+"""Tests that open keys without a reconciler are recounted only after a change."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How much a node takes on: as much as it does in time, and those whom it refuses come back later the more they are."""
+"""Tests of admission control: the in-flight limit follows throughput, and retry delays grow with refused callers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ LOOK_MS = 250
 
 
 class Watched:
-    """An admission, and the clock at which it is told what the node sees."""
+    """An `AdmissionController` with a virtual clock, to which tests feed load samples."""
 
     def __init__(self) -> None:
         self.admission = AdmissionController()
@@ -33,7 +33,10 @@ class Watched:
         self.record_sample()
 
     def record_sample(self, *, done: int = 0, oldest_ms: int | None = None) -> None:
-        """A quarter of a second later: so many more were applied; the oldest that was not has been on its way for `oldest_ms`."""
+        """Advance the clock by `LOOK_MS` and record a load sample.
+
+        `done` is the number of newly applied operations, and `oldest_ms` is the age of the oldest unapplied one.
+        """
         self.now_ms += LOOK_MS
         self.settled += done
         since = None if oldest_ms is None else (self.now_ms - oldest_ms) * 1_000_000
@@ -43,7 +46,7 @@ class Watched:
         return self.admission.try_admit(ACQUIRE, in_flight=in_flight, waiting=0)
 
     def retry_times(self, count: int) -> list[int]:
-        """What so many are told who are refused now."""
+        """Return the retry delays, in milliseconds, that `count` callers would get if they were refused now."""
         return [self.admission.retry_after_ms(self.now_ms * 1_000_000) for _ in range(count)]
 
 
@@ -53,7 +56,7 @@ def watched() -> Watched:
 
 
 def test_high_queue_latency_lowers_in_flight_limit(watched: Watched) -> None:
-    """2,000 operations a second, and half a second for each: 1,000 at a time."""
+    """At 2,000 operations per second and an allowed queue time of half a second, the limit is 1,000 operations."""
     for _ in range(8):
         watched.record_sample(done=500, oldest_ms=2 * QUEUE_MS_MAX)
     assert watched.admission.in_flight_max == 2_000 * QUEUE_MS_MAX // 1000
@@ -73,7 +76,7 @@ def test_low_queue_latency_raises_in_flight_limit_gradually(watched: Watched) ->
 def test_raised_in_flight_limit_returns_to_its_initial_value_under_light_load(
     watched: Watched,
 ) -> None:
-    """The next crowd would come in all at once, and be late all together."""
+    """If the limit stayed high, the next burst would be admitted all at once and all its requests would be slow."""
     for _ in range(20):
         watched.try_admit(watched.admission.in_flight_max - 1)
         watched.record_sample(done=100)
@@ -84,7 +87,7 @@ def test_raised_in_flight_limit_returns_to_its_initial_value_under_light_load(
 
 
 def test_election_does_not_lower_in_flight_limit(watched: Watched) -> None:
-    """Nothing is applied and everything is late: callers wait for the new leader, as many as before."""
+    """During an election nothing is applied and every request is late, which must not be mistaken for overload."""
     watched.record_sample(done=500)
     for each in range(1, 12):
         watched.record_sample(oldest_ms=each * LOOK_MS)
@@ -103,8 +106,11 @@ def test_renewals_are_admitted_beyond_the_acquire_limit_up_to_a_hard_cap(
 
 
 def test_refused_callers_get_staggered_retry_after(watched: Watched) -> None:
-    """At 2,000 operations a second, which are 1,000 locks taken and given back, half of them by those who come back at once: 500 of
-    those who were refused are to come each second."""
+    """Refused callers are told to retry at a rate of 500 per second, or 2 ms apart.
+
+    The node applies 2,000 operations per second, which is 1,000 acquire-release cycles. Half of that capacity is left for
+    admitted callers that come back immediately.
+    """
     for _ in range(8):
         watched.record_sample(done=500, oldest_ms=2 * QUEUE_MS_MAX)
     told = watched.retry_times(1_000)
@@ -119,7 +125,6 @@ def test_retry_after_is_capped_at_maximum(watched: Watched) -> None:
 
 
 def test_retry_after_is_spread_evenly_for_any_number_of_callers(watched: Watched) -> None:
-    """Ten times as many as there are moments: about as many at each of them."""
     told = watched.retry_times(10 * RETRY_AFTER_MS_MAX * RETRIES_PER_SECOND_MIN // 1000)
     assert max(Counter(told).values()) <= 20
 
@@ -127,8 +132,11 @@ def test_retry_after_is_spread_evenly_for_any_number_of_callers(watched: Watched
 def test_retries_are_spaced_further_apart_under_sustained_overload_than_after_a_burst(
     watched: Watched,
 ) -> None:
-    """At 2,000 operations a second: 500 a second after a burst, 100 while callers are refused at each look, and 500 again once
-    nobody has been for a second."""
+    """At 2,000 operations per second, retries are scheduled at 500 per second after a burst.
+
+    The rate drops to 100 per second while callers are refused in every sample, and returns to 500 after a second without
+    refusals.
+    """
 
     def between_ms() -> int:
         first, second = watched.retry_times(2)
@@ -147,7 +155,6 @@ def test_retries_are_spaced_further_apart_under_sustained_overload_than_after_a_
 
 
 def test_has_capacity_is_true_exactly_when_an_acquire_would_be_admitted(watched: Watched) -> None:
-    """`has_capacity` foretells what `try_admit` says of an acquire."""
     admission = watched.admission
     for in_flight in (0, IN_FLIGHT_INITIAL - 1, IN_FLIGHT_INITIAL, 3 * IN_FLIGHT_MAX):
         foretold = admission.has_capacity(in_flight, 0, "")
@@ -163,7 +170,6 @@ def test_retry_after_returns_to_its_minimum_once_overload_has_passed(watched: Wa
 
 
 def test_overload_by_one_tenant_does_not_block_other_tenants(watched: Watched) -> None:
-    """Two thousand acquires of one tenant fill the node; another one is let in, and one of the crowd is not."""
     admission = watched.admission
     in_flight = 0
     for _ in range(2_000):
@@ -185,7 +191,6 @@ def test_retry_after_never_exceeds_callers_wait_timeout(watched: Watched) -> Non
 
 
 def test_full_queues_of_one_tenant_leave_room_for_the_others(watched: Watched) -> None:
-    """Fifty thousand of its acquires wait at this node."""
     admits = watched.admission.try_admit
     assert all(admits(ACQUIRE, in_flight=0, waiting=n, tenant="crowd") for n in range(200))
     assert not admits(ACQUIRE, in_flight=0, waiting=WAITING_MAX, tenant="crowd")

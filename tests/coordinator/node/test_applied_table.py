@@ -1,4 +1,4 @@
-"""A node applies a long entry in several turns of its loop, and nobody sees the half of it."""
+"""Tests that a node applies a long log entry over several event loop iterations without exposing partial state."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HELD = 300
 
 
 class Pair:
-    """Two nodes on one log: `quick` applies every entry in one go, `slow` two steps in a turn."""
+    """Two nodes on one log: `quick` applies each entry at once, and `slow` applies two steps per loop iteration."""
 
     def __init__(self) -> None:
         self.now_ns = 10**12
@@ -54,8 +54,11 @@ async def pair() -> Pair:
 
 
 async def test_readers_never_see_partially_applied_entry(pair: Pair) -> None:
-    """Time 0: a session with many locks is closed. Time 1: the node is in the middle of that, and hears its peers. Readers wait,
-    and who is to be answered is answered after the last step."""
+    """Readers wait while an entry is half applied, and its caller is answered only after the last step.
+
+    time 0: a session with many locks is closed.
+    time 1: the node has applied part of the entry, and its event loop keeps running.
+    """
     slow = pair.slow
     closing = asyncio.ensure_future(slow.submit(CloseSession(SESSION)))
     while slow.is_table_readable:
@@ -82,7 +85,6 @@ async def test_readers_never_see_partially_applied_entry(pair: Pair) -> None:
 
 
 async def test_reads_are_served_between_two_slow_to_apply_entries(pair: Pair) -> None:
-    """However many long entries follow each other: whoever waited looks before the next one begins."""
     other = asyncio.ensure_future(
         pair.ask(pair.quick, *(Acquire((f"j/{n}",), OTHER) for n in range(HELD)))
     )
@@ -104,7 +106,6 @@ async def test_reads_are_served_between_two_slow_to_apply_entries(pair: Pair) ->
 
 
 async def test_next_entry_waits_for_pending_reader(pair: Pair) -> None:
-    """Also if the node could go on in the same turn of its loop."""
     slow = pair.slow
     closing = asyncio.ensure_future(pair.quick.submit(CloseSession(SESSION)))
     while slow.is_table_readable:
@@ -124,7 +125,6 @@ async def test_next_entry_waits_for_pending_reader(pair: Pair) -> None:
 
 
 async def test_snapshot_install_aborts_partially_applied_entry(pair: Pair) -> None:
-    """A leader's snapshot holds the entry; readers go on with the new state."""
     slow, quick = pair.slow, pair.quick
     closing = asyncio.ensure_future(quick.submit(CloseSession(SESSION)))
     while slow.is_table_readable:
@@ -145,7 +145,7 @@ async def test_snapshot_install_aborts_partially_applied_entry(pair: Pair) -> No
 
 
 async def test_applying_many_short_entries_yields_to_event_loop(pair: Pair) -> None:
-    """After a start a node applies its whole journal: it pauses now and then, by the time that this takes."""
+    """A starting node applies its whole journal, and must not block its event loop for that long."""
 
     def passing_ns() -> int:
         pair.now_ns += 20_000  # from one look at the clock to the next
@@ -167,9 +167,12 @@ async def test_applying_many_short_entries_yields_to_event_loop(pair: Pair) -> N
 async def test_requests_complete_when_a_node_becomes_leader_midway_through_applying_an_entry(
     pair: Pair,
 ) -> None:
-    """Time 0: one entry closes a session with many locks, for which callers of this node wait, and renews another session. Time 1:
-    the renewal is answered, which is the first that is done, and some of the waits. Time 2: this node leads, and offers what is
-    still open."""
+    """A node that becomes leader in the middle of an entry must still complete that entry's open requests.
+
+    time 0: one entry closes a session with many locks, for which this node's callers wait, and renews another session.
+    time 1: the renewal, which is applied first, and some of the waiters are answered.
+    time 2: this node becomes leader and resubmits the requests that are still open.
+    """
     slow = pair.slow
     waiting = [
         asyncio.ensure_future(slow.submit(Acquire((f"k/{n}",), OTHER, wait_ms=30_000)))

@@ -1,4 +1,4 @@
-"""Operations of many callers share an entry, and one of few never waits."""
+"""Tests that the leader delays a batch so that many callers share a log entry, but never when there are few callers."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def outcomes(
 
 
 class Leader:
-    """`looked` is set when it is to look again."""
+    """A stub leader that owns a `BatchDelay`. `looked` is set when the `BatchDelay` wakes the leader."""
 
     def __init__(self) -> None:
         self.looked = asyncio.Event()
@@ -42,7 +42,7 @@ class Leader:
 
 @pytest.fixture
 async def leader(monkeypatch: pytest.MonkeyPatch) -> Leader:
-    """Whose callers may take their time."""
+    """Return a stub leader that expects callers' follow-up requests for up to an hour."""
     monkeypatch.setattr("holdfast_coordinator.node.batch_delay.NEXT_REQUEST_WINDOW_NS", AN_HOUR_NS)
     return Leader()
 
@@ -88,7 +88,6 @@ async def test_next_batch_waits_for_remaining_clients_when_most_were_in_the_prev
 async def test_leader_stops_waiting_for_a_silent_client_after_two_delayed_batches(
     leader: Leader,
 ) -> None:
-    """One of many has ended; the others do not pay for it each time."""
     batch_delay = leader.batch_delay
     waited = []
     for _ in range(6):
@@ -104,7 +103,6 @@ async def test_leader_stops_waiting_for_a_silent_client_after_two_delayed_batche
 
 
 async def test_batch_is_not_delayed_when_only_a_few_clients_are_active(leader: Leader) -> None:
-    """However many entries answer one or two of them."""
     for _ in range(MANY):
         leader.batch_delay.expect_follow_up_requests(outcomes(EXPECTED_CALLERS_MIN - 1))
     assert not leader.batch_delay.should_delay(1, AN_HOUR_NS)
@@ -114,7 +112,7 @@ async def test_batch_is_not_delayed_when_only_a_few_clients_are_active(leader: L
 async def test_renewals_and_queued_acquires_do_not_cause_a_batch_delay(
     leader: Leader, outcome: TableOutcome
 ) -> None:
-    """Renewals come when they are due, and a waiter does not ask again."""
+    """No follow-up request is expected after these outcomes: renewals follow a timer, and a queued acquire just waits."""
     leader.batch_delay.expect_follow_up_requests(outcomes(MANY, outcome))
     assert not leader.batch_delay.should_delay(1, AN_HOUR_NS)
 

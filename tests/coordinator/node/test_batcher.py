@@ -1,4 +1,4 @@
-"""The leader's half of the node: stamps, sequences, and how much is on its way."""
+"""Tests of the leader's `LogEntryBatcher`: time stamps, sequence numbers and limits on entries in flight."""
 
 from __future__ import annotations
 
@@ -55,7 +55,6 @@ def sequences(entry: Entry | None) -> list[int]:
 
 
 def test_elapsed_time_in_entries_accumulates_without_rounding_loss() -> None:
-    """2,000 entries a second, half a millisecond apart, count one second: the remainder is carried on."""
     clock = Clock()
     batcher = leader(clock)
     total_ms = 0
@@ -69,7 +68,7 @@ def test_elapsed_time_in_entries_accumulates_without_rounding_loss() -> None:
 
 
 def test_entry_records_leader_wall_clock_even_after_backward_jump() -> None:
-    """It is for people who read the event log. That it jumps back changes nothing of the time that counts."""
+    """The wall clock time is informational, for readers of the event log. Leases depend only on `elapsed_ms`."""
     clock, wall = Clock(), [1_700_000_000_000]
     batcher = LogEntryBatcher(clock, lambda: wall[0])
     batcher.begin_term(1)
@@ -85,7 +84,7 @@ def test_entry_records_leader_wall_clock_even_after_backward_jump() -> None:
 
 
 def test_elapsed_time_excludes_time_before_leadership() -> None:
-    """What passed before this node led is not counted: a lease never ends early by an election."""
+    """A new leader counts only the time since its election, so that an election never ends a lease early."""
     clock = Clock()
     batcher = LogEntryBatcher(clock)
     clock.advance_ms(400)
@@ -145,7 +144,7 @@ def test_operations_from_before_a_nodes_restart_are_dropped_once_newer_ones_arri
 
 
 def test_new_term_discards_queued_operations() -> None:
-    """Whatever was offered to an earlier leadership is offered again by its origin; nothing queued travels across terms."""
+    """Dropping the queue at a new term is safe, because each node resends its open operations to the new leader."""
     batcher = leader(Clock())
     batcher.enqueue("n2", 7, 1, [BARRIER])
     batcher.begin_term(2)
@@ -155,7 +154,10 @@ def test_new_term_discards_queued_operations() -> None:
 
 
 def test_new_leader_accepts_resent_operations_older_than_the_first_it_received() -> None:
-    """It sent 5 before it heard of the term, and then all that is open; 5 acts behind the others."""
+    """Node n2 sends operation 5 before it learns of the new term, and then resends all open operations from 3 on.
+
+    Operation 5 is appended again so that it takes effect after 3 and 4.
+    """
     batcher = leader(Clock())
     batcher.enqueue("n2", 7, 5, [BARRIER])
     batcher.enqueue("n2", 7, 3, [BARRIER] * 3)
@@ -164,7 +166,11 @@ def test_new_leader_accepts_resent_operations_older_than_the_first_it_received()
 
 
 def test_stale_forwarded_operation_does_not_block_newer_operations_from_the_same_node() -> None:
-    """Time 0: n2 forwards 3 to this node, which leads no more. Time 1: 6 is applied, this node leads again, and 3 arrives."""
+    """A delayed forward from an earlier term arrives after later operations of the same node were applied.
+
+    time 0: n2 forwards operation 3 to this node, which is no longer the leader.
+    time 1: operation 6 is applied, this node becomes leader again, and operation 3 arrives.
+    """
     batcher = LogEntryBatcher(Clock(), applied=lambda node, boot: {("n2", 7): 6}[node, boot])
     batcher.begin_term(1)
     batcher.enqueue("n2", 7, 3, [BARRIER])
@@ -186,7 +192,6 @@ def test_batcher_pauses_at_the_in_flight_limit_and_caps_operations_per_entry() -
 
 
 def test_large_operations_are_split_into_entries_within_size_limit() -> None:
-    """A crowd of acquires of many long keys becomes several entries, in order, and none of them is left behind."""
     batcher = leader(Clock())
     keys = tuple("k" * 500 + str(number) for number in range(64))
     batcher.enqueue("n1", 1, 1, [encode_operation(Acquire(keys, "s" * 32, ttl_ms=1_000))] * 100)
@@ -202,7 +207,7 @@ def test_large_operations_are_split_into_entries_within_size_limit() -> None:
 
 
 def test_largest_configurable_operation_fits_in_one_entry() -> None:
-    """Otherwise one caller could bring down every leader in turn."""
+    """If a valid operation could exceed the entry size limit, one caller could crash every leader in turn."""
     batcher = leader(Clock())
     key = "\U0001f512" * 127
     keys = tuple(key + f"{number:03}" for number in range(KEYS_PER_ACQUIRE_CEILING))

@@ -1,4 +1,4 @@
-"""What one node sends the leader, when it sends it again, and what the leader takes over from others."""
+"""Tests of how a node forwards and resends operations to the leader, and how the leader receives them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ BOOT = 7
 
 
 class Line(ScriptedEngine):
-    """An engine whose term and connection the test sets."""
+    """A scripted Raft engine whose term and connection capacity the test controls."""
 
     def __init__(self) -> None:
         super().__init__(ScriptedLog(), "n1", None)  # type: ignore[arg-type]  # nobody applies anything here
@@ -52,7 +52,7 @@ class Line(ScriptedEngine):
 
 
 class Node:
-    """`n1`, which forwards, or leads."""
+    """The forwarding components of node n1, which acts as follower or leader depending on `leader`."""
 
     def __init__(self, leader: str | None) -> None:
         self.now_ns = 10**12
@@ -68,7 +68,7 @@ class Node:
         self.submissions.admitted += [FutureSubmission(each, self.now_ns) for each in operations]
 
     def entry(self, term: int) -> list[tuple[str, int, int]]:
-        """Node, boot and sequence of what the next one contains."""
+        """Build the next log entry, and return the node, boot number and sequence number of each operation in it."""
         data = self.batcher.build_next_entry_if_due(
             term, last_index=0, commit_index=0, has_deadlines=False
         )
@@ -83,7 +83,6 @@ def message(first: int, count: int = 1, *, boot: int = 1) -> bytes:
 
 
 async def test_operations_submitted_in_one_loop_turn_share_one_message() -> None:
-    """One message, whose operations have numbers without a gap."""
     node = Node("n2")
     for _ in range(3):
         node.admit(Barrier())
@@ -99,7 +98,6 @@ async def test_operations_submitted_in_one_loop_turn_share_one_message() -> None
 
 
 async def test_leader_batches_own_operations_without_forwarding() -> None:
-    """Nothing is sent; the engine asks for the entry by itself."""
     node = Node("n1")
     node.forwarding.reset_batcher_if_new_leader(1)
     node.admit(Barrier(), Barrier())
@@ -115,7 +113,11 @@ async def test_leader_batches_own_operations_without_forwarding() -> None:
 
 
 async def test_new_leader_appends_operations_it_forwarded_earlier_before_new_ones() -> None:
-    """Time 0: n1 forwards an operation to n2. Time 1: n2 dies, and n1 leads; a caller asks for something else."""
+    """An operation that was forwarded to a leader that died keeps its order when its own node becomes the leader.
+
+    time 0: n1 forwards an operation to n2.
+    time 1: n2 dies, n1 becomes leader, and a caller submits another operation.
+    """
     node = Node("n2")
     node.admit(Barrier())
     node.forwarding.forward_unsent()
@@ -133,7 +135,6 @@ async def test_new_leader_appends_operations_it_forwarded_earlier_before_new_one
 
 
 async def test_forwarder_with_nothing_to_send_does_not_wake_the_raft_engine() -> None:
-    """However often it is looked at."""
     node = Node("n1")
     for _ in range(3):
         node.now_ns += FORWARD_AGAIN_MS * MS
@@ -142,7 +143,7 @@ async def test_forwarder_with_nothing_to_send_does_not_wake_the_raft_engine() ->
 
 
 async def test_operation_gets_no_sequence_number_without_leader() -> None:
-    """So it can be refused for certain."""
+    """An operation without a sequence number can never have been sent, so the node can still refuse it definitely."""
     node = Node(None)
     node.admit(Barrier())
     node.forwarding.forward_unsent()
@@ -153,7 +154,6 @@ async def test_operation_gets_no_sequence_number_without_leader() -> None:
 async def test_forwarding_resumes_without_duplicates_after_backpressure_from_the_connection() -> (
     None
 ):
-    """What it has taken is not sent again, and nothing is left out."""
     node = Node("n2")
     node.admit(*[Barrier()] * (2 * OPERATIONS_PER_MESSAGE_MAX + 1))
     node.line.takes = 1
@@ -169,7 +169,6 @@ async def test_forwarding_resumes_without_duplicates_after_backpressure_from_the
 
 
 async def test_large_operations_are_split_across_messages() -> None:
-    """Each is sent once, in order."""
     node = Node("n2")
     keys = tuple("k" * 500 + str(number) for number in range(64))
     node.admit(*[Acquire(keys, "s" * 32, ttl_ms=1_000)] * 20)
@@ -183,7 +182,6 @@ async def test_large_operations_are_split_across_messages() -> None:
 
 
 async def test_operation_is_resent_after_timeout_without_progress() -> None:
-    """And once more after the same time; as long as something is applied, nothing is."""
     node = Node("n2")
     node.admit(Barrier(), Barrier())
     node.forwarding.forward_unsent()
@@ -215,7 +213,6 @@ async def test_operation_is_resent_after_timeout_without_progress() -> None:
 async def test_node_generated_operation_waits_for_a_leader_and_keeps_its_number_when_resent() -> (
     None
 ):
-    """So it is not refused, however long that takes."""
     node = Node(None)
     future = node.forwarding.submit_internal_operation(Withdraw("n1", BOOT, 5))
     await asyncio.sleep(0)
@@ -232,7 +229,7 @@ async def test_node_generated_operation_waits_for_a_leader_and_keeps_its_number_
 
 
 class Timer:
-    """Of a loop whose timers the test lets run."""
+    """A fake event loop timer that the test fires by hand."""
 
     def __init__(self, seconds: float, call: Callable[[], None]) -> None:
         self.seconds, self.call = seconds, call
@@ -255,7 +252,6 @@ async def timers(monkeypatch: pytest.MonkeyPatch) -> list[Timer]:
 
 
 async def test_renewals_are_batched_under_one_timer(timers: list[Timer]) -> None:
-    """One timer for all of them; the next ones get another."""
     node = Node("n2")
     for _ in range(2):
         node.admit(Barrier())
@@ -270,7 +266,6 @@ async def test_renewals_are_batched_under_one_timer(timers: list[Timer]) -> None
 
 
 async def test_pending_renewals_piggyback_on_next_forwarded_operation(timers: list[Timer]) -> None:
-    """Then there is nothing left for their timer to do, nor when the node stops."""
     node = Node("n2")
     node.forwarding.stop()
     node.admit(Barrier())
@@ -283,7 +278,6 @@ async def test_pending_renewals_piggyback_on_next_forwarded_operation(timers: li
 
 
 async def test_leader_batches_operations_from_several_nodes_into_one_entry() -> None:
-    """The second message does not replace the first, nor does the news that this node leads."""
     node = Node("n1")
     node.line.log.term = 4
     found: list[int] = []
@@ -299,7 +293,7 @@ async def test_leader_batches_operations_from_several_nodes_into_one_entry() -> 
 async def test_leader_drops_unproposed_operations_that_it_received_in_an_earlier_term(
     is_told_first: bool,
 ) -> None:
-    """Those who sent it send it again. What comes in the new term stays, even before this node is told that it leads."""
+    """Senders resend dropped operations. Those of the new term are kept, even before the node is told that it leads."""
     node = Node("n1")
     node.line.log.term = 4
     node.forwarding.receive_forwarded("n2", message(1))
@@ -316,7 +310,6 @@ async def test_leader_drops_unproposed_operations_that_it_received_in_an_earlier
     [b"", message(0), message(1, boot=0), msgpack.packb([2, 1, 1, []]), message(1) + b"x"],
 )
 async def test_malformed_peer_message_is_rejected_without_effect(payload: bytes) -> None:
-    """It neither wakes the engine nor leaves anything."""
     node = Node("n1")
     with pytest.raises(UnreadableMessage):
         node.forwarding.receive_forwarded("n2", payload)

@@ -1,4 +1,4 @@
-"""A node that is cut off responds promptly, and its cleanup spares an acquire that was repeated at another node."""
+"""Tests that a cut-off node responds promptly, and that its cleanup spares an acquire retried at another node."""
 
 from __future__ import annotations
 
@@ -148,7 +148,7 @@ async def test_waiter_is_removed_at_once_when_its_client_disconnects_without_a_r
 async def test_retried_acquire_keeps_its_queue_position_when_the_original_arrives_late(
     cluster: Cluster,
 ) -> None:
-    """A frozen node reads the first attempt long after the second was queued, and only then the disconnect."""
+    """A frozen node reads the original request long after the retry was queued, and only then sees the disconnect."""
     second = await enqueue(cluster, "n3", WAIT)
     await enqueue(cluster, "n1", anonymous(session=RIVAL, wait_ms=30_000))
     (await enqueue(cluster, "n2", WAIT)).cancel()
@@ -174,7 +174,7 @@ async def test_abandoned_request_is_not_resent(cluster: Cluster) -> None:
 async def test_abandoned_stream_request_gets_no_response_after_a_leader_change(
     cluster: Cluster,
 ) -> None:
-    """A stream request is abandoned without being marked as answered, and cannot encode a barrier's outcome."""
+    """An abandoned stream request is not marked as answered, but must get no response: it cannot encode a barrier's outcome."""
     responses: list[object] = []
 
     class StreamRequest(Submission):

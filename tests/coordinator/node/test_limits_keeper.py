@@ -1,4 +1,4 @@
-"""Which limits the leader lifts at format level 7, and which ones count as outdated in cluster.yml."""
+"""Tests of which limits the leader lifts at format level 7, and which limits in cluster.yml count as outdated."""
 
 from __future__ import annotations
 

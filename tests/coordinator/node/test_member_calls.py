@@ -1,4 +1,4 @@
-"""Changes of members go from a node to its engine, once every node of the cluster knows them."""
+"""Tests that a node passes membership changes to its Raft engine once every node's version supports them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PAIR = ("n1", "n2")
 
 
 class Engine(ScriptedEngine):
-    """Remembers what it was asked to change."""
+    """A scripted Raft engine that records the requested membership changes in `asked`."""
 
     def __init__(self, log: ScriptedLog, name: str, host: Host) -> None:
         super().__init__(log, name, host)
@@ -35,7 +35,7 @@ class Engine(ScriptedEngine):
 
 
 class Cluster:
-    """Two nodes; `n1` leads."""
+    """Two real nodes on a scripted log, with n1 as the leader."""
 
     def __init__(self) -> None:
         self.log = ScriptedLog()
@@ -64,14 +64,13 @@ class Cluster:
             self.log.deliver_append_and_apply()
 
     async def set_members(self) -> None:
-        """Each hears which levels the other one knows."""
+        """Connect the two nodes so that they exchange their supported format levels."""
         self.nodes["n1"].on_peer_connected("n2")
         self.nodes["n2"].on_peer_connected("n1")
         await self.settle()
 
 
 async def test_membership_change_is_passed_to_engine_unchanged() -> None:
-    """On the node that was asked, whether it leads or not."""
     cluster = Cluster()
     await cluster.set_members()
     for name, node in cluster.nodes.items():
@@ -89,7 +88,7 @@ async def test_membership_change_is_passed_to_engine_unchanged() -> None:
 async def test_membership_change_is_refused_until_every_node_runs_a_version_that_supports_it() -> (
     None
 ):
-    """It would not know what the log says of them. The level rises by itself once all have said that they know it."""
+    """An older node could not read membership entries. The format level rises once all nodes report support for it."""
     cluster = Cluster()
     node = cluster.nodes["n1"]
     await cluster.settle()

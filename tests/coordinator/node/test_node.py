@@ -1,4 +1,4 @@
-"""The way of an operation through three real nodes on a hand-driven log: forwarding, lost messages, callers that leave."""
+"""Tests of operations on three real nodes with a scripted log: forwarding, lost messages and disconnected callers."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Cluster:
         )
 
     def restart(self, name: str) -> None:
-        """The process is killed and started again: a later boot, a machine made from the log, no callers."""
+        """Restart a node as after a kill: with a new boot number, a lock table rebuilt from the log, and no callers."""
         boot = self.log.engines[name].boot_number + 1
         self.nodes[name] = self._node(name)
         self.log.engines[name].boot_number = boot
@@ -72,7 +72,7 @@ class Cluster:
         self.now_ns += elapsed_ms * 1_000_000
 
     async def settle(self) -> None:
-        """Let everything run until nothing moves: at most four hops, each with a turn of the loop before and after."""
+        """Run the event loop and the scripted log long enough for every pending message to be delivered and applied."""
         for _ in range(12):
             await asyncio.sleep(0)
             self.log.deliver_append_and_apply()
@@ -106,7 +106,6 @@ def anonymous(key: str = "k", *, session: str = "a" * 32, wait_ms: int = 0) -> A
 
 @pytest.mark.parametrize("node", ["n1", "n2"])
 async def test_leader_and_follower_return_same_outcomes(cluster: Cluster, node: str) -> None:
-    """A follower forwards to the leader and answers from its own apply."""
     opened = await done(cluster, node, OpenSession(SESSION, 10_000))
     assert isinstance(opened, SessionOpened)
     granted = await done(cluster, node, Acquire(("k",), SESSION, request_id=1))
@@ -119,7 +118,6 @@ async def test_leader_and_follower_return_same_outcomes(cluster: Cluster, node: 
 async def test_event_log_subscriber_is_notified_of_each_apply_on_every_node(
     cluster: Cluster,
 ) -> None:
-    """Also of a state that was taken over; until it has heard enough. The event log is the same everywhere, wall time and all."""
     told = dict.fromkeys(cluster.names, 0)
 
     def count(name: str) -> None:
@@ -145,7 +143,6 @@ async def test_event_log_subscriber_is_notified_of_each_apply_on_every_node(
 
 
 async def test_lost_forwarded_operation_is_resent_and_applied_once(cluster: Cluster) -> None:
-    """time 0: n2 forwards, the message is lost; time 1: no progress for a while; time 2: n2 forwards again."""
     task = ask(cluster, "n2", anonymous())
     await asyncio.sleep(0)
     await asyncio.sleep(0)
@@ -162,8 +159,12 @@ async def test_lost_forwarded_operation_is_resent_and_applied_once(cluster: Clus
 async def test_follower_requests_complete_in_order_when_the_same_leader_is_reelected(
     cluster: Cluster,
 ) -> None:
-    """time 0: n1 does not lead for a moment, and what n3 forwards is lost; time 1: it leads again, and gets the next operation;
-    time 2: n3 hears of the new term."""
+    """Operations keep their order when the leader gets a later one before the follower resends an earlier one.
+
+    time 0: n1 briefly loses leadership, and the operation that n3 forwards is lost.
+    time 1: n1 is reelected and receives n3's next operation.
+    time 2: n3 learns of the new term.
+    """
     await done(cluster, "n3", OpenSession(SESSION, 10_000))
     lost = ask(cluster, "n3", Acquire(("a",), SESSION, request_id=1))
     await asyncio.sleep(0)
@@ -183,7 +184,11 @@ async def test_follower_requests_complete_in_order_when_the_same_leader_is_reele
 async def test_operation_resent_to_new_leader_is_applied_once(
     cluster: Cluster,
 ) -> None:
-    """time 0: n1 appends n2's acquire and commits it, n2 has not applied; time 1: n3 leads, n2 forwards again."""
+    """A follower resends an operation that the previous leader has already committed.
+
+    time 0: n1 appends and commits n2's acquire, but n2 has not applied it.
+    time 1: n3 becomes leader, and n2 forwards the acquire again.
+    """
     cluster.log.frozen.add("n2")
     task = ask(cluster, "n2", anonymous())
     await cluster.settle()
@@ -199,7 +204,6 @@ async def test_operation_resent_to_new_leader_is_applied_once(
 
 
 async def test_operation_refused_without_leader_is_never_executed(cluster: Cluster) -> None:
-    """It was never forwarded, and it is not executed when a leader comes."""
     cluster.log.elect(None)
     task = ask(cluster, "n2", anonymous())
     await cluster.settle()
@@ -217,7 +221,6 @@ async def test_operation_refused_without_leader_is_never_executed(cluster: Clust
 async def test_acquire_granted_after_its_client_got_unknown_outcome_is_released(
     cluster: Cluster,
 ) -> None:
-    """The caller is told that the outcome is unknown; when the nameless grant is decided after all, the node releases it."""
     task = ask(cluster, "n1", anonymous())
     for _ in range(3):
         await asyncio.sleep(0)
@@ -231,7 +234,7 @@ async def test_acquire_granted_after_its_client_got_unknown_outcome_is_released(
 
 
 async def test_removed_node_fails_its_callers_immediately(cluster: Cluster) -> None:
-    """It applies nothing any more. Whoever has asked it before hears that the outcome is unknown, and asks another node."""
+    """A removed node applies no more entries, so its pending callers get an unknown outcome and can try another node."""
     cluster.log.frozen.add("n3")
     before = ask(cluster, "n3", anonymous())
     await cluster.settle()
@@ -258,7 +261,6 @@ async def test_a_caller_that_disconnects_while_waiting_leaves_no_waiter(cluster:
 
 
 async def test_a_caller_that_disconnects_before_the_apply_leaves_no_lock(cluster: Cluster) -> None:
-    """time 0: the acquire is forwarded; time 1: the caller goes; time 2: it is granted, and given back."""
     task = ask(cluster, "n2", anonymous())
     await asyncio.sleep(0)
     await asyncio.sleep(0)
@@ -270,7 +272,7 @@ async def test_a_caller_that_disconnects_before_the_apply_leaves_no_lock(cluster
 
 
 async def test_a_grant_that_its_caller_never_received_is_released(cluster: Cluster) -> None:
-    """time 0: the lock is granted, and the caller is to be woken; time 1: it goes, in the same turn of the loop."""
+    """The caller disconnects in the same event loop iteration in which its lock is granted, before it is woken."""
     task = ask(cluster, "n1", anonymous())
     while not cluster.nodes["n1"].machine.last_token:
         await asyncio.sleep(0)
@@ -284,7 +286,6 @@ async def test_a_grant_that_its_caller_never_received_is_released(cluster: Clust
 async def test_operation_waits_until_leader_is_connected(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node knows who leads, and is not connected with it yet."""
     with monkeypatch.context() as cut:
         cut.setattr(cluster.log.engines["n2"], "send_to_peer", lambda peer, payload: False)
         task = ask(cluster, "n2", anonymous())
@@ -296,7 +297,6 @@ async def test_operation_waits_until_leader_is_connected(
 
 
 async def test_retry_with_same_request_id_returns_same_grant(cluster: Cluster) -> None:
-    """The reply was lost; asking again under the same request id, at another node, gives the same token."""
     await done(cluster, "n1", OpenSession(SESSION, 10_000))
     task = ask(cluster, "n2", Acquire(("k",), SESSION, request_id=1))
     await asyncio.sleep(0)
@@ -340,7 +340,7 @@ async def test_overloaded_node_refuses_operation_without_forwarding(
 async def test_overloaded_node_still_accepts_renewals_and_releases(
     cluster: Cluster,
 ) -> None:
-    """A refused renewal would lose a session that did nothing wrong, and a refused release prolongs what the others wait for."""
+    """A refused renewal would expire a healthy session, and a refused release would keep waiters waiting longer."""
     await done(cluster, "n1", OpenSession(SESSION, 10_000))
     held = await done(cluster, "n1", Acquire(("mine",), SESSION, request_id=1))
     cluster.log.elect(None)
@@ -359,7 +359,7 @@ async def test_overloaded_node_still_accepts_renewals_and_releases(
 
 
 async def test_concurrent_renewals_are_batched_into_one_entry(cluster: Cluster) -> None:
-    """Nobody waits for a renewal; most of what it costs is the entry."""
+    """Renewals are not urgent and most of their cost is the log entry, so they are delayed to share one."""
     sessions = [letter * 32 for letter in "xyz"]
     for session in sessions:
         await done(cluster, "n2", OpenSession(session, 10_000))
@@ -393,7 +393,7 @@ async def test_malformed_peer_message_is_counted_and_ignored(cluster: Cluster) -
 
 
 async def test_an_entry_of_a_newer_version_stops_the_node(cluster: Cluster) -> None:
-    """Passing over what it cannot read would let this replica differ from the others in silence."""
+    """Skipping an unreadable entry would make this replica silently diverge from the others."""
     newer = msgpack.packb([99, 1, 0, []])
     with pytest.raises(EngineFailure, match="log entry 7 has format level 99, but this version"):
         cluster.nodes["n1"].apply(7, 1, newer)
@@ -416,7 +416,6 @@ async def test_session_ref_is_equal_on_all_nodes_and_hides_session_id(
 
 
 async def test_large_operations_are_forwarded_in_several_messages(cluster: Cluster) -> None:
-    """A crowd of acquires of many long keys at a follower: no message is over what the engine takes, and all are answered."""
     keys = [tuple(f"{each}/" + "k" * 490 + str(n) for n in range(64)) for each in range(40)]
     tasks = [
         ask(cluster, "n2", Acquire(some, f"{each:032}", ttl_ms=10_000))
@@ -433,8 +432,12 @@ async def test_large_operations_are_forwarded_in_several_messages(cluster: Clust
 async def test_waiter_whose_client_disconnects_during_a_long_election_is_removed_afterwards(
     cluster: Cluster,
 ) -> None:
-    """time 0: a nameless waiter's caller leaves n2; time 1: there is no leader for longer than an operation waits for one;
-    time 2: a leader comes. The waiter is withdrawn, and nobody gets the lock on behalf of a caller that has gone."""
+    """The withdrawal of a waiter must outlast the leader timeout, or a departed caller would be granted the lock.
+
+    time 0: the caller of a waiting acquire without a request id disconnects from n2.
+    time 1: the cluster has no leader for longer than an ordinary operation waits for one.
+    time 2: a leader is elected, and the waiter is withdrawn.
+    """
     holder = await done(cluster, "n1", anonymous())
     waiting = ask(cluster, "n2", anonymous(session="b" * 32, wait_ms=30_000))
     await cluster.settle()
@@ -451,8 +454,12 @@ async def test_waiter_whose_client_disconnects_during_a_long_election_is_removed
 
 
 async def test_grant_after_caller_timed_out_is_released(cluster: Cluster) -> None:
-    """time 0: a nameless acquire waits at n2; time 1: no leader, so its wait does not end in time and its caller is told
-    `unknown_outcome`; time 2: the new leader's first entry grants it, before the withdrawal. The grant is given back."""
+    """A grant that is applied before the withdrawal of its timed-out waiter must be released.
+
+    time 0: an acquire without a request id waits at n2.
+    time 1: there is no leader, so the wait cannot end in time and the caller gets `unknown_outcome`.
+    time 2: the new leader's first entry grants the lock, ahead of the withdrawal.
+    """
     holder = await done(cluster, "n1", anonymous())
     waiting = ask(cluster, "n2", anonymous(session="b" * 32, wait_ms=1_000))
     await cluster.settle()
@@ -476,7 +483,7 @@ async def test_grant_after_caller_timed_out_is_released(cluster: Cluster) -> Non
 
 
 async def test_overloaded_node_still_releases_abandoned_grants(cluster: Cluster) -> None:
-    """Giving back is not refused for overload: each of them stems from an operation that was admitted within the bound."""
+    """Cleanup can bypass admission control, because each cleanup stems from an operation that was already admitted."""
     holder = await done(cluster, "n1", anonymous())
     waiting = ask(cluster, "n2", anonymous(session="b" * 32, wait_ms=30_000))
     await cluster.settle()
@@ -496,8 +503,12 @@ async def test_overloaded_node_still_releases_abandoned_grants(cluster: Cluster)
 async def test_restarted_node_removes_waiters_that_were_queued_through_it_before_the_restart(
     cluster: Cluster,
 ) -> None:
-    """time 0: a nameless acquire waits at n2; time 1: n2 is killed and starts again, and no caller comes to it any more;
-    time 2: the lock is released. Nobody gets it: the waiter's caller went with the process."""
+    """A waiter whose connection died with its node must not be granted the lock.
+
+    time 0: an acquire without a request id waits at n2.
+    time 1: n2 is killed and restarts, and receives no further requests.
+    time 2: the lock is released.
+    """
     holder = await done(cluster, "n1", anonymous())
     waiting = ask(cluster, "n2", anonymous(session="b" * 32, wait_ms=30_000))
     await cluster.settle()
@@ -512,8 +523,11 @@ async def test_restarted_node_removes_waiters_that_were_queued_through_it_before
 async def test_grant_is_released_if_a_snapshot_install_left_its_client_with_an_unknown_outcome(
     cluster: Cluster,
 ) -> None:
-    """time 0: n2's nameless acquire is granted in the log, n2 has not applied it; time 1: n2 takes over a later state, and
-    tells its caller `unknown_outcome`. Nobody could ask for that lock again, so n2 ends its implicit session."""
+    """A caller cannot retry an acquire that has no request id, so the node ends the acquire's implicit session.
+
+    time 0: n2's acquire is granted in the log, but n2 has not applied it.
+    time 1: n2 installs a later snapshot and answers its caller with `unknown_outcome`.
+    """
     cluster.log.frozen.add("n2")
     task = ask(cluster, "n2", anonymous())
     await cluster.settle()
@@ -531,8 +545,12 @@ async def test_grant_is_released_if_a_snapshot_install_left_its_client_with_an_u
 async def test_leader_removes_a_dead_nodes_waiters_unless_they_have_a_request_id(
     cluster: Cluster,
 ) -> None:
-    """time 0: callers wait at n2, one without a name, one with; time 1: n2 is killed and does not come back; time 2: the lock is
-    released. It goes to the one who can ask for it again through another node."""
+    """A waiter with a request id stays queued, because its caller can retry through another node.
+
+    time 0: two acquires wait at n2, one with a request id and one without.
+    time 1: n2 is killed and does not come back.
+    time 2: the lock is released, and goes to the waiter with the request id.
+    """
     holder = await done(cluster, "n1", anonymous())
     await done(cluster, "n1", OpenSession(SESSION, 10_000))
     gone = ask(cluster, "n2", anonymous(session="b" * 32, wait_ms=30_000))
@@ -558,7 +576,6 @@ async def test_leader_removes_a_dead_nodes_waiters_unless_they_have_a_request_id
 async def test_waiting_acquire_ends_as_withdrawn_when_the_leader_considers_the_clients_node_dead(
     cluster: Cluster,
 ) -> None:
-    """The leader took its node for dead: the wait ends at once and definitely when the node hears of it."""
     await done(cluster, "n1", anonymous())
     waiting = ask(cluster, "n2", anonymous(session="b" * 32, wait_ms=30_000))
     await cluster.settle()
@@ -573,8 +590,6 @@ async def test_waiting_acquire_ends_as_withdrawn_when_the_leader_considers_the_c
 
 
 async def test_node_applies_updated_peer_addresses(cluster: Cluster) -> None:
-    """It shows them, has the engine use them, and says of which epoch they are; what is refused changes nothing."""
-
     class Book:
         epoch = 3
         refusal: AdminRefused | None = AdminRefused("conflict", "not this one")
@@ -605,8 +620,10 @@ async def test_node_applies_updated_peer_addresses(cluster: Cluster) -> None:
 
 
 class Moving(Cluster):
-    """Leaders come and go while callers ask at every node. A node hears of a new term now or later, and a leader what it was sent
-    in an earlier one."""
+    """A cluster with random leader changes, while callers submit operations at every node.
+
+    A node may learn of a new term late, and a leader may receive messages that were sent in an earlier term.
+    """
 
     def __init__(self, seed: int) -> None:
         super().__init__()
@@ -662,7 +679,6 @@ class Moving(Cluster):
 async def test_all_callers_are_answered_and_tables_converge_after_leader_changes(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each caller has an answer in the end, the tables are equal, and no node waits for yet another term."""
     monkeypatch.setattr(batcher, "OPERATIONS_PER_ENTRY_MAX", 5)
     monkeypatch.setattr(node, "RESPONSES_BEFORE_YIELD", 0)
     cluster = Moving(seed)

@@ -1,4 +1,4 @@
-"""What the ways into a node rely on, besides `submit`: many operations at once, observers, barriers, and what it says of itself."""
+"""Tests of the `NodePort` interface beyond `submit`: bulk submission, observers, barriers and status."""
 
 from __future__ import annotations
 
@@ -31,8 +31,6 @@ NAMELESS = Acquire(("k",), "a" * 32, ttl_ms=10_000)
 
 
 class Call(Submission):
-    """Keeps its answer."""
-
     __slots__ = ("said",)
 
     def __init__(self, operation: Operation) -> None:
@@ -48,7 +46,7 @@ class Call(Submission):
 
 
 class Pair:
-    """n1 leads, and n2 follows."""
+    """Two real nodes on a scripted log, with n1 as the leader and n2 as the follower."""
 
     def __init__(self) -> None:
         self.now_ns = 10**12
@@ -80,7 +78,6 @@ def node(request: pytest.FixtureRequest, pair: Pair) -> Node:
 async def test_bulk_submit_answers_each_operation_in_order_from_one_entry(
     pair: Pair, node: Node
 ) -> None:
-    """In the order in which they were given, by one entry."""
     entries = len(pair.log.entries)
     calls = [
         Call(OpenSession(SESSION, 10_000)),
@@ -102,7 +99,6 @@ async def test_bulk_submit_answers_each_operation_in_order_from_one_entry(
 async def test_only_renewals_are_delayed_for_batching(
     pair: Pair, monkeypatch: pytest.MonkeyPatch, is_awaited: bool
 ) -> None:
-    """For a moment, and then they go. Anything else goes at once, and takes them along."""
     node, timers = pair.two, list[tuple[float, Callable[[], None]]]()
     node.submit_all([Call(OpenSession(SESSION, 10_000))])
     await pair.settle()
@@ -130,7 +126,7 @@ async def test_only_renewals_are_delayed_for_batching(
 
 
 async def test_apply_returns_the_peers_whose_clients_wait_for_the_entry(pair: Pair) -> None:
-    """Then the leader tells that node at once how far the log is committed."""
+    """The leader uses the peers that `apply` returns to send them the new commit index without delay."""
     applied: list[object] = []
     apply = pair.one.apply
     pair.log.engines["n1"].host = cast("Any", SimpleNamespace(
@@ -145,7 +141,6 @@ async def test_apply_returns_the_peers_whose_clients_wait_for_the_entry(pair: Pa
 
 
 async def test_bulk_submit_refuses_operations_over_capacity_individually(pair: Pair) -> None:
-    """What ends something is taken all the same."""
     pair.log.elect(None)
     node = pair.two
     for call in (crowd := [Call(NAMELESS) for _ in range(IN_FLIGHT_INITIAL - 1)]):
@@ -165,7 +160,6 @@ async def test_bulk_submit_refuses_operations_over_capacity_individually(pair: P
 
 
 async def test_acquire_abandoned_right_after_bulk_submit_takes_no_lock(pair: Pair) -> None:
-    """As if it had been alone."""
     call = Call(NAMELESS)
     pair.two.submit_all([call])
     pair.two.abandon(call)
@@ -180,7 +174,6 @@ async def test_acquire_abandoned_right_after_bulk_submit_takes_no_lock(pair: Pai
 async def test_observer_callbacks_receive_the_outcomes_and_apply_time_of_an_entry(
     pair: Pair,
 ) -> None:
-    """On each node, whether anybody waits there or not."""
     seen: list[list[str]] = []
     seconds: list[float] = []
     pair.one.hooks = NodeHooks(
@@ -194,7 +187,6 @@ async def test_observer_callbacks_receive_the_outcomes_and_apply_time_of_an_entr
 
 
 async def test_failed_read_barrier_returns_the_reason_for_the_failure(pair: Pair) -> None:
-    """None: it did. A refusal is definite, and an unknown outcome is none."""
     for outcome in (Refused("no_leader", ""), Unknown("stopping"), Passed()):
         waiting = asyncio.ensure_future(pair.two.barrier())
         await asyncio.sleep(0)
@@ -205,7 +197,6 @@ async def test_failed_read_barrier_returns_the_reason_for_the_failure(pair: Pair
 
 
 async def test_stopping_node_answers_pending_callers_with_unknown_outcome(pair: Pair) -> None:
-    """Whether it was sent, or waits for a lock, or for a leader: nobody knows what becomes of it."""
     held, waiting, sent, admitted = (
         Call(NAMELESS),
         Call(Acquire(("k",), "b" * 32, ttl_ms=10_000, wait_ms=9_000)),
@@ -228,7 +219,6 @@ async def test_stopping_node_answers_pending_callers_with_unknown_outcome(pair: 
 async def test_periodic_maintenance_task_is_reported_dead_when_its_timer_is_overdue(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its timer may be late after a pause, and no more than that."""
     loop, node = asyncio.get_running_loop(), pair.two
     assert not node.is_housekeeping_alive
     await node.start()
@@ -245,7 +235,6 @@ async def test_periodic_maintenance_task_is_reported_dead_when_its_timer_is_over
 
 
 async def test_node_status_reports_state_and_counts_leader_changes(pair: Pair) -> None:
-    """The leaders that it has known are counted, and not the times without one."""
     assert pair.two.status().leader_changes == 1
     for leader in (None, "n1", "n1", "n2"):
         pair.log.elect(leader)
@@ -259,8 +248,11 @@ async def test_node_status_reports_state_and_counts_leader_changes(pair: Pair) -
 async def test_results_replayed_after_a_restart_are_not_delivered_to_new_callers(
     pair: Pair,
 ) -> None:
-    """Time 0: n2's first operation is applied, and n2 is killed. Time 1: it starts again, and its first caller comes while it reads
-    the log. That caller gets the outcome of its own operation."""
+    """A restarted node reuses sequence numbers, so it must not match a replayed outcome to a new caller.
+
+    time 0: n2's first operation is applied, and n2 is killed.
+    time 1: n2 restarts, and its first caller arrives while it replays the log.
+    """
     pair.two.submit_all([Call(OpenSession(SESSION, 10_000))])
     await pair.settle()
     entries = len(pair.log.entries)
@@ -280,7 +272,6 @@ async def test_results_replayed_after_a_restart_are_not_delivered_to_new_callers
 
 
 async def test_installed_snapshot_replaces_existing_state(pair: Pair) -> None:
-    """Whatever was there before."""
     pair.two.submit_all([Call(OpenSession(SESSION, 10_000)), Call(Acquire(("k",), SESSION))])
     await pair.settle()
     fresh = pair._node("n3")

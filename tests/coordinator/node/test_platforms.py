@@ -1,4 +1,4 @@
-"""What a node needs of the operating system, where that is macOS: its functions stand in for those of this machine."""
+"""Tests of a node's use of the operating system on other platforms, mainly macOS, with simulated system calls."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def without_boottime(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.usefixtures("without_boottime")
 def test_clock_falls_back_to_monotonic_without_clock_boottime() -> None:
-    """macOS: its monotonic clock runs on in suspend, and there is none of the other name."""
+    """macOS has no `CLOCK_BOOTTIME`, but its monotonic clock keeps running during suspend."""
     assert boot_clock.BOOT_CLOCK_ID == time.CLOCK_MONOTONIC
     before = time.monotonic_ns()
     assert before <= boot_clock.boot_ns() <= time.monotonic_ns()
@@ -57,7 +57,7 @@ def test_engine_and_node_read_one_clock() -> None:
 def test_open_file_limit_is_raised_to_a_finite_value_if_the_os_rejects_unlimited(
     monkeypatch: pytest.MonkeyPatch, most: int
 ) -> None:
-    """256 descriptors, a hard limit of "infinite", and an error for whoever asks for that."""
+    """The test simulates macOS: a soft limit of 256, and an unlimited hard limit that `setrlimit` refuses to grant."""
     now = [256, resource.RLIM_INFINITY]
 
     def setrlimit(kind: int, limits: tuple[int, int]) -> None:
@@ -90,7 +90,7 @@ def test_low_open_file_limit_caps_connections() -> None:
 
 
 async def test_hostname_resolving_to_loopback_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Debian's /etc/hosts gives a machine's own name the address 127.0.1.1: no other node reaches what listens there."""
+    """Debian's /etc/hosts maps a machine's own name to 127.0.1.1, where other nodes cannot reach a listener."""
     known = {"n1.example": ["127.0.1.1"], "both.example": ["127.0.1.1", "10.0.0.1"]}
 
     def getaddrinfo(host: str, port: int, *_: object, **__: object) -> list[tuple[object, ...]]:
@@ -116,7 +116,7 @@ def test_unlimited_open_files_leave_connection_limits_unchanged(
 def test_sync_uses_f_fullfsync_and_falls_back_when_unsupported(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, knows_it: bool
 ) -> None:
-    """Where there is F_FULLFSYNC, `fsync` promises less. A network file system may not know it: then `fsync` is all there is."""
+    """On macOS, `fsync` is less durable than `F_FULLFSYNC`, but a network file system may support only `fsync`."""
     full, plain = [], []
 
     def fcntl_(descriptor: int, command: int) -> int:

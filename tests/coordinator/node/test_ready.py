@@ -1,4 +1,4 @@
-"""When a node takes callers: not before it has heard from a leader how far the log is, and is there."""
+"""Tests that a node is ready only after it has learned the leader's commit index and caught up with it."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def started() -> Started:
 
 
 async def test_node_is_not_ready_before_learning_leader_commit_index(started: Started) -> None:
-    """time 0: n1 starts with a disk that is 1,000 entries old; time 1: it hears who leads, and all that it knows of is applied."""
+    """A restarted node may have applied its whole local log and still be far behind the leader."""
     for _ in range(8):
         started.run_housekeeping()
         assert started.node.leader == "n2"
@@ -67,7 +67,6 @@ async def test_node_becomes_ready_after_catching_up(started: Started) -> None:
 async def test_node_slightly_behind_under_load_stays_ready(
     started: Started,
 ) -> None:
-    """Whenever housekeeping looks, the leader has committed a little more than is applied here."""
     for entries in range(0, 100_000, 5_000):
         started.engine.leader_commit_index = entries + 10
         started.engine.applied_index = entries
@@ -92,7 +91,6 @@ async def test_node_becomes_unready_after_lagging_behind_the_leader_for_too_long
 async def test_caught_up_node_is_ready_as_soon_as_new_leader_is_known(
     started: Started,
 ) -> None:
-    """Who was at the end a moment ago needs no new word of the new leader to take callers."""
     started.engine.leader_commit_index = 0
     started.run_housekeeping()
     started.log.elect(None)

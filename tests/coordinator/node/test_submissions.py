@@ -1,4 +1,4 @@
-"""What becomes of an operation between its caller and its apply, and what a caller that has gone leaves."""
+"""Tests of `SubmissionTracker`: operations from admission to outcome, and cleanup after disconnected callers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def granted(token: int = 1) -> Granted:
 
 
 class Books(SubmissionTracker):
-    """With a way to put something in."""
+    """A `SubmissionTracker` with a helper that admits operations directly."""
 
     def admit(self, *operations: Operation, now_ms: int = 0) -> list[FutureSubmission]:
         made = [FutureSubmission(each, now_ms * MS) for each in operations]
@@ -34,7 +34,6 @@ class Books(SubmissionTracker):
 
 
 async def test_operations_get_gapless_sequence_numbers_once_leader_is_known() -> None:
-    """Without a gap; who has gone by then gets none."""
     books = Books()
     _, gone, answered, last = books.admit(*[Barrier()] * 4)
     assert (books.in_flight, books.applied_count, books.oldest_admitted_ns) == (4, 0, None)
@@ -53,7 +52,6 @@ async def test_operations_get_gapless_sequence_numbers_once_leader_is_known() ->
 
 
 async def test_unapplied_operations_are_sent_to_leader_in_batches() -> None:
-    """From the oldest that is not applied, however much was sent before."""
     books = Books()
     assert books.next_unsent_batch(9) == (0, [])
     books.admit(*[Barrier()] * 5)
@@ -74,7 +72,7 @@ async def test_unapplied_operations_are_sent_to_leader_in_batches() -> None:
 
 
 async def test_operations_older_than_an_answered_operation_are_not_resent() -> None:
-    """Renewals are answered first, however many an entry has."""
+    """Outcomes can be recorded out of order, because the renewals of a log entry are answered before its other operations."""
     books = Books()
     books.admit(*[Barrier()] * 5_000)
     books.assign_sequences_to_admitted()
@@ -86,7 +84,6 @@ async def test_operations_older_than_an_answered_operation_are_not_resent() -> N
 
 
 async def test_caller_is_answered_once_with_its_own_outcome() -> None:
-    """By its own outcome, at its end. What is not known here is nobody's."""
     books = Books()
     one, two = books.admit(NAMELESS, NAMED)
     books.assign_sequences_to_admitted()
@@ -104,7 +101,7 @@ async def test_caller_is_answered_once_with_its_own_outcome() -> None:
 
 
 class TestACallerThatHasGone:
-    """It cannot ask again for what it acquired without a name: that is given back, and nothing else."""
+    """After a caller disconnects, only a grant without a request id is released, because no retry can recover it."""
 
     @pytest.mark.parametrize(
         ("operation", "outcome", "is_given_back"),
@@ -118,7 +115,6 @@ class TestACallerThatHasGone:
     async def test_grant_without_request_id_is_released_if_its_client_already_disconnected(
         self, operation: Operation, outcome: TableOutcome, is_given_back: bool
     ) -> None:
-        """Nothing can be said yet; the node learns of the grant later."""
         books = Books()
         (gone,) = books.admit(operation)
         books.assign_sequences_to_admitted()
@@ -128,7 +124,6 @@ class TestACallerThatHasGone:
         assert orphan == (OrphanedAcquire(gone, granted()) if is_given_back else None)
 
     async def test_waiter_is_withdrawn_when_its_client_disconnects(self) -> None:
-        """The waiter is withdrawn at once; and if it begins to wait afterwards, then."""
         books = Books()
         waiting, late = books.admit(NAMELESS, NAMELESS)
         books.assign_sequences_to_admitted()
@@ -140,7 +135,6 @@ class TestACallerThatHasGone:
     async def test_grant_without_request_id_is_released_if_its_client_disconnects_before_reading(
         self,
     ) -> None:
-        """The grant came in the same turn of the loop."""
         books = Books()
         nameless, named, refused = books.admit(NAMELESS, NAMED, NAMELESS)
         books.assign_sequences_to_admitted()
@@ -154,7 +148,6 @@ class TestACallerThatHasGone:
 
 class TestTime:
     async def test_unsent_operation_is_refused_after_leader_timeout(self) -> None:
-        """At the limit, and not before; each by its own age."""
         books = Books()
         first, second = books.admit(Barrier()) + books.admit(Barrier(), now_ms=1)
         assert books.time_out_overdue(NO_LEADER_AFTER_MS * MS - 1) == []
@@ -167,7 +160,7 @@ class TestTime:
         assert list(books.admitted) == [second]
 
     async def test_sent_operation_times_out_with_unknown_outcome(self) -> None:
-        """It may still act. A nameless grant is given back when it comes after all."""
+        """A sent operation may still take effect after its timeout. A late grant without a request id is then released."""
         books = Books()
         first, second = books.admit(NAMELESS) + books.admit(NAMELESS, now_ms=1)
         books.assign_sequences_to_admitted()
@@ -181,7 +174,6 @@ class TestTime:
         assert books.record_outcome(2, granted(2)) is None
 
     async def test_waiting_acquire_times_out_after_wait_plus_grace_period(self) -> None:
-        """And a while, in which its end is decided. Then its waiter is withdrawn, once."""
         books = Books()
         (waiting,) = books.admit(Acquire(("k",), "s" * 32, ttl_ms=1_000, wait_ms=700))
         books.assign_sequences_to_admitted()
@@ -198,7 +190,6 @@ class TestTime:
 async def test_snapshot_install_ends_requests_included_in_it_except_acquires_that_still_wait() -> (
     None
 ):
-    """What it contains ends without one, but for those who still wait there; of these, the ones without a caller are withdrawn."""
     books = Books()
     decided, patient, left, left_before, queued, dequeued, later = books.admit(*[NAMELESS] * 7)
     books.assign_sequences_to_admitted()

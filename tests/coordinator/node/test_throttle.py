@@ -1,4 +1,7 @@
-"""A snapshot backlog delays and then refuses new work at every node, and a node that the others can spare pauses instead."""
+"""Tests that a snapshot backlog delays and then refuses new work at every node.
+
+A node that the quorum can do without pauses instead.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ FULL_DISK = "No space left on device"
 
 @pytest.fixture
 async def cluster():
-    """Return a cluster led by n1, in which `SESSION` holds "held" with token 1, and the Redis port has "r"."""
+    """Return a cluster led by n1, in which `SESSION` holds "held" with token 1 and the Redis port stores the key "r"."""
     cluster = Cluster()
     cluster.log.elect("n1")
     for name, node in cluster.nodes.items():

@@ -1,4 +1,4 @@
-"""Large blocks that a node frees leave its resident memory."""
+"""Tests that large memory blocks that a node frees are returned to the operating system."""
 
 import platform
 import subprocess

@@ -1,4 +1,4 @@
-"""The garbage collector does not walk the lock table again and again, and still finds cycles."""
+"""Tests that the garbage collector does not repeatedly traverse the lock table, but still collects cycles."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a node logs: one line for each event, as JSON or for people, whoever's logger it came from."""
+"""Tests of a node's log: one line per event, as JSON or readable text, from structlog and the standard library."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Terminal(io.StringIO):
 
 @pytest.fixture
 def stream() -> Iterator[io.StringIO]:
-    """What was logged; everything is put back afterwards."""
+    """Yield a buffer for log output, and restore the logging configuration afterwards."""
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     ours = [logging.getLogger(name) for name in ("holdfast", "holdfast_coordinator")]
@@ -53,7 +53,6 @@ def lines(stream: io.StringIO) -> list[dict[str, Any]]:
 
 
 def test_event_is_logged_as_json_line_with_node_and_reason(stream: io.StringIO) -> None:
-    """From structlog and from the standard library alike."""
     configure_logging(LogSettings(), "n1", stream)
     structlog.get_logger("holdfast.node").warning("leader_lost", leader="n2", reason="silence")
     engine = logging.getLogger("holdfast_coordinator.raft.transport")
@@ -71,7 +70,6 @@ def test_event_is_logged_as_json_line_with_node_and_reason(stream: io.StringIO) 
 
 
 def test_exception_is_logged_in_single_record(stream: io.StringIO) -> None:
-    """Whoever collects logs gets one record, not thirty."""
     configure_logging(LogSettings(), "n1", stream)
     try:
         raise RuntimeError("broken")
@@ -100,7 +98,6 @@ def test_events_below_log_level_are_dropped(
 
 
 def test_library_logs_below_warning_are_dropped(stream: io.StringIO) -> None:
-    """Their warnings are not."""
     configure_logging(LogSettings(level="debug"), "n1", stream)
     logging.getLogger("somebody.else").info("hello")
     logging.getLogger("somebody.else").warning("careful")
@@ -143,7 +140,6 @@ def test_log_environment_variables_override_config_and_are_validated(tmp_path: P
 
 
 def test_operator_docs_list_every_log_event() -> None:
-    """What the coordinator logs under a name, at which level; nothing is left over."""
     root = Path(__file__).parents[3]
     call = re.compile(r"""log\.(info|warning|error)\(\s*"([a-z_]+)"(?=[,)])""")
     logged = {
@@ -157,7 +153,7 @@ def test_operator_docs_list_every_log_event() -> None:
 
 
 class Scene:
-    """One node of three on a scripted engine; its log."""
+    """One node of a three-node cluster on a scripted Raft engine, with a virtual clock."""
 
     def __init__(self) -> None:
         self.log = ScriptedLog()
@@ -174,7 +170,6 @@ class Scene:
 
 
 async def test_leader_change_is_logged_once_with_reason() -> None:
-    """time 0: n2 leads; time 1: it is gone; time 2: n1 leads; time 3: it does not any more."""
     scene = Scene()
     with structlog.testing.capture_logs() as told:
         for leader, term in (("n2", 4), ("n2", 4), (None, 4), ("n1", 5), (None, 5)):
@@ -191,7 +186,6 @@ async def test_leader_change_is_logged_once_with_reason() -> None:
 
 
 async def test_readiness_change_is_logged_once_with_reason() -> None:
-    """Not ready at first, and why; ready; behind. Nothing is told twice."""
     scene = Scene()
     readiness = ReadinessLog(scene.node)
     with structlog.testing.capture_logs() as told:
@@ -236,7 +230,6 @@ async def test_node_without_a_store_calls_it_damaged_unless_it_has_removed_it(
 
 
 async def test_starting_node_reports_catching_up() -> None:
-    """And what it says in one line for `systemctl status`."""
     scene = Scene()
     scene.log.elect("n2")
     scene.log.engines["n1"].leader_commit_index = 1_000

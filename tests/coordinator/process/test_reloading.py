@@ -1,4 +1,4 @@
-"""A running node reloads cluster.yml: everything that may change, or nothing."""
+"""Tests that a running node reloads cluster.yml atomically: it applies all reloadable changes or none."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def file(tmp_path: Path) -> Path:
 
 
 class Running:
-    """The reloader of node n1, and what it has passed on."""
+    """Node n1's configuration reloader, with a record of the changes that it has applied."""
 
     def __init__(self, file: Path, content: str) -> None:
         file.write_text(content)
@@ -69,7 +69,6 @@ def node(file: Path) -> Running:
 
 
 async def test_reload_applies_new_address_of_one_peer_once(node: Running) -> None:
-    """Once: asked again, nothing has changed."""
     node.connected = frozenset({"n2"})
     await node.reload(text(epoch=1, n3=9))
     moved = MovedMember("n3", "http://127.0.0.1:7609", "127.0.0.1:7709", ("127.0.0.1", 7709))
@@ -79,7 +78,6 @@ async def test_reload_applies_new_address_of_one_peer_once(node: Running) -> Non
 
 
 async def test_second_reload_is_compared_with_last_applied_config(node: Running) -> None:
-    """It is held against what was taken over last, not against what the node was started with."""
     await node.reload(text(epoch=1, n3=9))
     assert await node.reload(text(epoch=2, n3=9, n2=8)) == ["n2"]
 
@@ -87,7 +85,6 @@ async def test_second_reload_is_compared_with_last_applied_config(node: Running)
 async def test_reload_accepts_a_new_node_and_a_later_change_of_that_nodes_address(
     node: Running,
 ) -> None:
-    """One that joined. It can move later, as any other."""
     more = "  - {name: n4, http: '127.0.0.1:7604', raft: '127.0.0.1:7704'}"
     assert await node.reload(text(more=more)) == []
     await node.reload(text(epoch=1, more=more.replace("4',", "5',").replace("4'}", "5'}")))
@@ -142,7 +139,6 @@ async def test_invalid_reload_is_refused_and_applies_nothing(
 
 
 async def test_reload_leaves_restart_only_settings_unchanged(node: Running) -> None:
-    """Other replicated limits in the file do not prevent a reload, and access control may be turned on."""
     more = "limits: {done_max: 7, watchers_max: 3}\nquotas: [{owner: o, acquires_per_second: 5}]\n"
     await node.reload(text(more=more + ACCESS))
     [config] = node.applied

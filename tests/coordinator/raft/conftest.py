@@ -1,4 +1,4 @@
-"""Makes the helpers beside the tests importable."""
+"""Pytest configuration that makes the helper modules of the Raft tests importable."""
 
 from __future__ import annotations
 

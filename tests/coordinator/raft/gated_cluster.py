@@ -1,4 +1,4 @@
-"""A cluster in memory whose nodes judge each other's data directories before they connect, as the transport does."""
+"""An in-memory cluster whose nodes verify each other's data directories before connecting, as the transport does."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def directory_id(number: int) -> str:
 
 
 class Place:
-    """The disk of one node: its journal, its peer book, and the id of its directory."""
+    """The simulated disk of one node: its journal, its peer registry, and the id of its data directory."""
 
     def __init__(self, number: int) -> None:
         self.id = directory_id(number)
@@ -42,7 +42,7 @@ class Place:
 
 
 class Gated(Cluster):
-    """A cluster whose nodes judge each other's directories before they connect, as the transport does."""
+    """A cluster whose nodes verify each other's data directories before connecting, as the transport does."""
 
     def __init__(self, names: tuple[str, ...] = NAMES, seed: int = 0) -> None:
         self.places = {name: Place(place) for place, name in enumerate(names, 1)}
@@ -83,7 +83,7 @@ class Gated(Cluster):
             super()._connect(one, other)
 
     def knock(self) -> None:
-        """Whoever is not connected tries again."""
+        """Try to connect every pair of nodes that is not connected."""
         for place, one in enumerate(self.names):
             for other in self.names[place + 1 :]:
                 if (one, other) not in self._links:
@@ -108,12 +108,12 @@ class Gated(Cluster):
         self.run_round_on_node(name)
 
     def lose_disk(self, name: str) -> None:
-        """The node dies, and its disk with it."""
+        """Crash a node and give it a new, empty disk."""
         self.crash(name)
         self.places[name] = Place(100 + int(name[1:]))
 
     def replace(self, name: str) -> None:
-        """The operator admits it, and it knocks until all let it in."""
+        """Admit the node's new data directory, as `replace-node` does, and reconnect the node to its peers."""
         leader = self.elect()
         directory = self.books[leader].refused[name]
         assert self.kernel(leader).propose_directory_admission(name, directory)

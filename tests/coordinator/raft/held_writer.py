@@ -1,4 +1,4 @@
-"""A journal writer whose writes end when the test says so."""
+"""A journal writer whose writes finish only when the test ends them."""
 
 from __future__ import annotations
 

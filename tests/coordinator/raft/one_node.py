@@ -1,4 +1,4 @@
-"""One node of the log, what it is told and what it answers, on a clock and with dice that the test holds."""
+"""Helpers that drive one Raft node message by message, with a clock and randomness that the test controls."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ JUST = 2**-10
 
 
 class Dice(random.Random):
-    """Falls as the test says."""
+    """A random number generator whose `random()` always returns `falls`."""
 
     falls = 0.0
 
@@ -26,7 +26,7 @@ class Dice(random.Random):
 
 
 class Clock(VirtualClock):
-    """May jump while somebody is at work."""
+    """A virtual clock that can jump forward after a given number of reads."""
 
     reads = 0
 
@@ -42,7 +42,7 @@ class Clock(VirtualClock):
 
 
 class Node:
-    """`n1` of three, or as many as there are `peers`."""
+    """The Raft kernel of node n1, with the given peers, an in-memory journal and a virtual clock."""
 
     def __init__(self, *peers: str, **config: int) -> None:
         self.clock, self.dice, self.host = Clock(), Dice(), RecordingHost()
@@ -68,13 +68,13 @@ class Node:
         return said
 
     def after(self, seconds: float) -> list[tuple[str, Message]]:
-        """What it says in a tick so much later."""
+        """Advance the clock by `seconds`, tick the node, and return the messages that it sends."""
         self.clock.now += seconds
         self.kernel.tick()
         return self._say()
 
     def hears(self, peer: str, message: Message) -> list[tuple[str, Message]]:
-        """What it answers before any tick."""
+        """Deliver a message from `peer`, and return the messages that the node sends without a tick."""
         self.kernel.receive(peer, message)
         return self._say()
 
@@ -83,7 +83,7 @@ class Node:
 
 
 def follower(*peers: str, entries: int = 1) -> Node:
-    """It has just heard its leader, n2, in term 1, and has the entries up to 1 + `entries`."""
+    """Return a follower that has just heard from its leader n2 in term 1, and whose log ends at index `entries + 1`."""
     node = Node(*(peers or ("n2", "n3")))
     node.hears("n2", append(1, 1 + entries))
     assert node.kernel.leader == "n2"
@@ -91,7 +91,7 @@ def follower(*peers: str, entries: int = 1) -> Node:
 
 
 def leader(*peers: str, **config: int) -> Node:
-    """Elected in term 1 by all of its peers, a moment ago."""
+    """Return a leader that all of its peers have just elected in term 1."""
     node = Node(*(peers or ("n2", "n3")), **config)
     node.after(SHORTEST + JUST)
     for peer in peers or ("n2", "n3"):

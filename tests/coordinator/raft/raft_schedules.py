@@ -1,4 +1,4 @@
-"""Small builders for the schedules of the audit."""
+"""Builders of Raft nodes, messages and clusters for tests that deliver messages in a fixed order."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from holdfast_jepsen.doubles.memory_cluster import Cluster, MemoryJournal, Virtu
 
 
 def through_the_codec(message: Message) -> Message:
-    """What a message is after it has been on the wire."""
+    """Encode and decode a message, as sending it to a peer would."""
     return decode(msgpack.unpackb(msgpack.packb(encode(message))), entry_bytes_max=2**20)
 
 
@@ -38,7 +38,7 @@ def kernel(
     registry: PeerRegistry | None = None,
     **config: Any,
 ) -> Kernel:
-    """A kernel on a journal in memory; `peers` are connected."""
+    """Return a Raft kernel with an in-memory journal, connected to `peers`."""
     made = Kernel(
         KernelConfig(node=name, peers=tuple(peers), **config),
         journal if journal is not None else MemoryJournal(),
@@ -53,7 +53,7 @@ def kernel(
 
 
 def stock(name: str, peers: Sequence[str], *, clock: Callable[[], float], **more: Any) -> StockNode:
-    """The unmodified library; `peers` are connected."""
+    """Return an unmodified pysyncobj node, connected to `peers`."""
     made = StockNode(name, peers, clock=clock, **more)
     for peer in peers:
         made.on_peer_connected(peer)
@@ -61,14 +61,14 @@ def stock(name: str, peers: Sequence[str], *, clock: Callable[[], float], **more
 
 
 def say(node: Kernel) -> list[tuple[str, Message]]:
-    """Release what a kernel has to say."""
+    """Sync the kernel's journal, and return the messages that it then sends."""
     said: list[tuple[str, Message]] = []
     node.sync_and_send(lambda peer, messages: said.extend((peer, each) for each in messages))
     return said
 
 
 def own(first: int, last: int, term: int = 1) -> tuple[tuple[int, bytes], ...]:
-    """Entries of ours, as they stand in an `Append`."""
+    """Return application entries for the indexes `first` to `last`, in the format of `Append.entries`."""
     return tuple(
         (term, ENTRY_APPLICATION + b"%d in term %d" % (index, term))
         for index in range(first, last + 1)
@@ -78,7 +78,7 @@ def own(first: int, last: int, term: int = 1) -> tuple[tuple[int, bytes], ...]:
 def append(
     prev: int, last: int, *, term: int = 1, prev_term: int = 1, commit: int = 1, stamp: int = 1
 ) -> Append:
-    """An append of the entries prev + 1 to last."""
+    """Return an `Append` with the entries from index `prev + 1` to `last`."""
     return Append(
         term, commit, prev, 0 if prev == 1 else prev_term, stamp, own(prev + 1, last, term)
     )
@@ -87,7 +87,7 @@ def append(
 def stock_append(
     prev: int, last: int, *, term: int = 1, prev_term: int = 1, commit: int = 1
 ) -> dict[str, Any]:
-    """The same in the library's form."""
+    """Return an append message in pysyncobj's format, with the entries from index `prev + 1` to `last`."""
     entries = [
         (command, prev + 1 + place, t)
         for place, (t, command) in enumerate(own(prev + 1, last, term))
@@ -107,7 +107,7 @@ def last_index(journal: Any) -> int:
 
 
 class Shielded:
-    """A cluster of kernels in virtual time."""
+    """A cluster of Holdfast's Raft kernels in virtual time."""
 
     def __init__(self, count: int = 3, *, seed: int = 0, **config: Any) -> None:
         self.names = [f"n{number}" for number in range(1, count + 1)]
@@ -137,7 +137,7 @@ class Shielded:
         return node
 
     def leader(self) -> str | None:
-        """The leader of the highest term, once it has committed in it."""
+        """Return the highest-term leader that has committed an entry in its own term, or None."""
         leaders = [n for n in self.cluster.nodes if self.kernel(n).has_own_term_commit]
         return max(leaders, key=lambda n: self.kernel(n).term, default=None)
 
@@ -152,6 +152,6 @@ class Shielded:
         self.cluster.run_round_on_node(name)
 
     def crash(self, name: str) -> None:
-        """Power loss: what was not synced is gone."""
+        """Crash a node as in a power loss, discarding its unsynced journal writes."""
         self.cluster.crash(name)
         self.journals[name] = self.journals[name].copy_after_crash()

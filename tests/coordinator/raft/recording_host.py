@@ -1,4 +1,4 @@
-"""Hosts for tests of the engine: they keep what is applied, and propose what they are given."""
+"""An application stub for Raft engine tests, which records applied entries and proposes queued payloads."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ import msgpack
 
 @dataclass
 class RecordingHost:
-    """Proposes `queue` in order; remembers every call. `awaited_at`: the nodes at which somebody waits for what is applied."""
+    """A Raft host that proposes the payloads in `queue` in order, and records every call from the engine.
+
+    `awaited_at` names the nodes whose clients are waiting for the applied entries.
+    """
 
     queue: deque[bytes] = field(default_factory=deque)
     applied: list[tuple[int, int, bytes]] = field(default_factory=list)
@@ -35,7 +38,7 @@ class RecordingHost:
         return self.awaited_at
 
     def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
-        """Snapshots of this host are the payloads applied so far, msgpack-encoded."""
+        """Restore the applied payloads from a snapshot, which is their msgpack-encoded list."""
         yield
         self.applied[:] = [(0, 0, each) for each in msgpack.unpackb(payload)]
 
@@ -50,5 +53,5 @@ class RecordingHost:
 
     @property
     def payloads(self) -> list[bytes]:
-        """What was applied, in order."""
+        """Return the applied payloads in order."""
         return [payload for _, _, payload in self.applied]

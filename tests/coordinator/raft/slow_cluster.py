@@ -1,4 +1,4 @@
-"""A cluster of kernels in virtual time whose journal writes take time, beside the event loop or blocking it."""
+"""A simulated Raft cluster whose journal writes take virtual time, in the background or blocking the event loop."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ FAST = 0.0005
 
 
 class SlowJournal(MemoryJournal):
-    """A journal that is its own `Writer`. Like the real one, it takes two syncs for a vote, and one for entries or the seal."""
+    """An in-memory journal with timed writes, which acts as its own `Writer`.
+
+    Like the real journal, it needs two syncs for a vote, and one for entries or the seal.
+    """
 
     def __init__(self, node: SlowNode) -> None:
         super().__init__()
@@ -58,7 +61,7 @@ class SlowJournal(MemoryJournal):
 
 
 class SlowNode:
-    """One kernel, whose clock runs ahead of the cluster's while it waits for a write."""
+    """A Raft kernel whose clock runs ahead of the cluster's while it is blocked on a write."""
 
     def __init__(self, cluster: SlowCluster, name: str) -> None:
         self.name = name
@@ -82,7 +85,7 @@ class SlowNode:
         return max(self._cluster.now, self.busy_until)
 
     def end_write_at(self, instant: float, write: JournalWrite) -> None:
-        """End `write` at `instant` and run a round, unless the node has waited for it."""
+        """Schedule `write` to finish at `instant` and wake the node, unless the node has already waited for the write."""
 
         def end() -> None:
             if not write.has_ended:

@@ -1,4 +1,4 @@
-"""pysyncobj 0.3.17 as it is shipped, driven like our kernel: to show what the shield is there for."""
+"""Unmodified pysyncobj 0.3.17, driven like Holdfast's kernel, for tests that show the faults that Holdfast corrects."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class _Wire(Transport):  # type: ignore[misc]
 
 
 class Replica(SyncObj):  # type: ignore[misc]
-    """A replicated list, in the way of the library's manual."""
+    """A replicated list, written as pysyncobj's manual recommends."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -42,7 +42,7 @@ class Replica(SyncObj):  # type: ignore[misc]
 
 
 class StockNode:
-    """One node of the unmodified library."""
+    """One node of unmodified pysyncobj."""
 
     def __init__(
         self,
@@ -139,13 +139,13 @@ class StockNode:
         return raft._SyncObj__raftElectionDeadline if raft._SyncObj__connectedNodes else None
 
     def take(self) -> list[tuple[str, dict[str, Any]]]:
-        """What it has said since the last time."""
+        """Return the messages that the node has sent since the previous call."""
         sent, self.wire.sent = self.wire.sent, []
         return sent
 
 
 class PickledPeer(Peer):
-    """The library puts nodes into its log, as pickles."""
+    """A picklable peer, needed because pysyncobj pickles nodes into its log."""
 
     def __getnewargs__(self) -> tuple[str, int]:
         return self.id, int(self) - 1

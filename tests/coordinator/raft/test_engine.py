@@ -1,4 +1,4 @@
-"""The engine on real sockets and files, in one event loop: starting, stopping, failing."""
+"""Tests of starting, stopping and failing Raft engines, on real sockets and files in one event loop."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from kit.waiting import until
 
 
 class NoisyHost(RecordingHost):
-    """Says when something was applied or said, so that tests need not poll."""
+    """A host that sets an event when it applies an entry or receives a message, so that tests need not poll."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -64,7 +64,7 @@ class NoisyHost(RecordingHost):
 
 
 class Nodes:
-    """Engines of one cluster in this loop."""
+    """A cluster of real Raft engines that run on the test's event loop."""
 
     def __init__(self, path: Path, count: int) -> None:
         names = [f"n{number}" for number in range(1, count + 1)]
@@ -99,7 +99,7 @@ class Nodes:
         await self.engines.pop(name).stop()
 
     async def leader(self) -> str:
-        """Wait until one leads and may say so."""
+        """Wait until a leader has committed an entry in its own term, and return its name."""
         (name, *_) = await until(
             lambda: [name for name, each in self.engines.items() if each.has_own_term_commit]
         )
@@ -112,7 +112,6 @@ class Nodes:
 
 @pytest.fixture
 async def three(tmp_path: Path) -> AsyncIterator[Nodes]:
-    """Three engines, started."""
     nodes = Nodes(tmp_path, 3)
     for name in nodes.members:
         await nodes.start(name)
@@ -121,7 +120,6 @@ async def three(tmp_path: Path) -> AsyncIterator[Nodes]:
 
 
 async def test_three_engines_replicate_and_report_consistent_status(three: Nodes) -> None:
-    """Elect, propose, apply everywhere; what the engine says of itself is consistent."""
     leader = await three.leader()
     engine = three.engines[leader]
     three.hosts[leader].queue.extend(b"%d" % number for number in range(20))
@@ -149,7 +147,6 @@ async def test_three_engines_replicate_and_report_consistent_status(three: Nodes
 
 
 async def test_application_messages_arrive_in_order_and_only_when_connected(three: Nodes) -> None:
-    """`send` says whether there was a connection with room."""
     one, two = three.engines["n1"], three.hosts["n2"]
     await three.hosts["n1"].until(lambda: "n2" in three.hosts["n1"].connected)
     assert all(one.send_to_peer("n2", b"%d" % number) for number in range(100))
@@ -165,7 +162,6 @@ async def test_application_messages_arrive_in_order_and_only_when_connected(thre
 
 
 async def test_messages_to_a_peer_that_does_not_read_are_refused(three: Nodes) -> None:
-    """The buffer is bounded, and the sender is told."""
     one = three.engines["n1"]
     await three.hosts["n1"].until(lambda: "n2" in three.hosts["n1"].connected)
     sent = 0
@@ -185,7 +181,6 @@ async def test_send_buffer_accepts_messages_up_to_exact_limit(
 
 
 async def test_restarted_node_has_new_boot_number_and_replays_journal(three: Nodes) -> None:
-    """It replays its journal, and follows the present leader."""
     leader = await three.leader()
     three.hosts[leader].queue.append(b"x")
     three.engines[leader].request_round()
@@ -202,7 +197,6 @@ async def test_restarted_node_has_new_boot_number_and_replays_journal(three: Nod
 
 
 async def test_a_cluster_of_one_starts_serves_and_restarts(tmp_path: Path) -> None:
-    """No peers are needed."""
     nodes = Nodes(tmp_path, 1)
     for number in range(2):
         engine = await nodes.start("n1")
@@ -218,8 +212,6 @@ async def test_a_cluster_of_one_starts_serves_and_restarts(tmp_path: Path) -> No
 async def test_d12_engine_stops_when_the_state_machine_raises_while_applying_an_entry(
     tmp_path: Path,
 ) -> None:
-    """`failed` says why, the entry is not applied again, and this node leads no more."""
-
     class Fails(NoisyHost):
         def apply(self, index: int, term: int, payload: bytes) -> NoReturn:
             super().apply(index, term, payload)
@@ -245,7 +237,7 @@ async def test_d12_engine_stops_when_the_state_machine_raises_while_applying_an_
 
 
 def fill_disk(engine: Engine) -> None:
-    """Make the next write fail in place, so that the followers cannot commit its entries first."""
+    """Make the next journal write fail synchronously, so that the followers cannot commit its entries first."""
     journal = engine._resources.journal
     assert journal is not None
     journal.sync()
@@ -279,7 +271,6 @@ async def test_sole_voter_commits_through_the_writer_thread_and_stops_when_it_fa
 
 
 async def test_disk_error_stops_engine(three: Nodes) -> None:
-    """What could not be synced is never acknowledged, and the others go on."""
     nodes = three
     leader = await nodes.leader()
     engine = nodes.engines[leader]
@@ -298,7 +289,7 @@ async def test_disk_error_stops_engine(three: Nodes) -> None:
 async def test_disk_error_during_add_member_stops_the_engine_and_reports_unknown_outcome(
     three: Nodes,
 ) -> None:
-    """The entry may be on the disk or not: the operator is told that it is unknown, and the node leads no more."""
+    """After a failed write, the membership entry may or may not be on disk, so the outcome is unknown."""
     nodes = three
     leader = await nodes.leader()
     engine = nodes.engines[leader]
@@ -314,7 +305,6 @@ async def test_disk_error_during_add_member_stops_the_engine_and_reports_unknown
 
 
 async def test_port_in_use_fails_startup_and_unlocks_directory(tmp_path: Path) -> None:
-    """Nothing is damaged: the next start, on a free port, works."""
     nodes = Nodes(tmp_path, 1)
     with socket.socket() as taken:
         taken.bind(nodes.members["n1"])
@@ -329,7 +319,6 @@ async def test_port_in_use_fails_startup_and_unlocks_directory(tmp_path: Path) -
 async def test_startup_refuses_a_data_directory_that_is_in_use_or_belongs_to_another_node(
     tmp_path: Path,
 ) -> None:
-    """With a sentence, before anything is listened on."""
     nodes = Nodes(tmp_path, 2)
     await nodes.start("n1")
     second = Engine(nodes.config("n2", data_dir=tmp_path / "n1"), RecordingHost())
@@ -353,15 +342,13 @@ async def test_startup_refuses_a_data_directory_that_is_in_use_or_belongs_to_ano
 async def test_invalid_engine_configuration_fails_startup_before_any_file_is_created(
     tmp_path: Path, changes: dict[str, object], sentence: str
 ) -> None:
-    """Before anything is opened."""
     with pytest.raises(EngineFailure, match=sentence):
         await Engine(Nodes(tmp_path, 1).config("n1", **changes), RecordingHost()).start()
     assert list(tmp_path.iterdir()) == []  # noqa: ASYNC240 - a test may block
 
 
 async def test_d25_stalled_follower_reads_sockets_before_starting_election(three: Nodes) -> None:
-    """A follower's loop stands still for far longer than an election time, while heartbeats wait
-    in its socket: it does not stand for election when it goes on."""
+    """A follower's event loop stalls for far longer than an election timeout, while heartbeats wait in its socket."""
     leader = await three.leader()
     engine = next(engine for name, engine in three.engines.items() if name != leader)
     host = three.hosts[engine.node]
@@ -378,7 +365,7 @@ async def test_d25_stalled_follower_reads_sockets_before_starting_election(three
 
 
 def driven(node: Node, tmp_path: Path) -> RoundScheduler:
-    """A scheduler around this node, whose rounds the test makes."""
+    """Return a `RoundScheduler` for `node`, whose rounds the test runs by hand."""
     times = round(SHORTEST * 1000), round(LONGEST * 1000)
     config = Nodes(tmp_path, 1).config("n1", election_ms=times)
     resources = Mock(config=config, healthy_kernel=node.kernel)
@@ -392,7 +379,7 @@ def driven(node: Node, tmp_path: Path) -> RoundScheduler:
 def test_d25_event_loop_stall_right_after_a_heartbeat_does_not_start_an_election(
     tmp_path: Path,
 ) -> None:
-    """Time 0: a heartbeat puts the election off, for less long than the last one. Time 1: the loop stands still for longer."""
+    """A heartbeat moves the election deadline earlier by drawing a shorter timeout, and the loop then stalls past it."""
     node = follower()
     scheduler = driven(node, tmp_path)
     for node.dice.falls, stall in (1.0, 0.0), (0.0, (SHORTEST + LONGEST) / 2):
@@ -404,7 +391,6 @@ def test_d25_event_loop_stall_right_after_a_heartbeat_does_not_start_an_election
 
 
 def test_scheduler_wakes_up_at_the_earliest_raft_deadline(tmp_path: Path) -> None:
-    """Time 0: a node alone has none. Time 1: it connects, and would stand for election after the longest time."""
     node = Node("n2", "n3")
     scheduler = driven(node, tmp_path)
     node.kernel.on_peer_disconnected("n2")
@@ -419,14 +405,12 @@ def test_scheduler_wakes_up_at_the_earliest_raft_deadline(tmp_path: Path) -> Non
 
 
 class TestSeams:
-    """The engine starts only on the library that it was written against."""
+    """Tests that the engine starts only with the pysyncobj version and internals that it was written for."""
 
     def test_installed_pysyncobj_passes_compatibility_check(self) -> None:
-        """Otherwise the rest of the suite would mean nothing."""
         pysyncobj_adapter.check_library_compatibility()
 
     def test_other_pysyncobj_version_is_refused(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """The sentence says which one to install."""
         monkeypatch.setattr(pysyncobj_adapter, "VERSION", "0.3.18")
         with pytest.raises(EngineFailure, match=r"install pysyncobj==0\.3\.17"):
             pysyncobj_adapter.check_library_compatibility()
@@ -435,7 +419,6 @@ class TestSeams:
     def test_missing_pysyncobj_method_is_named_in_error(
         self, name: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Each that is replaced or called."""
         monkeypatch.delattr(pysyncobj_adapter.library.SyncObj, name)
         with pytest.raises(EngineFailure, match=name):
             pysyncobj_adapter.check_library_compatibility()
@@ -444,7 +427,6 @@ class TestSeams:
     def test_missing_patched_pysyncobj_name_is_named_in_error(
         self, name: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Each that is patched."""
         monkeypatch.delattr(pysyncobj_adapter.library, name)
         with pytest.raises(EngineFailure, match=name):
             pysyncobj_adapter.check_library_compatibility()
@@ -452,7 +434,6 @@ class TestSeams:
     def test_missing_pysyncobj_attribute_is_named_in_error(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Checked on the object that is made, before it is used."""
         monkeypatch.setattr(
             pysyncobj_adapter,
             "REQUIRED_ATTRIBUTES",
@@ -463,7 +444,6 @@ class TestSeams:
 
 
 async def test_leader_transfers_leadership_before_its_removal(three: Nodes) -> None:
-    """It would not remove itself. The new leader may ask for a moment before it changes the members."""
     leader = await three.leader()
     with contextlib.suppress(AdminRefused):
         await three.engines[leader].admin.remove_member(leader)
@@ -474,7 +454,6 @@ async def test_leader_transfers_leadership_before_its_removal(three: Nodes) -> N
 
 
 async def test_engine_refuses_requests_before_start_and_after_stop(three: Nodes) -> None:
-    """Neither before its start nor after its end. A new directory founds no cluster unless it is told to."""
     config = three.config("n1")
     idle = Engine(config, NoisyHost(), rng=random.Random(0))  # noqa: S311 - a seeded run
     assert idle.status.last_index == idle.status.members_index == 0

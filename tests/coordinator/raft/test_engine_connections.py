@@ -1,4 +1,4 @@
-"""What an engine makes of its connections: who is dialed again and when, and who gets nothing for the moment."""
+"""Tests of how the Raft engine handles its connections: redial intervals, and pausing replication to a full one."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ from kit.waiting import until
 
 
 async def test_replication_pauses_on_full_connection_and_resumes(three: Nodes) -> None:  # noqa: F811
-    """Its peer gets what it missed as soon as there is room; the others do not wait for it."""
     leader = await three.leader()
     slow, quick = (name for name in three.members if name != leader)
     engine = three.engines[leader]
@@ -50,7 +49,7 @@ async def test_replication_pauses_on_full_connection_and_resumes(three: Nodes) -
 
 
 class Pauses(random.Random):
-    """Lets nobody wait, and remembers between what the pauses were drawn."""
+    """A random number generator that skips redial pauses, and records the range of each pause in `drawn`."""
 
     def __init__(self) -> None:
         super().__init__(0)
@@ -62,14 +61,14 @@ class Pauses(random.Random):
 
 
 class Closed(AcceptAllPeers):
-    """Lets nobody in."""
+    """A handshake gate that refuses every peer."""
 
     def check_peer(self, peer: str, theirs: HandshakeIdentity) -> HandshakeVerdict:
         return HandshakeVerdict(NEW_DIRECTORY)
 
 
 async def test_refusing_peer_is_redialed_less_often_than_unreachable_peer() -> None:
-    """Only an operator can change the one; the other may be there any moment."""
+    """A refusal lasts until an operator intervenes, whereas an unreachable peer may return at any moment."""
     ports = find_free_ports(2)
     members = {"n1": ("127.0.0.1", ports[0]), "n2": ("127.0.0.1", ports[1])}
     pauses = Pauses()
@@ -91,7 +90,6 @@ async def test_refusing_peer_is_redialed_less_often_than_unreachable_peer() -> N
 
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs the list of descriptors")
 def test_creating_the_raft_core_opens_no_socket_or_pipe() -> None:
-    """Neither a socket nor a pipe, although pysyncobj would: the engine has its own."""
     before = set(Path("/proc/self/fd").iterdir())
     kernels = [kernel("n1", ("n2", "n3"), clock=VirtualClock()) for _ in range(5)]
     assert (
@@ -101,7 +99,7 @@ def test_creating_the_raft_core_opens_no_socket_or_pipe() -> None:
 
 
 def test_creating_the_raft_core_leaves_pysyncobj_module_globals_unchanged() -> None:
-    """Its names are replaced only while the node is made. The clock is set before each call."""
+    """Holdfast patches pysyncobj's globals only while it creates a node. `monotonicTime` is exempt: it is set per call."""
     names = set(pysyncobj_adapter.REQUIRED_GLOBALS) - {"monotonicTime"}
     before = {name: getattr(pysyncobj_adapter.library, name) for name in names}
     kernel("n1", ("n2",), clock=VirtualClock())

@@ -1,4 +1,4 @@
-"""docs/internals/engine.md is complete and true as far as a test can tell; and two deviations that are impossible here."""
+"""Tests that docs/internals/engine.md matches the code and the tests, and tests of deviations D26, D27 and D29."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ NAMES = sorted(set(re.findall(rf"`((?:{MODULES})\.(?!py\b)\w+(?:\.\w+)?)`", PAGE
 
 @functools.cache
 def names_in(path: Path) -> dict[str, set[str]]:
-    """The tests of a module; of a class, its methods."""
+    """Map the names of a module's top-level classes and functions to the names of their methods."""
     found: dict[str, set[str]] = {}
     for node in ast.parse(path.read_text()).body:
         if isinstance(node, ast.ClassDef):
@@ -51,7 +51,7 @@ def test_engine_doc_has_one_row_for_each_pysyncobj_deviation() -> None:
 
 
 def test_each_deviation_has_a_test_of_unpatched_pysyncobj_under_its_number() -> None:
-    """Such a test has "stock" in its name, and the number in its name or in that of its class."""
+    """A test counts if its name contains "stock", and its name or its class's name starts with the deviation number."""
     shown = set()
     for path in Path(__file__).parent.rglob("test_*.py"):
         for name, methods in names_in(path).items():
@@ -86,14 +86,14 @@ def test_engine_doc_lists_every_private_pysyncobj_attribute_that_holdfast_uses()
 
 
 def test_engine_doc_parser_finds_a_minimum_number_of_code_references() -> None:
-    """A change of the page's form must not switch them off."""
+    """A change in the page's format must not silently disable the checks of its code references."""
     assert NAMES
 
 
 def test_d26_stock_pysyncobj_queues_a_command_despite_raising_and_holdfast_bans_that_queue(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Stock opens a pipe that can be full, and queues what it then reports as failed."""
+    """pysyncobj's notification pipe can fill up. It then raises an error, although it has already queued the command."""
     monkeypatch.setattr("pysyncobj.syncobj.PIPE_NOTIFIER_ENABLED", True)  # as it is shipped
     monkeypatch.setattr("pysyncobj.syncobj.createPoller", createPoller)
     stock_node = SyncObj(
@@ -118,7 +118,6 @@ def test_d26_stock_pysyncobj_queues_a_command_despite_raising_and_holdfast_bans_
 
 
 def test_d27_leader_next_index_never_exceeds_log_end() -> None:
-    """A follower that has more than the leader asks for an entry that does not exist."""
     assert next_index_after_rejection(Ack(1, 500, False, True, 1), 0, 7) == 8
     three = Shielded()
     leader = three.elect()
@@ -138,7 +137,6 @@ def test_d27_leader_next_index_never_exceeds_log_end() -> None:
 
 
 def test_d29_no_product_module_imports_the_pysyncobj_lock_manager() -> None:
-    """Nothing imports it."""
     sources = [*(ROOT / "coordinator").rglob("*.py"), *(ROOT / "client").rglob("*.py")]
     assert len(sources) > 50
     for path in sources:

@@ -1,4 +1,4 @@
-"""A peer that comes back at another address is dialed there, without a restart, and proves itself anew."""
+"""Tests that a peer that moves to a new address is dialed there without a restart, and must authenticate again."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Ears:
-    """Notes who is connected."""
+    """A network listener that tracks which peers are connected."""
 
     def __init__(self) -> None:
         self.connected: set[str] = set()
@@ -54,7 +54,6 @@ def network(node: str, ports: Sequence[int], secret: bytes = b"secret") -> tuple
 
 
 async def test_moved_peer_is_dialed_at_new_address() -> None:
-    """time 0: connected; time 1: n2 dies, and comes back elsewhere; time 2: n1 is told where."""
     here, old, new = find_free_ports(3)
     one, ears = network("n1", (here, old))
     two, _ = network("n2", (here, old))
@@ -72,7 +71,6 @@ async def test_moved_peer_is_dialed_at_new_address() -> None:
 
 
 async def test_peer_at_a_new_address_is_refused_if_it_has_the_wrong_secret() -> None:
-    """Who listens there and does not know the secret is refused, as anywhere."""
     here, old, new = find_free_ports(3)
     one, ears = network("n1", (here, old))
     stranger, _ = network("n2", (here, new), secret=b"another")

@@ -1,4 +1,4 @@
-"""A node with a real store."""
+"""Fixtures that provide a node with a real record store."""
 
 import pytest
 

@@ -1,4 +1,7 @@
-"""A node's files and lock table without Raft: entries go to a journal, and snapshots move the records to a real store."""
+"""A test node with real files and a lock table, but no Raft.
+
+Entries go to a journal, and snapshots move the records to a real record store.
+"""
 
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.limits.definitions import Limits
@@ -20,7 +23,10 @@ from holdfast_jepsen.doubles.entries import encode_entry
 
 
 class StoredNode:
-    """`machine` reads the store. `twin` applies the same entries and keeps everything in memory."""
+    """A node whose lock table `machine` reads a real record store.
+
+    For comparison, the lock table `twin` applies the same entries and keeps everything in memory.
+    """
 
     def __init__(self, path, limits=None):
         self.path, self.limits = path, limits or Limits()

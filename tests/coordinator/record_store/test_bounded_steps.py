@@ -1,4 +1,4 @@
-"""A snapshot step stores a bounded part of the backlog, and the steps together store all of it."""
+"""Tests that each snapshot step stores a bounded part of the backlog, and that the steps together store all of it."""
 
 from dataclasses import replace
 
@@ -9,7 +9,7 @@ from .stored_node import StoredNode, read_whole_state
 
 
 def test_steps_end_at_their_bound_and_free_the_memory_of_their_records(tmp_path):
-    """Each step's 60,000 bytes hold the entries and the records of about ten results."""
+    """A step's bound of 60,000 bytes covers the log entries and the records of about ten results."""
     node = StoredNode(tmp_path / "n1")
     try:
         for number in range(25):

@@ -1,4 +1,4 @@
-"""The RocksDB wrapper reads what was written, and reports damage instead of an absent key."""
+"""Tests that the RocksDB wrapper reads back what was written, and reports damage instead of a missing key."""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""The store's files survive crashes, travel with their snapshot, and give no answer when they are damaged."""
+"""Tests that record store files survive crashes, are transferred with their snapshot, and give no answer if damaged."""
 
 import hashlib
 import json
@@ -28,7 +28,7 @@ KEYS = [f"pay/{number}" for number in range(40)]
 
 @pytest.fixture
 def node(node, monkeypatch):
-    """A node whose snapshot has a store, and whose table file counts as large."""
+    """Return a node whose snapshot has a record store with a table file that counts as large."""
     monkeypatch.setattr(attachments, "SMALL_FILE_BYTES", 20_000)
     rng = random.Random(1)  # noqa: S311 - seeded test data
     for key in KEYS:
@@ -49,7 +49,7 @@ def flip_bit(path, offset):
 
 
 def restart(node):
-    """Recover as a node does whose journal begins at its oldest snapshot."""
+    """Run startup recovery on a journal truncated to the node's oldest snapshot, and return the snapshot store."""
     node.journal.deleteEntriesTo(min(node.snapshots.snapshot_indices()) - node.journal[0][1])
     store = snapshots.SnapshotStore(node.directory.files, cluster="c", life=2)
     recovery.recover_from_snapshot(node.journal, store)

@@ -1,4 +1,4 @@
-"""The archive of events: it answers as a scan of all events would, stays within its limits, and exports a chain that verifies."""
+"""Tests of the event archive: searches match a full scan, limits hold, and the exported hash chain verifies."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ AFTER_RESTORE = (1 << 40) + 1
 
 
 class Node:
-    """A lock table with two blocks in memory, whose events are written directly. `events` has every one of them."""
+    """A lock table that keeps two event blocks in memory. Tests write events directly, and `events` lists them all."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -55,7 +55,7 @@ class Node:
         self.machine.state.wall_ms += wall_ms
 
     def snapshot(self, **settings: int) -> HistoryArchive:
-        """Archive the blocks, and close the previous archive's database, as a node does."""
+        """Archive the event blocks and reopen the archive's database, as a node does at a snapshot."""
         self.close()
         writer = Database(self.path, "history", writable=True)
         archive_events(writer, self.machine, {"history": settings} if settings else {})
@@ -101,7 +101,7 @@ def whole(key: str, **more: Any) -> EventQuery:
 
 @pytest.mark.parametrize("collide", [False, True])
 def test_history_search_returns_the_same_events_as_a_full_scan(node, monkeypatch, collide):
-    """In both orders, with wall times that go backwards, across a restore, and if all keys have one hash."""
+    """The test covers both orders, wall times that go backwards, a restore, and keys whose hashes all collide."""
     monkeypatch.setattr(history_search, "BLOCKS_PER_STEP", 1)
     monkeypatch.setattr(history_search, "PROBES_PER_STEP", 1)
     monkeypatch.setattr(history_search, "BYTES_PER_PROBE", 1)
@@ -144,7 +144,7 @@ def test_history_search_returns_the_same_events_as_a_full_scan(node, monkeypatch
 def test_search_returns_all_events_when_snapshots_are_taken_during_it(
     node, monkeypatch, newest_first
 ):
-    """Blocks move from memory to disk between its steps, and the old database is closed."""
+    """Between the search's steps, blocks move from memory to disk and the previous database is closed."""
     monkeypatch.setattr(history_search, "BLOCKS_PER_STEP", 3)
     node.write(30, "k")
     node.snapshot()
@@ -170,7 +170,7 @@ def test_snapshot_moves_event_blocks_from_memory_to_archive(node):
 
 
 def test_search_by_key_or_time_reads_only_a_few_blocks(node, monkeypatch):
-    """Frequent snapshots extend one segment, so an absent key costs one read per five blocks here."""
+    """Frequent snapshots extend one archive segment, so a search for an absent key needs one read per five blocks here."""
     for number in range(40):
         node.pass_time(1_000, 1_000)
         node.write(BLOCK, "hot")

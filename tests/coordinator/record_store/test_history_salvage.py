@@ -1,4 +1,7 @@
-"""Damage in the history costs a reported gap, and never a start, a snapshot, a done record or a rescue."""
+"""Tests that damage in the history causes only a reported gap.
+
+It must never prevent a start, a snapshot or a rescue, or lose a done record.
+"""
 
 import errno
 import os
@@ -41,7 +44,10 @@ EVENTS = 2 * PAYMENTS
 
 @pytest.fixture
 def node(tmp_path, monkeypatch):
-    """A node with two blocks in memory, and a history of one large table file, in which a block fills a checksummed unit."""
+    """Return a node with two event blocks in memory and its history in one large table file.
+
+    Each event block fills one checksummed RocksDB block.
+    """
     monkeypatch.setattr("holdfast.table.event_log.EVENT_BLOCK_RECORDS", BLOCK)
     monkeypatch.setattr("holdfast_coordinator.record_store.database.BLOCK_BYTES", 500)
     monkeypatch.setattr(history_writer, "SEGMENT_BLOCKS_MAX", 3)
@@ -87,7 +93,7 @@ def damage_event(node, number):
 
 
 def reopen(node):
-    """Open the store as a start does."""
+    """Close and reopen the record store, as a restart does."""
     node.snapshots.load(node.snapshots.newest.index)
     node.store.close()
     node.store.switch(node.machine, node.store_path)
@@ -112,7 +118,7 @@ def verify_gaps(lines):
 
 
 def salvage(node, payments=PAYMENTS):
-    """Take a snapshot, check that it is sound and that each event is either found or in a gap, and return the gaps."""
+    """Take a snapshot, verify it, assert that every event is either found or in a gap, and return the gaps."""
     node.apply()
     node.take_snapshot()
     assert read_whole_state(node.snapshots) == node.twin.snapshot()
@@ -272,7 +278,7 @@ def restore(tmp_path):
 
 
 def stop(node):
-    """Return a copy of the node's directory, as it is after a stop."""
+    """Return a copy of the node's data directory, as a stopped node would leave it."""
     node.journal.sync()
     return shutil.copytree(node.path, node.path.with_name("survivor"))
 

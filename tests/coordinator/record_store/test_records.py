@@ -1,4 +1,4 @@
-"""A lock table on the RocksDB store gives the answers of one that keeps everything in memory."""
+"""Tests that a lock table on the RocksDB record store gives the same answers as one that keeps everything in memory."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""The scrub finds damage in files that nobody reads, and nothing else."""
+"""Tests that the scrubber finds damage in files that nothing else reads, and reports no false positives."""
 
 import errno
 import os
@@ -19,7 +19,7 @@ INTERVAL_SECONDS = 3_600
 
 
 class Scrubbed:
-    """A scrubber on a real store; this object is also its kernel and its host."""
+    """A scrubber on a real record store. This object also stands in for the scrubber's Raft kernel and host."""
 
     def __init__(self, node):
         self.node, self.now, self.host = node, 0.0, self

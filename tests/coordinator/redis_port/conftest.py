@@ -1,4 +1,4 @@
-"""The Redis port: `client` is one connection over a lock table without Raft, `addresses` those of a real cluster."""
+"""Fixtures for the Redis port: socketless connections to a lock table without Raft, and a real three-node cluster."""
 
 from __future__ import annotations
 
@@ -47,8 +47,10 @@ if TYPE_CHECKING:
 
 
 class OneNode:
-    """A node whose log is its table: each operation is an entry, applied at once. `before` are applied ahead of the next one, as
-    operations of others that came first."""
+    """A fake node without Raft, which applies each operation to its lock table immediately as its own log entry.
+
+    The operations in `before` are applied ahead of the next submission, to simulate other clients that came first.
+    """
 
     is_connected_to_quorum = True
 
@@ -92,7 +94,7 @@ class OneNode:
             self.apply(Barrier(), min(500, ms - begin))
 
     def skip_time(self, ms: int) -> None:
-        """Advance cluster time without an entry for each half second."""
+        """Advance cluster time in one step, without the usual log entry for each half second."""
         self.machine.state.cluster_time_ms += ms
         self.apply(Barrier())
 
@@ -126,7 +128,7 @@ class OneNode:
 
 
 class Speaker:
-    """A connection that is asked with words: `await say("SET", "k", "v", "NX")`."""
+    """A socketless Redis connection that is called with a command's words: `await say("SET", "k", "v", "NX")`."""
 
     def __init__(self, client_of: Callable[[Speaker], CommandDispatcher]) -> None:
         self.disconnected: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -143,7 +145,7 @@ class Speaker:
         return (await self.pipeline(words))[0]
 
     async def pipeline(self, *requests: Sequence[str | bytes | int]) -> list[Any]:
-        """Send requests together, as far as the connection would start them together."""
+        """Send the requests as a pipeline, grouped as a real connection would group them, and return the replies."""
         replies = []
         encoded = [encode_words(words) for words in requests]
         for can_share, run in itertools.groupby(encoded, self._client.can_share_commit):
@@ -220,7 +222,7 @@ def node() -> OneNode:
 
 @pytest.fixture
 async def connect(node: OneNode) -> AsyncIterator[Callable[..., Speaker]]:
-    """Another client of `node`."""
+    """Yield a function that opens a new Redis connection to `node`."""
     port = Port(node)
     yield port.connect
     port.stop()
@@ -232,8 +234,11 @@ async def say(connect: Callable[..., Speaker]) -> Speaker:
 
 
 class Cluster:
-    """Three node processes, on an event loop of their own. Clients that a test connects to `following` keep their nodes: when the
-    leader has to die, the third one leads, also if a busy machine has elected another one meanwhile."""
+    """Three node processes, managed from a background event loop.
+
+    Clients connected to the ports in `following` never lose their node: leadership is moved back to the first node before
+    the leader is killed, even if a busy machine has caused an election in the meantime.
+    """
 
     def __init__(self, cluster: LocalCluster, loop: asyncio.AbstractEventLoop) -> None:
         self._cluster = cluster
@@ -249,13 +254,13 @@ class Cluster:
 
     @property
     def following(self) -> list[int]:
-        """The ports of the nodes that do not lead."""
+        """Make the first node the leader, and return the Redis ports of the two followers."""
         self.do(_have_first_lead)
         return self.ports[1:]
 
     @contextlib.contextmanager
     def without_leader(self) -> Iterator[None]:
-        """It is killed, and back afterwards."""
+        """Kill the leader for the duration of the block, and restart it afterwards."""
         name = self._cluster.names[0]
         self.do(_have_first_lead)
         self.do(lambda local: local.kill(name))
@@ -265,7 +270,7 @@ class Cluster:
             self.do(lambda local: local.start(name))
 
     def do(self, what: Callable[[LocalCluster], Any]) -> Any:
-        """Run a coroutine of the cluster."""
+        """Run `what(cluster)` on the cluster's event loop, and return its result."""
         return asyncio.run_coroutine_threadsafe(what(self._cluster), self._loop).result()
 
 
@@ -285,7 +290,7 @@ async def _have_first_lead(cluster: LocalCluster) -> None:
 
 @pytest.fixture(scope="package")
 def cluster(new_shared_cluster: ClusterFactory) -> Iterator[Cluster]:
-    """Tests share it, so each uses keys of its own."""
+    """Yield a real cluster that several tests share, so each test must use its own keys."""
     processes = new_shared_cluster(redis=True)
     with run_in_background(processes) as loop:
         yield Cluster(processes, loop)

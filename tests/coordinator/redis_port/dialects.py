@@ -1,6 +1,6 @@
-"""What lock clients of other languages send, by their sources: a `Dialect` for each.
+"""The commands that Redis lock clients in other languages send, as one `Dialect` per client, based on their sources.
 
-Scripts are written here, with the calls, the arguments and the branches of theirs.
+The Lua scripts are written for these tests, with the same calls, arguments and branches as the originals.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ REFUSED = (None, False, 0, -1)
 
 
 class Connection:
-    """One connection of a client. `protocol` and `greeting`: what it says first; it tolerates errors there."""
+    """One client's connection, which first selects `protocol` and sends the `greeting` commands, ignoring their errors."""
 
     def __init__(self, port: int, protocol: int, greeting: tuple[str, ...]) -> None:
         # Replies as they come, without what redis-py makes of them.
@@ -39,7 +39,7 @@ class Connection:
         return self._redis.execute_command(*words)
 
     def script(self, text: str, keys: tuple[str, ...], *arguments: str | int) -> Any:
-        """By its digest first, as most clients do."""
+        """Run a script by EVALSHA and fall back to EVAL, as most clients do."""
         digest = hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest()
         try:
             return self("EVALSHA", digest, len(keys), *keys, *arguments)
@@ -51,13 +51,16 @@ class Connection:
 
 
 def scripted(text: str, *, has_time: bool = True) -> Change:
-    """A script with the value and, if `has_time`, the milliseconds."""
+    """Return a lock operation that runs the script `text` with the lock's value and, if `has_time`, its TTL in ms."""
     return lambda ask, key, value, ms: ask.script(text, (key,), value, *([ms] if has_time else ()))
 
 
 @dataclass(frozen=True)
 class Dialect:
-    """`value`: of the length and the letters that the client makes."""
+    """The commands with which one client library takes, extends and releases a lock.
+
+    `value` is a sample lock value with the length and the characters that the library generates.
+    """
 
     name: str
     protocol: int
@@ -207,7 +210,10 @@ def release_redisson(ask: Connection, key: str, value: str, _ms: int) -> object:
 
 
 def in_transaction(*words: str) -> Change:
-    """StackExchange.Redis with a server older than 8.4: if the value is the caller's, this and nothing in between."""
+    """Return a lock operation that runs `words` in a WATCH/MULTI transaction if the lock has the caller's value.
+
+    StackExchange.Redis does this with servers older than Redis 8.4.
+    """
 
     def change(ask: Connection, key: str, value: str, ms: int) -> object:
         ask("WATCH", key)

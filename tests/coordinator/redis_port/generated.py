@@ -13,7 +13,7 @@ HOUR = 3_600
 
 
 def words(*parts):
-    """Join strategies and constants, each of one word or a list of words, into a request."""
+    """Return a strategy for a request, joined from strategies and constants that each give a word or a list of words."""
     drawn = st.tuples(*(p if isinstance(p, st.SearchStrategy) else st.just(p) for p in parts))
     return drawn.map(
         lambda found: [w for part in found for w in (part if isinstance(part, list) else [part])]
@@ -136,7 +136,7 @@ transaction = st.lists(command | script, max_size=4).map(
 
 @st.composite
 def watched_transaction(draw):
-    """One client watches keys, either client writes, and the first runs a transaction."""
+    """Draw a scenario in which one client watches keys, either client writes, and the first client runs a transaction."""
     between = draw(st.lists(st.tuples(among(0, 1), st.lists(writing, max_size=3)), max_size=2))
     return [(0, [draw(words("WATCH", keys))]), *between, (0, draw(transaction))]
 

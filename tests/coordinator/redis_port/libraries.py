@@ -1,6 +1,7 @@
-"""Lock clients from the package indexes: installed once, for all test processes, into a folder that pytest keeps between runs.
+"""Installation of third-party lock clients, once for all test processes, into a folder that pytest keeps between runs.
 
-Rule: loud. Where they cannot be installed, the tests that need them fail, unless HOLDFAST_TEST_WITHOUT names `lock_clients`.
+Rule: if the clients cannot be installed, the tests that need them fail instead of being skipped, unless
+HOLDFAST_TEST_WITHOUT names `lock_clients`.
 """
 
 from __future__ import annotations
@@ -53,7 +54,10 @@ OVER_IOREDIS: Final = (
 
 @dataclass(frozen=True)
 class Story:
-    """What one client does. `installed`: "old" is the oldest redis-py that there is a test for, and nothing else."""
+    """One client program with its arguments.
+
+    `installed` selects the set of packages to use. The set "old" contains only the oldest tested redis-py.
+    """
 
     program: str
     arguments: tuple[str, ...] = ()
@@ -78,7 +82,7 @@ STORIES: Final = (
 
 
 class Libraries:
-    """`folder` has what was installed before."""
+    """The third-party lock clients, installed into `folder` unless an earlier run has already put them there."""
 
     def __init__(self, folder: Path) -> None:
         packages = repr(
@@ -91,7 +95,7 @@ class Libraries:
                 self._install(folder / "incomplete")
 
     def start(self, story: Story, ports: list[int]) -> Popen[str]:
-        """Its program, with these ports."""
+        """Start the story's program with the given Redis ports as its last arguments."""
         if story.program.endswith(".cjs"):
             command, paths = "node", {"NODE_PATH": self._target / "node" / "node_modules"}
         else:
@@ -106,8 +110,10 @@ class Libraries:
         )
 
     def fault_of_redis_py(self, version: str, port: int) -> str:
-        """What its own tests of locks find wrong with the server at this port. Some of them give it half a second for all that they
-        ask, which a busy machine may need for nothing: those that fail are run again."""
+        """Run redis-py's own lock tests against `port`, and return their output if they fail, or an empty string.
+
+        Failed tests are retried, because some of them allow only half a second, which a busy machine can exceed.
+        """
         chosen = ["tests/test_lock.py", "tests/test_asyncio/test_lock.py"]
         for _ in range(TRIES):
             said = self._said_by_redis_py(version, port, chosen)
@@ -117,7 +123,7 @@ class Libraries:
         return said
 
     def _said_by_redis_py(self, version: str, port: int, chosen: list[str]) -> str:
-        """Empty: these tests of it pass."""
+        """Run the chosen redis-py tests once, and return their output if they fail, or an empty string."""
         source = self._target / "source" / f"redis-{version}"
         command = [sys.executable, "-m", "pytest", "-q", "-p", "no_flush", "-p", "no:cacheprovider"]
         command += ["-p", "no:schemathesis", *chosen]  # unused, and takes a second to load
@@ -171,7 +177,7 @@ class Libraries:
 
 
 def _fault_of(command: Sequence[str]) -> str:
-    """Of an installation; empty: there is none."""
+    """Run an installation command, and return a description of its failure, or an empty string on success."""
     try:
         done = subprocess.run(  # noqa: S603 - what is listed above
             command, capture_output=True, text=True, timeout=INSTALL_SECONDS_MAX, check=False

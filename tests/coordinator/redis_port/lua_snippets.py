@@ -1,4 +1,7 @@
-"""Lua scripts whose reply and effect are compared with Redis. They get the keys a and b, and the arguments x, y and z."""
+"""Lua scripts whose replies and effects are compared with real Redis.
+
+Each script gets the keys a and b, and the arguments x, y and z.
+"""
 
 SNIPPETS = [
     "return {1, 2.9, 'x', true, false, {3, {4}}}",

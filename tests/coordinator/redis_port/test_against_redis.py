@@ -1,4 +1,4 @@
-"""The port and a real Redis give the same replies and reach the same state."""
+"""Tests that the Redis port and a real Redis server give the same replies and reach the same state."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def read_reply(readline, read):
 
 
 class RealRedis:
-    """A plain connection, without the conversions of a client library."""
+    """A raw connection to a real Redis server, without the reply conversions of a client library."""
 
     def __init__(self, url: str) -> None:
         address = urlsplit(url)
@@ -72,7 +72,7 @@ class RealRedis:
 
 
 class Pair:
-    """One client of the port and one of Redis."""
+    """A client of the Redis port and a client of real Redis, for comparing their replies."""
 
     def __init__(self, port: Port, real: RealRedis) -> None:
         self._ours, self.real = port.connect(), real
@@ -109,7 +109,7 @@ async def pair(real):
 
 
 def shift_unix_times(request, by_ms):
-    """Move the absolute times of a request, also those inside a script, from `UNIX_MS` to the present."""
+    """Shift the Unix times in a request, including those inside scripts, from the fixed `UNIX_MS` to the present."""
     shifted = []
     for word in request:
         for hours in (2, 100):
@@ -209,7 +209,7 @@ async def test_cjson_matches_real_redis(pair, text):
 @examples(200)
 @given(number=st.floats() | st.decimals(-(10**12), 10**12, places=3))
 async def test_lua_numbers_as_command_arguments_match_real_redis(pair, number):
-    """Redis sometimes prints a seventeenth digit where sixteen identify the number, so longer ones are compared by value."""
+    """Redis sometimes prints 17 digits where 16 identify the number, so long outputs are compared by value."""
     request = ["EVAL", "return redis.call('echo', tonumber(ARGV[1]))", 0, str(number)]
     (ours,), (theirs,) = await pair.ask_port(request), pair.real.pipeline(request)
     assert ours == theirs or (len(theirs) > 16 and float(ours) == float(theirs))
@@ -223,6 +223,6 @@ async def test_glob_patterns_match_real_redis(pair, pattern):
 
 
 def test_list_of_known_command_names_includes_every_command_of_real_redis(real):
-    """A script could otherwise catch the error for a command that Redis would have run."""
+    """If the port called a real Redis command unknown, a script could catch that error and behave differently from Redis."""
     (names,) = real[0].pipeline(["COMMAND", "LIST"])
     assert {name.upper() for name in names if b"|" not in name} <= REDIS_COMMANDS

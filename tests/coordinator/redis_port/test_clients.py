@@ -1,4 +1,4 @@
-"""Lock clients as their users have them, against a real cluster: only the address is ours."""
+"""Tests of unmodified third-party Redis lock clients against a real cluster."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def libraries(
 
 @pytest.fixture(scope="module")
 def faults(cluster: Cluster, libraries: Libraries) -> Iterator[dict[Story, str]]:
-    """Of every client, all at once, at two nodes. When each of them holds a lock, the node that leads is killed."""
+    """Run all client programs at once, kill the leader while each holds a lock, and yield each program's errors."""
     running = {story: libraries.start(story, cluster.following) for story in STORIES}
     try:
         with ThreadPoolExecutor(len(running)) as threads:

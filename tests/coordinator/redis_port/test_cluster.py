@@ -1,4 +1,4 @@
-"""The port on real nodes: concurrent transactions, and what a load balancer and an operator see."""
+"""Tests of the Redis port on real nodes: concurrent transactions, and what load balancers and operators see."""
 
 from __future__ import annotations
 

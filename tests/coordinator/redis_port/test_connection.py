@@ -1,4 +1,4 @@
-"""Redis connections from bytes to the lock table: ordering, batching and disconnects."""
+"""Tests of Redis connections from raw bytes to the lock table: ordering, batching and disconnects."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ DIGEST = hashlib.sha1(RELEASE.encode(), usedforsecurity=False).hexdigest()
 
 
 class Slow(OneNode):
-    """Answers when the test says so."""
+    """A fake node that holds back its answers while `is_slow` is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -80,7 +80,7 @@ class Socket:
 
 
 class Port:
-    """Of one node. `connect` gives what receives bytes, and what they are answered with."""
+    """The Redis port of one fake node. `connect` returns a connection's protocol and the fake socket with its replies."""
 
     def __init__(self) -> None:
         self.node = Slow()
@@ -152,7 +152,7 @@ def a_request(rng: random.Random) -> bytes:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 async def test_whole_and_split_requests_get_the_same_responses(seed: int) -> None:
-    """Others change the same locks at the same moment."""
+    """The test also injects other clients' operations on the same locks while each request is processed."""
     rng = random.Random(seed)  # noqa: S311 - a test
     whole, split = Port(), Port()
     clients = [(whole.connect(), split.connect()) for _ in range(3)]
@@ -183,7 +183,6 @@ async def test_whole_and_split_requests_get_the_same_responses(seed: int) -> Non
 
 
 async def test_request_waits_until_a_partly_applied_raft_entry_is_fully_applied(port: Port) -> None:
-    """Time 0: a long entry is half applied. Time 1: a lock is asked for. Time 2: the entry is applied."""
     stream, socket = port.connect()
     port.node.is_table_readable = False
     stream.data_received(SET)
@@ -214,7 +213,7 @@ async def test_pipelined_requests_are_answered_in_order(port: Port) -> None:
 
 @pytest.fixture
 def gathering(port: Port, monkeypatch: pytest.MonkeyPatch) -> Port:
-    """Whose clients wait for each other."""
+    """Return a port whose batcher holds requests back until the expected number of clients has sent one."""
     monkeypatch.setattr(module, "BATCH_DELAY_SECONDS_MAX", 3_600)
     port.requests.batcher.latency_seconds = 10_000
     port.requests.batcher.returning.count = module.BATCH_SIZE_MIN
@@ -246,7 +245,7 @@ async def test_request_split_across_reads_is_submitted_without_waiting_for_a_bat
 
 
 async def test_request_is_executed_although_client_disconnected(gathering: Port) -> None:
-    """As by Redis: a program that ends sends its release, and waits for nothing."""
+    """Real Redis does the same: an exiting program may send its release without waiting for the reply."""
     stream, socket = gathering.connect()
     stream.data_received(SET)
     stream.connection_lost(None)
@@ -258,7 +257,6 @@ async def test_request_is_executed_although_client_disconnected(gathering: Port)
 
 
 async def test_queued_request_of_aborted_connection_is_not_executed(gathering: Port) -> None:
-    """The node itself has cut it off."""
     stream, _ = gathering.connect()
     stream.data_received(SET)
     stream.abort()
@@ -308,7 +306,7 @@ async def test_request_before_half_close_is_answered(gathering: Port) -> None:
 
 
 async def test_disconnected_client_stops_waiting_for_lock(port: Port) -> None:
-    """Killed while it waits as python-redis-lock does: it would be told of the lock in place of the next one."""
+    """A dead client that still waited in BLPOP would consume the wake-up meant for the next waiter."""
     (holder, _), (killed, socket), (next_one, told) = (port.connect() for _ in range(3))
     holder.data_received(packed("SET", "lock:k", "v", "NX"))
     for each in (killed, next_one):

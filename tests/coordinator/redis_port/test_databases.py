@@ -1,4 +1,4 @@
-"""Database numbers are shared or separate for the whole cluster, and a switch never makes two holders."""
+"""Tests that Redis database numbers are shared or separate cluster-wide, and that switching never creates two holders."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Below format level 6 the port serves what it did there, refuses the rest, and its locks survive the rise."""
+"""Tests of the Redis port below format level 6.
+
+The port serves only the commands of that level, and its locks survive when the level is raised.
+"""
 
 from __future__ import annotations
 

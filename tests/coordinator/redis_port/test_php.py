@@ -1,4 +1,7 @@
-"""phpredis raises the port's refusals and unknown outcomes. Lock libraries would read `false` as "the lock is held"."""
+"""Tests that phpredis raises exceptions for the Redis port's refusals and unknown outcomes.
+
+If it returned `false` instead, lock libraries would conclude that another client holds the lock.
+"""
 
 from __future__ import annotations
 

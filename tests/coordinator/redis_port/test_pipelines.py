@@ -1,4 +1,4 @@
-"""Pipelined commands share commits, and each still succeeds or fails by itself."""
+"""Tests that pipelined Redis commands share commits, and that each still succeeds or fails independently."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ async def test_pipeline_execution_pauses_until_the_client_reads_its_replies(say,
 
 
 async def test_pipeline_yields_to_the_event_loop_before_running_a_slow_script(say, node):
-    """Otherwise a pipeline of slow scripts could block the node for several times their limit."""
+    """Without yielding, a pipeline of slow scripts could block the node for several times the script time limit."""
     requests = [["SET", "a", 1], ["EVAL", "while true do end", 0]]
     say._client.handle_requests([encode_words(each) for each in requests])
     assert node.submitted == []

@@ -1,4 +1,4 @@
-"""Requests are read whole however they arrive, and nothing that arrives does harm."""
+"""Tests that the Redis request parser reassembles fragmented requests, and handles arbitrary input safely."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_malformed_request_raises_protocol_error(sent: bytes) -> None:
     "line", [b"POST /v1/locks HTTP/1.1", b"GET / HTTP/1.1", b"Host: a", b"post"]
 )
 def test_http_request_is_rejected_before_its_lines_run_as_commands(line: bytes) -> None:
-    """The lines after the head of such a request would be commands."""
+    """Otherwise the lines after an HTTP request's first line would be run as inline Redis commands."""
     reader = RequestReader()
     reader.feed(line + b"\r\n\r\nDEL k\r\n")
     with pytest.raises(ProtocolError, match="not HTTP"):

@@ -1,4 +1,4 @@
-"""The Redis configurations of deploy/proxies, run by the real HAProxy and nginx with only the addresses changed."""
+"""Tests of the Redis configurations in deploy/proxies, run by real HAProxy and nginx with only the addresses changed."""
 
 from __future__ import annotations
 
@@ -64,7 +64,10 @@ def run_proxy(external_programs, tmp_path):
 
 @contextlib.asynccontextmanager
 async def connect(port):
-    """Yield a function that sends an inline command on one connection, and returns the first line of the reply, or b""."""
+    """Yield a function that sends an inline command on one connection and returns the reply's first line.
+
+    The function returns empty bytes if the connection is closed.
+    """
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
 
     async def ask(command):

@@ -1,4 +1,4 @@
-"""Clients that were answered together ask together, and one that is alone never waits."""
+"""Tests that the Redis port batches the requests of clients that were answered together, and never delays a lone one."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Node:
-    """Writes down how many submissions it got at once."""
+    """A fake node that records the size of each batch of submissions."""
 
     def __init__(self) -> None:
         self.got: list[int] = []
@@ -35,7 +35,7 @@ def node() -> Node:
 
 @pytest.fixture
 def batcher(node: Node, monkeypatch: pytest.MonkeyPatch) -> RequestBatcher:
-    """Which waits for an hour, if it waits."""
+    """Return a `RequestBatcher` whose delay, when it applies, lasts an hour."""
     monkeypatch.setattr(module, "BATCH_DELAY_SECONDS_MAX", 3600)
     batcher = RequestBatcher(cast("Any", node))
     batcher.latency_seconds = 10_000
@@ -70,7 +70,6 @@ async def test_requests_of_few_clients_are_submitted_without_delay(
 async def test_batch_wait_times_out_and_next_request_is_not_delayed(
     node: Node, batcher: RequestBatcher
 ) -> None:
-    """The others do something else."""
     batcher.returning.count, batcher.latency_seconds = 100, 0.0
     ask(batcher, 1)
     await node.has_some.wait()

@@ -1,4 +1,4 @@
-"""Rights apply to a name in every database, and NOPERM names the identity, the right and the key."""
+"""Tests that rights apply to a key in every Redis database, and that NOPERM names the identity, the right and the key."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A connection answers in order and keeps little, whatever its client sends or does not take."""
+"""Tests that a Redis connection replies in order and buffers little, whatever its client sends or fails to read."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class Transport:
-    """Writes down what it is told."""
+    """A fake asyncio transport that records its writes and other calls in `told`."""
 
     def __init__(self) -> None:
         self.told: list[str | bytes] = []
@@ -50,7 +50,7 @@ class Transport:
 
 
 class Asked:
-    """Answers at once, but for WAIT, which is answered by the test."""
+    """A fake command dispatcher that answers immediately, except for WAIT, which the test answers."""
 
     def __init__(self, stream: RedisConnectionProtocol) -> None:
         self.stream = stream
@@ -76,7 +76,7 @@ class Asked:
         self.stream.respond([StatusReply(text)])
 
     def cancel_blpop(self) -> None:
-        """It waits for no lock."""
+        """Do nothing, because this fake never blocks in BLPOP."""
 
     def cancel_request(self) -> None:
         self.has_session_ended = True
@@ -107,7 +107,7 @@ async def connected() -> Connected:
 
 
 async def turns() -> None:
-    """What was put off to the next turn of the loop has been done."""
+    """Yield to the event loop a few times, so that deferred callbacks run."""
     for _ in range(3):
         await asyncio.sleep(0)
 
@@ -130,7 +130,6 @@ async def test_requests_are_answered_in_order_and_one_at_a_time(
 
 
 async def test_http_request_gets_400_pointing_to_http_port(connected: Connected) -> None:
-    """In HTTP, so that every program shows it; and none of its lines is run."""
     connected.stream.data_received(b"POST /v1/locks/acquire HTTP/1.1\r\nHost: a\r\n\r\nDEL k\r\n")
     answer, end = connected.told
     assert isinstance(answer, bytes)
@@ -212,7 +211,6 @@ async def test_incomplete_request_times_out_connection(
 
 
 async def test_unauthenticated_connection_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Requests that are refused give it no more time."""
     monkeypatch.setattr(module, "REQUEST_SECONDS_MAX", 0)
     stranger, friend = Connected(identity=None), Connected(identity=None)
     friend.client.handshake.identity = "somebody"
@@ -231,7 +229,6 @@ async def test_unauthenticated_connection_times_out(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.parametrize("last", [b"*1\r\n$4\r\nQUIT\r\n", b"QUIT\r\n", b"*1\r\nQUIT\r\n"])
 async def test_quit_or_protocol_error_closes_connection(connected: Connected, last: bytes) -> None:
-    """Nor who sent what is no request."""
     connected.stream.data_received(last)
     assert connected.told[-1] == "close"
     assert connected.client.has_quit

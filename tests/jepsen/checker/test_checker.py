@@ -1,4 +1,4 @@
-"""The checker decides as trying every order does, and it rejects what no lock could have answered."""
+"""Tests that the linearizability checker agrees with a brute-force search and rejects impossible lock histories."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def answer(history: History) -> str:
 
 
 def answer_of_search(history: History) -> str:
-    """Without the order that is tried first."""
+    """Return the checker's verdict from the full search, with its greedy first pass disabled."""
     with mock.patch.object(
         linearizability, "search_greedily", return_value=SearchResult("unknown", 0)
     ):
@@ -64,14 +64,12 @@ def already_done(called: int, returned: int, token: int) -> Operation:
 
 
 def test_checker_accepts_histories_of_correct_lock() -> None:
-    """Whatever a real lock answers is explained, without search being given up."""
     for seed in range(300):
         history = honest(Rng(seed, "honest"), 40)
         assert answer(history) == "ok", seed
 
 
 def test_checker_agrees_with_brute_force() -> None:
-    """On small histories, honest and tampered with, the answer is that of trying every order; with and without a replay first."""
     seen = {"ok": 0, "illegal": 0}
     for seed in range(1500):
         rng = Rng(seed, "brute force")
@@ -86,8 +84,6 @@ def test_checker_agrees_with_brute_force() -> None:
 
 @pytest.mark.slow
 def test_checker_agrees_with_brute_force_on_all_lock_modes() -> None:
-    """The same for readers, writers, semaphores and completed work on one key, with sessions that are closed and acquires that are
-    cancelled."""
     seen = {"ok": 0, "illegal": 0}
     for seed in range(2_000):
         rng = Rng(seed, "kinds")
@@ -102,8 +98,11 @@ def test_checker_agrees_with_brute_force_on_all_lock_modes() -> None:
 
 @pytest.mark.slow
 def test_checker_agrees_with_brute_force_on_multi_key_requests() -> None:
-    """The same on two keys, some asked for together: nothing is called illegal that an order explains; and nothing passes that none
-    does, unless a reader of both keys was seen by nobody, who is looked for on each key alone."""
+    """The checker must never reject a history that brute force accepts.
+
+    It may accept an illegal history only if a shared multi-key acquire has an unknown outcome, because it checks such an
+    acquire on each key separately.
+    """
     seen = {"ok": 0, "illegal": 0, "illegal together": 0}
     for seed in range(2_000):
         rng = Rng(seed, "two keys")
@@ -128,14 +127,13 @@ def test_checker_agrees_with_brute_force_on_multi_key_requests() -> None:
 
 @pytest.mark.slow
 def test_checker_accepts_correct_histories_of_all_lock_modes() -> None:
-    """Whatever a real lock answers to readers, writers, permits and completions is explained."""
     for seed in range(300):
         assert answer(honest_of_kinds(Rng(seed, "honest kinds"), 60)) == "ok", seed
         assert answer(honest_of_kinds(Rng(seed, "honest keys"), 60, ("x", "y", "z"))) == "ok", seed
 
 
 def of(keys: tuple[str, ...], operation: Operation) -> Operation:
-    """The same, asked of these keys."""
+    """Set the keys of an operation, and return the operation."""
     operation.keys = keys
     return operation
 
@@ -158,7 +156,7 @@ TORN = {
 
 @pytest.mark.parametrize("name", TORN)
 def test_checker_rejects_history_linearizable_only_per_key(name: str) -> None:
-    """All or none: an answer about several keys is true of all of them at one moment."""
+    """A response to a multi-key request must be true of all its keys at the same moment."""
     history = History(list(TORN[name]), list(LONG))
     for key in BOTH:
         assert linearizability.check_together(history, (key,)).answer == "ok"
@@ -169,7 +167,7 @@ def test_checker_rejects_history_linearizable_only_per_key(name: str) -> None:
 
 
 def test_checker_accepts_a_force_release_refused_because_the_lock_already_expired() -> None:
-    """He saw it at a node that was behind; since then its lease has ended, and others have had the key."""
+    """The operator saw the holder on a lagging node. By the time of the force-release, another client had used the key."""
     force = Operation("operator", "force", (KEY,), "a", 90, 95, "not_held", token=1)
     force.holders = (ObservedHolder(1, "a"),)
     asked = [acquire("a", 0, 1, 1), acquire("b", 50, 51, 2), release("b", 60, 61, 2), force]
@@ -177,7 +175,6 @@ def test_checker_accepts_a_force_release_refused_because_the_lock_already_expire
 
 
 def test_independent_keys_are_checked_separately() -> None:
-    """a and b are joined by c; d stands alone."""
     asked = (("a", "c"), ("d",), ("c", "b"))
     history = History([of(keys, acquire("s", 0, 9, n)) for n, keys in enumerate(asked, 1)])
     verdicts = linearizability.check(history)
@@ -216,12 +213,10 @@ REJECTED = {
 
 @pytest.mark.parametrize("name", REJECTED)
 def test_checker_rejects_histories_that_violate_lock_model(name: str) -> None:
-    """Each of these histories breaks one rule of the model."""
     assert answer(History(list(REJECTED[name]), list(LONG))) == "illegal"
 
 
 def test_checker_rejects_grant_before_previous_lease_can_expire() -> None:
-    """Another grant is right once the lease may have ended, and wrong before."""
     for at, expected in ((98, "illegal"), (101, "ok")):
         history = History(
             [acquire("a", 0, 1, 1), acquire("b", at - 1, at, 2)], [Lease("a", 0, 100)]
@@ -230,7 +225,6 @@ def test_checker_rejects_grant_before_previous_lease_can_expire() -> None:
 
 
 def test_checker_rejects_grant_before_result_retention_ends() -> None:
-    """A grant after a completion is right once the result may have been forgotten, and wrong before."""
     for at, expected in ((1_000, "illegal"), (1_004, "ok")):
         history = History(
             [acquire("a", 0, 1, 1), completed("a", 2, 3, 1, 1_010), acquire("b", at - 1, at, 2)],
@@ -244,7 +238,7 @@ def test_checker_rejects_grant_before_result_retention_ends() -> None:
 def test_checker_accepts_a_grant_of_a_done_key_only_after_an_acquire_that_reopens_it(
     is_answered: bool, reopens: bool, verdict: str
 ) -> None:
-    """An acquire without a response may have reopened the key, and left it to the next."""
+    """An acquire that got no response may still have reopened the key for the next caller."""
     second = acquire("b", 4, 5, 2) if is_answered else acquire("b", 4, None)
     second.reopens = reopens
     later = [] if is_answered else [acquire("c", 6, 7, 3)]
@@ -262,7 +256,7 @@ def test_checker_rejects_a_grant_of_a_key_that_is_done_again_after_its_reopening
 def test_checker_accepts_an_already_completed_refusal_after_an_unanswered_complete_request() -> (
     None
 ):
-    """It explains a refusal that names it, from its call on and not before; and a grant, if it never happened."""
+    """A completion with an unknown outcome may take effect at any time after its call, or never."""
     history = [acquire("a", 0, 1, 1), completed("a", 2, 3, 1, 9), already_done(5, 6, 1)]
     history[1].result, history[1].returned = "unknown", None
     assert answer(History(history, list(LONG))) == "ok"
@@ -273,13 +267,11 @@ def test_checker_accepts_an_already_completed_refusal_after_an_unanswered_comple
 
 
 def test_checker_accepts_other_clients_observing_an_unacknowledged_grant() -> None:
-    """An acquire whose answer was lost explains a refusal, from its call on and not before."""
     assert answer(History([acquire("a", 0, None), held(5, 6, 9, "a")])) == "ok"
     assert answer(History([acquire("a", 7, None), held(5, 6, 9, "a")])) == "illegal"
 
 
 def test_exhausted_search_budget_gives_unknown_verdict() -> None:
-    """Unknown is never taken for ok: the last answer of this history is wrong."""
     history = honest(Rng(1, "long"), 200)
     lost = release("a", 5_002, 5_003, 999, "not_held")
     history.operations += [acquire("a", 5_000, 5_001, 999), lost]
@@ -289,7 +281,7 @@ def test_exhausted_search_budget_gives_unknown_verdict() -> None:
 
 
 def test_token_order_is_checked_across_keys() -> None:
-    """A grant that was known before another was asked for has the smaller token."""
+    """A grant that returned before another acquire was called must have the smaller token, even on a different key."""
     one = Operation("a", "acquire", ("x",), "a", 0, 1, "ok", token=5)
     other = Operation("b", "acquire", ("y",), "b", 2, 3, "ok", token=4)
     assert ordering.check_token_order(History([one, other]))
@@ -298,7 +290,6 @@ def test_token_order_is_checked_across_keys() -> None:
 
 
 def test_checker_reports_two_clients_that_believe_they_hold_one_key_at_the_same_time() -> None:
-    """Clients must not trust a hold at the same moment, whatever the log says."""
     one, other = Belief("a", "k", 1, 0, 100), Belief("b", "k", 2, 100, 200)
     assert not ordering.check_mutual_exclusion(History(beliefs=[one, other]))
     other.begun = 99
@@ -306,7 +297,10 @@ def test_checker_reports_two_clients_that_believe_they_hold_one_key_at_the_same_
 
 
 def test_grant_delivered_after_force_release_is_not_counted_as_held() -> None:
-    """Its fence protects the resource. A hold that was forced out later counts until then."""
+    """Only fencing can stop a client that receives a grant after its force-release, so the checker ignores that hold.
+
+    A hold that is force-released after its delivery counts until the force-release.
+    """
     late, next_one = Belief("a", "k", 1, 50, 90), Belief("b", "k", 2, 20, 95)
     force = Operation("operator", "force", ("k",), "a", 10, 15, "ok", token=1)
     history = History([force], beliefs=[late, next_one])
@@ -319,29 +313,26 @@ def test_grant_delivered_after_force_release_is_not_counted_as_held() -> None:
 
 
 def test_a_long_history_of_one_hot_key_is_decided_quickly() -> None:
-    """2,000 operations, a fifth of them with lost answers: the search does not explode."""
     verdict = linearizability.check(honest(Rng(3, "hot"), 2_000))[0]
     assert verdict.answer == "ok"
     assert verdict.steps < 100_000
 
 
 def waited(session: str, called: int, queued: int | None, token: int) -> Operation:
-    """An acquire that waited since `queued`, and was answered long afterwards."""
+    """Return an acquire that was queued at time `queued` and granted much later."""
     each = acquire(session, called, 1000, token)
     each.queued = queued
     return each
 
 
 def test_fifo_checker_detects_overtaken_waiter() -> None:
-    """b asked when a certainly waited already, and got the smaller token, whether or not b waited itself."""
     for other in (waited("b", 21, None, 4), waited("b", 21, 30, 4)):
         history = History([waited("a", 10, 20, 5), other])
         assert len(ordering.check_queue_order(history)) == 1
 
 
 def test_fifo_checker_allows_either_order_for_concurrent_waiters() -> None:
-    """Whoever asked before the place of the other was known may have come first; other keys are other queues; and who was not
-    seen waiting is not judged."""
+    """The FIFO check applies only if a request was known to be queued before another was sent for the same key."""
     elsewhere = waited("b", 21, 30, 4)
     elsewhere.keys = ("another",)
     for other in (waited("b", 5, 30, 4), waited("b", 20, 25, 4), waited("b", 21, 30, 6), elsewhere):
@@ -351,7 +342,6 @@ def test_fifo_checker_allows_either_order_for_concurrent_waiters() -> None:
 
 
 def test_fifo_checker_tracks_multi_key_request_in_every_queue() -> None:
-    """b overtakes a on the second of its keys."""
     several = waited("a", 10, 20, 5)
     several.keys = ("first", KEY)
     assert ordering.check_queue_order(History([several, waited("b", 21, 30, 4)]))

@@ -1,4 +1,4 @@
-"""The invariants of Raft are watched by what they can see for themselves: bytes of the disk, terms of each entry."""
+"""Tests of the simulator's Raft invariant checker, which inspects disk contents and entry terms directly."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ def watch() -> RaftInvariants:
 
 
 def patched(owner: type, name: str, value: Any) -> AbstractContextManager[None]:
-    """As a mutant of the scoreboard puts it in place."""
+    """Return a context manager that patches an attribute in the same way as a scoreboard mutant."""
     from holdfast_jepsen.mutation.scoreboard.mutants import _patched
 
     return _patched(owner, name, value)
 
 
 def run_with(owner: type, name: str, value: Any) -> RunResult:
-    """A short run without anything that loses power."""
+    """Run a short simulation without power failures, with one attribute patched."""
     around = lambda: patched(owner, name, value)  # noqa: E731 - as the scoreboard's
     return run(1, run_options=RunOptions(plan=QUIET_RUN, around=around, pace=1), fault_seconds=2.0)
 
@@ -45,7 +45,6 @@ def run_with(owner: type, name: str, value: Any) -> RunResult:
     "command", [ENTRY_APPLICATION + b"b", ENTRY_NO_OP, ENTRY_ADMIT + bytes(16) + b"n1"]
 )
 def test_log_matching_check_compares_entries_of_every_type(command: bytes) -> None:
-    """An entry of the machine and a no-op of one index and term differ as much as two entries of the machine do."""
     seen = watch()
     seen.on_append("n1", 5, 2, ENTRY_APPLICATION + b"a", 2)
     seen.on_append("n2", 5, 2, ENTRY_APPLICATION + b"a", 2)
@@ -55,7 +54,7 @@ def test_log_matching_check_compares_entries_of_every_type(command: bytes) -> No
 
 
 def test_log_matching_check_skips_snapshot_placeholder_entry() -> None:
-    """A log that begins anew begins with an entry that nobody sent; what follows it is compared."""
+    """A log that restarts from a snapshot begins with a placeholder entry that no leader sent."""
     seen = watch()
     seen.on_append("n1", 5, 2, ENTRY_APPLICATION + b"a", 2)
     seen.on_append("n2", 5, 2, ENTRY_NO_OP, None)
@@ -65,7 +64,7 @@ def test_log_matching_check_skips_snapshot_placeholder_entry() -> None:
 
 
 def test_crash_during_snapshot_install_is_not_violation() -> None:
-    """Between the two it has no entry at all, and nothing to remember it by."""
+    """A node that crashes while it installs a snapshot can have a completely empty journal."""
     seen = watch()
     engine = SimpleNamespace(journal=[], kernel=object(), store=None)
     server: Any = SimpleNamespace(name="n1", engine=engine)
@@ -75,7 +74,6 @@ def test_crash_during_snapshot_install_is_not_violation() -> None:
 
 
 def test_truncating_committed_entry_is_violation() -> None:
-    """Whoever has it never drops it for the sake of a leader; another entry of its index goes."""
     seen = watch()
     seen.committed[7] = 3
     seen.on_truncate("n1", 7, 2)
@@ -85,7 +83,7 @@ def test_truncating_committed_entry_is_violation() -> None:
 
 
 def disk_with(*terms: int) -> Any:
-    """A server whose disk has entries 5 and on, of these terms."""
+    """Return a fake server whose durable log starts at index 5 and has entries with the given terms."""
     entries = [(b"", index, term) for index, term in enumerate(terms, 5)]
     log = SimpleNamespace(durable_index=4 + len(terms))
     journal = type("Log", (list,), vars(log))(entries)
@@ -93,7 +91,6 @@ def disk_with(*terms: int) -> Any:
 
 
 def test_durability_check_does_not_count_a_longer_log_with_a_conflicting_entry_as_a_copy() -> None:
-    """Two disks that go on behind the entry count only if that entry is the committed one."""
     seen = watch()
     seen.servers = {"n1": disk_with(1, 2), "n2": disk_with(1, 1, 3), "n3": disk_with(1)}
     seen._check_durable_majority(6, 2)
@@ -107,7 +104,7 @@ def test_durability_check_does_not_count_a_longer_log_with_a_conflicting_entry_a
 def test_durability_check_counts_copies_on_a_lost_disk_until_the_leader_accepts_a_new_disk() -> (
     None
 ):
-    """Its acknowledgement was true, and may be on its way to the leader still; once the leader knows better, it is not counted."""
+    """A node's acknowledgement was valid when sent, and may still be in transit to the leader after its disk is lost."""
     seen = watch()
     seen.servers = {"n1": disk_with(1, 2), "n2": disk_with(), "n3": disk_with(1)}
     seen._nodes["n2"].durable = _DurableLog(5, (1, 2))
@@ -120,20 +117,20 @@ def test_durability_check_counts_copies_on_a_lost_disk_until_the_leader_accepts_
 
 
 def test_durability_check_reads_disk_instead_of_trusting_journal() -> None:
-    """A journal that calls durable what no sync has reached is found at once: nobody has to lose power for it."""
+    """The checker must detect a journal that reports unsynced data as durable, even in a run without a power failure."""
     outcome = run_with(MemoryFile, "sync", lambda file: None)
     assert outcome.reasons[0].endswith("for synced, and its disk has something else")
 
 
 def test_unmodified_journal_passes_durability_check() -> None:
-    """The control of the above."""
+    """This is the control for the test with a disabled `sync`: a patch that changes nothing gives a valid run."""
     assert run_with(Journal, "is_failed_or_closed", Journal.is_failed_or_closed).verdict == "valid"
 
 
 def test_simulator_does_not_mask_a_missing_fsync_after_log_compaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The trimmed entries stay in the files until the next write."""
+    """Entries removed by compaction must stay in the simulated journal files until the next write."""
     is_dirty: list[bool] = []
     cut_log = Kernel.compact_log
 
@@ -154,7 +151,7 @@ def test_simulator_does_not_mask_a_missing_fsync_after_log_compaction(
 def test_checker_requires_a_vote_quorum_at_election_but_not_when_a_leader_resumes_its_term(
     first_voters: set[str], violations: list[str]
 ) -> None:
-    """n2 votes for n1 and is removed. Then n1 steps down, and resumes its term."""
+    """Node n2 votes for n1 and is then removed from the cluster. Later, n1 steps down and resumes the same term."""
     seen = watch()
     seen.votes = {("n1", 2): "n1", ("n2", 2): "n1"}
     raft = SimpleNamespace(term=2, commit_index=0, last_applied=0, match_index={})

@@ -1,4 +1,4 @@
-"""A late answer is wrong where all are well, and not where a node stood still meanwhile."""
+"""Tests of the latency checker: a slow response is a violation unless the node was paused during the request."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ from holdfast_jepsen.units import MILLISECOND, SECOND
 def test_slow_response_is_violation_unless_node_was_paused(
     took_ms: int, stood_still_at: int, is_wrong: bool
 ) -> None:
-    """That a node stood still during the call is one, however short that was."""
     begun = 10 * SECOND
     said: list[str] = []
     actor = SimpleNamespace(pause_ends_at=stood_still_at)

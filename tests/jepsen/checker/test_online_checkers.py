@@ -1,4 +1,4 @@
-"""What is judged while faults go on, and what grants, reads and restores say: each rule is broken once, and seen to be."""
+"""Tests that the checkers of liveness, previous holders, reads and restores each report a planted violation."""
 
 from __future__ import annotations
 
@@ -37,7 +37,6 @@ def grant(
 
 
 def test_checker_reports_a_grant_that_fails_to_name_the_known_previous_holder() -> None:
-    """Also after a restore, whose backup does not know the last holds."""
     pasts = PreviousHoldChecker()
     assert pasts.check_grant(grant(1)) is None
     assert pasts.check_grant(grant(2, 1)) is None
@@ -54,7 +53,7 @@ def test_checker_accepts_the_hold_before_a_lookup_as_the_previous_holder() -> No
 
 
 def test_checker_accepts_any_of_several_shared_holders_as_the_previous_holder() -> None:
-    """So the one that ended last may be any of them."""
+    """Shared holders can release in any order, so any of them may have been the last to hold the key."""
     pasts = PreviousHoldChecker()
     for token in (1, 2, 3):
         assert pasts.check_grant(grant(token, mode="shared")) is None
@@ -62,7 +61,7 @@ def test_checker_accepts_any_of_several_shared_holders_as_the_previous_holder() 
 
 
 def test_checker_reports_a_retried_acquire_whose_grant_names_a_different_previous_holder() -> None:
-    """A worker that repeats its request must not be told that nobody was before it."""
+    """A worker that retries its acquire must not be told that the key had no previous holder."""
     pasts = PreviousHoldChecker()
     assert pasts.check_grant(grant(2, 1)) is None
     assert pasts.check_grant(grant(2, 1)) is None
@@ -70,7 +69,7 @@ def test_checker_reports_a_retried_acquire_whose_grant_names_a_different_previou
 
 
 def test_checker_fails_if_the_client_still_tracks_a_lock_that_has_ended() -> None:
-    """Else it would be renewed, and lost once more."""
+    """A client that kept tracking an ended hold would renew it and then report it as lost again."""
     session = SimpleNamespace(active_holds=lambda: [SimpleNamespace(token=7)])
     core = SimpleNamespace(
         sessions=SimpleNamespace(_open=[session]), holds=SimpleNamespace(_holds={})
@@ -85,7 +84,7 @@ def test_checker_fails_if_the_client_still_tracks_a_lock_that_has_ended() -> Non
 
 
 def cluster(*, leader: str | None, well: tuple[str, ...] = NAMES) -> Any:
-    """Three nodes that have met and reach each other; those that are not well are dead."""
+    """Return a fake cluster of three connected nodes, in which only the nodes named in `well` are running."""
     world = World()
     kernel = SimpleNamespace(last_index=5, commit_index=5, term=2)
     servers = [
@@ -118,7 +117,6 @@ def cluster(*, leader: str | None, well: tuple[str, ...] = NAMES) -> Any:
 
 @pytest.mark.parametrize(("leader", "says"), [("n1", None), (None, "have had no leader")])
 def test_healthy_quorum_without_leader_is_violation(leader: str | None, says: str | None) -> None:
-    """With the third node dead."""
     seen = cluster(leader=leader, well=("n1", "n2"))
     seen.liveness.start()
     seen.world.run(6 * SECOND)
@@ -127,7 +125,6 @@ def test_healthy_quorum_without_leader_is_violation(leader: str | None, says: st
 
 
 def test_checker_tolerates_only_a_brief_leaderless_period_after_a_leadership_transfer() -> None:
-    """Whoever looks in that moment has seen nothing wrong; some seconds later there has to be one."""
     seen = cluster(leader=None)
     seen.servers[0].transfer_requested_at = 3 * SECOND
     seen.liveness.start()
@@ -138,7 +135,6 @@ def test_checker_tolerates_only_a_brief_leaderless_period_after_a_leadership_tra
 
 
 def test_leader_with_healthy_quorum_must_advance_commit_index() -> None:
-    """What stood at the end of its log some seconds ago."""
     seen = cluster(leader="n1")
     seen.servers[0].engine.kernel.last_index = 6
     seen.liveness.start()
@@ -152,7 +148,7 @@ def test_leader_with_healthy_quorum_must_advance_commit_index() -> None:
 def test_deposing_leader_with_healthy_quorum_is_violation(
     well: tuple[str, ...], count: int
 ) -> None:
-    """One that only hears itself is, and should be."""
+    """A leader that has lost its quorum is expected to step down, so that case is no violation."""
     seen = cluster(leader="n1", well=well)
     seen.world.run(9 * SECOND)
     seen.liveness.on_deposed(seen.servers[0], led_since=SECOND)
@@ -160,7 +156,6 @@ def test_deposing_leader_with_healthy_quorum_is_violation(
 
 
 def test_unreleased_grant_of_disconnected_caller_is_violation() -> None:
-    """Long before its lease ends, if the node was told."""
     seen = cluster(leader="n1")
     hold = SimpleNamespace(session="s", owner=None, context=None, keys=("k",))
     session = SimpleNamespace(owner=None, deadline_ms=60_000)
@@ -182,8 +177,6 @@ def test_unreleased_grant_of_disconnected_caller_is_violation() -> None:
 
 @pytest.mark.parametrize("applied", [7, 6])
 def test_read_missing_committed_entries_is_violation(applied: int) -> None:
-    """A node that answers without asking the cluster answers from the past."""
-
     async def barrier() -> Machine:
         return Machine(Limits())
 
@@ -208,7 +201,7 @@ def test_read_missing_committed_entries_is_violation(applied: int) -> None:
 
 
 def used_machine() -> Machine:
-    """Two locks were held, and one is."""
+    """Return a lock table that has granted two locks, one of which is still held."""
     machine = Machine(Limits())
     operations = (
         OpenSession("s", 10_000),
@@ -222,7 +215,7 @@ def used_machine() -> Machine:
 
 
 def test_restored_state_must_not_reuse_tokens_or_revisions() -> None:
-    """The backup as it is would grant tokens, and tell revisions, a second time."""
+    """A backup that is restored without starting a new incarnation would issue tokens and revisions a second time."""
     machine = used_machine()
     before = restore._verify_event_log(machine.event_log)
     found = restore._check_continuity(machine, before, 2)
@@ -232,7 +225,6 @@ def test_restored_state_must_not_reuse_tokens_or_revisions() -> None:
 
 
 def test_broken_history_hash_chain_after_restore_is_violation() -> None:
-    """A block whose predecessor is another one is found."""
     machine = used_machine()
     before, head = restore._verify_event_log(machine.event_log)
     begin_incarnation(machine, 1, keep_holds=True)

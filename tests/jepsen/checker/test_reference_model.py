@@ -1,4 +1,4 @@
-"""The referee says what is wrong with an entry, and nothing about one that is right."""
+"""Tests that the reference model checker reports incorrectly applied log entries and accepts correct ones."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Answers = list[tuple[Origin, TableOutcome]]
 
 
 class Log:
-    """Of one machine, with its referee."""
+    """A lock table together with the reference model checker that verifies its log entries."""
 
     def __init__(self) -> None:
         limits = Limits()

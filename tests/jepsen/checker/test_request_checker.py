@@ -1,4 +1,4 @@
-"""Each rule of the request checker can fail, and the client scenarios find their mutants for the intended reason."""
+"""Tests that each rule of the client request checker can fail, and that client scenarios detect their mutants."""
 
 import asyncio
 from types import SimpleNamespace
@@ -20,7 +20,7 @@ LIMITED = LimitReached("limited", code="limit_reached", detail="", status=429)
 
 
 class Script:
-    """A client with one session, whose lease of 9 s began at time 0."""
+    """A scripted client for the request checker, with one session whose 9 s lease began at time 0."""
 
     def __init__(self):
         self.now, self.violations = 0.0, []

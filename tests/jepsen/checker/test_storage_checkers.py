@@ -1,4 +1,4 @@
-"""The simulator's stores and rollbacks: its doubles behave like the real parts, and each of its checkers can fail."""
+"""Tests that the simulator's storage doubles behave like the real components, and that each storage checker can fail."""
 
 from dataclasses import replace
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The checker of Redis transactions accepts serial histories and rejects the usual anomalies."""
+"""Tests that the Redis transaction checker accepts serial histories and rejects the usual anomalies."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast_jepsen.history.transactions import Transaction
 
 
 def take(number, key, other, seen, times=(0, 9)):
-    """Set `key` unless `other` is held. A `seen` of None is an unknown outcome."""
+    """Return a transaction that sets `key` unless `other` is held. `seen=None` means that its outcome is unknown."""
     called, returned = (times[0], math.inf) if seen is None else times
     result = None if seen is None else (seen,)
     return Transaction(

@@ -1,4 +1,4 @@
-"""The rule about holds that end uncleanly, and which branches seeds reach."""
+"""Tests of the checker for holds that end uncleanly, and of the simulator's branch coverage report."""
 
 from __future__ import annotations
 
@@ -49,7 +49,6 @@ FORGOTTEN = Operation("c2", "acquire", K, "s2", 0, token=2, require_clean=True, 
 def test_checker_reports_a_grant_that_ignores_the_previous_holders_crash_policy(
     asked: Operation, then: list[EventRecord], is_wrong: bool
 ) -> None:
-    """Where the story is whole."""
     story = {each.revision: each for each in [granted(1, 1), *then]}
     assert bool(unclean_ends.check(History([asked]), story)) == is_wrong
 
@@ -59,7 +58,6 @@ def test_checker_reports_a_grant_that_ignores_the_previous_holders_crash_policy(
 def test_branch_coverage_report_lists_unreached_branches(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """Those that it does not reach are listed."""
     branches.run(argparse.Namespace(seeds=1, start=10, only="table/limits/quotas"))
     *left, said = capsys.readouterr().out.splitlines()
     assert "branches reached" in said

@@ -1,4 +1,4 @@
-"""The rules about what people are shown, what a holder is promised and what a connection carries object when they should."""
+"""Tests that the simulator's checkers of status views, guarantees to holders and peer messages report violations."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SESSION = "a" * 32
 
 @pytest.fixture
 def machine() -> Machine:
-    """Two keys are held, and somebody waits for one of them."""
+    """Return a lock table with two held keys, one of which has a waiter."""
     found = Machine(Limits())
     operations = (
         OpenSession(SESSION, 3_600_000),
@@ -99,7 +99,7 @@ def test_checker_reports_a_lock_that_is_lost_too_early_or_without_a_prior_warnin
 
 @pytest.mark.slow
 def test_simulation_reports_a_violation_when_the_peer_transport_silently_drops_messages() -> None:
-    """Raft would go on all the same, only slower."""
+    """Raft tolerates lost messages, so without a separate check this bug would only slow the cluster down."""
     send, sent = PeerNetwork.send_messages, [0]
 
     def losing(self: PeerNetwork, peer: str, messages: Any) -> None:

@@ -1,4 +1,4 @@
-"""Damage to stores: the live run's flips and their audit, and the simulated repair with its planted bugs."""
+"""Tests of record store corruption: bit flips and their audit in live runs, and simulated repairs with planted bugs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The live half: its plans are data, its faults are seen before they count, and a short run on real processes is valid."""
+"""Tests of the harness's live runs on real processes: fault plans, fault injection, histories and verdicts."""
 
 from __future__ import annotations
 
@@ -40,7 +40,6 @@ ARRIVES_SECONDS = 30.0
 
 
 def test_fault_plan_uses_every_kind_before_repeating() -> None:
-    """The same seed draws the same faults, each within its time, and none is left out by chance."""
     kinds = live_schedule.parse_kinds(["kill", "partition"])
     faults = live_schedule.draw(Rng(3, "live faults"), begin=0, end=120 * SECOND, kinds=kinds)
     assert faults == live_schedule.draw(
@@ -51,7 +50,6 @@ def test_fault_plan_uses_every_kind_before_repeating() -> None:
 
 
 def test_selecting_all_faults_skips_those_that_the_host_does_not_support() -> None:
-    """What this machine lacks is left out of `all`, and told; asked for by its name it is refused."""
     said: list[str] = []
     kinds = select_fault_kinds(["all"], {"loss": "no netem"}, said.append)
     assert set(live_schedule.KINDS) - set(kinds) == {"loss"}
@@ -61,7 +59,7 @@ def test_selecting_all_faults_skips_those_that_the_host_does_not_support() -> No
 
 
 def test_fault_plan_wipes_at_most_one_disk() -> None:
-    """A second one could take what the first one had shared with a majority."""
+    """Wiping a second disk could destroy the last copy of a committed entry."""
     kinds = live_schedule.parse_kinds(["wipe", "power"])
     faults = live_schedule.draw(Rng(3, "live faults"), begin=0, end=120 * SECOND, kinds=kinds)
     assert Counter(fault.kind for fault in faults)["wipe"] == 1
@@ -69,7 +67,6 @@ def test_fault_plan_wipes_at_most_one_disk() -> None:
 
 
 def test_client_clock_runs_and_sleeps_at_its_own_rate() -> None:
-    """It runs wrong by as much as leases allow for, and its sleeps are on it."""
     rates = [draw_rate(Rng(seed)) for seed in range(100)]
     assert len(set(rates)) == 100
     assert all(abs(rate - 1) <= RATE_ERROR_MAX for rate in rates)
@@ -80,7 +77,6 @@ def test_client_clock_runs_and_sleeps_at_its_own_rate() -> None:
 
 
 def test_nemesis_name_must_be_known_group_or_kind() -> None:
-    """`pause-client` is one kind; `clients` are three; a name that nobody knows says what there is."""
     assert live_schedule.parse_kinds(["pause-client"]) == ("pause-client",)
     assert live_schedule.parse_kinds(["clients"]) == live_schedule.GROUPS["clients"]
     assert live_schedule.parse_kinds(["all"]) == live_schedule.KINDS
@@ -90,7 +86,7 @@ def test_nemesis_name_must_be_known_group_or_kind() -> None:
 
 @pytest.mark.usefixtures("root_privileges")
 async def test_namespace_link_is_cut_one_way_and_healed() -> None:
-    """n1 no longer reaches n2, which still reaches n1; afterwards as before, and no namespace is left. (Root only.)"""
+    """Network namespaces need root. Without them, the test returns early and checks nothing."""
     if (reason := namespaces.unavailable_reason()) is not None:
         assert reason  # then `auto` takes proxies, and says why: see the smoke
         return
@@ -106,7 +102,6 @@ async def test_namespace_link_is_cut_one_way_and_healed() -> None:
 
 
 async def test_partitioned_proxy_buffers_data_until_healed() -> None:
-    """Nothing arrives over a cut link, in that direction only; what was held back arrives in order when it is mended."""
     async with ProxyNetwork(NAMES) as network:
         got: asyncio.Queue[bytes] = asyncio.Queue(maxsize=100)
 
@@ -140,7 +135,6 @@ async def test_partitioned_proxy_buffers_data_until_healed() -> None:
 
 
 def test_pending_request_of_killed_client_is_recorded_as_unknown(tmp_path: Path) -> None:
-    """time 0: it asks; time 1: it is killed. The file has the request, and the last word about each thing."""
     kept = PersistentHistory(tmp_path / "c1.jsonl")
     session = session_ref("c1-0123456789abcdef")
     first = Operation("c1", "acquire", ("k",), session, 1)
@@ -163,7 +157,6 @@ def test_pending_request_of_killed_client_is_recorded_as_unknown(tmp_path: Path)
 
 
 async def test_overlapping_faults_record_their_own_start_times() -> None:
-    """Of two faults that overlap, the one that ends first says nothing of when the other began; one without effect says so."""
     now = 0
     ended = asyncio.Event()
     nemesis = ClusterNemesis(
@@ -194,7 +187,7 @@ async def test_overlapping_faults_record_their_own_start_times() -> None:
 
 
 async def test_kill_fault_skips_nodes_that_are_already_down() -> None:
-    """A disk is lost once in a run: were its node down by chance, the run would prove nothing."""
+    """A run wipes only one disk, so the fault must choose a running node or it would never be exercised."""
     running = {"n2", "n3"}
 
     async def kill(name: str, number: int) -> None:
@@ -211,7 +204,7 @@ async def test_kill_fault_skips_nodes_that_are_already_down() -> None:
 
 
 async def test_delay_and_loss_faults_on_one_node_are_serialized() -> None:
-    """Delay and loss share the queue of a node: the second waits, and neither ends the other."""
+    """Delay and loss use the same network queue of a node, so overlapping faults would cancel each other."""
     seen: list[tuple[str, int]] = []
 
     async def slow(name: str, much: int) -> str:
@@ -236,7 +229,7 @@ async def test_delay_and_loss_faults_on_one_node_are_serialized() -> None:
 
 
 def test_packet_loss_fault_is_confirmed_by_drop_counter() -> None:
-    """As `tc -s -j` tells: packets that passed through a queue that loses some prove nothing."""
+    """Packets that pass through a lossy queue do not prove that any were lost. The input imitates `tc -s -j`."""
     counts = {"packets": 9, "drops": 0, "overlimits": 3}
     netem = {**counts, "kind": "netem"}
     loss = {"loss-random": {"loss": 0.05, "correlation": 0}}
@@ -247,8 +240,6 @@ def test_packet_loss_fault_is_confirmed_by_drop_counter() -> None:
 
 
 async def test_unexpected_client_exit_is_reported(tmp_path: Path) -> None:
-    """Also if a fault has put another in its place before the run is over."""
-
     async def ends(status: int) -> asyncio.subprocess.Process:
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-c", f"raise SystemExit({status})"
@@ -265,7 +256,7 @@ async def test_unexpected_client_exit_is_reported(tmp_path: Path) -> None:
 
 
 async def test_stopping_freshly_started_client_is_not_reported_as_crash(tmp_path: Path) -> None:
-    """A fault replaced one at the end of the run: it is told to end before it listens for that."""
+    """A client that a fault restarted just before the end of a run may be stopped before it installs its signal handler."""
     clients = ClientPool(tmp_path, count=1, workload="", seed=1, urls=[], began=0)
     clients._slots = [
         await asyncio.create_subprocess_exec(sys.executable, "-c", "import signal; signal.pause()")
@@ -275,8 +266,11 @@ async def test_stopping_freshly_started_client_is_not_reported_as_crash(tmp_path
 
 
 async def test_stopped_client_sends_no_unrecorded_requests(tmp_path, new_cluster):
-    """Told to end in the middle of its work it is gone at once, and leaves its holds to their leases. What it gave back after the
-    end of its history looked like a lease that ended early. (A grant that it was not told of is given back by the node.)"""
+    """A stopped client must exit at once and leave its locks to expire.
+
+    A release sent after the end of its recorded history would look like a lease that ended early. Grants that the client
+    never received are excluded, because the node releases those itself.
+    """
     async with new_cluster(nodes=1) as cluster, aiohttp.ClientSession() as http:
         clients = ClientPool(
             tmp_path, count=4, workload="many-keys", seed=1, urls=[cluster.url("n1")], began=0
@@ -300,7 +294,7 @@ async def test_stopped_client_sends_no_unrecorded_requests(tmp_path, new_cluster
 
 
 def test_mutant_is_allowed_in_a_live_run_only_with_a_fault_that_can_expose_it() -> None:
-    """A node would not be changed by it, or nobody would see, and the run would be valid for that reason."""
+    """A live run with a mutant that is inactive or unobservable would be reported as valid for the wrong reason."""
     assert mutant.is_available("fast-time", ["kill"])
     assert not mutant.is_available("sync-does-nothing", ["power"])
     assert not mutant.is_available("answers-before-sync", ["kill"])
@@ -308,7 +302,7 @@ def test_mutant_is_allowed_in_a_live_run_only_with_a_fault_that_can_expose_it() 
 
 
 def busy_history() -> History:
-    """Two grants a second for ten seconds."""
+    """Return a history with two grants and releases per second for ten seconds."""
     history = History()
     for number in range(20):
         at = number * SECOND // 2
@@ -342,14 +336,13 @@ def verdict_of(history: History, **changes: object) -> judge.LiveVerdict:
 def test_inconclusive_run_gets_unknown_verdict(
     changes: dict[str, object], answer: str, reason: str
 ) -> None:
-    """What is wrong with the product is invalid; a doubt about the run is unknown; only without either it is valid."""
     verdict = verdict_of(busy_history(), **changes)
     assert verdict.verdict == answer
     assert reason in " ".join(verdict.reasons)
 
 
 def test_event_log_check_ignores_grants_older_than_retention() -> None:
-    """The event log keeps the last grants only: that it lacks the older ones is no lie, that it lacks a newer one is."""
+    """The event log keeps only recent grants, so a missing old grant is acceptable but a missing recent one is not."""
     history = busy_history()
     told = story_of(range(11, 21))
     assert verdict_of(history, events=told).verdict == "valid"
@@ -361,7 +354,7 @@ def test_event_log_check_ignores_grants_older_than_retention() -> None:
 
 
 def test_release_missing_from_watch_events_is_detected() -> None:
-    """A release that was answered before somebody asked for what was granted next is told too; only the last may be missing."""
+    """Only the last release may be absent from the watch events, because no later grant proves that it was published."""
     told = story_of(range(11, 21))
     del told[2 * 20 + 1]
     assert verdict_of(busy_history(), events=told).verdict == "valid"
@@ -372,7 +365,7 @@ def test_release_missing_from_watch_events_is_detected() -> None:
 
 
 def story_of(tokens: range) -> dict[int, EventRecord]:
-    """Of the busy history: each granted, and ended by its release."""
+    """Return the grant and release events of `busy_history` for the given tokens, keyed by revision."""
     told = {}
     for token in tokens:
         told[2 * token] = EventRecord(2 * token, "granted", 0, 0, token, ("k",))
@@ -383,7 +376,6 @@ def story_of(tokens: range) -> dict[int, EventRecord]:
 
 
 def test_a_double_grant_is_found_in_a_live_history() -> None:
-    """The judge of the live half asks the same checkers as the simulator's."""
     history = busy_history()
     history.operations.append(Operation("b", "acquire", ("k",), "b", 1, 2, "ok", token=1))
     verdict = verdict_of(history)
@@ -397,8 +389,7 @@ def test_a_double_grant_is_found_in_a_live_history() -> None:
 def test_a_short_run_on_real_processes_is_valid(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Three nodes, real clients, a node killed, paused and cut off: in namespaces as root, through proxies otherwise (it says
-    which). The history and the page are written, and nothing is left behind."""
+    """The run uses three real nodes, in network namespaces when run as root and behind proxies otherwise."""
     faults = ("--nemesis", "kill-leader,pause,isolate")
     done = live(*faults, "--time", "6", "--seed", "7", out=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -1,4 +1,4 @@
-"""The disk of a live node that loses its power: real files, and what was never synced is not in them."""
+"""Tests of the file-backed disk that simulates power loss in live runs by discarding unsynced writes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def contents(directory: Directory) -> dict[str, bytes]:
-    """What is in it, file by file."""
+    """Return the contents of each file in a directory, keyed by name."""
     found = {}
     for name in directory.list_files():
         file = directory.open(name)
@@ -45,7 +45,7 @@ def contents(directory: Directory) -> dict[str, bytes]:
 
 
 def take(directory: Directory, step: tuple[object, ...]) -> None:
-    """One step, on a file that is opened for it. What needs a file that is not there is left out."""
+    """Apply one generated file operation to a directory, skipping operations on files that do not exist."""
     match step:
         case ("sync directory",):
             directory.sync()
@@ -74,7 +74,6 @@ def take(directory: Directory, step: tuple[object, ...]) -> None:
 def test_power_loss_drops_the_same_data_on_the_file_backed_and_in_memory_test_disks(
     tmp_path_factory: pytest.TempPathFactory, steps: list[tuple[object, ...]]
 ) -> None:
-    """The same steps on both: the process sees the same files, and so does the next one after a loss of power."""
     path = tmp_path_factory.mktemp("power") / "n1"
     memory = MemoryDisk()
     real, model = VolatileDisk().open_directory(path), memory.open_directory(path)
@@ -91,7 +90,6 @@ def test_power_loss_drops_the_same_data_on_the_file_backed_and_in_memory_test_di
 def test_unsynced_write_count_is_visible_outside_process_and_resets_on_restart(
     tmp_path: Path,
 ) -> None:
-    """Writes that are held back are counted beside the directory; of an older life nothing is."""
     directory = VolatileDisk().open_directory(tmp_path / "n1")
     replace_file(directory, "vote", b"for n2")
     assert count_unsynced_writes(tmp_path / "n1") == 0

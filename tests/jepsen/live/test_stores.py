@@ -1,4 +1,4 @@
-"""Live runs on other stores: they show what each does, and a store is held to what it promises."""
+"""Tests of live runs on stores other than the Raft cluster, each checked against its own guarantees."""
 
 from __future__ import annotations
 
@@ -38,8 +38,11 @@ ARRIVES_SECONDS = 30.0
 @pytest.mark.timeout(740)
 @pytest.mark.usefixtures("redis_server")
 def test_checker_finds_a_lock_granted_twice_after_a_redis_failover(tmp_path: Path) -> None:
-    """Its replica has not heard of the last grant. Whoever runs it sees who held the lock when, and what Redis promises. The first
-    holder learns of it at its next renewal, so the two may not be seen to overlap; no order of the answers explains them."""
+    """The promoted Redis replica lacks the last grant, so it grants the same lock again.
+
+    The first holder notices the loss at its next renewal, so the two holds may not visibly overlap. The test therefore
+    expects a linearizability violation.
+    """
     done = live(
         "--store", "redis", "--nemesis", "failover", "--time", "3", "--seed", "1", out=tmp_path
     )
@@ -53,7 +56,6 @@ def test_checker_finds_a_lock_granted_twice_after_a_redis_failover(tmp_path: Pat
 @pytest.mark.timeout(740)
 @pytest.mark.usefixtures("postgres_server")
 def test_checker_finds_no_lost_lock_after_a_postgresql_crash(tmp_path: Path) -> None:
-    """One server, which comes back with everything that it acknowledged: the run is valid."""
     done = live(
         "--store", "postgresql", "--nemesis", "kill", "--time", "3", "--seed", "1", out=tmp_path
     )
@@ -79,7 +81,6 @@ def test_workers_charge_nothing_twice_when_mysql_is_killed_under_load(
 def test_nemesis_injects_no_faults_into_a_redis_server_supplied_by_the_user(
     tmp_path: Path, redis_url: str
 ) -> None:
-    """Only clients are disturbed, whatever is asked for; and one Redis without a failover does what a lock has to."""
     done = live(
         "--store", redis_url, "--nemesis", "all", "--time", "3", "--seed", "1", out=tmp_path
     )
@@ -92,7 +93,7 @@ def test_nemesis_injects_no_faults_into_a_redis_server_supplied_by_the_user(
 async def test_failover_fault_is_skipped_if_the_replica_is_not_missing_any_grant(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Without a grant that the replica lacks a failover would show nothing, and must not count."""
+    """A failover that loses no grant cannot expose a violation, so it must not count as an effective fault."""
     monkeypatch.setattr(stores, "GRANT_TIMEOUT_SECONDS", 0.05)
     noted: list[str] = []
     async with stores.run_store("redis", tmp_path) as store:
@@ -104,7 +105,6 @@ async def test_failover_fault_is_skipped_if_the_replica_is_not_missing_any_grant
 
 
 def test_each_backend_offers_only_its_own_faults_and_an_unknown_backend_is_rejected() -> None:
-    """What cannot be done to a store is no nemesis of it."""
     assert live_schedule.parse_kinds(["all"], stores.fault_groups("redis")) == (
         "failover", "pause-client", "crash-client",
     )  # fmt: skip
@@ -119,7 +119,6 @@ def test_each_backend_offers_only_its_own_faults_and_an_unknown_backend_is_rejec
 async def test_missing_store_dependency_gives_install_hint(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """The harness needs neither Redis nor PostgreSQL until somebody asks for one."""
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
     extras = {"redis": "redis", "postgresql": "postgres", "mariadb": "mysql", "sqlite": "sql"}
     for store, extra in extras.items():
@@ -129,7 +128,7 @@ async def test_missing_store_dependency_gives_install_hint(
 
 
 def test_token_order_is_checked_only_where_store_guarantees_it() -> None:
-    """Redis promises one until it loses data, PostgreSQL for ever."""
+    """Redis guarantees increasing tokens only until it loses data. PostgreSQL always guarantees them."""
     redis, postgres = (
         parse_store_address("redis://host"),
         parse_store_address("postgresql://host/name"),
@@ -145,14 +144,13 @@ def test_token_order_is_checked_only_where_store_guarantees_it() -> None:
 def test_workloads_for_redis_and_sql_backends_omit_features_that_need_the_raft_cluster(
     workload: str,
 ) -> None:
-    """No readers, no permits, no completions, no lock without a session, no lease below the least."""
     mix = live_workload_parameters(workload, 1, on_store=True)
     assert (mix.shared, mix.limit, mix.complete, mix.implicit) == (0, 0, 0, 0)
     assert wire.TTL_MS_MIN <= mix.ttl_ms[0] <= mix.ttl_ms[1]
 
 
 def test_checker_reports_a_violation_when_two_sessions_are_granted_the_same_token() -> None:
-    """A store that has lost its counter grants a token again: two clients hold the key, and the second grant is shown."""
+    """A store that has lost its token counter can issue the same token twice."""
     one, other = Belief("a", "k", 7, 0, 100), Belief("b", "k", 7, 50, 150)
     assert len(ordering.check_mutual_exclusion(History(beliefs=[one, other]))) == 1
     first = Operation("a", "acquire", ("k",), "a", 0, 1, "ok", token=7)
@@ -162,7 +160,6 @@ def test_checker_reports_a_violation_when_two_sessions_are_granted_the_same_toke
 
 
 async def test_proxy_routes_clients_to_new_primary() -> None:
-    """The address stays; who connects to it finds another server."""
     async with ProxyNetwork(("r1", "r2"), one_port=True) as network:
 
         async def tell(name: str) -> asyncio.Server:
@@ -205,7 +202,6 @@ async def test_fault_without_a_target_is_retried_a_few_times(
 
 
 async def test_server_fault_is_recorded_at_injection_time() -> None:
-    """The report shows what was done when, also if it goes on for longer."""
     now = 5
 
     async def kill(fault: Fault, note: Callable[[str], None]) -> bool:

@@ -1,4 +1,4 @@
-"""Locks and payments stay correct in a simulated cluster whose snapshots lag, so that nodes throttle and pause."""
+"""Tests that locks and payments stay correct in a simulated cluster whose lagging snapshots make nodes throttle."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PROBES = (
 
 
 def run_with_heavy_entries(seed, monkeypatch, fault_seconds):
-    """Each entry counts as 4 MiB, so about 30 of them are a full backlog."""
+    """Run a simulation in which each log entry counts as 4 MiB, so that about 30 entries fill the backlog."""
     for module in (steps, compaction, compactor):
         monkeypatch.setattr(module, "ENTRY_OVERHEAD_BYTES", 4 << 20)
     with count_situations(PROBES) as counts:

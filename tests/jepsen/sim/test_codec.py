@@ -1,4 +1,4 @@
-"""A frame that is damaged on its way is judged by the product's own code."""
+"""Tests that the simulator corrupts network frames and that the product's decoder rejects them."""
 
 from __future__ import annotations
 
@@ -15,14 +15,12 @@ APPEND = Append(3, 1, 7, 2, 99, ((3, ENTRY_APPLICATION + b"an entry" * 20),))
 def test_corrupted_frame_is_rejected_and_intact_frame_is_accepted(
     kind: str, content: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Flipped, cut, swapped or repeated, it is never the frame that was sent; and what is accepted is what was sent."""
     assert all(codec.round_trip_corrupted(kind, content, Rng(seed)) is None for seed in range(500))
     monkeypatch.setattr(codec, "corrupt_frame", lambda frame, rng: frame)
     assert codec.round_trip_corrupted(kind, content, Rng(1)) == content
 
 
 def test_frame_corruptor_produces_shorter_longer_and_reordered_frames() -> None:
-    """Frames come out shorter, longer, and of the same length with other bytes; none comes out whole."""
     frame = bytes(range(100))
     found = [codec.corrupt_frame(frame, Rng(seed)) for seed in range(200)]
     assert frame not in found

@@ -1,4 +1,4 @@
-"""Every kind of fault that the simulator knows can have an effect, and those that need something to be hit find it."""
+"""Tests that every kind of simulated fault takes effect within a few seeds."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def run_with(kinds: tuple[str, ...], seed: int, workload: str = "") -> RunResult
 
 
 def fires(kinds: tuple[str, ...], workload: str = "") -> set[str]:
-    """Those that had an effect within the seeds. No run says anything but valid, or that nothing has hit it."""
+    """Run seeds with the given fault kinds, assert that no run finds a violation, and return the kinds that took effect."""
     fired: set[str] = set()
     for seed in SEEDS:
         outcome = run_with(kinds, seed, workload)
@@ -44,7 +44,7 @@ def fires(kinds: tuple[str, ...], workload: str = "") -> set[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize("group", range(0, len(KINDS), TOGETHER))
 def test_every_fault_kind_fires_within_few_seeds(group: int) -> None:
-    """A kind that never fires is a fault of which nothing is known; and no run is anything but valid under it."""
+    """A kind of fault that never takes effect would silently go untested."""
     kinds = KINDS[group : group + TOGETHER]
     assert fires(kinds) == set(kinds)
 
@@ -52,18 +52,15 @@ def test_every_fault_kind_fires_within_few_seeds(group: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("workload", [*BASIC_WORKLOADS, *RARE_WORKLOADS, REDIS_PORT])
 def test_snapshot_chunk_loss_fires_under_every_workload(workload: str) -> None:
-    """Whatever clients do, a node that comes back needs a snapshot, and loses some of its pieces on the way."""
     assert fires(("lost-chunks",), workload) == {"lost-chunks"}
 
 
 @pytest.mark.slow
 def test_a_cluster_of_two_versions_is_upgraded_node_by_node() -> None:
-    """Nodes of the older version are replaced while others die; the run ends at the highest level, or it is not valid."""
     assert fires(("upgrade", "kill")) == {"upgrade", "kill"}
 
 
 def test_simulator_varies_batch_and_chunk_sizes_by_seed_and_restores_them_after_the_run() -> None:
-    """Within a run the product's own sizes are those of the seed; after it they are as shipped."""
     with sizes.patch_thresholds(tuple(choices[0] for _, _, choices in sizes.SIZES)):
         assert snapshot_transfer.SNAPSHOT_CHUNK_BYTES == 128
         assert batcher.OPERATIONS_PER_ENTRY_MAX == 1

@@ -1,4 +1,4 @@
-"""The leadership scripts pass on the product, and each of their checkers reports a planted mistake."""
+"""Tests that the scripted leadership scenarios pass, and that each of their checkers reports a planted bug."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The scenarios of a cluster's life pass on the product, and each of their checks reports a planted mistake."""
+"""Tests that the cluster lifecycle scenarios pass, and that each of their checks reports a planted bug."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A fault is counted when it has hit something, and what it put in place stays until its own end."""
+"""Tests of the simulator's fault injector: a fault counts only if it has an effect, and lasts until its own end."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NAMES = ("n1", "n2", "n3")
 
 
 class Machine:
-    """As much of a server as these faults need."""
+    """A minimal fake server with the attributes that the fault injector needs."""
 
     def __init__(self, name: str, world: World) -> None:
         self.name = name
@@ -55,7 +55,7 @@ class Machine:
 
 
 def nemesis_of(*faults: Fault, connects: bool = False) -> tuple[Nemesis, Any]:
-    """On three machines that run; those that `connects` have connections by the first second."""
+    """Return a fault injector and a fake cluster of three running servers, which connect to each other if `connects`."""
     world = World()
     network = Network(world, Rng(1, "network"))
     network.handshake = lambda one, other: connects
@@ -74,7 +74,7 @@ def nemesis_of(*faults: Fault, connects: bool = False) -> tuple[Nemesis, Any]:
 
 
 def fault(kind: str, at: float, duration: float, draw: int = 1) -> Fault:
-    """In seconds."""
+    """Return a `Fault` whose start and duration are given in seconds."""
     return Fault(int(at * SECOND), kind, int(duration * SECOND), draw)
 
 
@@ -91,7 +91,6 @@ def fault(kind: str, at: float, duration: float, draw: int = 1) -> Fault:
     ],
 )  # fmt: skip
 def test_overlapping_faults_stay_active_until_last_one_ends(kind: str, read: Any) -> None:
-    """Two of a kind overlap: what they put in place is there until the second ends too, and then it is gone."""
     _, cluster = nemesis_of(fault(kind, 2, 3), fault(kind, 4, 3))
     cluster.world.run(5 * SECOND + 3 * SECOND // 2)
     assert read(cluster)
@@ -101,7 +100,6 @@ def test_overlapping_faults_stay_active_until_last_one_ends(kind: str, read: Any
 
 @pytest.mark.parametrize("kind", ["reset", "supersede"])
 def test_connection_fault_fires_only_if_connection_exists(kind: str) -> None:
-    """It counts where there is one to break, and only there."""
     for connects, times in ((False, 0), (True, 1)):
         nemesis, cluster = nemesis_of(fault(kind, 2, 1), connects=connects)
         cluster.world.run(3 * SECOND)
@@ -109,7 +107,6 @@ def test_connection_fault_fires_only_if_connection_exists(kind: str) -> None:
 
 
 def test_message_fault_fires_only_if_it_affects_message() -> None:
-    """The next one that hits a message counts for itself alone."""
     faults = fault("slow-links", 2, 1), fault("slow-links", 5, 5)
     nemesis, cluster = nemesis_of(*faults, connects=True)
     cluster.world.run(6 * SECOND)
@@ -122,21 +119,18 @@ def test_message_fault_fires_only_if_it_affects_message() -> None:
 
 @pytest.mark.parametrize(("kind", "hit"), [("minority", 1), ("majority", 2), ("all", 3)])
 def test_multi_node_pause_stops_expected_number_of_nodes(kind: str, hit: int) -> None:
-    """As many as the kind says."""
     _, cluster = nemesis_of(fault(f"pause-{kind}", 2, 3))
     cluster.world.run(4 * SECOND)
     assert sum(each.actor.is_paused for each in cluster.servers) == hit
 
 
 def test_nemesis_skips_most_cluster_wide_pauses_that_are_scheduled_back_to_back() -> None:
-    """Of many outages within which nothing is answered most are left out."""
     nemesis, cluster = nemesis_of(*(fault("pause-all", 2 + n, 0.5, draw=n) for n in range(50)))
     cluster.world.run(60 * SECOND)
     assert 1 < nemesis.fired["pause-all"] < 25
 
 
 def test_plan_draws_all_fault_kinds_unless_kinds_are_given() -> None:
-    """Where the seed draws the kinds, all are drawn by one or another; where they are given, they are these."""
     drawn = [
         each for seed in range(99) for each in schedule.draw(Rng(seed), begin=0, end=SECOND * 20)
     ]
@@ -151,7 +145,6 @@ def test_plan_draws_all_fault_kinds_unless_kinds_are_given() -> None:
 
 @pytest.mark.parametrize("kind", ["pause", "skew", "strobe", "wall-jump", "slow-disk", "kill"])
 def test_fault_on_stopped_node_does_not_fire(kind: str) -> None:
-    """What happens to a process that does not run is nothing."""
     nemesis, cluster = nemesis_of(fault(kind, 2, 1))
     for server in cluster.servers:
         server.actor = None
@@ -160,14 +153,12 @@ def test_fault_on_stopped_node_does_not_fire(kind: str) -> None:
 
 
 def test_pause_of_paused_node_is_not_counted() -> None:
-    """A pause within another one changes nothing, and is not counted."""
     nemesis, cluster = nemesis_of(fault("pause", 2, 3), fault("pause", 3, 1))
     cluster.world.run(6 * SECOND)
     assert nemesis.fired["pause"] == 1
 
 
 def test_untriggered_failpoint_is_not_replaced_by_a_later_one_and_eventually_expires() -> None:
-    """Another one is not laid over it; and where nobody ever passes it is taken away."""
     _, cluster = nemesis_of(fault("kill-at-point", 2, 1), fault("kill-at-point", 3, 1))
     cluster.world.run(2 * SECOND)
     (first,) = [each.trap for each in cluster.servers if each.trap is not None]
@@ -178,7 +169,6 @@ def test_untriggered_failpoint_is_not_replaced_by_a_later_one_and_eventually_exp
 
 
 def test_full_disk_fault_is_counted_once() -> None:
-    """However many calls it refuses."""
     told: list[None] = []
     error = disk_faults.full_disk(lambda: told.append(None))
     for _ in range(3):
@@ -189,7 +179,7 @@ def test_full_disk_fault_is_counted_once() -> None:
 
 @pytest.mark.parametrize("is_synced", [True, False])
 def test_file_corruption_fault_affects_synced_and_unsynced_files(*, is_synced: bool) -> None:
-    """time 0: a process writes a file; time 1: it is killed; time 2: the file, which may be in the cache alone, ends early."""
+    """After a process is killed, an unsynced file exists only in the page cache, and must be corruptible there too."""
     disk, path = MemoryDisk(), Path("data")
     file = disk.open_directory(path).create("a")
     file.write(0, b"whole")
@@ -209,7 +199,6 @@ def test_file_corruption_fault_affects_synced_and_unsynced_files(*, is_synced: b
 def test_crash_at_a_disk_operation_counts_as_fired_only_if_the_node_reaches_that_operation() -> (
     None
 ):
-    """Planned for a node that has nothing to write any more, it has not fired; among nodes at work it has."""
     told: list[None] = []
     crash = disk_faults.crash_before_operation(2, lambda: told.append(None))
     crash.before(DiskOperation("write", "a"))

@@ -1,4 +1,4 @@
-"""Outage runs: the product keeps its availability promise, and the checker notices when a defence is reverted."""
+"""Tests that the product stays available in simulated outages, and that the checker detects a disabled safeguard."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def fault(kind: str, at: float, seconds: float, draw: int = 0) -> Fault:
 
 
 def slow(kind: str, choices_ms: tuple[int, ...], sync_ms: int, seconds: float) -> Fault:
-    """Return a fault whose draw selects this sync duration."""
+    """Return a slow-disk fault whose random draw selects the sync duration `sync_ms`."""
     draw = next(each for each in range(100) if Rng(each).choice(choices_ms) == sync_ms)
     return fault(kind, 2.5, seconds, draw)
 
@@ -91,7 +91,7 @@ def test_cluster_stays_available_in_an_outage_only_with_the_safeguard_for_that_o
 
 @pytest.mark.slow
 def test_run_without_quorum_grants_nothing_and_is_deterministic() -> None:
-    """The clients get no grant for 3 s. The second run has its objects at other addresses."""
+    """The simulation runs twice in one process to check that its trace does not depend on object addresses."""
     faults = (
         fault("haproxy", 2, 0),
         fault("hung-follower-disk", 2.2, 3),

@@ -1,4 +1,4 @@
-"""Probes count rare situations, scenarios steer seeds into them, and a round of seeds that misses one is not valid."""
+"""Tests of the probes that count rare situations in simulated runs, and of the scenarios that provoke them."""
 
 from __future__ import annotations
 

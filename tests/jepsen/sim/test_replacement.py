@@ -1,4 +1,4 @@
-"""The runs in which an address leads to two clusters."""
+"""Tests of simulated runs in which one address leads to two different clusters."""
 
 import pytest
 

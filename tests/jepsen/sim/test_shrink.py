@@ -1,4 +1,4 @@
-"""Of the faults of an invalid run those are left that it takes."""
+"""Tests of shrinking, which reduces the faults of a failing simulated run to those that the violation needs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ COUNT = 20
 
 
 def test_shrinker_removes_faults_irrelevant_to_violation(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A run that is invalid whenever faults 3 and 17 are in it shrinks to these two, within the bound of runs."""
     tried: list[tuple[int, ...]] = []
 
     def pretend(seed: int, *, run_options: RunOptions, fault_seconds: float) -> SimpleNamespace:
@@ -37,7 +36,6 @@ def test_shrinker_removes_faults_irrelevant_to_violation(monkeypatch: pytest.Mon
 
 @pytest.mark.slow
 def test_replay_restricted_to_selected_faults_keeps_them_unchanged_and_drops_the_rest() -> None:
-    """`only` keeps the faults as the seed drew them, each with its time and its own draw, and makes no others."""
     paused = RunOptions(kinds=("pause",))
     whole = run(11, run_options=paused, fault_seconds=3.0).plan
     part = run(11, run_options=replace(paused, only=(1,)), fault_seconds=3.0).plan

@@ -1,4 +1,4 @@
-"""The simulator is deterministic, and its fixed seeds are valid on the product as it is. `make torture` tries new ones."""
+"""Tests that the simulator is deterministic and that its fixed seeds find no violation. `make torture` runs new seeds."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ VERSIONS = ("3.11", "3.12", "3.13", "3.14")
 
 
 def interpreters() -> tuple[list[str], list[str]]:
-    """(those that can import the harness, the versions that are absent or have none of what it needs)."""
+    """Return the Python interpreters that can import the harness, and the versions that are missing or cannot."""
     usable, absent = [sys.executable], []
     for version in VERSIONS:
         if version == f"{sys.version_info.major}.{sys.version_info.minor}":
@@ -46,7 +46,7 @@ def interpreters() -> tuple[list[str], list[str]]:
 
 
 def trace_hash_elsewhere(seed: int, hash_seed: str, python: str = sys.executable) -> str:
-    """Of a run in another process, with another order of every set of strings."""
+    """Return the trace hash of a simulated run in a subprocess with the given `PYTHONHASHSEED`."""
     program = f"from holdfast_jepsen.sim.run import run; print(run({seed}, fault_seconds={SECONDS}).trace_hash)"
     environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
     done = subprocess.run(  # noqa: S603
@@ -57,8 +57,6 @@ def trace_hash_elsewhere(seed: int, hash_seed: str, python: str = sys.executable
 
 @pytest.mark.slow
 def test_same_seed_gives_same_trace_across_processes_and_interpreters() -> None:
-    """The same seed gives the same trace, event for event, in every process, under every hash seed, and on every interpreter that
-    is here; the others are named in the output."""
     usable, absent = interpreters()
     print(  # noqa: T201 - an interpreter that is not here must not be taken for one that agreed
         f"without these interpreters, which are not here: {', '.join(absent) or 'none'}"
@@ -69,20 +67,18 @@ def test_same_seed_gives_same_trace_across_processes_and_interpreters() -> None:
 
 @pytest.mark.parametrize("seed", CORPUS)
 def test_regression_seeds_cause_no_violation(seed: int) -> None:
-    """What was valid once, or was found and mended, stays valid."""
     outcome = run(seed, run_options=RunOptions(scenario=""), fault_seconds=SECONDS)
     assert outcome.verdict == "valid", outcome.reasons
 
 
 def test_rng_output_is_pinned_and_streams_are_independent() -> None:
-    """The numbers of a seed are the same on every interpreter, for ever; streams do not disturb each other."""
+    """Saved seeds reproduce their runs only if the random generator's output never changes."""
     stream = Rng(1, "a")
     assert [stream.bits(), stream.bits()] == [9868800280270855591, 9679365355088788091]
     assert Rng(1, "b").bits() != Rng(1, "a").bits() != Rng(2, "a").bits()
 
 
 def test_fault_plan_is_deterministic_sorted_and_within_bounds() -> None:
-    """The same seed draws the same faults, in order of time, within the time that they are given."""
     faults = schedule.draw(Rng(5, "faults"), begin=10, end=SECOND * 20)
     assert faults == schedule.draw(Rng(5, "faults"), begin=10, end=SECOND * 20)
     assert [f.at for f in faults] == sorted(f.at for f in faults)
@@ -90,7 +86,6 @@ def test_fault_plan_is_deterministic_sorted_and_within_bounds() -> None:
 
 
 def test_callbacks_are_delayed_while_an_actor_is_paused_and_dropped_after_it_is_killed() -> None:
-    """What is due during a pause happens afterwards, in order; what is due after a kill does not happen."""
     world = World()
     actor = Actor(world, "a", clock=lambda: world.now, rate=1.0)
     seen: list[tuple[str, int]] = []
@@ -105,7 +100,7 @@ def test_callbacks_are_delayed_while_an_actor_is_paused_and_dropped_after_it_is_
 
 
 def test_task_created_by_killed_actor_never_runs() -> None:
-    """Its code may go on for a moment, out of what it was in the middle of."""
+    """A simulated process that is killed in the middle of a callback may still finish that callback and create tasks."""
     world = World()
     actor = Actor(world, "a", clock=lambda: world.now, rate=1.0)
     seen: list[int] = []
@@ -121,8 +116,6 @@ def test_task_created_by_killed_actor_never_runs() -> None:
 
 
 def test_time_spent_in_loop_turn_delays_later_timers() -> None:
-    """Two things of one turn take 30 and 20 nanoseconds: the process has come to 60 then, its timer counts from there, and its next
-    turn is not before."""
     world = World()
     actor = Actor(world, "a", clock=lambda: actor.present, rate=1.0)
     seen: list[tuple[str, int]] = []
@@ -141,7 +134,6 @@ def test_time_spent_in_loop_turn_delays_later_timers() -> None:
 
 @pytest.mark.parametrize("delay", [0, 1])
 def test_livelock_aborts_simulation(delay: int) -> None:
-    """A product that never lets time pass is found out, whether it asks again at once or a nanosecond later."""
     world = World()
 
     def again() -> None:
@@ -156,7 +148,6 @@ def test_livelock_aborts_simulation(delay: int) -> None:
 def test_replay_command_prints_faults_trace_hash_and_verdict_and_writes_the_trace(
     capsys: pytest.CaptureFixture[str], tmp_path
 ) -> None:
-    """Plan, trace hash and verdict are printed; trace and history are written where they are asked for."""
     assert main(["replay", "11", "--fault-seconds", "6", "--out", str(tmp_path)]) == 0
     printed = capsys.readouterr().out
     assert "  rolling-restart  for " in printed
@@ -166,7 +157,6 @@ def test_replay_command_prints_faults_trace_hash_and_verdict_and_writes_the_trac
 
 
 def test_operation_still_pending_at_the_end_of_a_run_is_recorded_as_unknown() -> None:
-    """What is on its way when the run ends may have taken effect."""
     from holdfast_jepsen.history import Operation
 
     history = History([Operation("a", "acquire", ("k",), "a", 0)])

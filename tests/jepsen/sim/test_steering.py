@@ -1,4 +1,4 @@
-"""Steered seeds reach Raft's rare situations, and expose the mistakes that matter only there."""
+"""Tests that scripted faults reach Raft's rare situations and expose the bugs that matter only there."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SYMPTOMS = {
 
 
 def test_runs_with_scripted_faults_reach_every_rare_raft_scenario_within_three_seeds() -> None:
-    """A script counts only when the nodes' logs show its situation. One seed is usually enough."""
+    """A scripted fault counts only if the nodes' Raft logs show the intended situation. One seed is usually enough."""
     run_options = RunOptions(
         steered_share=1.0, size=3, pace=20, workload="hot-key", model_checked_share=0.0
     )

@@ -1,4 +1,4 @@
-"""The unchanged pysyncobj in the simulator: it works, it is judged fairly, and it loses what the shield keeps."""
+"""Tests that run unmodified pysyncobj in the simulator and compare it with Holdfast's corrected Raft engine."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SEED = 2
 
 
 def test_unmodified_pysyncobj_shows_no_violation_without_faults() -> None:
-    """What is invalid later is not the fault of how it is driven."""
+    """This control shows that violations under faults come from pysyncobj, not from how the simulator drives it."""
     outcome = run(SEED, run_options=stock_engine.stock_run_options(plan=()), fault_seconds=3.0)
     assert outcome.verdict == "valid", outcome.reasons
     assert outcome.answered > 50
@@ -28,7 +28,7 @@ def test_unmodified_pysyncobj_shows_no_violation_without_faults() -> None:
 
 @pytest.fixture(scope="module")
 def bare() -> RunResult:
-    """The power fails, and there is no shield."""
+    """Return a simulated run of unmodified pysyncobj with a power failure."""
     return run(
         SEED, run_options=stock_engine.stock_run_options(plan=POWER_FAILS), fault_seconds=3.0
     )
@@ -36,7 +36,7 @@ def bare() -> RunResult:
 
 @pytest.fixture(scope="module")
 def shielded() -> RunResult:
-    """The same seed, clients and fault."""
+    """Return a simulated run of Holdfast's engine with the same seed and power failure as the `bare` fixture."""
     return run(SEED, run_options=RunOptions(plan=POWER_FAILS), fault_seconds=3.0)
 
 
@@ -44,7 +44,6 @@ def shielded() -> RunResult:
 def test_power_loss_causes_a_violation_in_unmodified_pysyncobj_but_not_in_holdfast(
     bare: RunResult, shielded: RunResult
 ) -> None:
-    """Clients see it: what they were told about a key fits no order of events."""
     assert bare.fired == shielded.fired == {"power-all": 1}
     assert shielded.verdict == "valid", shielded.reasons
     assert bare.verdict == "invalid"
@@ -53,7 +52,7 @@ def test_power_loss_causes_a_violation_in_unmodified_pysyncobj_but_not_in_holdfa
 
 @pytest.mark.slow
 def test_simulation_of_unmodified_pysyncobj_is_deterministic_and_undoes_its_monkeypatches() -> None:
-    """Time, chance and files are names of the library's modules, which the product uses in the same process."""
+    """The simulator patches pysyncobj's clock, randomness and files, which the product also uses in the same process."""
     names = syncobj.monotonicTime, syncobj.random, syncobj.createPoller, journal.ResizableFile
     hashes = {
         run(SEED, run_options=stock_engine.stock_run_options(), fault_seconds=1.0).trace_hash
@@ -72,7 +71,6 @@ def test_simulation_of_unmodified_pysyncobj_is_deterministic_and_undoes_its_monk
 def test_comparison_table_shows_the_first_failing_seed_and_the_command_to_replay_it(
     bare: RunResult, shielded: RunResult
 ) -> None:
-    """Where the shield is, nothing is to be seen."""
     left, right = stock_comparison.EngineTally(), stock_comparison.EngineTally()
     left.add(shielded)
     right.add(bare)
@@ -87,7 +85,6 @@ def test_comparison_table_shows_the_first_failing_seed_and_the_command_to_replay
 def test_replay_command_reproduces_a_failing_run_of_unmodified_pysyncobj(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """With the same options, from the command line; the exit code is that of any replay."""
     options = ["--stock", "--nemesis", "power-all", "--fault-seconds", "2"]
     code = main(["replay", "1", *options])
     outcome = run(
@@ -98,7 +95,6 @@ def test_replay_command_reproduces_a_failing_run_of_unmodified_pysyncobj(
 
 
 def test_nemesis_option_expands_groups_and_kinds_in_order() -> None:
-    """Each once, in the order in which they were asked for."""
     assert parse_kinds("power,power-all,reset") == ("power", "power-all", "reset")
     assert parse_kinds("none") is None
     with pytest.raises(ValueError, match="no nemesis 'storm'"):

@@ -1,4 +1,4 @@
-"""What many runs add up to: unknown is a failure, and so is a fault that never had an effect."""
+"""Tests of the summary and overall verdict of a batch of simulated runs."""
 
 from __future__ import annotations
 
@@ -42,7 +42,6 @@ def total(*outcomes: RunResult) -> RunSummary:
 
 
 def test_overall_verdict_is_worst_seed_verdict() -> None:
-    """Unknown outweighs valid, invalid outweighs both, and nothing is known of no seed at all."""
     valid, unknown, invalid = outcome(1), outcome(2, "unknown"), outcome(3, "invalid")
     assert total(valid).verdict == "valid"
     assert total(valid, unknown).verdict == "unknown"
@@ -51,7 +50,7 @@ def test_overall_verdict_is_worst_seed_verdict() -> None:
 
 
 def test_planned_fault_that_never_fired_makes_verdict_unknown() -> None:
-    """Planned so often, it must have had an effect once; under each workload, where it was planned so often there."""
+    """A fault kind that was planned `NEVER_FIRED_MIN` times, overall or in one workload, must take effect at least once."""
     never = outcome(1, planned=NEVER_FIRED_MIN)
     assert total(never).verdict == "unknown"
     assert total(never).never_fired == ["kill", "kill under queue"]
@@ -60,7 +59,6 @@ def test_planned_fault_that_never_fired_makes_verdict_unknown() -> None:
 
 
 def test_summary_reports_simulated_hours_separately_for_normal_and_stretched_timers() -> None:
-    """Hours at stretched periods and hours at those as shipped are different things."""
     lines = total(outcome(5), outcome(6), outcome(7, pace=1)).format_lines(10.0)
     assert "3 seeds, 5 to 7: 3 valid" in lines
     assert "0.50 virtual hours at the periods as shipped" in lines
@@ -69,7 +67,6 @@ def test_summary_reports_simulated_hours_separately_for_normal_and_stretched_tim
 
 
 def test_summary_counts_the_code_locations_where_nodes_were_killed_and_paused() -> None:
-    """Where processes died, and where they stood still."""
     one, other = outcome(1, fired=2), outcome(2)
     other.points = Counter(
         {("pause-at-point", "after send"): 1, ("pause-at-point", "after sync"): 3}
@@ -83,7 +80,6 @@ def test_summary_counts_the_code_locations_where_nodes_were_killed_and_paused() 
 def test_sim_command_writes_per_seed_results_and_the_overall_verdict_to_files(
     tmp_path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Each seed has its line, and the verdict in the file is the one that was printed."""
     arguments = ["sim", "--seeds", "2", "--start", "3", "--fault-seconds", "4"]
     assert main([*arguments, "--reports", str(tmp_path)]) == 0
     printed = capsys.readouterr().out

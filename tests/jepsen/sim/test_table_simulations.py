@@ -1,4 +1,4 @@
-"""The simulations of `sim.table` accept the product and expose its mutants, and the Redis checker rejects wrong histories."""
+"""Tests that the `sim.table` simulations pass and detect their mutants, and that the Redis checker finds bad histories."""
 
 from __future__ import annotations
 

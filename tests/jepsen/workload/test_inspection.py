@@ -1,4 +1,4 @@
-"""The inspection workload reports a node that is not ready in a healthy cluster, except during a leadership transfer."""
+"""Tests that the inspection workload reports an unready node in a healthy cluster, except during a leadership transfer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ledger workload: captures through the fence are right under pauses, and the control shows what they would be without."""
+"""Tests of the ledger workload and its checker, with and without fencing."""
 
 from __future__ import annotations
 
@@ -36,7 +36,6 @@ def granted(process: str, token: int) -> Operation:
 
 @pytest.mark.slow
 def test_fencing_prevents_double_capture_under_pauses() -> None:
-    """Workers stall for longer than their lease, writes are late, messages come twice: the books are right."""
     for seed in (0, 1):
         outcome = run(
             seed, run_options=RunOptions(workload=FENCED, kinds=STALLS), fault_seconds=SECONDS
@@ -47,7 +46,7 @@ def test_fencing_prevents_double_capture_under_pauses() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(240)  # a bound for a busy machine: on an idle one the first seed shows it
 def test_payment_is_captured_twice_when_fencing_is_disabled() -> None:
-    """The control. If no seed shows two workers that capture one payment, under two tokens, then the harness is blind."""
+    """This negative control shows that the harness can detect two workers that capture the same payment."""
     for seed in range(SEEDS_MAX):
         outcome = run(
             seed, run_options=RunOptions(workload=UNFENCED, kinds=STALLS), fault_seconds=SECONDS
@@ -72,33 +71,27 @@ def test_payment_is_captured_twice_when_fencing_is_disabled() -> None:
 def test_ledger_checker_reports_invalid_fences_and_double_captures(
     writes: list[Write], told: str
 ) -> None:
-    """A falling fence, a payment twice, a fence that was never granted, and one that was granted to somebody else."""
     history = History([granted("a", 1), granted("b", 2)])
     assert any(told in sentence for sentence in checker.check(history, writes, ()))
 
 
 def test_ledger_checker_ignores_refused_writes() -> None:
-    """A stale or duplicate capture that was refused changed nothing."""
     history = History([granted("a", 1), granted("b", 2)])
     writes = [write("b", "p1", 2), write("a", "p1", 1, "stale"), write("b", "p1", 2, "duplicate")]
     assert checker.check(history, writes, {"p1"}) == []
 
 
 def test_checker_reports_a_payment_that_was_acked_but_never_captured() -> None:
-    """A message that was taken off the queue for nothing is money that nobody collects."""
     assert checker.check(History(), [], {"p1"}) == ["payment p1 was settled and never captured"]
 
 
 def test_unacknowledged_message_is_redelivered() -> None:
-    """The queue delivers at least once: after its time the same message is delivered to the next who asks."""
     messages = MessageQueue(("k",), Rng(1, "messages"), redelivery_ns=10)
     first = messages.take(0)
     assert first in [messages.take(11) for _ in range(30)]
 
 
 def test_live_ledger_writes_are_read_back_in_commit_order(tmp_path: Path) -> None:
-    """Two workers share one file: captures in the order of the transactions with whoever had the token, then the floors; and the
-    control takes a payment twice."""
     mix = mixes.make(FENCED, Rng(1, "mix"))
     shops = [live.create_shop(mix, tmp_path, 7), live.create_shop(mix, tmp_path, 7)]
     one, other = (shop.ledger for shop in shops if shop is not None)

@@ -1,4 +1,4 @@
-"""After a restore or dropped tables, payments with `verify=True` agree with the provider's books; those without it do not."""
+"""Tests that payments agree with the provider after a restore or dropped tables only if they use `verify=True`."""
 
 from __future__ import annotations
 

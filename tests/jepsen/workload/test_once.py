@@ -1,4 +1,4 @@
-"""Payments through `once` agree with the provider's books under faults; the control and the mutants do not."""
+"""Tests of the `once` payment workload and its checker, including the negative control and mutants."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ RELIABLE = Behaviour(
 
 
 def test_payment_checker_accepts_consistent_paid_declined_and_unknown_outcome_orders() -> None:
-    """An order in doubt may have stopped before the provider, before the ledger, or after both."""
+    """An order in doubt may have stopped before the provider call, before the ledger write, or after both."""
     orders = [DONE, REFUSED, DOUBT, replace(DOUBT, movements=[]), replace(DOUBT, booked=900)]
     audit = payments.check(orders)
     assert audit.violations == []
@@ -70,7 +70,7 @@ def test_payment_checker_accepts_paid_declined_and_unpaid_reconciled_orders() ->
 
 
 def test_payment_checker_accepts_a_doubt_that_outlives_a_declined_retry() -> None:
-    """`no_effect` says nothing about the earlier attempt."""
+    """A retry that ends with `no_effect` says nothing about whether the earlier attempt moved money."""
     order = replace(DOUBT, order=replace(ORDER, recoverable=True), outcomes=[DECLINED])
     assert payments.check([order]).violations == []
 
@@ -113,7 +113,6 @@ def test_payment_checker_accepts_a_doubt_that_outlives_a_declined_retry() -> Non
 def test_payment_checker_reports_orders_whose_records_are_inconsistent(
     order: Evidence, changes: dict[str, Any], violation: str
 ) -> None:
-    """Each rule of the checker can fail."""
     assert violation in "\n".join(payments.check([replace(order, **changes)]).violations)
 
 
@@ -139,7 +138,11 @@ def test_fake_provider_flags_a_repeated_charge_unless_the_first_was_declined_or_
 def test_checker_allows_a_double_charge_only_if_the_late_charge_followed_an_empty_lookup(
     key_lifetime: float, searches: bool, uncovered: int, violations: int
 ) -> None:
-    """Token 1 reaches the provider after token 2. A remembered key prevents the second charge; a missing search is a violation."""
+    """The request with token 1 reaches the provider after the request with token 2.
+
+    If the provider still remembers the idempotency key, there is no second charge. Otherwise, the second charge is a
+    violation unless the attempt with token 2 searched for an earlier charge first.
+    """
     provider = Provider(Behaviour((key_lifetime,), 0.0, 0.0, 0.0), Rng(1))
     if searches:
         assert provider.search(ORDER, token=2) == ""
@@ -200,7 +203,7 @@ def test_queue_loses_unacknowledged_messages_only_of_reconciled_orders(is_reconc
 
 
 def run_until_seen(run_options: RunOptions, expected: set[str]) -> Counter[str]:
-    """Require valid seeds until all `expected` faults and counts have occurred, and return the counts."""
+    """Run seeds, each of which must be valid, until all `expected` faults and events have occurred. Return their counts."""
     seen: Counter[str] = Counter()
     for seed in range(SEEDS_MAX):
         outcome = run(seed, run_options=run_options, fault_seconds=8.0)
@@ -251,7 +254,6 @@ def test_provider_and_ledger_agree_under_worker_provider_and_node_faults() -> No
 
 @pytest.mark.slow
 def test_a_seed_replays_with_the_same_worker_faults() -> None:
-    """Signals and cancellations keep a run deterministic."""
     first, second = (
         run(1, run_options=RunOptions(workload=ONCE), fault_seconds=3.0) for _ in range(2)
     )
@@ -263,7 +265,7 @@ def test_a_seed_replays_with_the_same_worker_faults() -> None:
 def test_checker_finds_a_double_charge_when_a_plain_lock_replaces_the_run_once_api(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """The control fails despite its fence and idempotency key, on a cluster without faults."""
+    """This negative control charges twice despite its fencing token and idempotency key, even without cluster faults."""
     options = ["--workload", CONTROL, "--only", "none", "--fault-seconds", "4"]
     assert main(["replay", "1", *options]) == 1
     assert TWICE in capsys.readouterr().out
@@ -286,7 +288,7 @@ def test_checker_finds_a_double_charge_when_a_plain_lock_replaces_the_run_once_a
     ],
 )
 def test_payment_checker_detects_mutant(mutant: str, violation: str) -> None:
-    """The payment checker itself finds it. The slower mutants are left to the scoreboard."""
+    """The violation must come from the payment checker, not another checker. Slower mutants run only in the scoreboard."""
     run_options = BY_NAME[mutant].run_options()
     outcomes = (run(seed, run_options=run_options, fault_seconds=3.0) for seed in range(SEEDS_MAX))
     assert any(violation in reason for outcome in outcomes for reason in outcome.reasons)
@@ -296,7 +298,6 @@ def test_payment_checker_detects_mutant(mutant: str, violation: str) -> None:
 @pytest.mark.usefixtures("node_processes")
 @pytest.mark.timeout(740)
 def test_provider_and_ledger_agree_on_real_processes(tmp_path: Path) -> None:
-    """Workers inject their own faults while the leader is killed."""
     options = ("--workload", ONCE, "--nemesis", "kill-leader", "--time", "3", "--seed", "8")
     done = live(*options, out=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr

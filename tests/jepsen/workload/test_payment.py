@@ -1,4 +1,4 @@
-"""Payments through `payment` agree with a provider whose outcomes change; its mutants do not."""
+"""Tests of the `payment` workload, whose provider changes outcomes over time, and of its checker and mutants."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ RELIABLE = Behaviour(
 
 
 def send(at: int) -> list[Event]:
-    """Return the lookup and the request of an attempt. In these stories, the token of an attempt is the time of its start."""
+    """Return the lookup and send events of an attempt that starts at time `at`, which also serves as its token."""
     return [Lookup(at, at, ""), Send(at + 1, at, at, at)]
 
 
@@ -237,7 +237,7 @@ def test_provider_loses_the_requests_of_an_unreachable_order_until_it_is_healed(
 
 @pytest.mark.slow
 def test_payments_agree_with_the_provider_after_an_older_backup_is_restored() -> None:
-    """The default seeds run the scenario without a restore (`test_reach.py`)."""
+    """The default seeds in `test_reach.py` run this scenario only without a restore."""
     run_options = replace(
         SCENARIOS[CHANGING_PAYMENTS],
         plan=(),
@@ -290,7 +290,7 @@ BEHAVIOURS: dict[str, dict[str, Any]] = {
 
 
 def run_mutant(name: str, seed: int, fault_seconds: float) -> list[str]:
-    """Return the violations of one run of a mutant's scenario, which ends as soon as it shows the expected one."""
+    """Run a mutant's scenario until the expected violation appears or the run ends, and return the violations."""
 
     def check_every_second(cluster: Cluster, rng: Rng) -> None:
         assert cluster.payments is not None
@@ -318,7 +318,7 @@ def test_every_mutant_of_payment_has_an_expected_violation() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", VIOLATIONS)
 def test_payment_checker_detects_mutant_in_its_first_two_seeds(name: str) -> None:
-    """There is no search for a seed, so this fails if the workload comes to expose a mutant only rarely."""
+    """The seeds are fixed, so the test fails if a change makes the workload expose a mutant only rarely."""
     # Only the final audit sees a finished key that has missed an outcome.
     seconds = 3.0 if "last booking" in VIOLATIONS[name] else 20.0
     reports = ("\n".join(run_mutant(name, seed, fault_seconds=seconds)) for seed in (0, 1))

@@ -1,4 +1,4 @@
-"""Workloads do what their names say; what comes of it, the checkers judge."""
+"""Tests that the harness's workloads produce the operations that they are meant to exercise."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ SECONDS = 4.0
 
 
 def test_seeds_select_every_workload_except_the_deliberately_incorrect_ones() -> None:
-    """All but the controls, which are invalid by design; those of a stream of their own more seldom."""
     drawn = Counter(catalog.draw(Rng(n, "run"), Rng(n, "ledgers")).name for n in range(3000))
     seldom = (*catalog.RARE_WORKLOADS, REDIS_PORT)
     assert set(drawn) == {
@@ -37,7 +36,6 @@ def test_seeds_select_every_workload_except_the_deliberately_incorrect_ones() ->
 
 @pytest.mark.slow
 def test_renewal_storm_workload_renews_many_sessions_at_once() -> None:
-    """Many sessions of a crowd are renewed in one instant, again and again, although faults replace some of them."""
     run_options = RunOptions(workload=catalog.RENEW_STORM, kinds=("kill-leader", "pause-client"))
     outcome = run(1, run_options=run_options, fault_seconds=SECONDS)
     assert outcome.verdict == "valid", outcome.reasons
@@ -47,7 +45,6 @@ def test_renewal_storm_workload_renews_many_sessions_at_once() -> None:
 
 @pytest.mark.slow
 def test_history_stays_valid_when_clients_cancel_close_sessions_and_release_late() -> None:
-    """Each of it is in the history, and harms nobody."""
     run_options = RunOptions(workload=CARELESS, kinds=("kill-leader", "pause"))
     outcome = run(3, run_options=run_options, fault_seconds=SECONDS)
     assert outcome.verdict == "valid", outcome.reasons
@@ -59,7 +56,6 @@ def test_history_stays_valid_when_clients_cancel_close_sessions_and_release_late
 
 @pytest.mark.slow
 def test_redis_clients_and_the_library_take_the_same_locks() -> None:
-    """Whoever asks the port is granted, refused, extended and released, and told who has the lock; no two hold it."""
     run_options = RunOptions(workload=REDIS_PORT, kinds=("kill-leader", "pause-client"))
     outcome = run(1, run_options=run_options, fault_seconds=SECONDS)
     assert outcome.verdict == "valid", outcome.reasons
@@ -74,7 +70,7 @@ def test_redis_clients_and_the_library_take_the_same_locks() -> None:
 def test_checker_detects_stale_reads_served_over_the_redis_protocol(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Planted: what only reads is answered from the table as applied at this node, however old that is."""
+    """The planted bug answers read-only commands from the node's local replica, however outdated it is."""
     monkeypatch.setattr(KeyspaceView, "has_read_lock_table", False)
     run_options = RunOptions(workload=REDIS_PORT, kinds=("isolate-leader",))
     verdicts = (run(seed, run_options=run_options, fault_seconds=8.0).verdict for seed in range(5))
@@ -86,7 +82,7 @@ def test_checker_detects_stale_reads_served_over_the_redis_protocol(
 def test_checker_detects_a_redis_transaction_applied_without_checking_its_preconditions(
     monkeypatch, condition
 ) -> None:
-    """Planted: the table applies writes although what their script has read is outdated."""
+    """The planted bug applies a script's writes even if the values that the script read have since changed."""
     monkeypatch.setattr(redis_rules, condition, lambda *_: True)
     run_options = RunOptions(workload=REDIS_PORT, kinds=("pause",), model_checked_share=0.0)
     outcomes = (run(seed, run_options=run_options, fault_seconds=SECONDS) for seed in range(20))

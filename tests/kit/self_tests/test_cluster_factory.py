@@ -1,4 +1,4 @@
-"""Tests get real clusters from the kit's fixtures, which is how their requirements are known at collection."""
+"""Tests that real clusters are started only through the kit's fixtures, so that requirements are known at collection."""
 
 from __future__ import annotations
 

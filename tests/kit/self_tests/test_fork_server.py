@@ -1,4 +1,4 @@
-"""Forked commands behave like those of a new interpreter."""
+"""Tests that commands run by the fork server behave as they do in a new interpreter."""
 
 from __future__ import annotations
 

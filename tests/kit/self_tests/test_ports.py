@@ -1,4 +1,4 @@
-"""Ports for servers that are about to start."""
+"""Tests of `find_free_ports`, which allocates ports for servers that are about to start."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ DRAW = f"from holdfast_coordinator.local_cluster import find_free_ports; print(*
 
 
 def test_concurrent_processes_get_disjoint_free_ports() -> None:
-    """Neither has started a server yet."""
+    """Two processes must get different ports even before either has started a server on them."""
     mine = find_free_ports(DRAWN)
     with subprocess.Popen(  # noqa: S603 - our own interpreter and code
         [sys.executable, "-c", DRAW], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -26,5 +26,5 @@ def test_concurrent_processes_get_disjoint_free_ports() -> None:
 
 
 def test_allocated_port_is_not_reused_immediately() -> None:
-    """It may be that of a node which is down for the moment."""
+    """An allocated port that is currently free may belong to a node that is temporarily stopped."""
     assert set(find_free_ports(9)).isdisjoint(find_free_ports(9))

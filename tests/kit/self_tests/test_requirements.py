@@ -1,4 +1,4 @@
-"""How a test's requirements are found at collection."""
+"""Tests of how a test's requirements are determined at collection time."""
 
 from __future__ import annotations
 

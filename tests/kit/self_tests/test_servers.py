@@ -1,4 +1,4 @@
-"""The servers that the tests bring by themselves."""
+"""Tests of the PostgreSQL and Redis servers that the test kit starts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
 
 def test_postgres_fixture_provides_empty_database(postgres_url: str) -> None:
-    """Whoever asks for `postgres_url` gets a database with nothing in it."""
     address = postgres_url.replace("+psycopg", "", 1)
     with psycopg.connect(address) as connection:
         tables = connection.execute(
@@ -29,7 +28,6 @@ def test_postgres_fixture_provides_empty_database(postgres_url: str) -> None:
 
 @pytest.mark.usefixtures("external_programs")
 def test_postgres_process_exits_when_its_with_block_ends() -> None:
-    """No process outlives the tests."""
     with PostgresServer() as server:
         process = server._process
         assert process is not None
@@ -41,7 +39,7 @@ def test_postgres_process_exits_when_its_with_block_ends() -> None:
 def test_postgres_starts_when_its_binaries_are_found_under_an_owner_only_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """For root the server runs as another user, who cannot reach a virtual environment in /root or a folder of `mktemp -d`."""
+    """Under root, PostgreSQL runs as another user, who cannot read a virtual environment in /root or from `mktemp -d`."""
     found = list(programs.places("initdb"))
     above = found[0].parents[3]
     closed = tmp_path / "closed"
@@ -54,14 +52,12 @@ def test_postgres_starts_when_its_binaries_are_found_under_an_owner_only_directo
 
 
 def test_redis_fixture_provides_empty_database(redis_url: str) -> None:
-    """Whoever asks for `redis_url` gets a database with nothing in it."""
     with redis.Redis.from_url(redis_url) as client:
         assert client.dbsize() == 0
         client.set("something", "1")
 
 
 def test_missing_server_fails_test_unless_skip_is_allowed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing is skipped in silence."""
     monkeypatch.delenv(ACCEPTED, raising=False)
     with pytest.raises(pytest.fail.Exception, match="no postgres server could be brought: gone"):
         cannot_run("postgres", "gone")

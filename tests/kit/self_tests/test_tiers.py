@@ -1,4 +1,4 @@
-"""The tiers of `kit.tiers`, on a small suite of its own."""
+"""Tests of the `kit.tiers` pytest plugin, run on a small sample suite."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The kit's polling waits."""
+"""Tests of the polling helpers `until` and `block_until`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""No request keeps the loop of a node for as long as a heartbeat, however many locks there are."""
+"""Tests that no request blocks a node's event loop for a heartbeat interval, however many locks exist."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ HEARTBEAT_MS = 100
 
 
 async def test_largest_requests_block_event_loop_for_less_than_heartbeat_interval() -> None:
-    """In CPU time of the loop: what else the machine does counts for nothing. The end of the session in one go takes longer."""
+    """The test measures the event loop's CPU time, so that other load on the machine does not affect the result."""
     gc.collect()
     gc.freeze()  # a full collection would also visit the objects of all earlier tests
     turns = await MEASURE(30_000)

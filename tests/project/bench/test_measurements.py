@@ -1,4 +1,4 @@
-"""What the measurements themselves promise: when a clock begins, at which rate a load comes, that a run is a whole one."""
+"""Tests that the benchmarks measure correctly: start times, load rates, and complete runs."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ BENCH = Path(__file__).parents[3] / "bench"
 
 @pytest.fixture(autouse=True)
 def beside(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The programs find their neighbours beside them."""
+    """Put bench/ on `sys.path`, so that the benchmark programs can import each other."""
     monkeypatch.syspath_prepend(str(BENCH))
 
 
 def test_network_round_trip_is_measured_against_a_server_in_a_separate_process() -> None:
-    """Both ends on one event loop would take half of the time."""
+    """With client and server on one event loop, the measured round trip would be about half as long."""
     import measuring
 
     def of_children() -> float:
@@ -35,7 +35,7 @@ def test_network_round_trip_is_measured_against_a_server_in_a_separate_process()
 def test_longest_gap_between_grants_includes_the_start_and_end_of_the_fault_period(
     grants: list[float], gap: float
 ) -> None:
-    """The fault lasts from 10 to 15: the times before its first grant and after its last count too."""
+    """The fault lasts from time 10 to time 15."""
     import failover
 
     assert failover.longest_gap(grants, 10, 15) == gap
@@ -63,7 +63,6 @@ async def test_benchmark_round_is_rerun_for_all_compared_systems_when_cpu_steal_
 
 @pytest.mark.slow
 def test_disabling_invariant_checks_changes_neither_simulator_events_nor_verdict() -> None:
-    """The same events, and the same verdict, as with them."""
     from in_process import simulator
 
     whole, _ = simulator.measured("hot-key", 0, simulator.STRETCH)

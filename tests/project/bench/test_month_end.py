@@ -1,4 +1,4 @@
-"""The benchmark of a shop's month end."""
+"""Tests of the benchmark that simulates a shop's month-end payments."""
 
 from __future__ import annotations
 

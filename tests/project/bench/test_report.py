@@ -1,4 +1,4 @@
-"""The benchmark's arithmetic, and the publishing of its results."""
+"""Tests of how the benchmark report computes and publishes its results."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ BENCH = Path(__file__).parents[3] / "bench"
 
 @pytest.fixture
 def report(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
-    """Return bench/report.py, writing to copies of the pages."""
+    """Return the module bench/report.py, patched to write to temporary copies of the documentation."""
     monkeypatch.syspath_prepend(str(BENCH))
     import report
 

@@ -1,4 +1,4 @@
-"""What `make bench` makes of the programs: their options, their exit codes, and their end."""
+"""Tests of how `make bench` runs the benchmark programs: their options, exit codes and termination."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Any:
 def test_benchmark_step_fails_on_nonzero_exit_despite_output(
     run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """A snapshot that differs from the machine, for one: its pause is worth nothing."""
+    """A benchmark that fails its own correctness check may still print measurements, which must not be used."""
     monkeypatch.setattr(run, "FOLDER", tmp_path)
     (tmp_path / "program.py").write_text("print('{}')\nraise SystemExit(1)\n")
     with pytest.raises(RuntimeError, match=r"program\.py ended with 1"):

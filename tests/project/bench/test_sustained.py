@@ -1,4 +1,4 @@
-"""The benchmark of sustained load."""
+"""Tests of the sustained load benchmark."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The benchmark of exports and imports."""
+"""Tests of the export and import benchmark."""
 
 from __future__ import annotations
 

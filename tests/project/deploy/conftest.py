@@ -1,4 +1,4 @@
-"""Lets the tests of the kit share `kit`, and know every metric that a node really exports."""
+"""Shared setup for the deployment tests, including the names of all metrics that a node exports."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kit.scripted_node import metrics_of_a_node
 
 @pytest.fixture(scope="session")
 def exported() -> frozenset[str]:
-    """The names of all samples that a scrape of a node can have, counted or not yet."""
+    """Return the names of all samples that a node can export, including metrics that have not been counted yet."""
     text = metrics_of_a_node().render("text/plain")[0].decode()
     names = {
         sample.name

@@ -1,7 +1,8 @@
-"""The programs that judge the deployment kit: found, or the test says loudly what it could not run.
+"""Helpers that find and run the external tools which validate the deployment files.
 
-Rule: in CI (the variable CI is set) a missing tool fails its tests; elsewhere they are skipped with a sentence that says how to
-get it. `.ci/run` brings them all: most are Python packages of the group `deploy`, promtool and systemd-analyze are Debian's.
+Rule: in CI (the variable CI is set), a missing tool fails its tests; elsewhere they are skipped with an installation
+hint. `.ci/run` installs all tools: most are Python packages of the group `deploy`, and promtool and systemd-analyze
+come from Debian.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _WHENCE: Final = {
 
 
 def tool(name: str) -> str:
-    """The path of the program. Ends the test if there is none."""
+    """Return the path of an external tool, or fail or skip the test if the tool is missing."""
     beside_python = Path(sys.executable).parent / name
     found = str(beside_python) if beside_python.exists() else shutil.which(name)
     return found or cannot_run(name, _WHENCE.get(name, "pip install --group deploy"))
@@ -41,7 +42,7 @@ def cannot_run(name: str, whence: str) -> NoReturn:
 
 
 def run(name: str, *arguments: str, cwd: Path = ROOT, **environ: str) -> str:
-    """What the tool says, on both of its outputs. Fails the test if it is not content."""
+    """Run an external tool, assert that it succeeds, and return its combined stdout and stderr."""
     done = subprocess.run(  # noqa: S603 - a tool, and what the tests give it
         [tool(name), *arguments],
         cwd=cwd,

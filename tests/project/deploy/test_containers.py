@@ -1,4 +1,4 @@
-"""Image and compose file: taken by their tools, built from what is in the repository, and a cluster that a node would start."""
+"""Tests of the Dockerfile and the Compose file: linting, the build context, and the cluster configuration."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ SECRET = "0123456789abcdef" * 4
 
 
 def copied() -> list[str]:
-    """What the Dockerfile takes from the repository."""
+    """Return the repository paths that the Dockerfile copies."""
     lines = re.findall(r"^COPY (?!--from)(.*)$", DOCKERFILE.read_text(), re.MULTILINE)
     return [source for line in lines for source in line.split()[:-1]]
 
 
 def let_through(path: str) -> bool:
-    """Whether .dockerignore lets the engine see a path: the last pattern that fits decides, also one for a folder above."""
+    """Return whether .dockerignore includes a path. The last pattern that matches the path or a parent decides."""
     ways = [path, *(str(parent) for parent in Path(path).parents if str(parent) != ".")]
     seen = True
     for line in (ROOT / ".dockerignore").read_text().splitlines():
@@ -46,12 +46,10 @@ def let_through(path: str) -> bool:
 
 @pytest.mark.usefixtures("external_programs")
 def test_dockerfile_passes_hadolint() -> None:
-    """Every rule of it; a waiver would stand in the file with its reason."""
     run("hadolint", "--failure-threshold", "style", str(DOCKERFILE))
 
 
 def test_docker_build_context_contains_only_copied_files() -> None:
-    """In particular no journal, no secret, no history."""
     for source in copied():
         assert (ROOT / source).exists(), source
         assert let_through(source), source
@@ -67,7 +65,7 @@ def test_docker_build_context_contains_only_copied_files() -> None:
 
 @pytest.mark.slow
 def test_wheel_builds_from_files_copied_into_image(tmp_path: Path) -> None:
-    """The step that could fail is run here: a wheel from these files alone, which has the server and its openapi.yaml."""
+    """The test repeats the image's wheel build outside Docker, with only the files that the Dockerfile copies."""
     for source in copied():
         target = tmp_path / "src" / source
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -90,12 +88,12 @@ def test_wheel_builds_from_files_copied_into_image(tmp_path: Path) -> None:
 
 
 def test_image_runs_as_numeric_non_root_user() -> None:
-    """A number, which Kubernetes can tell from root."""
+    """Kubernetes can verify that a container runs as non-root only if its user is numeric."""
     assert re.search(r"^USER 7600:7600$", DOCKERFILE.read_text(), re.MULTILINE)
 
 
 class _Node(BaseHTTPRequestHandler):
-    """Alive or not."""
+    """A fake node that responds to `/healthz` with a configurable status."""
 
     status = 200
 
@@ -104,7 +102,7 @@ class _Node(BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Nobody reads it."""
+        """Suppress the request log."""
 
 
 @pytest.fixture
@@ -127,7 +125,6 @@ def healthcheck(url: str) -> int:
 def test_container_health_check_reflects_node_health(
     node: HTTPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """0 for one that answers, 1 for one that has a fault, is not there, or is no HTTP address at all; a proxy is not asked."""
     url = f"http://127.0.0.1:{node.server_port}/healthz"
     assert healthcheck(url) == 0
     monkeypatch.setattr(_Node, "status", 500)
@@ -137,7 +134,7 @@ def test_container_health_check_reflects_node_health(
 
 
 def rendered(*options: str) -> dict[str, Any]:
-    """The compose file as Docker's own program reads it."""
+    """Return the Compose file as `docker-compose config` resolves it."""
     command = ["-f", str(COMPOSE), *options, "config", "--format", "json"]
     said = run("docker-compose", *command, HOLDFAST_SECRET=SECRET)
     config: dict[str, Any] = json.loads(said)
@@ -146,7 +143,6 @@ def rendered(*options: str) -> dict[str, Any]:
 
 @pytest.mark.usefixtures("external_programs")
 def test_compose_file_is_valid_and_publishes_only_on_loopback() -> None:
-    """Three nodes, each with a volume and a name of its own, and what watches them."""
     services = rendered()["services"]
     assert set(services) == {"n1", "n2", "n3", "prometheus", "grafana"}
     for name in ("n1", "n2", "n3"):
@@ -164,7 +160,6 @@ def test_compose_file_is_valid_and_publishes_only_on_loopback() -> None:
 
 @pytest.mark.usefixtures("external_programs")
 def test_compose_offers_two_optional_extra_nodes(tmp_path: Path) -> None:
-    """They found nothing, and cluster.yml names them once the two lines are no comments."""
     services = rendered("--profile", "five")["services"]
     for name in ("n4", "n5"):
         assert services[name]["command"] == ["serve", "--node", name]
@@ -178,7 +173,6 @@ def test_compose_offers_two_optional_extra_nodes(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("external_programs")
 def test_compose_fails_when_secret_is_missing() -> None:
-    """Rather than start nodes that refuse to run."""
     with pytest.raises(
         AssertionError, match=r"HOLDFAST_SECRET is missing a value: .*deploy/compose/.env"
     ):

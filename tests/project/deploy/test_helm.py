@@ -1,4 +1,4 @@
-"""The chart: taken by Helm's own check, rendered into objects that Kubernetes' schemas take, and a configuration that is good."""
+"""Tests that the Helm chart passes lint and renders valid Kubernetes objects and a valid cluster configuration."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def rendered_files(
 def rendered(
     values: Mapping[str, Any] = GIVEN, release: str = "locks", folder: Path = CHART
 ) -> dict[str, dict[str, Any]]:
-    """The objects, by kind and name. Raises helm's errors."""
+    """Render the chart and return its objects by kind and name. Helm's errors propagate."""
     files = rendered_files(values, release, folder)
     objects = [
         each
@@ -93,7 +93,6 @@ EVERYTHING = {
 
 
 def test_chart_passes_helm_lint() -> None:
-    """`helm lint` has nothing to complain of; that charts should have icons is its only wish."""
     found = helm.lint(str(CHART))
     assert found["errors"] == []
     assert [each["error"] for each in found["messages"]] == ["icon is recommended"]
@@ -101,14 +100,13 @@ def test_chart_passes_helm_lint() -> None:
 
 @pytest.mark.parametrize("values", [GIVEN, {**GIVEN, "probes": {"tcp": True}}, EVERYTHING])
 def test_rendered_objects_match_kubernetes_schemas(values: dict[str, Any]) -> None:
-    """By the schemas of its API, strictly: no field that it would pass over."""
     for each in rendered(values).values():
         if each["kind"] not in OF_OPERATORS:
             kubernetes_validate.validate(each, KUBERNETES, strict=True)
 
 
 def test_schema_validation_rejects_unknown_field() -> None:
-    """The check above can fail."""
+    """This control shows that strict validation against the Kubernetes schemas can fail."""
     budget = rendered()["PodDisruptionBudget/locks-holdfast"]
     budget["spec"]["maxUnavailabel"] = 1
     with pytest.raises(kubernetes_validate.ValidationError):
@@ -117,7 +115,6 @@ def test_schema_validation_rejects_unknown_field() -> None:
 
 @pytest.mark.parametrize("values", [GIVEN, EVERYTHING])
 def test_rendered_cluster_config_is_valid(values: dict[str, Any], tmp_path: Path) -> None:
-    """A node would start with it, and finds itself in it under the name of its pod."""
     objects = rendered(values)
     file = tmp_path / "cluster.yml"
     file.write_text(objects["ConfigMap/locks-holdfast"]["data"]["cluster.yml"])
@@ -158,7 +155,6 @@ def test_redis_port_is_off_by_default_and_otherwise_served_by_ready_pods() -> No
 
 
 def test_documented_helm_install_command_renders_chart(tmp_path: Path) -> None:
-    """`helm install` of docs/operations/kubernetes.md, with the values file that stands above it, the digest filled in."""
     page = (ROOT / "docs" / "operations" / "kubernetes.md").read_text()
     written = re.search(
         r"^cat > (\S+) <<'END'\n(.*?)^END\nhelm install (.*?)$", page, re.MULTILINE | re.DOTALL
@@ -204,7 +200,6 @@ def test_secondary_secret_is_mounted_and_its_path_is_set_in_the_environment() ->
 
 
 def test_settings_values_appear_in_cluster_yml() -> None:
-    """What stands under `settings` stands in cluster.yml."""
     text = rendered(EVERYTHING)["ConfigMap/locks-holdfast"]["data"]["cluster.yml"]
     assert yaml.safe_load(text)["timing"] == {"heartbeat_ms": 120}
 
@@ -237,7 +232,6 @@ def test_setting_without_a_value_reaches_the_node_which_refuses_it(setting, tmp_
     ],
 )
 def test_invalid_chart_values_are_rejected(values: dict[str, Any], said: str) -> None:
-    """An even number, a name that does not exist, a cluster without a secret, and what the chart itself sets."""
     with pytest.raises(helm.HelmError, match=said):
         rendered(values)
 
@@ -248,7 +242,7 @@ def members_job(values: Mapping[str, Any]) -> dict[str, Any] | None:
 
 
 def test_membership_job_adds_new_pods() -> None:
-    """A new one for each number of nodes. It shows its token to the nodes, and is not one of them for their services."""
+    """Each replica count gets a Job with a new name. The Job's pod must not match the selector of the nodes' Service."""
     job = members_job(EVERYTHING)
     assert job is not None
     assert job["metadata"]["name"] == members_job(EVERYTHING)["metadata"]["name"]  # type: ignore[index]
@@ -266,13 +260,11 @@ def test_membership_job_adds_new_pods() -> None:
 
 
 def test_chart_omits_the_job_that_adds_members_when_it_has_no_permission_to_add_them() -> None:
-    """Where everybody may, none has to be given."""
     assert members_job(GIVEN) is None
     assert members_job({**GIVEN, "settings": {"insecure": INSECURE}}) is not None
 
 
 def test_disruption_budget_allows_one_unavailable_pod() -> None:
-    """The budget covers exactly the pods of the StatefulSet."""
     objects = rendered()
     budget = objects["PodDisruptionBudget/locks-holdfast"]["spec"]
     pods = objects["StatefulSet/locks-holdfast"]["spec"]["template"]["metadata"]["labels"]
@@ -281,7 +273,7 @@ def test_disruption_budget_allows_one_unavailable_pod() -> None:
 
 
 def test_liveness_probe_uses_healthz_and_readiness_uses_readyz() -> None:
-    """Alive for the restart, ready for the traffic: a node without a majority must not be restarted for it."""
+    """A node without a quorum should receive no traffic, but Kubernetes must not restart it."""
     objects = rendered()
     (node,) = objects["StatefulSet/locks-holdfast"]["spec"]["template"]["spec"]["containers"]
     assert node["livenessProbe"]["httpGet"]["path"] == "/healthz"
@@ -291,7 +283,7 @@ def test_liveness_probe_uses_healthz_and_readiness_uses_readyz() -> None:
 
 
 def test_chart_alerts_match_monitoring_alerts_file() -> None:
-    """Renew them with `cp deploy/monitoring/alerts.yml deploy/helm/holdfast/`."""
+    """Update the chart's alerts with `cp deploy/monitoring/alerts.yml deploy/helm/holdfast/`."""
     alerts = (KIT / "monitoring" / "alerts.yml").read_text()
     assert (CHART / "alerts.yml").read_text() == alerts
     rule = rendered(EVERYTHING)["PrometheusRule/locks-holdfast"]
@@ -309,7 +301,7 @@ def node_pod(values: Mapping[str, Any]) -> dict[str, Any]:
 
 @pytest.mark.parametrize("key", ["kubernetes.io/hostname", "topology.kubernetes.io/zone"])
 def test_anti_affinity_requires_separate_hosts(key: str) -> None:
-    """Two nodes may still share a zone, or five would not fit into three."""
+    """Nodes must run on separate hosts but may share a zone, so that five nodes fit into three zones."""
     pod = node_pod({**GIVEN, "spread": {"topologyKey": key}})
     selector = {"matchLabels": pod["metadata"]["labels"]}
     term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": selector}
@@ -365,7 +357,7 @@ def test_nodes_listen_on_loopback_for_port_forwarding() -> None:
     + [f"1.0.0-{'a' * length}{cut}b" for length in (47, 56) for cut in "+.-"],
 )
 def test_labels_are_valid_for_every_chart_version(version: str, tmp_path: Path) -> None:
-    """Flux appends +REVISION. The last versions have a separator as the 63rd character of one label."""
+    """Flux appends +REVISION to a chart version. The longest cases put a separator at a label's 63-character limit."""
     file = shutil.copytree(CHART, tmp_path / "holdfast") / "Chart.yaml"
     versions = {"version": version, "appVersion": version}
     file.write_text(yaml.safe_dump(yaml.safe_load(file.read_text()) | versions))
@@ -392,7 +384,7 @@ def test_labels_are_valid_for_every_chart_version(version: str, tmp_path: Path) 
 def test_names_and_labels_are_valid_for_every_release_name(
     release: str, name: str, job: str, tmp_path: Path
 ) -> None:
-    """Helm allows 53 characters, dots and leading digits."""
+    """Helm allows release names with up to 53 characters, dots and leading digits, which not every Kubernetes name does."""
     objects = rendered(EVERYTHING, release)
     for each in objects.values():
         metadata = each["metadata"]
@@ -447,7 +439,7 @@ def test_prometheus_verifies_each_node_under_its_host_name() -> None:
 
 @pytest.mark.parametrize(("key", "token"), [("admin", "stored"), ("", "TOKEN"), ("", "unset")])
 def test_helm_notes_command_passes_credentials_and_ca(key: str, token: str, tmp_path: Path) -> None:
-    """The shell runs it with stand-ins for kubectl and holdfast. The token is on no command line, and kubectl chooses the pod."""
+    """The test runs the shell commands of the chart's NOTES.txt with stub programs for kubectl and holdfast."""
     values = {**GIVEN, "members": {**EVERYTHING["members"], "tokenKey": key}}
     notes = rendered_files(values)["holdfast/templates/NOTES.txt"]
     script = re.search(r"hf\(\) \{.*?hf status", notes, re.DOTALL)

@@ -1,4 +1,4 @@
-"""The documented restore works on the rendered chart, step by step, and a new volume holds what the default limits allow."""
+"""Tests of the documented restore procedure on the rendered Helm chart, and of the default volume size."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def render(settings, **values):
 
 
 class Release:
-    """A model of the release's pods, each with a directory as its volume. It refuses a command that comes at a wrong time."""
+    """A model of a Helm release's pods, with directories as volumes, that rejects commands issued in the wrong order."""
 
     def __init__(self, folder):
         self.folder = folder
@@ -163,7 +163,7 @@ def test_documented_restore_steps_work_on_the_rendered_chart(tmp_path, monkeypat
 
 
 def test_default_volume_holds_what_the_default_limits_allow():
-    """By the rules of sizing.md: records, results, history and journal, and as much again for snapshots, backups and joins."""
+    """The estimate follows sizing.md: records, results, history and journal, doubled for snapshots, backups and joins."""
     record_bytes = 187  # the most that was measured, with a key of 49 bytes
     limits = Limits()
     records = limits.done_max * record_bytes + limits.done_bytes_max

@@ -1,4 +1,4 @@
-"""The chart's backups, the hooks that guard an upgrade, and the readiness probe for nodes that require a client certificate."""
+"""Tests of the Helm chart's backups, upgrade hooks, and readiness probe for nodes that require client certificates."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ async def test_hook_refuses_to_leave_a_member_without_a_pod_even_in_a_repair(new
 
 
 async def test_hook_refuses_only_a_shrink_when_no_node_answers(new_cluster):
-    """Argo CD runs the hook before the first installation too."""
+    """Argo CD also runs the pre-upgrade hook before the first installation, when no node exists yet."""
     pods = list_pods(new_cluster())
     assert await run_hook(pods) is None
     assert "replicas cannot fall" in await run_hook(pods, NODES_BEFORE="5")

@@ -1,4 +1,4 @@
-"""`helm upgrade` leaves alone what Kubernetes does not let it change: names, selectors and volume claim templates."""
+"""Tests that `helm upgrade` keeps the fields that Kubernetes makes immutable: names, selectors and volume claims."""
 
 from __future__ import annotations
 
@@ -166,7 +166,7 @@ def test_offline_render_uses_current_volume_defaults_on_install_and_old_ones_on_
 
 
 def test_recreated_stateful_set_uses_new_volume_size() -> None:
-    """The documented way to enlarge the volumes."""
+    """Recreating the StatefulSet is the documented way to enlarge the volumes."""
     values = {**GIVEN, "storage": {"size": "64Gi"}}
     spec = upgrade({CONFIG_MAP: {"kind": "ConfigMap"}}, values)["spec"]
     assert spec["volumeClaimTemplates"] == claim_templates("64Gi", "ReadWriteOnce")

@@ -1,4 +1,4 @@
-"""Alerts and dashboard: valid, about metrics that exist, and each alert with a section in the runbook."""
+"""Tests that the alerts and the dashboard are valid, use only existing metrics, and match the runbook."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def panels() -> list[dict[str, Any]]:
 
 
 def queries() -> list[str]:
-    """Of the dashboard, with Grafana's variables filled in."""
+    """Return the dashboard's PromQL queries, with Grafana's variables substituted."""
     return [
         target["expr"].replace("$__rate_interval", "1m").replace("$cluster", ".*")
         for panel in panels()
@@ -46,7 +46,7 @@ def queries() -> list[str]:
 
 
 def metrics_of(query: str) -> frozenset[str]:
-    """The metrics that a PromQL query names. Raises ValueError if it is not PromQL."""
+    """Return the metric names in a PromQL query. Raise ValueError if the query is invalid."""
     return frozenset(_names(promql_parser.parse(query)))
 
 
@@ -63,7 +63,6 @@ def _names(node: Any) -> Iterator[str]:
 
 
 def test_metric_names_are_extracted_from_promql() -> None:
-    """In aggregations, functions, ranges and both sides of an operator: the checks below are worth something."""
     query = 'histogram_quantile(0.9, sum by (le) (rate(a_bucket{x="1"}[5m]))) > 1 and on (i) max(b) / (c + d) < 3'
     assert metrics_of(query) == {"a_bucket", "b", "c", "d"}
     with pytest.raises(ValueError, match=r".+"):
@@ -79,14 +78,12 @@ def test_alerts_use_only_exported_metrics(rule: dict[str, Any], exported: frozen
 
 @pytest.mark.parametrize("rule", rules(), ids=lambda rule: str(rule["alert"]))
 def test_every_alert_has_severity_summary_and_runbook_link(rule: dict[str, Any]) -> None:
-    """A severity, a sentence, and the section of the runbook that bears its name."""
     assert rule["labels"]["severity"] in {"critical", "warning"}
     assert rule["annotations"]["summary"].endswith(".")
     assert rule["annotations"]["runbook"] == f"docs/operations/runbook.md#{rule['alert'].lower()}"
 
 
 def test_alerts_and_runbook_sections_match_one_to_one() -> None:
-    """Each with what it means, what to look at, and what to do."""
     text = (ROOT / "docs" / "operations" / "runbook.md").read_text()
     sections = dict(
         re.findall(r"^## (Holdfast\w+)\n(.*?)(?=^## |\Z)", text, re.DOTALL | re.MULTILINE)
@@ -98,7 +95,6 @@ def test_alerts_and_runbook_sections_match_one_to_one() -> None:
 
 
 def test_runbook_mentions_only_exported_metrics(exported: frozenset[str]) -> None:
-    """Metrics that it names are exported."""
     named = set(
         re.findall(
             r"`(holdfast_[a-z_]+)", (ROOT / "docs" / "operations" / "runbook.md").read_text()
@@ -110,7 +106,7 @@ def test_runbook_mentions_only_exported_metrics(exported: frozenset[str]) -> Non
 
 
 def test_dashboard_json_matches_generator_output() -> None:
-    """Renew it with `python deploy/monitoring/make_dashboard.py > deploy/monitoring/dashboard.json`."""
+    """Regenerate the dashboard with `python deploy/monitoring/make_dashboard.py > deploy/monitoring/dashboard.json`."""
     made = runpy.run_path(str(KIT / "monitoring" / "make_dashboard.py"))["render"]()
     assert DASHBOARD.read_text() == made
 
@@ -121,7 +117,7 @@ def test_dashboard_queries_only_exported_metrics(exported: frozenset[str]) -> No
 
 
 def test_dashboard_covers_all_metrics_except_listed_exclusions(exported: frozenset[str]) -> None:
-    """A new metric is put on it, or is named here as one that people do not look at."""
+    """A new metric must be added either to the dashboard or to this test's `left_out` set."""
     left_out = {
         "holdfast_build_info", "holdfast_raft_leader_known", "holdfast_token_last", "holdfast_log_entries",
         "holdfast_journal_segments", "holdfast_snapshot_index", "holdfast_trail_revision", "holdfast_trail_first_revision",
@@ -155,7 +151,6 @@ def test_dashboard_panels_have_descriptions_and_do_not_overlap() -> None:
 
 @pytest.mark.usefixtures("external_programs")
 def test_alert_rules_pass_promtool_check_and_unit_tests() -> None:
-    """alerts_test.yml: what must, and what must not, come of nodes that die, of elections, of slow disks."""
     run("promtool", "check", "rules", str(ALERTS))
     run(
         "promtool",
@@ -169,7 +164,7 @@ def test_alert_rules_pass_promtool_check_and_unit_tests() -> None:
 
 @pytest.mark.usefixtures("external_programs")
 def test_dashboard_queries_pass_promtool(tmp_path: Path) -> None:
-    """As rules, since promtool reads no dashboards."""
+    """promtool cannot read dashboards, so the test wraps the queries as recording rules."""
     recorded = [{"record": f"q{n}", "expr": query} for n, query in enumerate(queries())]
     file = tmp_path / "dashboard.yml"
     file.write_text(yaml.safe_dump({"groups": [{"name": "dashboard", "rules": recorded}]}))
@@ -178,7 +173,6 @@ def test_dashboard_queries_pass_promtool(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("external_programs")
 def test_compose_prometheus_config_passes_promtool(tmp_path: Path) -> None:
-    """With the rules beside it, as they are mounted there."""
     config = KIT / "compose" / "prometheus.yml"
     (tmp_path / "prometheus.yml").write_text(config.read_text())
     (tmp_path / "alerts.yml").write_text(ALERTS.read_text())
@@ -186,7 +180,6 @@ def test_compose_prometheus_config_passes_promtool(tmp_path: Path) -> None:
 
 
 def test_runbook_commands_parse_with_cli() -> None:
-    """Whoever is woken at night types what stands there: it exists, and lacks no option."""
     values = {"TOKEN": "1", "FILE": __file__, "DIRECTORY": "."}
     named = re.findall(
         r"`holdfast ([^`]+)`", (ROOT / "docs" / "operations" / "runbook.md").read_text()

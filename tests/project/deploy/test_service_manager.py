@@ -1,4 +1,4 @@
-"""What a node tells systemd, heard on a real socket: that it serves, that it is alive, that it stops."""
+"""Tests of a node's readiness, watchdog and stopping notifications to systemd, received on a real socket."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ HEARD_WITHIN_SECONDS = 60.0
 
 
 class Manager:
-    """The other end: a datagram socket such as systemd's."""
+    """A stand-in for systemd that receives notifications on a datagram socket."""
 
     def __init__(self, address: str) -> None:
         self.address = address
@@ -38,7 +38,7 @@ class Manager:
         self._socket.setblocking(False)
 
     async def hear(self) -> dict[str, str]:
-        """The next datagram, by its words."""
+        """Receive the next notification, and return its fields as a dictionary."""
         async with asyncio.timeout(HEARD_WITHIN_SECONDS):
             data = await asyncio.get_running_loop().sock_recv(self._socket, 4096)
         return dict(line.split("=", 1) for line in data.decode().splitlines())
@@ -60,7 +60,7 @@ def manager(tmp_path: Path) -> Iterator[Manager]:
 
 
 def test_notify_variables_are_removed_from_child_environment() -> None:
-    """time 0: systemd starts the node; time 1: the node starts a process that takes a snapshot. Only the node speaks for itself."""
+    """A node's child processes, such as the one that takes a snapshot, must not send notifications to systemd."""
     environ = {
         "NOTIFY_SOCKET": "/run/n",
         "WATCHDOG_USEC": "30000000",
@@ -83,12 +83,11 @@ def test_notify_variables_are_removed_from_child_environment() -> None:
     ],
 )
 def test_watchdog_is_disabled_unless_configured_for_this_process(environ: dict[str, str]) -> None:
-    """Such as one that is meant for a parent, or a variable that somebody left in a shell."""
     assert SystemdNotifier.from_environment(environ, 7).ping_seconds is None
 
 
 async def test_watchdog_is_pinged_only_while_node_is_healthy(manager: Manager) -> None:
-    """The status, which changes here with every look, goes on being told; the watchdog's word does not, until all is well again."""
+    """The status text changes on every poll, so status updates keep arriving while the watchdog pings are withheld."""
     alive, looks = True, iter(range(1_000_000))
     told = SystemdNotifier(manager.address, watchdog_seconds=0.03)
     told.notify_ready(lambda: alive, lambda: f"look {next(looks)}")
@@ -107,14 +106,13 @@ async def test_watchdog_is_pinged_only_while_node_is_healthy(manager: Manager) -
 
 
 async def test_notifier_supports_abstract_socket_address() -> None:
-    """systemd may use one; `@` stands for the byte 0."""
+    """systemd may pass an abstract socket address, in which a leading `@` stands for a null byte."""
     with contextlib.closing(Manager(f"@holdfast-test-{os.getpid()}")) as manager:
         SystemdNotifier(manager.address).notify_stopping()
         assert "STOPPING" in await manager.hear()
 
 
 async def test_missing_or_full_notify_socket_neither_raises_nor_blocks(tmp_path: Path) -> None:
-    """Nothing raises and nothing waits: with no socket at all, and with one whose queue is full."""
     SystemdNotifier(str(tmp_path / "none")).notify_stopping()
     with contextlib.closing(Manager(str(tmp_path / "deaf"))) as deaf:
         told = SystemdNotifier(deaf.address)
@@ -123,7 +121,7 @@ async def test_missing_or_full_notify_socket_neither_raises_nor_blocks(tmp_path:
 
 
 async def test_systemd_status_is_truncated_to_one_line(manager: Manager) -> None:
-    """Whatever is in it: a second line would be another word to the manager."""
+    """systemd would interpret a second line of the status as a separate notification field."""
     SystemdNotifier(manager.address).notify_ready(lambda: True, lambda: "x\nWATCHDOG=1 " * 100)
     heard = await manager.hear()
     assert set(heard) == {"READY", "STATUS"}
@@ -131,7 +129,7 @@ async def test_systemd_status_is_truncated_to_one_line(manager: Manager) -> None
 
 
 async def test_liveness_check_fails_after_the_nodes_periodic_timer_stops_firing() -> None:
-    """time 0: the timer runs; time 1: an error ends it; the loop turns on, but who waits would wait for ever."""
+    """If an error stops the node's periodic timer, the event loop keeps running but waiting requests would never end."""
     log = ScriptedLog()
     node = Node(
         "n1", lambda node: log.attach_host("n1", node), clock_ns=lambda: 0, limits=Limits(), cluster="c",
@@ -153,7 +151,6 @@ async def test_liveness_check_fails_after_the_nodes_periodic_timer_stops_firing(
 async def test_real_node_sends_ready_watchdog_and_stopping_notifications_to_systemd(
     tmp_path: Path, manager: Manager
 ) -> None:
-    """One process, as systemd would start it: READY=1 when HTTP is there, the watchdog's words, STOPPING=1 at its end; its log."""
     http, raft = find_free_ports(2)
     (tmp_path / "cluster.yml").write_text(
         "cluster: c\ndata_dir: data\nnodes:\n"

@@ -1,4 +1,4 @@
-"""The systemd unit: taken by systemd's own check, shut in, and true to what the node does."""
+"""Tests that the systemd unit is valid, sandboxed, and consistent with the node's behaviour."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ EXPOSURE_MAX = 2.0
 
 
 class Unit(configparser.RawConfigParser):
-    """A unit file: names keep their case, and one that is given twice adds up."""
+    """A parser for systemd unit files that preserves the case of names and tolerates repeated settings."""
 
     def __init__(self, path: Path = UNIT) -> None:
         super().__init__(strict=False, interpolation=None, delimiters=("=",))
@@ -35,7 +35,7 @@ class Unit(configparser.RawConfigParser):
 
 @pytest.fixture(params=[UNIT, RECONCILER_UNIT], ids=["node", "reconciler"])
 def here(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    """The unit as it would be where Holdfast is installed in this very environment, for a user that exists."""
+    """Return a copy of the unit file whose `ExecStart` runs the `holdfast` command of the current environment."""
     holdfast = Path(sys.executable).parent / "holdfast"
     text = re.sub(r"(?<=ExecStart=)\S+", str(holdfast), request.param.read_text())
     unit = tmp_path / request.param.name.replace("@", "@n1")
@@ -45,14 +45,13 @@ def here(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 
 @pytest.mark.usefixtures("external_programs")
 def test_unit_passes_systemd_analyze_verify(here: Path) -> None:
-    """`systemd-analyze verify` has nothing to say: no unknown setting, no value that it would pass over."""
     said = run("systemd-analyze", "verify", "--man=no", str(here))
     assert [line for line in said.splitlines() if "holdfast" in line] == []
 
 
 @pytest.mark.usefixtures("external_programs")
 def test_systemd_analyze_detects_invalid_setting(here: Path) -> None:
-    """The check above can fail."""
+    """This control shows that `systemd-analyze verify` reports an invalid setting."""
     here.write_text(here.read_text().replace("ProtectHome=yes", "ProtectHome=perhaps"))
     said = run("systemd-analyze", "verify", "--man=no", str(here))
     assert "Failed to parse protect home value" in said
@@ -60,7 +59,6 @@ def test_systemd_analyze_detects_invalid_setting(here: Path) -> None:
 
 @pytest.mark.usefixtures("external_programs")
 def test_unit_sandbox_exposure_score_is_within_limit(here: Path) -> None:
-    """What a node that was taken over could still reach, by systemd's own reckoning."""
     tool("systemd-analyze")
     said = run("systemd-analyze", "security", "--offline=true", "--no-pager", str(here))
     found = re.search(r"Overall exposure level for .*: ([0-9.]+)", said)
@@ -77,7 +75,6 @@ def test_backup_units_pass_systemd_analyze_verify(tmp_path: Path) -> None:
 
 
 def test_systemd_unit_settings_match_the_nodes_readiness_exit_code_and_secret_handling() -> None:
-    """It says READY=1 by itself, an exit of 2 is not tried again, and it is given the time to hand over."""
     service = Unit()["Service"]
     assert service["Type"] == "notify"
     assert service["ExecReload"] == "kill -HUP $MAINPID"
@@ -111,7 +108,6 @@ def test_the_unit_survives_an_oom_kill_of_the_snapshot_subprocess() -> None:
 def test_example_cluster_config_loads_with_the_secret_file_of_the_systemd_unit(
     tmp_path: Path,
 ) -> None:
-    """With the secret that the unit gives."""
     secret = tmp_path / "secret"
     secret.write_text("0123456789abcdef" * 4)
     secret.chmod(0o600)

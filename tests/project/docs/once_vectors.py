@@ -1,4 +1,4 @@
-"""The vectors of docs/reference/once-vectors.json, with their values converted to Python's types."""
+"""Helpers that load the test vectors of docs/reference/once-vectors.json and convert their values to Python types."""
 
 import inspect
 import json

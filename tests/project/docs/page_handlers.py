@@ -32,7 +32,10 @@ BLOCK = re.compile(r"^ *```(?:python|py)\n(.*?)^ *```$", re.MULTILINE | re.DOTAL
 
 @dataclass(frozen=True)
 class Handler:
-    """A handler, or a function `make_*` that builds one, with the definitions that it needs. Line numbers are those of the page."""
+    """A payment handler or `make_*` handler factory from a documentation page, with the definitions that it needs.
+
+    Line numbers are those of the page.
+    """
 
     page: str
     name: str
@@ -53,7 +56,7 @@ class Handler:
         return text in self.source
 
     def instrument(self) -> tuple[CodeType, set[str]]:
-        """Compile the program with calls of `failure_point`, and return the names of these points too."""
+        """Compile the handler with calls to `failure_point` inserted, and return the code and the names of those points."""
         inserter = FailurePointInserter()
         program = copy.deepcopy(self.program)
         for statement in program.body:
@@ -65,7 +68,7 @@ class Handler:
 
 
 class FailurePointInserter(ast.NodeTransformer):
-    """Adds a point after each statement, and between evaluating and returning a value."""
+    """An AST transformer that adds a failure point after each statement, and between evaluating and returning a value."""
 
     def __init__(self) -> None:
         self.points: set[str] = set()
@@ -87,7 +90,7 @@ class FailurePointInserter(ast.NodeTransformer):
 
 
 def find_handlers(page: str, markdown: str) -> list[Handler]:
-    """Return the handlers of a page. Fail for code that moves money and cannot be run as one."""
+    """Return the payment handlers of a Markdown page. Fail if code moves money outside a function that can be tested."""
     statements: list[ast.stmt] = []
     for block in BLOCK.finditer(markdown):
         padding = "\n" * markdown.count("\n", 0, block.start(1))

@@ -19,11 +19,11 @@ TEXT_TAGS = ("Decimal", "UUID", "datetime", "date", "time", "bytes", "timedelta"
 
 
 class Refused(Exception):
-    """The argument is the problem's `code`."""
+    """A request that the node refused. The argument is the `code` of the error response."""
 
 
 class FinalError(Exception):
-    """The arguments are the class and the message."""
+    """A permanent failure of the work. The arguments are the error's class name and its message."""
 
 
 class StillPending(Exception):
@@ -31,7 +31,7 @@ class StillPending(Exception):
 
 
 class NoEffect(Exception):
-    """The provider has provably done nothing, as at a rate limit."""
+    """An error after which the provider has certainly done nothing, such as a rate limit."""
 
 
 def encode_for_digest(value):
@@ -163,7 +163,7 @@ class Worker:
             raise Refused(response["code"])
 
     def _end(self, grant, function, *arguments):
-        """Run the work or the lookup, and end the attempt unless it has found nothing."""
+        """Run the work or the recovery lookup and report its outcome to the cluster, unless the lookup found nothing."""
         try:
             result = function(*arguments)
         except FinalError as error:
@@ -218,7 +218,7 @@ class Worker:
         return self._end(grant, self._body, arguments, grant["idempotency_key"])
 
     def reconcile(self, prefix, reopen_after_ms):
-        """Look up the first page of keys in doubt."""
+        """Run the recovery lookup for each key on the first page of keys in doubt."""
         for entry in self.post("closed/read", {"prefix": prefix, "by": "in_doubt"})["closed"]:
             arguments = read_arguments(entry["doubt"]["arguments"])
             grant = self._acquire(entry["key"], arguments, lookup=True)

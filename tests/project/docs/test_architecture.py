@@ -14,7 +14,7 @@ FOLDER = re.compile(r"`((?:client|coordinator|jepsen_like|deploy|bench|tools)/[a
 
 
 def file_of(name: str) -> Path:
-    """A name is a path from the root, from `tests/`, or that of the one file which is called so."""
+    """Resolve a name as a path from the repository root or from `tests/`, or as a unique file name under `tests/`."""
     for path in (ROOT / name, ROOT / "tests" / name):
         if path.is_file():
             return path

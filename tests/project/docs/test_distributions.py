@@ -1,4 +1,4 @@
-"""What people install: the wheel of the product, and the harness as a distribution of its own."""
+"""Tests of the installable packages: the product's wheel, and the separate distribution of the harness."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ROOT = Path(__file__).parents[3]
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> zipfile.ZipFile:
-    """Built as pip builds it."""
+    """Build the product's wheel with hatchling, and return it as an open zip file."""
     folder = tmp_path_factory.mktemp("wheel")
     build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory"]
     subprocess.run([*build, str(folder)], cwd=ROOT, check=True, capture_output=True)  # noqa: S603 - a fixed command
@@ -38,7 +38,6 @@ def metadata(wheel: zipfile.ZipFile) -> Message:
 
 
 def test_wheel_contains_product_and_no_test_code(wheel: zipfile.ZipFile) -> None:
-    """Three packages, with the files that they read."""
     names = wheel.namelist()
     folders = {name.partition("/")[0] for name in names if ".dist-info/" not in name}
     assert folders == {"holdfast", "holdfast_ledger", "holdfast_coordinator", "holdfast_demo"}
@@ -55,7 +54,7 @@ def test_wheel_contains_product_and_no_test_code(wheel: zipfile.ZipFile) -> None
 
 
 def test_package_description_has_only_absolute_links(wheel: zipfile.ZipFile) -> None:
-    """The README is shown there without the files beside it."""
+    """A package index shows the README without the files around it, so relative links would break."""
     told = metadata(wheel)
     description = told.get_payload()
     assert isinstance(description, str)
@@ -65,19 +64,17 @@ def test_package_description_has_only_absolute_links(wheel: zipfile.ZipFile) -> 
 
 
 def test_install_hints_use_distribution_name(wheel: zipfile.ZipFile) -> None:
-    """So that a hint for a missing extra works."""
     assert metadata(wheel)["Name"] == DISTRIBUTION
 
 
 def test_jepsen_package_depends_on_exactly_the_current_holdfast_version() -> None:
-    """It tests the internals of one."""
+    """The harness tests Holdfast's internals, which can change with any version."""
     project = tomllib.loads((ROOT / "jepsen_like" / "pyproject.toml").read_text())["project"]
     assert project["version"] == holdfast.__version__
     assert project["dependencies"] == [f"{DISTRIBUTION}[server,ledger]=={holdfast.__version__}"]
 
 
 def test_jepsen_command_prints_an_install_hint_when_the_jepsen_package_is_missing() -> None:
-    """One sentence and exit code 2, where only the product is installed."""
     hide = "import importlib.util as u; u.find_spec = lambda name: None; "
     code = hide + "from holdfast.__main__ import jepsen; jepsen()"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)  # noqa: S603 - our own code

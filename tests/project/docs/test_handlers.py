@@ -1,8 +1,9 @@
-"""Every payment handler in the Markdown files survives a failure after each of its statements.
+"""Tests that every payment handler in the Markdown files survives a failure after each of its statements.
 
-The first delivery fails at one point, the second at any point of the recovery or not at all, and two more run undisturbed. The
-provider ignores idempotency keys, and its books decide. A handler that expects a refusal also meets one, a charge
-also succeeds or fails later, and a transfer is also returned. New handlers are found and run automatically (`page_handlers.py`).
+The first delivery fails at one point, the second at any point of the recovery or not at all, and two more run
+undisturbed. The provider ignores idempotency keys, and its records decide the verdict. Where a handler supports them,
+the tests also cover a refusal, a charge that succeeds or fails later, and a returned transfer. New handlers are found
+and run automatically (`page_handlers.py`).
 """
 
 from __future__ import annotations
@@ -46,11 +47,11 @@ OUTCOMES = {holdfast.Processing: PENDING, holdfast.Declined: DECLINED, holdfast.
 
 
 class Killed(BaseException):
-    """Unwinds a handler whose hold has been ended from outside, so that its cleanup cannot change the key."""
+    """An exception that simulates a killed worker. Its hold is ended first, so that its cleanup cannot change the key."""
 
 
 class Trial:
-    """Delivers messages to one handler, on a lock table, a ledger and a provider of its own."""
+    """A test driver that delivers messages to one documented handler, with its own lock table, ledger and provider."""
 
     def __init__(self, handler: Handler, failure: str, stack: ExitStack) -> None:
         self.handler, self.failure = handler, failure
@@ -120,7 +121,10 @@ class Trial:
             self.operator.force_release(key, token=token, reason="killed", operator="test")
 
     def deliver_until_decided(self, message: dict[str, Any], fail_at: int | None) -> object:
-        """Deliver a message; if it is pending, again after the bank's decision. The points of both deliveries count."""
+        """Deliver a message, and deliver it again after the provider's decision if the payment is pending.
+
+        `fail_at` counts the failure points of both deliveries.
+        """
         self.passed, self.fail_at, self.injected = [], fail_at, None
         result = self.deliver(message)
         if result is PENDING:
@@ -144,7 +148,7 @@ class Trial:
             return INTERRUPTED
 
     def run(self, *failures: int) -> tuple[str, ...]:
-        """Process a new payment with these failures, and return the points that the next delivery passed."""
+        """Process a new payment with one failed delivery for each of `failures`, and return the next delivery's failure points."""
         self.payments += 1
         payment = f"p-{self.payments}"
         order = {"payment": payment, "customer": "1234", "amount": AMOUNT, "currency": "EUR"}
@@ -235,7 +239,6 @@ def check(handler: Handler, failure: str) -> None:
 def test_payment_examples_in_the_docs_charge_exactly_once_under_injected_failures(
     page: str,
 ) -> None:
-    """Under an exception, a cancellation or SIGTERM's exit, and a kill."""
     handlers = find_handlers(page, PAGES[page])
     assert handlers or page not in WITH_HANDLERS
     for handler in handlers:
@@ -267,7 +270,7 @@ async def collect(payment: str, amount: int) -> str:
 def test_payment_example_without_the_once_decorator_charges_twice_after_a_failure(
     failure: str,
 ) -> None:
-    """A lock, a checkpoint after the charge and a done record are not enough."""
+    """This negative control shows that a lock, a checkpoint after the charge and a done record are not enough."""
     (handler,) = find_handlers("control", CONTROL)
     with pytest.raises(AssertionError, match="paid twice"):
         check(handler, failure)
@@ -309,7 +312,6 @@ def test_checker_detects_a_bug_planted_in_a_payment_example_from_the_docs(
 def test_checker_detects_a_refund_example_that_mishandles_a_refusal(
     right: str, wrong: str, finding: str
 ) -> None:
-    """One pays a reversed refund, and the other leaves a refused refund booked."""
     handler = find_handlers("edited", PAGES["docs/guide/ledger.md"].replace(right, wrong))[1]
     with pytest.raises(AssertionError, match=finding):
         check(handler, "exception")
@@ -324,6 +326,6 @@ def test_checker_detects_a_refund_example_that_mishandles_a_refusal(
     ],
 )
 def test_docs_check_fails_on_a_payment_example_that_it_cannot_run(code: str) -> None:
-    """A page cannot gain a handler that is silently left out."""
+    """A new payment example in the documentation must not be silently left untested."""
     with pytest.raises(AssertionError, match=r"new\.md:2 calls a provider"):
         find_handlers("new.md", f"```python\n{code}\n```\n")

@@ -1,4 +1,4 @@
-"""docs/guide/ledger.md runs as one program."""
+"""Tests that the Python examples of docs/guide/ledger.md run as one program."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_ledger_guide_code_prints_documented_output_twice_in_one_folder(
 
 
 def run_page(capsys: pytest.CaptureFixture[str]) -> None:
-    """Neither the duplicate nor the excessive refund may reach the provider."""
+    """Run the page's Python code, and assert that neither the duplicate nor the excessive refund reaches the provider."""
     provider = PaymentProvider()
     names: dict[str, Any] = {"__name__": "page", "provider": provider}
     code = compile(joined("python"), PAGE.name, "exec", dont_inherit=True)

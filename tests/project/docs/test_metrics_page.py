@@ -1,4 +1,4 @@
-"""docs/reference/metrics.md lists every metric that there is, with its type and its labels, and no other."""
+"""Tests that docs/reference/metrics.md lists exactly the existing metrics, with their types and labels."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def of_a_client() -> CollectorRegistry:
 
 
 def exposed(*registries: CollectorRegistry) -> dict[str, tuple[str, tuple[str, ...]]]:
-    """Name as it is scraped: type, labels."""
+    """Return the type and labels of each metric in the registries, keyed by the name that a scrape shows."""
     found = {}
     for registry in registries:
         for family in registry.collect():
@@ -72,12 +72,10 @@ def described() -> dict[str, tuple[str, tuple[str, ...]]]:
 
 
 def test_every_metric_is_described_and_every_description_is_a_metric() -> None:
-    """With its type, and its labels in their order."""
     assert described() == exposed(metrics_of_a_node().registry, of_a_client())
 
 
 def test_metrics_have_no_unbounded_labels() -> None:
-    """No key, no owner, no session."""
     for name, (_, labels) in exposed(metrics_of_a_node().registry, of_a_client()).items():
         assert set(labels) <= LABELS, name
 
@@ -99,5 +97,5 @@ def test_client_lock_losses_are_counted_by_reason() -> None:
     ],
 )
 def test_metric_names_used_by_dashboards_are_stable(name: str) -> None:
-    """Whoever has an alert on one of these must not lose it by an upgrade."""
+    """Renaming one of these metrics would silently break users' alerts after an upgrade."""
     assert f"holdfast_{name}" in described()

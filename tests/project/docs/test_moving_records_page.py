@@ -1,4 +1,4 @@
-"""The move from PostgreSQL to a cluster with the commands of its page, judged by the provider's charges and the ledger."""
+"""Tests that the documented move of records from PostgreSQL to a cluster charges and books each payment once."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SECONDS_MAX = 100
 
 
 class Shop:
-    """A provider without idempotency keys, a fenced ledger, and the handler of one store after another."""
+    """A fake provider without idempotency keys, a fenced ledger, and a payment handler that can be bound to any store."""
 
     def __init__(self, ledger):
         self.ledger = ledger
@@ -45,7 +45,7 @@ class Shop:
         return {"charged": payment}
 
     def declare(self, hf):
-        """Return the handler. It does not verify, so only the moved records can prevent a second charge."""
+        """Return the payment handler for client `hf`, without `verify`, so that only moved records prevent a second charge."""
 
         def find_charge(payment: str, amount: int):
             self.ledger.raise_floor(holdfast.current_grant())
@@ -79,7 +79,7 @@ def create_payment(collect, payments):
 
 @contextlib.contextmanager
 def run_workers(collect, payments):
-    """Deliver new payments, and duplicates of every third with the same and another amount, during the block."""
+    """Deliver new payments in the background during the block, plus duplicates of every third, some with another amount."""
     stopped = threading.Event()
 
     def deliver_new():

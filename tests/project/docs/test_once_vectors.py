@@ -1,4 +1,4 @@
-"""The Python client passes every vector of once-vectors.json, and a worker with only JSON types passes its share."""
+"""Tests of the Python client, and of a worker with only JSON types, against the vectors in once-vectors.json."""
 
 import hashlib
 import json

@@ -1,4 +1,4 @@
-"""The README and the pages that belong to no other test: what is linked is there, and what is shown works."""
+"""Tests of links and examples in the README and in the documentation pages that have no test module of their own."""
 
 from __future__ import annotations
 
@@ -35,14 +35,13 @@ def blocks(page: Path, language: str) -> list[str]:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_links_lead_to_files(page: Path) -> None:
-    """Relative ones, from where the page is."""
     assert [
         link for link in LINK.findall(page.read_text()) if not (page.parent / link).exists()
     ] == []
 
 
 def anchors(page: Path) -> set[str]:
-    """The headings of a page, as GitHub names them in links."""
+    """Return the anchors that GitHub generates for the headings of a Markdown page."""
     text = re.sub(r"^```.*?^```$", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)
     headings = re.findall(r"^#+ (.*)$", text, re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
@@ -50,7 +49,6 @@ def anchors(page: Path) -> set[str]:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_links_lead_to_headings(page: Path) -> None:
-    """A link into a page names a heading that the page has."""
     assert [
         f"{link}#{anchor}"
         for link, anchor in SECTION_LINK.findall(page.read_text())
@@ -60,7 +58,6 @@ def test_links_lead_to_headings(page: Path) -> None:
 
 
 def test_every_page_is_reachable_from_readme() -> None:
-    """Directly, or through the manual's table of contents."""
     linked = {
         (page.parent / link).resolve()
         for page in (README, ROOT / "docs" / "index.md")
@@ -89,7 +86,7 @@ def test_program_of_a_page_prints_the_output_shown(
 
 
 def test_readme_figures_match_performance_page() -> None:
-    """They are taken anew from time to time: the program that publishes them writes the README, too."""
+    """The benchmark report publishes its figures to both the README and the performance page."""
     performance = (ROOT / "docs" / "internals" / "performance.md").read_text()
     (table,) = re.findall(r"^\| +\| Holdfast \|.*\n(?:\|.*\n)+", README.read_text(), re.MULTILINE)
     cells = re.findall(r"\| ([\d.,]+)(?: ms)?(?= \|)", table)
@@ -100,7 +97,7 @@ def test_readme_figures_match_performance_page() -> None:
 
 @pytest.mark.usefixtures("external_programs")
 def test_documented_curl_calls_return_documented_responses(cluster_endpoints: str) -> None:
-    """Each block of the shell is followed by the answer, of which the page shows a part."""
+    """On the page, each shell block is followed by a JSON block that shows part of the response."""
     page = ROOT / "docs" / "guide" / "http.md"
     nodes = dict(zip(CLUSTER.split(","), cluster_endpoints.split(","), strict=True))
     told: dict[str, Any] = {}

@@ -1,6 +1,7 @@
-"""A worker that is written from the manual shares keys with the Python client on a real cluster.
+"""Tests that a worker written from the manual alone can share `once` keys with the Python client on a real cluster.
 
-Each test runs in both directions. The provider's books decide; it honours idempotency keys, and records those that it gets.
+Each test runs in both directions. The fake provider honours and records idempotency keys, and its records decide the
+verdict.
 """
 
 import json
@@ -27,7 +28,7 @@ class Receipt:
 
 
 class ForgetfulWorker(plain_worker.Worker):
-    """Loses the first response to each request, so that every call is sent twice."""
+    """A worker that discards the first response to each request, so that every request is sent twice."""
 
     last_body = None
 
@@ -40,7 +41,7 @@ class ForgetfulWorker(plain_worker.Worker):
 
 
 class Shop:
-    """One payment, its provider, and a handler in each language."""
+    """One payment with a fake provider and two handlers: one on the Python client, and one on the plain HTTP worker."""
 
     def __init__(self, hf, urls):
         self.hf, self.prefix = hf, f"{uuid.uuid4().hex}/"

@@ -1,4 +1,4 @@
-"""The README is followed as a newcomer would: its first program, each address of its table, and its commands in their order."""
+"""Tests that follow the README as a new user would: its first program, each store address, and its commands in order."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ tests/coordinator/bundles/test_cluster.py starts such nodes, and runs `doctor` o
 
 @pytest.mark.usefixtures("node_processes", "external_programs")
 def test_commands_work_in_the_order_given(tmp_path: Path) -> None:
-    """In one shell, in a folder with the clone's sources, and with free ports in place of the default ones."""
+    """The README's commands run in one shell, in a directory with the repository's sources, on free ports."""
     for name in ("client", "coordinator", "pyproject.toml", "README.md", "LICENSE"):
         (tmp_path / name).symlink_to(ROOT / name)
     (tmp_path / "pay.py").write_text(PROGRAM)

@@ -1,4 +1,4 @@
-"""What docs/operations/security.md shows works: its cluster.yml, the certificates of `holdfast init`, its figures, its words."""
+"""Tests that the configuration, certificates, limits and names in docs/operations/security.md match the product."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ def blocks(language: str) -> list[str]:
 
 
 def test_documented_secure_config_loads_and_grants_stated_rights(tmp_path: Path) -> None:
-    """In the example for one's own certificates, without a warning; everybody in it may do what the page says."""
     (access,) = blocks("yaml")
     example = (ROOT / "deploy/systemd/cluster.yml").read_text()
     path = tmp_path / "cluster.yml"
@@ -43,7 +42,6 @@ def test_documented_secure_config_loads_and_grants_stated_rights(tmp_path: Path)
 
 @pytest.mark.usefixtures("external_programs")
 def test_documented_command_produces_certificates_that_openssl_verifies(tmp_path: Path) -> None:
-    """The first command of deployment.md, with the openssl of this machine and its strict rules."""
     deployment = (ROOT / "docs/operations/deployment.md").read_text(encoding="utf-8")
     (hosts,) = re.findall(r"^holdfast init (.*) --wheel", deployment, re.MULTILINE)
     run_for_json("init", *hosts.split(), "--directory", tmp_path)
@@ -67,7 +65,6 @@ def test_documented_command_produces_certificates_that_openssl_verifies(tmp_path
 
 
 def test_documented_limits_match_defaults() -> None:
-    """The page refers to the table of the configuration reference."""
     reference = (ROOT / "docs/reference/configuration.md").read_text(encoding="utf-8")
     table = reference.partition("### Limits of the HTTP server")[2].partition("\n#")[0]
     rows = re.findall(r"^\| `(\w+)` \| \w+ \| ([\d,]+) \|", table, re.MULTILINE)
@@ -76,7 +73,6 @@ def test_documented_limits_match_defaults() -> None:
 
 
 def test_page_lists_the_permissions_env_variables_and_insecure_setting_of_the_code() -> None:
-    """The rights, the variables, and the sentence that switches it all off."""
     for right in Right:
         assert f"| `{right}` |" in PAGE
     for name, value in vars(credentials).items():
@@ -86,7 +82,6 @@ def test_page_lists_the_permissions_env_variables_and_insecure_setting_of_the_co
 
 
 def test_files_and_tests_cited_by_threat_model_exist() -> None:
-    """Every file, and every test by its name."""
     model = (ROOT / "THREAT_MODEL.md").read_text(encoding="utf-8")
     paths = re.findall(r"`(tests/[\w/.]+?)(?:::(\w+))?`", model)
     assert len(paths) > 10

@@ -1,4 +1,4 @@
-"""The manual is complete. `make docs` checks that its links and `:::` directives resolve."""
+"""Tests that the manual is complete. `make docs` checks that its links and `:::` directives resolve."""
 
 from __future__ import annotations
 

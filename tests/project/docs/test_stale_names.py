@@ -1,4 +1,4 @@
-"""Pages, docstrings and comments mention only names and paths that exist."""
+"""Tests that documentation pages, docstrings and comments mention only names and paths that exist."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""docs/guide/tutorial.md is walked: every piece of Python in order, every command, and what is printed is what the page says."""
+"""Tests that the code and commands of docs/guide/tutorial.md run in order and print the documented output."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ REDIS = "redis://localhost:6379/0"
 
 
 def blocks() -> list[tuple[str, str]]:
-    """Language and text of each fenced block."""
+    """Return the language and text of each fenced code block of the tutorial."""
     return re.findall(r"^```(\w+)\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
 
 
 class Reader:
-    """Somebody who types what the page says. Addresses are those of servers that the tests brought."""
+    """A simulated reader who runs the tutorial's code, with its addresses replaced by those of the test servers."""
 
     def __init__(
         self, runner: asyncio.Runner, cluster: LocalCluster, addresses: dict[str, str]
@@ -55,7 +55,7 @@ class Reader:
         await self._cluster.kill(leader)
 
     def run(self, text: str) -> str:
-        """A piece of Python; what it printed."""
+        """Run one Python block of the tutorial, and return what it printed."""
         for written, real in self._addresses.items():
             text = text.replace(written, real)
         output = io.StringIO()
@@ -84,7 +84,7 @@ def walk_tutorial(reader: Reader) -> None:
 def test_tutorial_prints_documented_output_twice_in_one_folder(
     postgres_url: str, redis_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, new_cluster
 ) -> None:
-    """From memory to a cluster that loses its leader, as a newcomer would type it. The second run finds the data of the first."""
+    """The tutorial must also work for a reader who repeats it with the data of the first run still present."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(memory, "_tables", {})  # as in a process that has just begun

@@ -1,4 +1,4 @@
-"""The blocking API takes its documentation from the asynchronous API."""
+"""Tests that the blocking API inherits its docstrings from the asynchronous API."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ def read_blocks():
 
 
 class Account:
-    """The books of a provider, which replays responses for `window` seconds of the clock `now`."""
+    """A mock provider account that replays the response to an idempotency key for `window` seconds of the clock `now`."""
 
     window: float
     key_header: str
@@ -107,7 +107,7 @@ class Adyen(Account):
         return 200, {"resultCode": self.result, "pspReference": payment["psp"]}
 
     def report(self, code, success=True):
-        """Let the event happen to every payment."""
+        """Record an Adyen event with the given code for every payment."""
         for each in self.payments:
             self._report(each, code, success)
 
@@ -164,7 +164,7 @@ class Endpoint(BaseHTTPRequestHandler):
         self.wfile.write(b"<html>" if body is None else json.dumps(body).encode())
 
     def log_request(self, *_details):
-        """Keep the output quiet."""
+        """Suppress the request log."""
 
 
 class Server(HTTPServer):

@@ -1,6 +1,7 @@
-"""examples/payments on the real SDK, judged by the books of the mock.
+"""Tests of examples/payments with the real Stripe SDK, checked against the records of a mock server.
 
-Unless a test says otherwise, the mock forgets every idempotency key at once, so a repeated request is a second transfer.
+Unless a test says otherwise, the mock forgets every idempotency key at once, so a repeated request is a second
+transfer.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ def _in_empty_directory(tmp_path, monkeypatch):
 
 @pytest.fixture
 def account(monkeypatch):
-    """The books of a mock that runs in this process. The tests deliver its events."""
+    """Run the Stripe mock in this process, and yield its account. The tests deliver its webhook events themselves."""
     port, unused = find_free_ports(2)
     monkeypatch.setenv("STRIPE_API_BASE", f"http://127.0.0.1:{port}")
     mock = importlib.import_module("mock_stripe")
@@ -72,7 +73,7 @@ def account(monkeypatch):
 
 @pytest.fixture
 def shop(account, monkeypatch):
-    """The service in this process, on memory:// unless the test has chosen a store."""
+    """Yield the example service in this process, on `memory://` unless the test has set `SHOP_LOCKS`."""
     monkeypatch.setenv("SHOP_LOCKS", os.environ.get("SHOP_LOCKS", f"memory://{uuid.uuid4().hex}"))
     handlers, worker, webhook, compare, mock = map(
         importlib.import_module, ("handlers", "worker", "webhook", "compare", "mock_stripe")
@@ -122,7 +123,7 @@ def forget_records(shop):
 
 
 def fail_after(monkeypatch, owner, name):
-    """Let a method time out after it has taken effect."""
+    """Patch a method to raise `TimeoutError` after it has taken effect."""
     method = getattr(owner, name)
 
     def call_and_fail(*args, **keywords):
@@ -234,7 +235,7 @@ def test_concurrent_workers_with_timeouts_move_money_once(
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("scenario", ["debit", "capture", "failing-refund"])
 def test_handlers_pass_the_checker(scenario, capsys):
-    """This has one scenario for each handler. The README's test runs `charge`, and the checklist for a release runs all."""
+    """This test runs one checker scenario for each handler. The README's test runs `charge`; the release checklist runs all."""
     importlib.import_module("check").main([scenario])
     assert capsys.readouterr().out == f"passed   {scenario}\n"
 

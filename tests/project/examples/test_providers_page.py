@@ -1,4 +1,4 @@
-"""The handlers of docs/guide/providers.md on the providers' own SDKs, judged by the books of the mocks."""
+"""Tests of the handlers in docs/guide/providers.md with the providers' real SDKs, checked against mock servers."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def server():
 
 @pytest.fixture(autouse=True)
 def _only_loopback(monkeypatch):
-    """Fail before any lookup or connection if an SDK aims at another host than its mock."""
+    """Fail the test before any DNS lookup or connection if an SDK tries to reach a host other than its mock."""
     resolve = socket.getaddrinfo
 
     def resolve_loopback(host, *args, **keywords):
@@ -132,7 +132,7 @@ def adyen(server):
 
 
 def fail(shop, fault, call, *arguments):
-    """Make a call whose write meets `fault`, and check that it raises and books nothing."""
+    """Call a handler while the provider injects `fault` into its write, and assert that it raises and books nothing."""
     from Adyen.exceptions import AdyenError
     from paypalserversdk.exceptions.api_exception import ApiException
 
@@ -339,7 +339,7 @@ def test_adyen_handler_passes_the_checker(adyen):
         adyen.account.result = "RedirectShopper"
 
     def deliver_events():
-        """Store the events as `receive` does. The checker calls `settle` itself."""
+        """Store the provider's events as the page's `receive` function does, but leave the `settle` call to the checker."""
         adyen.account.report("AUTHORISATION")
         adyen.account.replies.clear()
         for each in adyen.account.events:

@@ -1,4 +1,4 @@
-"""The linter for assertions that cannot fail."""
+"""Tests of the linter that finds assertions which cannot fail."""
 
 import runpy
 from pathlib import Path

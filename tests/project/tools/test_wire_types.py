@@ -1,4 +1,4 @@
-"""The generator of the schemas in openapi.yaml and of the types in wire.ts."""
+"""Tests of the generator for the schemas in openapi.yaml and the types in wire.ts."""
 
 import runpy
 from pathlib import Path

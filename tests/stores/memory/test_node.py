@@ -1,4 +1,4 @@
-"""The table of one process on a clock that the test moves: what ends at which instant, and who is next."""
+"""Tests of lease expiry and waiter order in the in-memory lock table, on a virtual clock."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def node(time: VirtualTime) -> MemoryNode:
 
 
 def opened(node: MemoryNode, *ttls: float) -> None:
-    """Sessions one, two, ... with these TTLs in seconds."""
+    """Open the sessions `ONE`, `TWO` and `THREE`, as far as TTLs in seconds are given for them."""
     for session, ttl in zip((ONE, TWO, THREE), ttls, strict=False):
         node.submit(OpenSession(session, int(ttl * 1000)))
 
@@ -61,7 +61,6 @@ async def turns() -> None:
 async def test_lease_expires_exactly_at_deadline_and_waiter_is_granted(
     node: MemoryNode, time: VirtualTime
 ) -> None:
-    """0 s: one holds, two waits. 10 s: the lease of one ends, and not a millisecond before. Nobody else calls."""
     opened(node, 10.0, 60.0)
     assert isinstance(node.submit(ask(ONE, "k")), Granted)
     waiting = waits(node.submit(ask(TWO, "k", wait=30.0)))
@@ -79,8 +78,12 @@ async def test_lease_expires_exactly_at_deadline_and_waiter_is_granted(
 async def test_clock_jump_expires_waits_and_leases_in_deadline_order(
     node: MemoryNode, time: VirtualTime
 ) -> None:
-    """One jump of the clock over three ends: the first waiter had given up by the time that the lock came free, the second gets it,
-    and loses it with its own lease to the third."""
+    """A single clock jump passes three deadlines, which must take effect in order.
+
+     9.0 s: the first waiter times out
+    10.0 s: the holder's lease expires, and the second waiter gets the lock
+    12.5 s: the second waiter's lease expires, and the third waiter gets the lock
+    """
     opened(node, 10.0, 12.5, 60.0)
     node.submit(ask(ONE, "k"))
     gave_up = waits(node.submit(ask(THREE, "k", wait=9.0)))
@@ -99,7 +102,6 @@ async def test_clock_jump_expires_waits_and_leases_in_deadline_order(
 
 
 def test_renewal_extends_lease_unless_already_expired(node: MemoryNode, time: VirtualTime) -> None:
-    """Renewed at 9 s, it ends at 19 s; a renewal at the very instant of the end is too late."""
     opened(node, 10.0)
     for instant in (9.0, 18.9, 28.8):
         time.move_to(START_SECONDS + instant)
@@ -113,7 +115,6 @@ def test_renewal_extends_lease_unless_already_expired(node: MemoryNode, time: Vi
 def test_lease_started_after_a_year_of_idleness_is_not_shortened(
     node: MemoryNode, time: VirtualTime
 ) -> None:
-    """A year in which nobody has anything costs nothing, and shortens no lease that begins behind it."""
     time.move_to(START_SECONDS + 365 * 24 * 3600.0)
     opened(node, 10.0)
     time.move_to(time.now() + 9.9)
@@ -124,7 +125,6 @@ def test_lease_started_after_a_year_of_idleness_is_not_shortened(
 def test_stored_result_expires_after_an_idle_month_without_a_backlog_of_log_entries(
     node: MemoryNode, time: VirtualTime
 ) -> None:
-    """An idle process is asked again after most of it: at once, and not after millions of entries."""
     month = 30 * 24 * 3600
     opened(node, 10.0)
     granted = node.submit(ask(ONE, "k"))
@@ -145,7 +145,6 @@ def test_stored_result_expires_after_an_idle_month_without_a_backlog_of_log_entr
 async def test_sleeping_expiry_timer_expires_a_newly_added_shorter_lease_on_time(
     node: MemoryNode, time: VirtualTime
 ) -> None:
-    """It sleeps until the first deadline that it knows of, and hears of an earlier one."""
     opened(node, 600.0)
     node.submit(ask(ONE, "long"))
     told = []
@@ -165,7 +164,6 @@ async def test_sleeping_expiry_timer_expires_a_newly_added_shorter_lease_on_time
 async def test_expiry_timer_is_not_rescheduled_after_the_only_session_is_closed(
     node: MemoryNode, time: VirtualTime
 ) -> None:
-    """The deadline of a session that was closed is no instant that anybody waits for."""
     opened(node, 10.0)
     with ExpiryTimer(node):
         await turns()
@@ -177,7 +175,6 @@ async def test_expiry_timer_is_not_rescheduled_after_the_only_session_is_closed(
 
 
 async def test_cancelled_caller_leaves_no_waiter_or_grant(node: MemoryNode) -> None:
-    """Neither a waiter, nor a grant that was decided in the moment in which it went and that nobody can ask for again."""
     opened(node, 10.0, 10.0)
     token = node.submit(ask(ONE, "k"))
     assert isinstance(token, Granted)
@@ -197,7 +194,6 @@ async def test_cancelled_caller_leaves_no_waiter_or_grant(node: MemoryNode) -> N
 async def test_retry_with_the_same_request_id_gets_the_grant_made_to_a_cancelled_caller(
     node: MemoryNode,
 ) -> None:
-    """With a request id the grant is kept: the client asks again, or cancels."""
     opened(node, 10.0, 10.0)
     node.submit(ask(ONE, "k"))
     asking = asyncio.create_task(node.wait_for_outcome(waits(node.submit(ask(TWO, "k", wait=9)))))
@@ -210,7 +206,6 @@ async def test_retry_with_the_same_request_id_gets_the_grant_made_to_a_cancelled
 
 
 def test_concurrent_threads_get_unique_tokens(node: MemoryNode) -> None:
-    """Eight threads take and complete keys of their own; every token is given out once."""
     opened(node, 10.0)
     tokens: list[int] = []
 

@@ -1,4 +1,4 @@
-"""The pages of docs/ about each primitive, whose code runs against a cluster elsewhere: the same code with locks in memory."""
+"""Tests that the documentation's examples for each lock type also run on the in-memory store."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 async def dead_client(
     endpoints: str, key: str, checkpoint: str, **terms: Any
 ) -> AsyncIterator[None]:
-    """A client that renews nothing any more: another process would have a table of its own."""
+    """Simulate a crashed holder by cancelling its renewals, because a separate process would have its own lock table."""
     async with holdfast.connect(endpoints, ttl=2.0) as client:
         grant = await client.lock(key, **terms).acquire()
         if checkpoint:
@@ -31,5 +31,4 @@ async def dead_client(
 
 @pytest.mark.parametrize("page", PAGES)
 async def test_documentation_examples_run_on_memory_store(page: str) -> None:
-    """All of its code, in one table."""
     await run_page(page, "memory://pages", dead_client)

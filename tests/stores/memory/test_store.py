@@ -1,4 +1,4 @@
-"""Locks in memory: names, files, processes, forks, loops."""
+"""Tests of the in-memory store: named tables, token counter files, processes, forks and event loops."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ asyncio.run(main())
 
 
 def in_a_process(address: str) -> subprocess.CompletedProcess[str]:
-    """Another process takes one lock and prints its token."""
+    """Acquire one lock in a subprocess that prints the token, and return the finished process."""
     return subprocess.run(  # noqa: S603 - our own script
         [sys.executable, "-c", ONE_GRANT, address], capture_output=True, text=True, check=False
     )
@@ -33,7 +33,6 @@ def in_a_process(address: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.slow
 def test_lock_table_is_imported_only_for_memory_store() -> None:
-    """Whoever catches `holdfast.NotAcquired`, or has a cluster, pays nothing for it."""
     script = "import sys, holdfast; holdfast.connect({!r}); print('holdfast.table' in sys.modules)"
     told = [
         subprocess.run(  # noqa: S603 - our own script
@@ -49,7 +48,6 @@ def test_lock_table_is_imported_only_for_memory_store() -> None:
 
 @pytest.mark.slow
 def test_counter_file_keeps_tokens_rising_across_processes(tmp_path: Path) -> None:
-    """Also from one that an earlier version has written, and when the file is lost between two; without a file they begin at 1."""
     path = tmp_path / "counter"
     address = f"memory://{path}"
     tokens = [int(in_a_process(address).stdout) for _ in range(2)]
@@ -67,7 +65,7 @@ def test_counter_file_keeps_tokens_rising_across_processes(tmp_path: Path) -> No
 async def test_fencing_tokens_start_above_the_minimum_given_in_the_store_url(
     tmp_path: Path,
 ) -> None:
-    """Another store was under the same ledger before: its highest fence is given, and may stay in the configuration."""
+    """`fence_floor` lets a new store continue above the tokens that a ledger has seen from a previous store."""
     for address in ("memory://floor", f"memory://{tmp_path / 'counter'}"):
         async with holdfast.connect(address) as early, early.lock("k") as first:
             floor = first.fence + 10**6 * 41
@@ -84,7 +82,7 @@ async def test_fencing_tokens_start_above_the_minimum_given_in_the_store_url(
 
 
 async def test_second_process_on_same_counter_file_is_refused(tmp_path: Path) -> None:
-    """It would have locks of its own under the same name."""
+    """A second process would have its own lock table, so both processes could hold the same lock."""
     address = f"memory://{tmp_path / 'counter'}"
     async with holdfast.connect(address) as client:
         assert await client.acquire_lock("k")
@@ -96,7 +94,6 @@ async def test_second_process_on_same_counter_file_is_refused(tmp_path: Path) ->
 def test_unrelated_file_given_as_token_counter_is_refused_and_not_overwritten(
     tmp_path: Path,
 ) -> None:
-    """A wrong path must not destroy anything."""
     path = tmp_path / "notes.txt"
     path.write_text("remember the milk")
     with pytest.raises(ValueError, match="is not a file of a memory store"):
@@ -108,7 +105,7 @@ def test_unrelated_file_given_as_token_counter_is_refused_and_not_overwritten(
 
 @pytest.mark.slow
 async def test_deleted_counter_file_is_recreated(tmp_path: Path) -> None:
-    """A cleaner of old files must neither let in a second process, nor make the fences fall."""
+    """A cleanup job that deletes the counter file must neither admit a second process nor make the tokens decrease."""
     path = tmp_path / "counter"
     for _ in range(3):
         assert in_a_process(f"memory://{path}").returncode == 0
@@ -127,7 +124,6 @@ async def test_deleted_counter_file_is_recreated(tmp_path: Path) -> None:
 async def test_holder_loses_its_lock_and_acquires_fail_after_the_token_counter_file_is_replaced(
     tmp_path: Path,
 ) -> None:
-    """Another process may have them: the holder learns of it at its next renewal, and the next caller is told why."""
     path, other = tmp_path / "counter", tmp_path / "other"
     async with holdfast.connect(f"memory://{path}", ttl=1.0) as client:
         with pytest.raises(holdfast.LockLost):  # noqa: PT012
@@ -141,7 +137,6 @@ async def test_holder_loses_its_lock_and_acquires_fail_after_the_token_counter_f
 
 
 async def test_each_memory_address_has_separate_lock_table() -> None:
-    """`memory://a` and `memory://b` have nothing to do with each other; two clients of one name share it."""
     async with (
         holdfast.connect("memory://a-name") as one,
         holdfast.connect("memory://another") as other,
@@ -154,7 +149,6 @@ async def test_each_memory_address_has_separate_lock_table() -> None:
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_forked_child_starts_with_an_empty_table() -> None:
-    """The child has a fresh client and a fresh table: it does not hold its parent's lock, nor does that lock hold it up."""
     with holdfast.connect_sync("memory://forked") as client:
         assert client.acquire_lock("k")
         read, write = os.pipe()
@@ -175,7 +169,6 @@ def test_a_forked_child_starts_with_an_empty_table() -> None:
 
 
 def test_waiter_on_another_event_loop_gets_the_lock_after_release() -> None:
-    """The holder is a task of one event loop, the waiter of another, on another thread."""
     waits, tokens = threading.Event(), []
 
     async def hold() -> None:
@@ -203,7 +196,7 @@ def test_waiter_on_another_event_loop_gets_the_lock_after_release() -> None:
 async def test_grant_reports_that_lock_history_from_earlier_processes_is_unknown(
     tmp_path: Path,
 ) -> None:
-    """With a file there may have been holds before: None as `previous` does not say that there was none."""
+    """An earlier process may have held the key, so `previous=None` must not be read as "never held"."""
     address = f"memory://{tmp_path / 'counter'}"
     before = int(in_a_process(address).stdout)
     async with holdfast.connect(address) as client, client.lock("k") as grant:
@@ -214,7 +207,6 @@ async def test_grant_reports_that_lock_history_from_earlier_processes_is_unknown
 async def test_value_in_the_counter_file_is_always_higher_than_every_granted_token(
     tmp_path: Path,
 ) -> None:
-    """However many it is: the next process begins above them."""
     path = tmp_path / "counter"
     address = f"memory://{path}"
     async with holdfast.connect(address) as client:

@@ -1,8 +1,8 @@
-"""Run by test_versions.py with one version of redis-py before all others on the path: every way in which the store uses it.
+"""A program that exercises every use of redis-py by the Redis store. test_versions.py runs it for each library version.
 
     python -W error library_program.py PORT VERSION
 
-Rule: any warning, and any line in the log, ends it with an error. Prints `done`.
+Rule: any warning or log line makes the program fail. On success it prints `done`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ SILENCE_SECONDS = 1.0
 
 
 class Failing(logging.Handler):
-    """Told in the background, where an exception would end nothing."""
+    """A log handler that collects warnings for a later check, because raising in a background task would not fail the run."""
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
@@ -38,7 +38,7 @@ class Failing(logging.Handler):
 
 
 async def use(url: str) -> None:
-    """Lock, wait for longer than the library's silence, be told, list, look."""
+    """Exercise the store: acquire a lock, wait longer than redis-py's socket timeout, get notified, and list locks."""
     renewals: asyncio.Queue[float] = asyncio.Queue()
     async with (
         holdfast.connect(url, ttl=4 * SILENCE_SECONDS, on_renewed=renewals.put_nowait) as one,
@@ -76,7 +76,7 @@ def use_blocking(url: str) -> None:
 
 
 async def use_tls(port: int) -> None:
-    """A certificate for another name is refused, as for every other client; one for this name is taken."""
+    """Check that TLS rejects a certificate for another host name and accepts one for the right name."""
     authority = trustme.CA()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

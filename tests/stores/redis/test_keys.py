@@ -1,4 +1,4 @@
-"""Keys that an earlier version has written to Redis are read as they were meant (`tools/redis_fixture.py` keeps them)."""
+"""Tests that Redis keys written by earlier versions are still read correctly. `tools/redis_fixture.py` saves them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KEEPER, WAITER, MORTAL, CLOSED = ("a" * 32, "b" * 32, "c" * 32, "d" * 32)
 
 
 def put_back(server: redis.Redis, kept: dict[str, Any]) -> None:
-    """Write the keys, with the instants in them as long before or after now as they were."""
+    """Restore the saved keys into Redis, shifting their timestamps by the time that has passed since they were saved."""
     seconds, microseconds = server.time()
     later_ms = seconds * 1000 + microseconds // 1000 - kept["written_at_ms"]
     for name, key in kept["keys"].items():
@@ -43,7 +43,7 @@ def put_back(server: redis.Redis, kept: dict[str, Any]) -> None:
 
 @pytest.fixture(params=sorted(each.stem for each in FIXTURES.glob("*.json")))
 def kept(request: pytest.FixtureRequest, redis_url: str) -> dict[str, Any]:
-    """What the version wrote, put into the server, and what it was told then."""
+    """Load an earlier version's saved keys into Redis, and return the fixture with the responses that the version got."""
     read: dict[str, Any] = json.loads((FIXTURES / f"{request.param}.json").read_text())
     with redis.Redis.from_url(redis_url, decode_responses=True) as server:
         put_back(server, read)
@@ -59,7 +59,6 @@ async def client(redis_url: str) -> AsyncIterator[holdfast.AsyncClient]:
 async def test_locks_taken_by_an_older_version_stay_held_and_can_be_released(
     kept: dict[str, Any], client: holdfast.AsyncClient
 ) -> None:
-    """Holder, owner and queue are as they were; the session is renewed, and releases by its token."""
     one, several = kept["told"]["one"], kept["told"]["several"]
     lock = await client.read_lock("kept/one")
     assert [(each.token, each.owner) for each in lock.holders] == [(one["token"], "worker-a")]
@@ -77,7 +76,6 @@ async def test_locks_taken_by_an_older_version_stay_held_and_can_be_released(
 async def test_waiter_queued_by_an_older_version_keeps_its_position(
     kept: dict[str, Any], client: holdfast.AsyncClient
 ) -> None:
-    """It asks again under its request id, after an upgrade of its own, and is granted before anybody else."""
     token = kept["told"]["one"]["token"]
     await ask(client, "/locks/release", session=KEEPER, token=token)
     assert not await client.acquire_lock("kept/one")
@@ -89,7 +87,6 @@ async def test_waiter_queued_by_an_older_version_keeps_its_position(
 async def test_acquire_retried_after_an_upgrade_gets_the_response_stored_by_the_older_version(
     kept: dict[str, Any], client: holdfast.AsyncClient
 ) -> None:
-    """Its first answer was lost before the upgrade."""
     asked = {"session": KEEPER, "request_id": 2, "key": "kept/one", "context": "message 7"}
     repeated = await ask(client, "/locks/acquire", **asked)
     assert repeated.body["token"] == kept["told"]["one"]["token"]
@@ -101,7 +98,7 @@ async def test_acquire_retried_after_an_upgrade_gets_the_response_stored_by_the_
 async def test_grant_after_an_upgrade_reports_the_previous_holder_and_gets_the_next_token(
     kept: dict[str, Any], client: holdfast.AsyncClient, ended: str
 ) -> None:
-    """The next fence is the next number: what the earlier version gave may stand in columns for small ones."""
+    """Tokens must continue from the old counter, because applications may store them in small integer columns."""
     before = kept["told"][ended]["token"]
     async with client.lock(f"kept/{ended}") as grant:
         how = "expired" if ended == "expired" else "released"
@@ -112,7 +109,7 @@ async def test_grant_after_an_upgrade_reports_the_previous_holder_and_gets_the_n
 async def test_a_session_that_ended_cannot_be_opened_again(
     kept: dict[str, Any], client: holdfast.AsyncClient
 ) -> None:
-    """A late repeat of its opening would make one that nobody renews."""
+    """A delayed retry of the request that opened a session would otherwise create a session that no client renews."""
     assert kept
     for session in (MORTAL, CLOSED):
         again = await ask(client, "/sessions", session=session, ttl_ms=1000)
@@ -120,5 +117,5 @@ async def test_a_session_that_ended_cannot_be_opened_again(
 
 
 async def ask(client: holdfast.AsyncClient, path: str, **body: Any) -> RawResponse:
-    """Below the client: sessions of the fixture are nobody's here."""
+    """Send a raw request through the client's transport, because the client does not own the fixture's sessions."""
     return await raw_call(client._transport, "redis", path, body, 20.0)

@@ -1,4 +1,4 @@
-"""Locks in Redis: what only shows inside: one script a call, a server that has lost its scripts, what is kept and what is not."""
+"""Tests of the Redis store's internals: Lua scripts, pub/sub wake-ups, and the data that it keeps."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from kit.waiting import until
 
 
 async def test_each_request_runs_one_lua_script(redis_url: str) -> None:
-    """A lock cycle of a client that is warm is two commands."""
     with redis.Redis.from_url(redis_url) as server:
         async with holdfast.connect(redis_url) as client:
             await _cycle(client, "warm")
@@ -31,7 +30,6 @@ async def test_each_request_runs_one_lua_script(redis_url: str) -> None:
 
 
 async def test_scripts_are_reloaded_after_script_flush(redis_url: str) -> None:
-    """After a restart, or SCRIPT FLUSH; nobody notices."""
     with redis.Redis.from_url(redis_url) as server:
         async with holdfast.connect(redis_url) as client:
             assert await client.acquire_lock("k")
@@ -41,7 +39,7 @@ async def test_scripts_are_reloaded_after_script_flush(redis_url: str) -> None:
 
 
 async def test_waiter_is_woken_by_pubsub(redis_url: str) -> None:
-    """With messages a waiter looks every few seconds by itself; it gets the lock long before that, because it is told."""
+    """The waiter's fallback poll takes several seconds, so a faster grant proves that pub/sub woke it."""
     async with holdfast.connect(redis_url) as holder, holdfast.connect(redis_url) as other:
         for _ in range(5):
             assert await holder.acquire_lock("k")
@@ -60,7 +58,7 @@ async def test_waiter_is_woken_on_its_own_channel_or_else_on_the_shared_one(
     caplog: pytest.LogCaptureFixture,
     restricted: str | None,
 ) -> None:
-    """The ACL of the `restricted` client allows only the shared channel."""
+    """The Redis ACL of the `restricted` client allows only the shared pub/sub channel."""
     monkeypatch.setattr("holdfast.stores.waiting.POLL_FALLBACK_SECONDS", 3600.0)
     shared = redis_scripts.CHANNEL
     urls = {restricted: redis_url.replace("//", "//shared:secret@")}
@@ -87,7 +85,6 @@ async def test_waiter_is_woken_on_its_own_channel_or_else_on_the_shared_one(
 
 
 async def test_waiter_polls_when_pubsub_connection_is_lost(redis_url: str) -> None:
-    """The subscription is killed while it waits: it takes a look, and goes on."""
     with redis.Redis.from_url(redis_url) as server:
         async with holdfast.connect(redis_url) as holder, holdfast.connect(redis_url) as other:
             assert await holder.acquire_lock("k")
@@ -102,7 +99,6 @@ async def test_waiter_polls_when_pubsub_connection_is_lost(redis_url: str) -> No
 async def test_redis_key_count_stays_bounded_after_many_locks(
     redis_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of keys that nobody holds only a bounded number is remembered, and the answer says what was forgotten."""
     small = {
         name: source.replace("> 200000 do", "> 3 do")
         for name, source in redis_scripts.SCRIPTS.items()
@@ -130,7 +126,7 @@ async def test_redis_key_count_stays_bounded_after_many_locks(
 async def test_lua_next_fence_matches_python_implementation(
     redis_url: str, last: int, floor: int
 ) -> None:
-    """Lua says it again, since the counter is raised within the script: it must say the same as `forgotten.py`."""
+    """The Lua script increments the token counter itself, so it has a copy of `next_fence` that must match the Python one."""
     with redis.Redis.from_url(redis_url) as server:
         if last:
             server.set(f"{PREFIX}token", last)

@@ -1,4 +1,4 @@
-"""Every version of redis-py that pyproject.toml admits works: tried at both ends, as `pip install` brings them."""
+"""Tests of the Redis store with the oldest and newest versions of redis-py that pyproject.toml allows."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ pytestmark = pytest.mark.timeout(240)
 
 
 def admitted() -> str:
-    """What the extra asks for: `redis>=5.2`."""
+    """Return the redis-py requirement of the `redis` extra in pyproject.toml."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     (requirement,) = project["optional-dependencies"]["redis"]
     return str(requirement)
 
 
 def installed(requirement: str, folder: Path) -> str:
-    """Install it there; the version. Fails with a sentence if the package index cannot be reached."""
+    """Install a requirement into `folder` and return its version. Fail the test if pip cannot install it."""
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "install", "--quiet"]
     done = subprocess.run(  # noqa: S603 - our own interpreter
         [*pip, "--target", str(folder), requirement],
@@ -45,7 +45,6 @@ def installed(requirement: str, folder: Path) -> str:
 def test_oldest_and_newest_redis_py_work_without_warnings(
     end: str, redis_url: str, tmp_path: Path
 ) -> None:
-    """Async and blocking, waiting for longer than the library's patience, and over TLS with a certificate of another name."""
     requirement = admitted()
     lowest = re.search(r">=([\d.]+)", requirement)
     assert lowest is not None

@@ -1,4 +1,4 @@
-"""The address of an empty database of each kind."""
+"""A fixture that provides the URL of an empty database of each supported SQL kind."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kit.mysql import to_sqlalchemy_url
     ]
 )
 def url(request, tmp_path):
-    """An address that both Holdfast and `create_engine` take."""
+    """Return the URL of an empty database, in a form that both Holdfast and `create_engine` accept."""
     if request.param == "sqlite":
         return f"sqlite:///{tmp_path / 'locks.db'}"
     return to_sqlalchemy_url(request.getfixturevalue(f"{request.param}_url"))

@@ -1,4 +1,4 @@
-"""Ways to run the sweep of a SQL store from a test, without threads or pauses."""
+"""Helpers that run a SQL store's cleanup of old rows (its sweep) synchronously, without threads or pauses."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def make_due(connection):
 
 
 def run_batch(connection):
-    """Run the next batch now, as a new client, and return whether the round goes on."""
+    """Run the next cleanup batch immediately as a new client, and return whether more batches remain in the round."""
     make_due(connection)
     return create_sweeper(connection).run_batch() == sweeping.PAUSE_MS
 

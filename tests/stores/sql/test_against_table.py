@@ -1,4 +1,4 @@
-"""Random attempts on a SQL store and on the lock table, under one virtual clock: every response is equal, ages included."""
+"""Differential tests: a SQL store and the lock table must give equal responses to random attempts on one virtual clock."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ UNEQUAL_FIELDS = ("detail", "previous_horizon", "holders", "released", "type", "
 
 
 class Side:
-    """One store, with its tokens numbered in the order of their appearance."""
+    """One of the two compared stores, with its tokens renumbered in order of appearance."""
 
     def __init__(self, transport: Any) -> None:
         self.transport = transport
@@ -165,7 +165,7 @@ class Walk:
 
 
 class PaymentWalk(Walk):
-    """A walk in which most attempts are those of payments, and records also move from each store into both."""
+    """A random request sequence that consists mostly of payment attempts, and also moves records between the stores."""
 
     @functools.cached_property
     def after_reopening(self) -> Iterator[Callable[[int], Awaitable[None]]]:
@@ -294,7 +294,7 @@ async def test_random_attempts_marks_and_crashes_give_the_responses_of_the_lock_
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """With an odd seed every new session sweeps, which must change no response."""
+    """With an odd seed, every new session triggers the cleanup of old rows, which must not change any response."""
     monkeypatch.setattr(sweeping, "SWEEP_EVERY_MS", 1_000 if seed % 2 else START_MS)
     url = f"sqlite:///{tmp_path / 'locks.db'}"
     if store.endswith("without a pipeline"):

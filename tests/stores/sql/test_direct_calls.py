@@ -1,4 +1,4 @@
-"""The fast path of a blocking client on a SQL store gives the results of the general path, and leaves it what it cannot do."""
+"""Tests that a blocking client's fast path on SQL stores matches the general path, and falls back to it when needed."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kit.waiting import block_until
 
 @pytest.fixture
 def responses(monkeypatch):
-    """The type name of each outcome of the fast path, or of the request if it was acknowledged."""
+    """Record the type name of each fast-path response, or of the request if the response was only an acknowledgement."""
     seen, exchange = [], direct_calls.DirectCalls.exchange
 
     def record(self, endpoint, entry, seconds):
@@ -44,7 +44,7 @@ def hf(url, responses):
 
 
 def play(hf, prefix):
-    """Return the results of calls that end in each way."""
+    """Make calls that cover every kind of outcome, and return their results."""
 
     @hf.once(prefix + "/{name}", recover=lambda name, amount: "found", keep=True)
     def collect(name: str, amount: int) -> str:
@@ -81,7 +81,7 @@ def play(hf, prefix):
 def test_payment_gets_its_first_age_and_its_note_on_both_paths(
     hf, responses, monkeypatch, is_direct
 ):
-    """The second call sends only if it knows the first age, and the third books only if it knows the note."""
+    """The second call needs the first attempt's age to resend, and the third needs the stored outcome to book it."""
     monkeypatch.setattr(DaemonThreadPool, "is_ready", is_direct)
     send = Mock(side_effect=[TimeoutError, holdfast.Paid("ch_1")])
     book = Mock(side_effect=[KeyError, None])

@@ -1,4 +1,4 @@
-"""The listings of open keys in a SQL database: due marks, rows of earlier releases, and the index that may be missing."""
+"""Tests of listing open keys in a SQL store: due marks, rows from earlier releases, and a missing index."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def test_listings_are_the_same_with_any_marks_and_without_the_index(engine, monk
 
 @only_sqlite
 def test_polls_and_the_idle_sweep_take_no_more_steps_beside_ten_times_the_open_keys(engine):
-    """SQLite counts the steps of its statements. Prefix a has a backlog of checks, and the keys of b can wait."""
+    """Cost is measured in SQLite virtual machine steps. Keys under `a/` are due for a check; those under `b/` are not."""
     costs, steps = [], []
     with engine.begin() as connection:
         for numbers in (range(200), range(200, 2_000)):
@@ -170,7 +170,7 @@ async def test_listing_marks_rows_of_earlier_releases_and_outlasts_a_failure_to_
 
 @on_postgres
 def test_only_the_search_for_due_keys_uses_their_index(engine):
-    """With these statistics the index looks empty, so the planner would prefer it wherever it could."""
+    """With these table statistics the index of due keys looks empty, so the planner would prefer it wherever it could."""
     plans, queries = {}, []
     with engine.begin() as connection:
         add_keys(connection, [f"k{each}" for each in range(2_000)], None, expires_ms=LATER_MS)

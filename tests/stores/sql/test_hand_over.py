@@ -1,4 +1,4 @@
-"""What a lock cycle and a hand-over cost on a SQL store, counted in transactions, round trips and compiled statements."""
+"""Tests of the cost of a lock cycle and a hand-over on a SQL store, in transactions, round trips and compiled statements."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ HOUR = 3_600.0
 
 @pytest.fixture(autouse=True)
 def _without_timers(monkeypatch):
-    """Leave only the transactions of the test: no poll falls due, no direct call times out, and nothing is swept."""
+    """Disable polls, timeouts and cleanup, so that only the test's own transactions run."""
     for name in ("POLL_FIRST_SECONDS", "POLL_MAX_SECONDS", "POLL_FALLBACK_SECONDS"):
         monkeypatch.setattr(waiting, name, HOUR)
     monkeypatch.setattr("holdfast.connection.requester.RESEND_INTERVAL_SECONDS", HOUR)
@@ -37,7 +37,7 @@ def _without_timers(monkeypatch):
 
 @pytest.fixture
 def transactions(monkeypatch):
-    """The name of each finished transaction."""
+    """Record the function name of each finished transaction."""
     names, transact = [], Database.transact
 
     def record(self, work, *arguments, **options):

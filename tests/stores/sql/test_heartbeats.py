@@ -1,4 +1,4 @@
-"""The heartbeats of reconcilers on SQLite and PostgreSQL, as `doctor` and `ReconcilerMetrics` show them."""
+"""Tests of reconciler heartbeats on SQLite and PostgreSQL, as reported by `doctor` and `ReconcilerMetrics`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The store on MySQL and MariaDB as they are found: loose collations and modes, limited accounts, replicas and other engines."""
+"""Tests of the store on varied MySQL and MariaDB setups: collations, SQL modes, limited accounts, replicas and engines."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Statements that share a round trip to PostgreSQL: their order, their values, and what their failures mean."""
+"""Tests of pipelined statements that share one round trip to PostgreSQL: their order, results and failures."""
 
 from __future__ import annotations
 

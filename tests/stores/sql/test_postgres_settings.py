@@ -1,4 +1,4 @@
-"""The store on a PostgreSQL database whose settings or encoding are not the usual ones."""
+"""Tests of the store on PostgreSQL databases with unusual settings or encodings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The store and the ledger on PostgreSQL as teams run it: roles, schemas, poolers, settings and engines."""
+"""Tests of the store and the ledger on production-like PostgreSQL setups: roles, schemas, poolers, settings and engines."""
 
 from __future__ import annotations
 

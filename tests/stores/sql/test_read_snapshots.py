@@ -1,4 +1,4 @@
-"""A read of a SQL store shows one moment, whatever happens between its statements."""
+"""Tests that a read of a SQL store returns a consistent snapshot despite concurrent changes."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ async def test_listing_during_a_completion_shows_no_key_as_both_held_and_done(st
 async def test_read_at_the_end_of_a_lease_shows_no_key_as_both_held_and_in_doubt(
     store, monkeypatch
 ):
-    """No snapshot stops the clock. The reader's own write stands for the time that passes."""
+    """A database snapshot does not freeze the clock. The test simulates passing time by ending the lease during the read."""
     read_records = once_rows.read_records
 
     def read_later(connection, *arguments):

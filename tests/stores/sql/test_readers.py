@@ -1,4 +1,4 @@
-"""Commands and clients that only read leave a SQL database as it is, whatever has happened to it."""
+"""Tests that read-only commands and clients never modify a SQL database, whatever state it is in."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Attempts and done records inside a SQL database: commits, sweeping, and a race for a key's row."""
+"""Tests of `once` attempts and stored results in a SQL database: commits, cleanup, and races for a key's row."""
 
 from __future__ import annotations
 
@@ -65,7 +65,6 @@ def read_scalar(engine: Engine, query: Select[Any] | TextClause) -> object:
 async def test_once_commits_one_transaction_before_calling_the_function_and_one_after(
     url: str, engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another connection sees the attempt from the body. The record has a digest and not the arguments."""
     steps: list[str] = []
     async with holdfast.connect(url, ttl=3600.0) as hf:
 
@@ -91,7 +90,6 @@ async def test_once_commits_one_transaction_before_calling_the_function_and_one_
 async def test_once_runs_the_function_a_single_time_when_commit_responses_are_lost(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The grant and the completion both commit and then report an error. The body runs once."""
     steps: list[str] = []
     async with holdfast.connect(url, ttl=3600.0) as hf:
         assert await hf.acquire_lock("opens-the-session")
@@ -116,7 +114,6 @@ async def test_once_runs_the_function_a_single_time_when_commit_responses_are_lo
 def test_cleanup_deletes_expired_results_in_bounded_batches_and_keeps_unresolved_records(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each batch of the sweep deletes a limited number of expired records, and nothing else."""
     monkeypatch.setattr(type(DIALECTS[engine.name]), "rows_per_batch", 5)
     monkeypatch.setattr(sweeping, "PREVIOUS_HOLDS_RETAINED", 0)
     expired = select(func.count()).where(tables.records.c.expires_ms == 1)
@@ -205,7 +202,7 @@ def test_sweep_deletes_abandoned_lookups_and_the_expired_generations_of_free_key
 def test_filtered_listing_reads_on_until_its_page_is_full(
     engine: Engine, by: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Running attempts are not listed, and must not make a page look like the last."""
+    """The listing skips running attempts, which must not make a page so short that it looks like the last one."""
     monkeypatch.setattr(once_rows, "SCANNED_ROWS_MIN", 1)
     with engine.begin() as connection:
         for number in range(1, 10):
@@ -235,7 +232,6 @@ def test_listing_of_unsettled_keys_skips_done_records_by_an_index(engine: Engine
 async def test_old_lock_rows_are_deleted_even_when_no_new_session_is_opened(
     url: str, engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Old rows of locks are deleted although no new session is opened."""
     monkeypatch.setattr(sweeping, "SWEEP_EVERY_MS", -1)
     monkeypatch.setattr(sweeping, "PREVIOUS_HOLDS_RETAINED", 1)
     async with holdfast.connect(url) as hf:
@@ -256,7 +252,6 @@ async def test_old_lock_rows_are_deleted_even_when_no_new_session_is_opened(
 async def test_storing_a_result_is_refused_if_the_session_expires_during_a_row_lock_wait(
     engine: Engine,
 ) -> None:
-    """Complete starts while its session looks alive, and gets the row after another transaction has ended the session."""
     with engine.begin() as connection:
         token = attempt(connection, 1)
 
@@ -281,7 +276,7 @@ async def test_storing_a_result_is_refused_if_the_session_expires_during_a_row_l
 
 @pytest.mark.parametrize("url", ["sqlite"], indirect=True)
 async def test_sqlite_commits_flush_the_drive_cache(url: str) -> None:
-    """macOS needs `fullfsync` for that."""
+    """On macOS, SQLite flushes the drive's cache only with `PRAGMA fullfsync`."""
     async with holdfast.connect(url) as hf:
         with engine_of(hf).connect() as connection:
             assert connection.exec_driver_sql("PRAGMA fullfsync").scalar() == 1

@@ -1,4 +1,4 @@
-"""Locks in a SQL database, what only shows inside: races for a lease, for the tables, for a commit; what is kept and what not."""
+"""Tests of the SQL store's internals: races in renewals, schema creation and commits, and the rows that it keeps."""
 
 from __future__ import annotations
 
@@ -57,8 +57,12 @@ def store_of(client: holdfast.AsyncClient) -> SqlStore:
 def test_competing_acquire_waits_for_an_uncommitted_lease_renewal_and_is_then_refused(
     postgres: Engine,
 ) -> None:
-    """time 0: the holder renews in time, its transaction is not committed yet; time 1: the old deadline is past, and somebody else
-    wants the lock; time 2: the renewal commits. The other is refused: there is one holder."""
+    """A renewal that began in time must win over an acquire that arrives after the old deadline.
+
+    time 0: the holder renews its lease, but has not committed yet
+    time 1: the old deadline passes, and another session requests the lock
+    time 2: the renewal commits, and the other session is refused
+    """
     with postgres.begin() as connection:
         session_calls.open_session(connection, HOLDER, 60_000, None)
         session_calls.open_session(connection, OTHER, 60_000, None)
@@ -90,7 +94,6 @@ def test_competing_acquire_waits_for_an_uncommitted_lease_renewal_and_is_then_re
 def test_renewal_fails_as_expired_after_another_session_has_taken_the_lock(
     postgres: Engine,
 ) -> None:
-    """The other way round: the lock is given away, and then the renewal finds the session ended."""
     with postgres.begin() as connection:
         session_calls.open_session(connection, HOLDER, 1_000, None)
         session_calls.open_session(connection, OTHER, 60_000, None)
@@ -108,7 +111,6 @@ def test_renewal_fails_as_expired_after_another_session_has_taken_the_lock(
 
 
 async def test_concurrent_first_clients_create_schema_once(url: str) -> None:
-    """Eight clients at once on an empty database: the tables are made once, nobody fails, one gets the lock."""
     clients = [holdfast.connect(url) for _ in range(8)]
     got = await asyncio.gather(*(each.acquire_lock("k") for each in clients))
     assert sorted(got) == [False] * 7 + [True]
@@ -116,7 +118,6 @@ async def test_concurrent_first_clients_create_schema_once(url: str) -> None:
 
 
 async def test_unsupported_schema_version_is_refused(url: str) -> None:
-    """A newer library has been here: this one must not guess."""
     async with holdfast.connect(url) as client:
         assert await client.acquire_lock("k")
     engine = create_engine(url)
@@ -133,7 +134,6 @@ async def test_unsupported_schema_version_is_refused(url: str) -> None:
 async def test_commit_error_is_retried_and_returns_same_grant(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The database has committed, and the answer is an error: asked again under the same id, the client gets that very grant."""
     async with holdfast.connect(url) as client:
         assert await client.acquire_lock("warm")
         send_commit, failed = pipeline.send_commit, []
@@ -155,7 +155,7 @@ async def test_commit_error_is_retried_and_returns_same_grant(
 async def test_waiters_hold_no_open_transaction(
     postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Twenty waiters, and no transaction is open in the database: a pool of connections is not used up by waiting."""
+    """Waiters that kept a transaction open would exhaust the connection pool."""
     monkeypatch.setattr(admission, "WAITERS_PER_KEY_MAX", 20)
     watching = create_engine(postgres_url, isolation_level="AUTOCOMMIT")
     query = text(
@@ -176,7 +176,7 @@ async def test_waiters_hold_no_open_transaction(
 async def test_waiter_is_woken_by_postgres_notify(
     postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With messages a waiter looks every few seconds by itself, and here never: it gets the lock because it is told."""
+    """The waiter's fallback polling is disabled, so only a PostgreSQL notification can wake it."""
     monkeypatch.setattr(waits, "POLL_FALLBACK_SECONDS", 3_600.0)
     async with (
         holdfast.connect(postgres_url, ttl=3_600.0) as holder,
@@ -202,7 +202,6 @@ async def test_waiter_is_woken_by_postgres_notify(
 def test_row_count_stays_bounded_after_many_locks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Ended locks, ended sessions and their requests are swept; what is held stays, however old."""
     for module in (sweeping, acquires):
         monkeypatch.setattr(module, "PREVIOUS_HOLDS_RETAINED", 3)
     engine = create_engine(f"sqlite:///{tmp_path / 'locks.db'}")
@@ -233,7 +232,6 @@ def test_row_count_stays_bounded_after_many_locks(
 
 
 def test_number_of_responses_stored_for_retries_stays_bounded_per_session(tmp_path: Path) -> None:
-    """However many locks one client takes and releases, settled outcomes go."""
     engine = create_engine(f"sqlite:///{tmp_path / 'locks.db'}")
     with engine.begin() as connection:
         get_dialect(connection).prepare_tables(connection)

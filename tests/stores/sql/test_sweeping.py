@@ -1,4 +1,4 @@
-"""The sweep of the SQL tables: bounded batches, what it keeps, and how clients share it."""
+"""Tests of the cleanup of old rows in SQL stores: bounded batches, the rows that it keeps, and how clients share it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ only_sqlite = pytest.mark.parametrize("url", ["sqlite"], indirect=True)
 
 @pytest.fixture
 def connection(url, monkeypatch):
-    """A connection to new tables, whose sweep has small limits."""
+    """Yield a connection to newly created store tables, with small limits for the cleanup."""
     monkeypatch.setattr(sweeping, "PREVIOUS_HOLDS_RETAINED", RETAINED)
     monkeypatch.setattr(obsolete_rows, "SEARCHED_ROWS", 12)
     monkeypatch.setattr(obsolete_rows, "SURVEYED_ROWS", 7)

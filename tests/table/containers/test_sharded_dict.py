@@ -1,4 +1,4 @@
-"""A large lock table is split into small dicts, and behaves as before."""
+"""Tests that a large lock table behaves the same after its dictionaries are split into shards."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""An entry that means much work is applied in many small steps, and comes to the same as in one."""
+"""Tests that a large log entry is applied in small steps, with the same result as in a single step."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SHARED = Terms("shared")
 
 
 class Log:
-    """Entries for machines that are to agree."""
+    """A lock table with a builder for log entries, which tests can apply to several tables for comparison."""
 
     def __init__(self) -> None:
         self.machine = Machine(Limits(request_ids_per_session_max=100_000))
@@ -92,7 +92,6 @@ CASES = {
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_large_entry_is_applied_in_bounded_steps_with_same_result(name: str) -> None:
-    """What is done between two steps is bounded, by the keys that change; the outcomes and the state are those of one go."""
     prepare, operations, elapsed_ms, boot = CASES[name]
     log = Log()
     prepare(log)

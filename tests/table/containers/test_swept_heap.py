@@ -1,4 +1,4 @@
-"""A heap that is cleared a few items at a time gives the same order as one that is not, and never takes long."""
+"""Tests that `LazyDeletionHeap` keeps its order while it removes dead items in bounded batches."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ CHANGES = st.lists(
 
 @given(changes=CHANGES)
 def test_live_items_pop_in_order_across_sweeps(changes: list[tuple[str, int]]) -> None:
-    """Against a plain set: whatever is pushed, dropped and taken in between, and however often it is swept."""
     heap: LazyDeletionHeap[tuple[int, int]] = LazyDeletionHeap()
     living: set[tuple[int, int]] = set()
     for number, (change, value) in enumerate(changes):
@@ -34,7 +33,6 @@ def test_live_items_pop_in_order_across_sweeps(changes: list[tuple[str, int]]) -
 
 
 def test_each_sweep_examines_a_bounded_number_of_items() -> None:
-    """A hundred thousand items end at once: what follows clears them away in small pieces, and they are gone in time."""
     heap: LazyDeletionHeap[tuple[int]] = LazyDeletionHeap()
     for number in range(100_000):
         heap.push((number,))

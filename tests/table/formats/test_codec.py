@@ -1,4 +1,4 @@
-"""The codec: what goes in comes out; what is not ours becomes a refusal or nothing, never an exception."""
+"""Tests of the log entry codec: valid entries round-trip, and malformed input never raises an exception."""
 
 from __future__ import annotations
 
@@ -117,13 +117,11 @@ primitives = st.recursive(
 
 @given(entries)
 def test_an_entry_survives_the_round_trip(entry: Entry) -> None:
-    """Encoding and decoding give an equal entry, whatever its values."""
     assert decode_entry(encode_entry(entry)) == entry
 
 
 @given(operations)
 def test_forwarded_operation_round_trips(operation: object) -> None:
-    """What a node encoded is what the leader copies and every node reads."""
     encoded = encode_operation(operation)  # type: ignore[arg-type]
     assert decode_operation(encoded) == operation
     assert decode_operation(replace_undecodable_operation(encoded)) == operation
@@ -131,7 +129,6 @@ def test_forwarded_operation_round_trips(operation: object) -> None:
 
 @given(entries, st.sampled_from((1, HIGHEST_LEVEL)))
 def test_machine_keeps_invariants_for_any_well_typed_entry(entry: Entry, level: int) -> None:
-    """Whatever an entry of the right types says, apply answers, and its invariants hold."""
     machine = Machine()
     machine.apply(entry)
     live = tuple((Origin("n", 1, i + 1), op) for i, (_, op) in enumerate(entry.operations))
@@ -142,7 +139,6 @@ def test_machine_keeps_invariants_for_any_well_typed_entry(entry: Entry, level: 
 
 @given(st.binary(max_size=60))
 def test_arbitrary_bytes_decode_to_an_entry_without_error(data: bytes) -> None:
-    """Decoding any bytes gives an entry."""
     assert isinstance(decode_entry(data), Entry)
 
 
@@ -176,7 +172,7 @@ def test_any_msgpack_value_in_an_entry_is_decoded_and_applied_without_error(raw:
 
 
 def _readable_by_all(packed: bytes) -> None:
-    """What the leader makes of these bytes leaves the entry whole, and is what it reads itself."""
+    """Assert that the leader turns these operation bytes into an entry that decodes to the same operation."""
     encoded = replace_undecodable_operation(EncodedOperation(packed))
     entry = decode_entry(pack_entry_of_encoded_operations(1, 1, 0, [("n", 1, 1, encoded)], 0))
     assert entry.operations == ((Origin("n", 1, 1), decode_operation(packed)),)
@@ -184,7 +180,7 @@ def _readable_by_all(packed: bytes) -> None:
 
 @given(st.binary(max_size=40))
 def test_malformed_operation_bytes_do_not_corrupt_enclosing_entry(data: bytes) -> None:
-    """A leader appends what other nodes forward: were it unreadable, every replica would stop at that entry."""
+    """The leader appends operations that other nodes forward, and an unreadable entry would stop every replica."""
     _readable_by_all(data)
 
 
@@ -198,7 +194,6 @@ def test_bytes_that_make_the_decoder_fail_yield_a_malformed_operation(data: byte
 def test_entry_decodes_the_same_as_a_whole_and_operation_by_operation(
     entry: Entry, data: st.DataObject
 ) -> None:
-    """Also when it was damaged: whatever the one step accepts, the other reads alike."""
     encoded = bytearray(encode_entry(entry))
     for _ in range(data.draw(st.integers(0, 2))):
         encoded[data.draw(st.integers(0, len(encoded) - 1))] = data.draw(st.integers(0, 255))
@@ -210,7 +205,6 @@ def test_entry_decodes_the_same_as_a_whole_and_operation_by_operation(
 def test_truncated_or_corrupt_entry_is_decoded_and_applied_without_raising(
     entry: Entry, data: st.DataObject
 ) -> None:
-    """Cut or changed at any byte, it decodes to something that the machine survives."""
     encoded = bytearray(encode_entry(entry))
     at = data.draw(st.integers(0, len(encoded) - 1))
     Machine().apply(decode_entry(bytes(encoded[:at])))
@@ -257,7 +251,6 @@ def test_truncated_or_corrupt_entry_is_decoded_and_applied_without_raising(
 def test_malformed_operation_is_refused_without_affecting_the_rest_of_its_entry(
     raw: object,
 ) -> None:
-    """One bad operation does not take the others of its entry with it."""
     good = [8]
     entry = decode_entry(msgpack.packb([1, 1, 0, [["n", 1, 1, raw], ["n", 1, 2, good]]]))
     (first, refusal), (second, _) = Machine().apply(entry)
@@ -282,7 +275,7 @@ def test_verification_request_or_import_of_a_wrong_type_decodes_as_malformed(raw
 
 
 def test_entries_of_an_older_version_stay_readable() -> None:
-    """Entries of four elements have no wall time, and acquires of eight fields ask for a plain exclusive lock."""
+    """Older entries have four elements and no wall time. Older acquires have eight fields and mean an exclusive lock."""
     acquire = [4, ["k"], "s", None, 5, 1, None, "owner", "context"]
     old = decode_entry(msgpack.packb([1, 7, 250, [["n", 1, 1, acquire]]]))
     plain = Acquire(("k",), "s", None, 5, 1, None, "owner", "context")
@@ -304,12 +297,10 @@ def test_entries_of_an_older_version_stay_readable() -> None:
     ],
 )
 def test_entry_with_invalid_trailing_fields_decodes_as_empty(raw: object) -> None:
-    """A wall time that is no integer, or more fields than there are: nothing of the entry is taken."""
     assert decode_entry(msgpack.packb(raw)) == Entry(0, 0)
 
 
 def test_default_lock_options_are_omitted_from_encoding() -> None:
-    """Terms that say what is the default cost no bytes, and come back as the plain ones."""
     spelled_out = Acquire(("k",), "s", terms=Terms("exclusive", None, "grant", 0, False))
     plain = [4, ["k"], "s", None, 0, None, None, None, None]
     assert bytes(encode_operation(spelled_out)) == msgpack.packb(plain)

@@ -1,4 +1,4 @@
-"""Snapshots: equal states write equal bytes, a restored machine goes on as the first would, other bytes are refused whole."""
+"""Tests of lock table snapshots: deterministic bytes, faithful restores, and rejection of corrupt data."""
 
 from __future__ import annotations
 
@@ -84,7 +84,6 @@ def busy_machine() -> Machine:
 
 
 def test_restored_machine_has_same_bytes_hash_and_outcomes() -> None:
-    """Same bytes, same hash, and the same answers to whatever comes next."""
     machine = busy_machine()
     restored = Machine.restore(machine.snapshot())
     assert (
@@ -131,7 +130,6 @@ def test_large_snapshot_is_loaded_in_steps_of_bounded_size(
 
 
 def test_state_hash_differs_for_different_states() -> None:
-    """One entry that carries nothing but a millisecond makes another state."""
     machine, other = busy_machine(), busy_machine()
     assert machine.state_hash() == other.state_hash()
     other.apply(Entry(1, 1))
@@ -140,7 +138,6 @@ def test_state_hash_differs_for_different_states() -> None:
 
 @given(st.data())
 def test_corrupt_snapshot_is_refused(data: st.DataObject) -> None:
-    """A snapshot cut anywhere raises SnapshotUnreadable, and so do bytes that never were one."""
     snapshot = busy_machine().snapshot()
     cut = data.draw(st.integers(0, len(snapshot) - 1))
     with pytest.raises(SnapshotUnreadable):
@@ -150,7 +147,7 @@ def test_corrupt_snapshot_is_refused(data: st.DataObject) -> None:
 
 
 def test_state_is_independent_of_python_hash_seed() -> None:
-    """Replicas are processes with different hash seeds: the same log makes the same state in each."""
+    """Replicas are separate processes with different hash seeds, and the same log must give each the same state."""
     told = set()
     for seed in ("1", "2", "77"):
         environment = {**os.environ, "PYTHONHASHSEED": seed}

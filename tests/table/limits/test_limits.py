@@ -1,4 +1,4 @@
-"""Everything has a limit, each limit has a clear refusal, and nothing that has ended piles up."""
+"""Tests of the lock table's limits: each has a clear refusal, and ended holds and sessions do not accumulate."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ SHARED = Terms("shared")
 
 
 class Desk:
-    """One node that sends one operation an entry and hears its first answer."""
+    """A lock table driver that applies one operation per log entry and returns its first outcome."""
 
     def __init__(self, limits: Limits = SMALL) -> None:
         self.machine = Machine(limits)
@@ -129,7 +129,6 @@ class Desk:
     ],
 )
 def test_out_of_range_value_is_refused_with_field_name(field: str, operation: Operation) -> None:
-    """The refusal names the field, and the state is as before."""
     desk = Desk()
     desk.open("a")
     refusal = desk.refusal(operation)
@@ -139,7 +138,6 @@ def test_out_of_range_value_is_refused_with_field_name(field: str, operation: Op
 
 
 def test_the_longest_key_is_allowed() -> None:
-    """512 bytes of UTF-8, however many characters they are."""
     desk = Desk()
     desk.open("a")
     assert isinstance(desk.ask(Acquire(("x" * 512,), "a")), Granted)
@@ -147,7 +145,6 @@ def test_the_longest_key_is_allowed() -> None:
 
 
 def test_sessions_are_limited() -> None:
-    """One more than allowed is `limit_reached`, open or implicit; an end makes room."""
     desk = Desk()
     desk.open("a", "b", "c")
     assert desk.refusal(OpenSession("d", 1_000)).limit == "sessions_max"
@@ -157,7 +154,7 @@ def test_sessions_are_limited() -> None:
 
 
 def test_keys_requested_by_waiters_count_toward_the_held_keys_limit() -> None:
-    """A waiter's keys are reserved, so that its grant can never exceed the limit."""
+    """A waiter's keys are reserved in advance, so that granting them can never exceed the limit."""
     desk = Desk()
     desk.open("a", "b")
     desk.ask(Acquire(("k", "l"), "a"))
@@ -167,7 +164,6 @@ def test_keys_requested_by_waiters_count_toward_the_held_keys_limit() -> None:
 
 
 def test_waiting_acquire_counts_toward_the_limit_on_held_keys() -> None:
-    """Also for the acquires that go the short way."""
     desk = Desk(Limits(keys_held_max=3, ttl_ms_min=10))
     desk.open("a", "b")
     assert isinstance(desk.ask(Acquire(("k",), "a", request_id=1)), Granted)
@@ -177,7 +173,6 @@ def test_waiting_acquire_counts_toward_the_limit_on_held_keys() -> None:
 
 
 def test_waiters_are_limited_per_key_and_in_total() -> None:
-    """A queue that is too long refuses at once."""
     desk = Desk()
     desk.open("a", "b")
     desk.ask(Acquire(("k",), "a"))
@@ -192,7 +187,7 @@ def test_waiters_are_limited_per_key_and_in_total() -> None:
 
 
 def test_new_request_ids_are_refused_at_the_limit_until_old_ones_are_acknowledged() -> None:
-    """Names are kept, not dropped, so a full book refuses new ones; settling makes room."""
+    """The lock table must remember request ids to deduplicate retries, so it refuses new ids rather than evict old ones."""
     desk = Desk()
     desk.open("a")
     desk.ask(Acquire(("k",), "a", request_id=1))
@@ -203,7 +198,6 @@ def test_new_request_ids_are_refused_at_the_limit_until_old_ones_are_acknowledge
 
 
 def test_oldest_previous_holder_record_is_evicted_at_the_limit() -> None:
-    """`previous` is forgotten in the order of tokens, and everything forgotten lies at or below the horizon."""
     desk = Desk(Limits(previous_max=2))
     desk.open("a")
     for key in ("k1", "k2", "k3"):
@@ -219,7 +213,6 @@ def test_oldest_previous_holder_record_is_evicted_at_the_limit() -> None:
 
 
 def test_repeated_release_succeeds_until_the_record_of_the_release_is_evicted() -> None:
-    """After `endings_max` further endings the repeat can only say `not_held`."""
     desk = Desk()
     desk.open("a")
     for _ in range(3):
@@ -231,7 +224,6 @@ def test_repeated_release_succeeds_until_the_record_of_the_release_is_evicted() 
 
 
 def test_oldest_ended_session_ids_are_forgotten_at_limit() -> None:
-    """The oldest ended ids become unknown, and may be opened again."""
     desk = Desk()
     for session in ("a", "b", "c"):
         desk.open(session)
@@ -243,7 +235,6 @@ def test_oldest_ended_session_ids_are_forgotten_at_limit() -> None:
 
 
 def test_state_stays_bounded_after_10000_single_use_locks() -> None:
-    """Ten thousand payments, each its own key and implicit session of a day: what remains is bounded."""
     limits = Limits(previous_max=50, endings_max=50, ended_sessions_max=50, trail_blocks_max=4)
     machine = Machine(limits)
     for n in range(10_000):
@@ -265,7 +256,6 @@ def test_state_stays_bounded_after_10000_single_use_locks() -> None:
 
 
 def test_acquire_is_refused_when_the_fencing_token_range_is_exhausted() -> None:
-    """The last token of an incarnation is granted; after it every acquire is refused rather than given a doubtful one."""
     desk = Desk()
     desk.open("a")
     desk.machine.state.last_token = 2**40 - 2
@@ -274,7 +264,6 @@ def test_acquire_is_refused_when_the_fencing_token_range_is_exhausted() -> None:
 
 
 def test_locks_are_listed_in_byte_order_with_pagination() -> None:
-    """Held keys and keys that are only waited for, under a prefix, after a key, at most so many."""
     desk = Desk(Limits())
     desk.open("a", "b")
     for key in ("p/z", "p/é", "p/a", "q/a"):
@@ -293,7 +282,6 @@ def test_locks_are_listed_in_byte_order_with_pagination() -> None:
 
 
 def test_complete_is_refused_at_the_result_limit_until_older_results_expire() -> None:
-    """At `done_max` a completion is refused and the hold goes on; when the time of a result has come there is room again."""
     desk = Desk(Limits(done_max=3))
     desk.ask(OpenSession("a", 60_000))
     desk.ask(Acquire(("k", "l"), "a"))
@@ -310,7 +298,6 @@ def test_complete_is_refused_at_the_result_limit_until_older_results_expire() ->
 
 
 def test_result_counts_toward_the_byte_limit_once_per_locked_key() -> None:
-    """The result of two keys counts twice, in UTF-8; exactly as much as fits is kept."""
     desk = Desk(Limits(done_bytes_max=10))
     desk.open("a")
     desk.ask(Acquire(("k", "l"), "a"))
@@ -322,7 +309,6 @@ def test_result_counts_toward_the_byte_limit_once_per_locked_key() -> None:
 
 
 def test_new_progress_note_on_a_lock_is_refused_when_the_note_count_limit_is_reached() -> None:
-    """One that replaces another needs no room; a clean end makes room, an unclean one keeps the note."""
     desk = Desk(Limits(checkpoints_max=2))
     desk.open("a")
     desk.ask(Acquire(("k",), "a"))
@@ -339,7 +325,6 @@ def test_new_progress_note_on_a_lock_is_refused_when_the_note_count_limit_is_rea
 
 
 def test_progress_note_on_a_multi_key_lock_counts_toward_the_byte_limit_once_per_key() -> None:
-    """What is replaced counts no more, each key counts, and a refused note leaves the one before."""
     desk = Desk(Limits(checkpoint_bytes_max=10))
     desk.open("a")
     desk.ask(Acquire(("k", "l"), "a"))
@@ -351,7 +336,7 @@ def test_progress_note_on_a_multi_key_lock_counts_toward_the_byte_limit_once_per
 
 
 def test_keys_blocked_after_their_holder_expired_count_toward_the_held_keys_limit() -> None:
-    """A closed key is kept in memory like a held one, so that closures cannot exceed `keys_held_max` either."""
+    """A blocked key uses memory like a held key, so `keys_held_max` limits both."""
     desk = Desk(Limits(keys_held_max=3, ttl_ms_min=10))
     desk.open("a")
     desk.ask(OpenSession("b", 60_000))
@@ -367,7 +352,6 @@ def test_keys_blocked_after_their_holder_expired_count_toward_the_held_keys_limi
 
 
 def test_renewal_reports_a_bounded_number_of_force_released_tokens() -> None:
-    """A client that never lets go is told of the last thousand, not of ever more."""
     desk = Desk(Limits())
     desk.open("a")
     for _ in range(REPORTED_FORCED_TOKENS_MAX + 3):
@@ -389,7 +373,6 @@ TENANTS = Limits(
 
 
 def test_tenant_quota_limits_held_keys_per_key_prefix_and_per_owner() -> None:
-    """Keys count, not requests; whoever lies outside is not touched; an end gives back."""
     desk = Desk(TENANTS)
     desk.ask(OpenSession("a", 60_000, "o"))
     desk.open("b")
@@ -405,7 +388,6 @@ def test_tenant_quota_limits_held_keys_per_key_prefix_and_per_owner() -> None:
 
 
 def test_tenant_quota_limits_waiters() -> None:
-    """Waited-for keys count until the wait ends, however it ends; a grant out of the queue asks no quota again."""
     desk = Desk(TENANTS)
     desk.open("a", "b")
     desk.ask(Acquire(("p/1", "p/2"), "a"))
@@ -426,7 +408,6 @@ def test_tenant_quota_limits_waiters() -> None:
 
 
 def test_tenant_quota_limits_sessions() -> None:
-    """Of one owner; an implicit session is counted by its hold."""
     desk = Desk(TENANTS)
     for session in ("a", "b"):
         assert isinstance(desk.ask(OpenSession(session, 1_000, "o")), SessionOpened)

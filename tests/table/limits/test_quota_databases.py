@@ -1,4 +1,4 @@
-"""A quota's prefix counts the same keys of Redis databases as a right's prefix allows, from format level 8 on."""
+"""Tests that from format level 8, a quota's prefix matches the same keys of Redis databases as an access right's prefix."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The rules of payments at limits, across outages, and in imports. The transcripts `a_payment_*` have the usual cases."""
+"""Tests of the lock table's payment rules at limits, across outages and in imports.
+
+The transcripts `a_payment_*` cover the usual cases.
+"""
 
 from __future__ import annotations
 
@@ -157,6 +160,6 @@ def test_imported_outcome_that_a_done_key_lacks_is_a_conflict(note, outcome):
 
 
 def test_imported_note_of_a_key_that_is_not_pending_is_refused():
-    """The body of such a key could run again."""
+    """A note records a payment's outcome, but an imported key that is not pending could run its function again."""
     record = PortableRecord("k", "d", doubt=PortableDoubt("expired", note="paid"))
     assert "needs check_after_ms" in Table().do(ImportRecords((record,), 0, "", "ivan")).detail

@@ -1,4 +1,4 @@
-"""How the lock table tells a stray client from a client of a cluster that it has replaced."""
+"""Tests of how the lock table distinguishes a client of an unrelated cluster from a client of a cluster that it replaced."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Export and import at the lock table: round trips, conflicts, limits, the token floor and paging."""
+"""Tests of export and import in the lock table: round trips, conflicts, limits, the token floor and paging."""
 
 from __future__ import annotations
 
@@ -255,7 +255,7 @@ def test_snapshot_keeps_the_origin_of_a_doubt_and_stores_an_own_one_without_the_
 def test_paged_export_lists_each_lasting_record_once_while_keys_and_the_store_change(
     seed, monkeypatch
 ):
-    """Between the steps of a scan, doubts are recovered and completed, other keys come and go, and results move to a store."""
+    """Between the steps of the export, keys in doubt are completed, other keys come and go, and results move to a store."""
     monkeypatch.setattr(scanning, "KEYS_PER_STEP", 3)
     monkeypatch.setattr(scanning, "STORED_KEYS_PER_STEP", 2)
     rng = random.Random(seed)  # noqa: S311 -- reproducible

@@ -1,4 +1,4 @@
-"""The index of open keys lists what a scan would list, at a cost that does not depend on the keys that can wait."""
+"""Tests that the index of open keys lists the same keys as a full scan, at a cost independent of the keys not yet due."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A page of a listing that was found in steps is the page of one moment."""
+"""Tests that a page of a key listing is consistent even though it is computed in several steps."""
 
 from __future__ import annotations
 
@@ -70,7 +70,6 @@ changes = st.one_of(
 def test_paginated_listing_reflects_key_changes_made_while_it_was_being_computed(
     before: list[Operation], meanwhile: list[Operation], limit: int, after: str | None
 ) -> None:
-    """Nothing is missing that is in use at the end, up to where the page ends; nothing is there that is not."""
     for kind in (IN_USE, closed_key_filter(None)):
         table = Table()
         for operation in before:
@@ -97,7 +96,6 @@ def _next(operations: Iterator[Operation]) -> list[Operation]:
 
 
 def test_pagination_lists_each_key_once_in_order() -> None:
-    """However many prefixes are asked for: each key once, in order, and one pass over all keys for a page."""
     table = Table()
     for name in NAMES:
         table.do(Acquire((name,), ALICE))
@@ -115,7 +113,6 @@ def test_pagination_lists_each_key_once_in_order() -> None:
 
 
 def test_scan_restarts_after_snapshot_install() -> None:
-    """A node took over a leader's snapshot between two steps."""
     first, second = Table(), Table()
     for name in NAMES:
         first.do(Acquire((name,), ALICE))
@@ -128,8 +125,12 @@ def test_scan_restarts_after_snapshot_install() -> None:
 
 
 def test_pagination_skips_no_key_when_locks_are_released_during_the_scan() -> None:
-    """Time 0: a page of one key is looked for, and b/1 and b/2 are found. Time 1: both are released, and d is taken. Time 2: the
-    page is made. What stands between b/2 and d has not been looked at: the page ends at b/2, and the next one has b/3."""
+    """A page must end at the last candidate that the scan kept, even if all its candidates have been released.
+
+    time 0: a scan for a page of one key finds b/1 and b/2
+    time 1: both are released, and d is acquired
+    time 2: the page is empty and ends at b/2, so the next page lists b/3
+    """
     table = Table()
     for name in ("b/1", "b/2", "b/3"):
         table.do(Acquire((name,), ALICE))

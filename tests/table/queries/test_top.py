@@ -1,4 +1,4 @@
-"""What stands still comes first, whatever happens between the steps of the search."""
+"""Tests of the incremental searches for the most contended locks, the top sessions, and wait chains."""
 
 from __future__ import annotations
 
@@ -52,7 +52,6 @@ def keys(table: Table, search: TopKeysSearch) -> list[str]:
 
 
 def test_top_locks_are_sorted_by_queue_length_and_then_by_age(table: Table) -> None:
-    """Of two queues that are as long, the one whose first request is older."""
     table.do(*(Acquire((key,), ALICE) for key in ("old", "one", "also one", "two", "x/young")))
     table.do(Acquire(("one",), BOB, wait_ms=WAIT), Acquire(("also one",), BOB, wait_ms=WAIT))
     table.do(Acquire(("two",), BOB, wait_ms=WAIT), Acquire(("two",), CAROL, wait_ms=WAIT))
@@ -70,7 +69,6 @@ def test_top_locks_are_sorted_by_queue_length_and_then_by_age(table: Table) -> N
 def test_top_locks_listing_omits_a_lock_released_while_the_listing_is_computed(
     table: Table,
 ) -> None:
-    """And the search ends, although others come."""
     table.do(*(Acquire((f"{number}",), ALICE) for number in range(5)))
     search = TopKeysSearch("waiters", ("",), 10, 2)
     assert not search.step(table.machine.state)
@@ -79,7 +77,6 @@ def test_top_locks_listing_omits_a_lock_released_while_the_listing_is_computed(
 
 
 def test_top_locks_search_restarts_after_a_snapshot_install(table: Table) -> None:
-    """A node took over a leader's snapshot between two steps."""
     table.do(*(Acquire((f"{number}",), ALICE) for number in range(5)))
     search, other = TopKeysSearch("held", ("",), 10, 2), Table()
     assert not search.step(table.machine.state)
@@ -88,7 +85,6 @@ def test_top_locks_search_restarts_after_a_snapshot_install(table: Table) -> Non
 
 
 def test_top_sessions_lists_holders_first_then_waiters_then_idle_sessions(table: Table) -> None:
-    """Each once."""
     table.do(Acquire(("k",), CAROL), Acquire(("j",), CAROL), Acquire(("k",), BOB, wait_ms=WAIT))
     search = TopSessionsSearch(lambda session: True, 10, 2)
     while not search.step(table.machine.state):
@@ -97,7 +93,6 @@ def test_top_sessions_lists_holders_first_then_waiters_then_idle_sessions(table:
 
 
 def test_a_wait_chain_ends_at_the_holder_who_waits_for_nothing(table: Table) -> None:
-    """Tasks of one session are told apart by their context."""
     table.do(Acquire(("a",), ALICE, context="1"), Acquire(("b",), BOB), Acquire(("c",), CAROL))
     table.do(Acquire(("b",), ALICE, context="1", wait_ms=WAIT), Acquire(("c",), BOB, wait_ms=WAIT))
     table.do(Acquire(("other",), ALICE, context="2"))
@@ -111,7 +106,7 @@ def test_a_wait_chain_ends_at_the_holder_who_waits_for_nothing(table: Table) -> 
 
 
 def test_cyclic_wait_chain_is_reported_once(table: Table) -> None:
-    """Requests without a context are not refused as a deadlock."""
+    """The test can create a cycle because deadlock detection ignores requests without a `context`."""
     table.do(Acquire(("a",), ALICE), Acquire(("b",), BOB))
     table.do(Acquire(("b",), ALICE, wait_ms=WAIT), Acquire(("a",), BOB, wait_ms=WAIT))
     links, is_cycle = trace_wait_chain(table.machine.state, "a")
@@ -122,7 +117,6 @@ def test_cyclic_wait_chain_is_reported_once(table: Table) -> None:
 
 
 def test_long_wait_chain_is_truncated(table: Table) -> None:
-    """Each holds its own lock and waits for the next one."""
     names = [f"{number:032}" for number in range(CHAIN_LINKS_MAX + 5)]
     table.do(*(OpenSession(name, 3_600_000) for name in names))
     table.do(*(Acquire((name,), name) for name in names))
@@ -132,7 +126,6 @@ def test_long_wait_chain_is_truncated(table: Table) -> None:
 
 
 def test_session_listing_returns_only_matching_sessions(table: Table) -> None:
-    """Whether they hold something, wait, or do neither."""
     table.do(Acquire(("k",), ALICE), Acquire(("k",), BOB, wait_ms=WAIT))
     for owner in "abc":
         search = TopSessionsSearch(lambda session, owner=owner: session.owner == owner, 9)  # type: ignore[misc]

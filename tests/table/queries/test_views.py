@@ -1,4 +1,4 @@
-"""What people are shown of a lock: who has it and who waits, for how long, and how much more there is than is listed."""
+"""Tests of the lock table's read-only views: holders, waiters, durations, statistics and truncated lists."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ALICE, BOB, CAROL = "a" * 32, "b" * 32, "c" * 32
 
 
 class Table:
-    """Every operation takes a time of its own."""
+    """A lock table with three sessions that applies one operation per log entry, after an optional delay."""
 
     def __init__(self) -> None:
         self.machine, self.sequence = Machine(), 0
@@ -43,7 +43,6 @@ def table() -> Table:
 
 
 def test_lock_view_lists_holders_and_waiters_with_times(table: Table) -> None:
-    """Since when, and for how long still."""
     table.do(Acquire(("k",), ALICE, context="pay"))
     table.do(Acquire(("k", "l"), BOB, wait_ms=1_000, context="ship"), after_ms=100)
     table.do(OpenSession(ALICE, 60_000), after_ms=30)
@@ -68,7 +67,6 @@ def test_lock_view_lists_holders_and_waiters_with_times(table: Table) -> None:
 def test_truncated_list_reports_omitted_count(
     table: Table, shown: int | None, holders: int, waiters: int
 ) -> None:
-    """From the first on, of each."""
     shared = Terms("shared")
     for session in (ALICE, BOB, CAROL):
         table.do(Acquire(("k",), session, terms=shared))
@@ -83,7 +81,6 @@ def test_truncated_list_reports_omitted_count(
 def test_explain_query_lists_the_holders_that_block_a_waiter_on_each_requested_key(
     table: Table,
 ) -> None:
-    """Of each waiter, on whichever of its keys."""
     table.do(Acquire(("k",), ALICE, context="pay"))
     table.do(Acquire(("l",), BOB))
     table.do(Acquire(("k", "l"), CAROL, wait_ms=9_000))
@@ -95,8 +92,6 @@ def test_explain_query_lists_the_holders_that_block_a_waiter_on_each_requested_k
 
 
 def test_key_statistics_report_median_and_max_wait_and_hold_times(table: Table) -> None:
-    """The lower median, and the longest. What another key went through does not count."""
-
     def statistics() -> GrantStatistics:
         log = table.machine.event_log
         view = explanation_view(table.machine.explain("k"), str, 10)
@@ -120,7 +115,6 @@ def test_key_statistics_report_median_and_max_wait_and_hold_times(table: Table) 
 
 
 def test_view_of_a_completed_key_shows_its_result_and_remaining_retention(table: Table) -> None:
-    """Its holder has completed it."""
     table.do(Acquire(("k",), ALICE))
     table.do(Complete(ALICE, 1, "receipt 7", 5_000))
     table.do(OpenSession(ALICE, 60_000), after_ms=200)
@@ -138,7 +132,6 @@ def test_view_of_a_completed_key_shows_its_result_and_remaining_retention(table:
 
 
 def test_refusal_reports_longest_queue_among_requested_keys(table: Table) -> None:
-    """Of all keys that were asked for."""
     table.do(Acquire(("k",), ALICE))
     table.do(Acquire(("l",), ALICE))
     for session in (ALICE, BOB):
@@ -151,7 +144,6 @@ def test_refusal_reports_longest_queue_among_requested_keys(table: Table) -> Non
 
 
 def test_counters_track_released_forced_and_expired_locks_separately(table: Table) -> None:
-    """Since the cluster began; a session that expires may have had several holds, or none."""
     dying = "d" * 32
     table.do(OpenSession(dying, 1_000))
     table.do(OpenSession("e" * 32, 1_000))

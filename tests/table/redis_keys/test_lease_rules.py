@@ -1,4 +1,4 @@
-"""A lease that is set anew, and a hold that is replaced: each for the hold that its caller means, or not at all."""
+"""Tests that `SetLease` and `ReplaceHold` affect only the hold that their caller names."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from holdfast.table.outcomes import Granted, Queued, Refused, Renewed, TableOutc
 
 
 class Table:
-    """A machine that is asked one operation an entry."""
+    """A lock table driver that applies one operation per log entry."""
 
     def __init__(self) -> None:
         self.machine = Machine()
@@ -113,7 +113,6 @@ def test_lease_change_and_holder_replacement_are_refused_for_an_explicitly_opene
 
 
 def test_only_the_former_holder_is_told_why_its_lock_ended(table: Table) -> None:
-    """Others learn that they do not have it."""
     table.ask(Release("s1", 1))
     for session, ended in (("s1", "released"), ("s2", None)):
         told = table.ask(SetLease(session, 1, 5_000))

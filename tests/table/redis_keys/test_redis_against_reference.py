@@ -1,4 +1,4 @@
-"""Redis transactions among all other operations, against the naive model, through the rise to format levels 6 and 7."""
+"""Tests of Redis transactions mixed with all other operations against the reference model, at format levels 6 and 7."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from holdfast_jepsen.sim.table.pair import Pair
 
 
 def draw_transaction(rng, model):
-    """Return a transaction whose conditions hold now. Operations ahead of it in the entry may outdate them."""
+    """Return a random transaction whose preconditions hold now. Earlier operations in the same entry may invalidate them."""
     writes = [
         RedisWrite(
             key,

@@ -1,4 +1,4 @@
-"""Redis keys in the lock table: their own budget, and their effect on other clients, operators and restores."""
+"""Tests of Redis keys in the lock table: their separate size budget, and their effect on clients, operators and restores."""
 
 from __future__ import annotations
 

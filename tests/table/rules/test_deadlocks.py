@@ -1,8 +1,8 @@
-"""Deadlocks: no circle is missed, none is invented, and nothing is searched for that cannot be.
+"""Tests that deadlock detection misses no cycle, reports no false one, and skips searches that cannot find one.
 
-What is true is not asked of a graph here but of the table itself: everybody who does not wait lets go of what he holds, again and
-again; whoever still waits at the end is deadlocked. (Every step of the circles that are told is checked in the walks against the
-model.)
+The expected result comes from the lock table itself, not from a graph: every session that is not waiting releases its
+locks, repeatedly, and any session that still waits at the end is deadlocked. The tests against the reference model
+check each edge of a reported cycle.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def ask(machine: Machine, operation: Operation) -> TableOutcome:
 
 
 def who_is_stuck(machine: Machine) -> set[str]:
-    """The sessions that still wait when all others have let go of everything, as often as that helps anybody."""
+    """Return the sessions that still wait after all non-waiting sessions have repeatedly released their locks."""
     state = machine.state
     while True:
         waiting = {waiter.session for waiter in state.waiters.values()}
@@ -47,7 +47,7 @@ def copy_of(machine: Machine) -> Machine:
 
 
 def wander(seed: int) -> tuple[int, int]:
-    """Tasks that ask, wait and let go; each waits for one thing at a time. Returns how many circles there were, and the longest."""
+    """Run random acquires and releases by six tasks, and return the number of deadlocks and the longest cycle's length."""
     rng = random.Random(seed)  # noqa: S311 -- a reproducible walk
     machine = Machine()
     tasks = [f"task-{n}" for n in range(6)]
@@ -79,7 +79,6 @@ def wander(seed: int) -> tuple[int, int]:
 
 @pytest.mark.parametrize("chunk", range(3))
 def test_deadlock_is_reported_exactly_when_cycle_exists(chunk: int) -> None:
-    """Random tasks over few keys, exclusive, shared and with one permit, one key or several: short circles and long ones."""
     walks = [wander(1_000 * chunk + seed) for seed in range(20)]
     assert sum(circles for circles, _ in walks) > 40
     assert max(longest for _, longest in walks) >= 3
@@ -89,8 +88,10 @@ def test_deadlock_is_reported_exactly_when_cycle_exists(chunk: int) -> None:
 def test_multi_permit_semaphores_are_excluded_from_deadlock_detection(
     limit: int, told: bool
 ) -> None:
-    """Any one of several permits may go, so whoever waits for one is not taken for deadlocked, and `wait_ms` ends the wait; the
-    only permit is as good as an exclusive hold."""
+    """Any holder of a multi-permit semaphore may free a permit, so a waiter is not provably deadlocked.
+
+    A semaphore with one permit counts as an exclusive lock.
+    """
     machine = Machine()
     permit = Terms("shared", limit)
     for task in ("p", "q"):
@@ -106,8 +107,6 @@ def test_multi_permit_semaphores_are_excluded_from_deadlock_detection(
 def test_deadlock_search_runs_only_when_lock_holder_waits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """No context, nothing held in this context, a grant at once, no wait: none of them begins a search. The last one does."""
-
     class NoSearch:
         def __init__(self, _state: object) -> None:
             raise AssertionError("searched")
@@ -132,7 +131,7 @@ def test_deadlock_search_runs_only_when_lock_holder_waits(
 
 
 def crowd(size: int) -> tuple[Machine, Acquire]:
-    """So many tasks read one key and wait in one queue for another; the request returned would wait for all of them."""
+    """Return a lock table with `size` tasks that share one key and queue for another, and a request that waits for them all."""
     machine = Machine()
     for session in ("first", "last", *map(str, range(size))):
         ask(machine, OpenSession(session, 60_000))
@@ -146,7 +145,7 @@ def crowd(size: int) -> tuple[Machine, Acquire]:
 
 
 class Counted(OrderedDict[int, Any]):
-    """A queue that counts how many of its waiters are looked at."""
+    """A waiter queue that counts how many of its entries are visited."""
 
     looked_at = 0
 
@@ -160,7 +159,6 @@ class Counted(OrderedDict[int, Any]):
 
 
 def test_deadlock_search_reads_each_queue_once() -> None:
-    """Twice as many tasks behind one another are twice the work, not four times: a queue is not read anew for each waiter."""
     looked = []
     for size in (50, 100):
         machine, request = crowd(size)
@@ -174,7 +172,6 @@ def test_deadlock_search_reads_each_queue_once() -> None:
 
 
 def test_deadlock_search_stops_at_step_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A circle too far away to be found in so many steps is not found: the request waits, and `wait_ms` is what ends it."""
     machine, _ = crowd(20)
     ask(machine, Acquire(("mine",), "first", wait_ms=9_000, context="t"))
     request = Acquire(("p",), "last", wait_ms=9_000, context="t")

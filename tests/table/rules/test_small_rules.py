@@ -1,4 +1,4 @@
-"""Rules of one line each: what is refused, what is left when something ends, and what is said of a session that is not there."""
+"""Tests of small lock table rules: session conflicts, limits, the end of holds, and queries for unknown sessions."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ ALICE, BOB, OWN = "a" * 32, "b" * 32, "c" * 32
 
 
 class Table:
-    """A machine that is asked one operation an entry, with sessions of two workers."""
+    """A lock table driver with two open sessions that applies one operation per log entry."""
 
     def __init__(self, limits: Limits = Limits()) -> None:  # noqa: B008 - frozen
         self.machine, self.sequence = Machine(limits), 0
@@ -74,14 +74,12 @@ def table() -> Table:
 
 
 def test_session_keeps_ttl_it_was_opened_with(table: Table) -> None:
-    """To open it again under the same changes nothing."""
     assert not isinstance(table.ask(OpenSession(ALICE, 10_000)), Refused)
     assert table.refusal(OpenSession(ALICE, 10_001)) == ("conflict", "ttl_ms")
     assert table.sessions == 2
 
 
 def test_session_survives_if_renewed_in_the_entry_in_which_it_would_expire(table: Table) -> None:
-    """Its client sent it in time. Anything else comes too late."""
     table.ask(Acquire(("k",), ALICE))
     for _ in range(19):
         table.ask(Barrier(), elapsed_ms=500)
@@ -97,7 +95,6 @@ def test_session_survives_if_renewed_in_the_entry_in_which_it_would_expire(table
 
 
 def test_implicit_session_with_an_id_already_in_use_is_refused(table: Table) -> None:
-    """Neither that of an open session, nor one that another lock has."""
     for request_id in (None, 1):
         acquire = Acquire(("k",), ALICE, ttl_ms=10_000, request_id=request_id)
         assert table.refusal(acquire) == ("conflict", "session")
@@ -109,7 +106,6 @@ def test_implicit_session_with_an_id_already_in_use_is_refused(table: Table) -> 
 
 @pytest.mark.parametrize("has_waiter", [False, True])
 def test_implicit_session_ends_with_its_lock(table: Table, has_waiter: bool) -> None:
-    """Whoever waits behind it gets the lock."""
     table.ask(Acquire(("k",), OWN, ttl_ms=10_000))
     if has_waiter:
         assert table.ask(Acquire(("k",), BOB, wait_ms=9_000)) == Queued(0)
@@ -121,7 +117,6 @@ def test_implicit_session_ends_with_its_lock(table: Table, has_waiter: bool) -> 
 
 @pytest.mark.parametrize("context", [None, "pay"])
 def test_acquire_is_granted_up_to_held_keys_limit_and_refused_beyond(context: str | None) -> None:
-    """Released keys make room, also with several locks of one task."""
     table = Table(Limits(keys_held_max=3))
     for token in (1, 2, 3):
         assert isinstance(table.ask(Acquire((f"k{token}",), ALICE, context=context)), Granted)
@@ -136,7 +131,7 @@ def test_acquire_is_granted_up_to_held_keys_limit_and_refused_beyond(context: st
 def test_multi_key_acquire_is_refused_as_held_if_one_key_is_held_and_another_in_lock_delay() -> (
     None
 ):
-    """One key is closed for a while, and another one is held: the holder is what a person can do something about."""
+    """The refusal names the holder rather than the delay, because an operator can act on a holder."""
     table = Table()
     table.ask(Acquire(("a",), ALICE, terms=Terms(on_unclean="delay", delay_ms=60_000)))
     table.ask(ForceRelease("a", 1, "stuck", "olga"))
@@ -151,7 +146,6 @@ def test_multi_key_acquire_is_refused_as_held_if_one_key_is_held_and_another_in_
 def test_resolving_a_force_released_key_returns_true_once_and_false_when_repeated(
     table: Table,
 ) -> None:
-    """A closed key, or an end that nobody has checked yet; once."""
     table.ask(Acquire(("open",), ALICE))
     table.ask(Acquire(("closed",), ALICE, terms=Terms(on_unclean="refuse")))
     for key, token in (("open", 1), ("closed", 2)):
@@ -161,7 +155,6 @@ def test_resolving_a_force_released_key_returns_true_once_and_false_when_repeate
 
 
 def test_grant_that_replaces_the_holder_is_logged_with_zero_wait_time(table: Table) -> None:
-    """Nor does the history say so."""
     table.ask(Acquire(("k",), OWN, ttl_ms=10_000))
     replaced = table.ask(ReplaceHold(OWN, 1, "d" * 32, 10_000), elapsed_ms=300)
     assert not isinstance(replaced, Refused)
@@ -170,7 +163,6 @@ def test_grant_that_replaces_the_holder_is_logged_with_zero_wait_time(table: Tab
 
 
 def test_queries_for_unknown_session_return_nothing(table: Table) -> None:
-    """Nodes ask before they know."""
     machine = table.machine
     table.ask(Acquire(("k",), ALICE, request_id=1))
     table.ask(Acquire(("l",), OWN, ttl_ms=10_000))

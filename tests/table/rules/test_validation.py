@@ -1,4 +1,4 @@
-"""What the machine lets through without a closer look is what a closer look would let through."""
+"""Tests that the fast path of text validation accepts only what the full check accepts."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from holdfast.table.rules.validation import FORBIDDEN_CHARACTERS
 
 
 def test_validation_accepts_every_printable_character() -> None:
-    """Each character that there is: printable ones are neither control characters nor lone surrogates."""
+    """Validation can accept printable text unchecked only if no printable character is a forbidden one."""
     printable = "".join(filter(str.isprintable, map(chr, range(sys.maxunicode + 1))))
     assert FORBIDDEN_CHARACTERS.search(printable) is None
     assert len(printable) > 100_000

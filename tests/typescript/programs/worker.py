@@ -1,4 +1,4 @@
-"""The Python twin of `worker.mjs`."""
+"""The Python equivalent of the payment worker `worker.mjs`."""
 
 import dataclasses
 import json

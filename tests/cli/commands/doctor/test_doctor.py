@@ -1,4 +1,4 @@
-"""What `holdfast doctor` and `holdfast status --watch` make of what the nodes tell; each finding with what to do."""
+"""Tests of the findings and advice that `holdfast doctor` and `holdfast status --watch` derive from node reports."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ ON_THE_WAY = 0.001
 
 
 def raw(node: str, **changed: Any) -> dict[str, Any]:
-    """A node with which all is well; a dot in the name of a change leads inside."""
+    """Return the JSON report of a healthy node with the `changed` fields; `a__b` names the nested field `b` of `a`."""
     peers = [
         {"name": name, "connected": True, "version": "0.1.0", "format_level_max": 2}
         for name in NAMES
@@ -86,7 +86,7 @@ def raw(node: str, **changed: Any) -> dict[str, Any]:
 
 
 def report(node: str, at: float, rate: float = 1.0, **changed: Any) -> NodeReport:
-    """Asked at `at`; its clock runs `rate` times as fast as ours."""
+    """Return a node's report as requested at time `at`, with the node's clock running at `rate` times the local speed."""
     body = raw(node, **changed)
     body["clock_us"] = int((1_000 + (at + ON_THE_WAY / 2) * rate) * 1e6)
     return parse_node_report(body, at, at + ON_THE_WAY)
@@ -110,13 +110,12 @@ def wrong(first: ClusterPoll, second: ClusterPoll | None = None) -> list[Finding
 
 
 def cut_off(node: str, *others: str) -> dict[str, Any]:
-    """Return the peers in the report of `node` while `others` have no connections."""
+    """Return the `peers` field of the report of `node` when the nodes in `others` are disconnected from all peers."""
     peers = raw(node)["peers"]
     return {"peers": [p | {"connected": not {node, p["name"]} & set(others)} for p in peers]}
 
 
 def test_healthy_cluster_passes_every_check() -> None:
-    """And each check says so."""
     found = diagnose(look(0.0), look(3.0), now_ms=NOW_MS)
     assert {each.severity for each in found} == {"ok"}
     assert {each.check for each in found} == {
@@ -154,7 +153,7 @@ def test_doctor_reports_exactly_one_finding_for_a_problem_on_one_node(
 
 
 def test_founding_is_suggested_only_if_all_nodes_respond() -> None:
-    """Not if a node does not answer: its data directory may be the only one that is left."""
+    """An unreachable node may have the only remaining data, so `doctor` must not advise founding a new cluster."""
     new = {"leader": None, "term": 0, "ready": False, "lag_ms": None}
     (found,) = wrong(look(n1=new, n2=new, n3=new))
     assert "never had a leader" in found.seen
@@ -196,7 +195,6 @@ def test_doctor_warns_of_a_store_that_was_not_verified_for_a_day() -> None:
 
 
 def test_doctor_warns_with_one_of_three_nodes_down_and_reports_lost_quorum_with_two() -> None:
-    """One of three is down; then two. A node that does not answer us, but is connected with others, is up."""
     gone = [{"name": "n3", "connected": False, "version": None, "format_level_max": None}]
     partly = {"peers": [*raw("n1")["peers"][:1], *gone]}
     at_risk = look(without=("n3",), n1=partly, n2={"peers": [raw("n2")["peers"][0], *gone]})
@@ -217,7 +215,7 @@ def test_doctor_warns_with_one_of_three_nodes_down_and_reports_lost_quorum_with_
 
 
 def test_doctor_reports_no_leader_when_an_isolated_node_still_names_its_old_leader() -> None:
-    """A node that hears nothing names the leader that it heard last."""
+    """An isolated node keeps reporting the last leader that it heard from."""
     peers = [{**peer, "connected": False} for peer in raw("n2")["peers"]]
     alone = look(without=("n1", "n3"), n2={"peers": peers})
     assert alone.reports[0].leader is None
@@ -225,7 +223,7 @@ def test_doctor_reports_no_leader_when_an_isolated_node_still_names_its_old_lead
 
 
 def test_lost_data_directory_is_reported_without_blaming_network() -> None:
-    """The node forgot all terms, and the others refuse it. Neither addresses nor firewall are wrong, and it has no vote."""
+    """A node with an emptied data directory is refused by its peers, which can look like a network fault."""
     peers = {
         name: [
             {**peer, "connected": "n3" not in (name, peer["name"])} for peer in raw(name)["peers"]
@@ -300,7 +298,7 @@ def test_doctor_accepts_extra_nodes_in_a_config_but_reports_conflicting_addresse
 
 
 def test_restart_during_upgrade_is_not_blamed_on_network_or_config() -> None:
-    """n3 restarts during the check, as a version with another default."""
+    """Node n3 restarts between the two polls, with a newer version that has different default settings."""
     reports = {name: cut_off(name, "n3") for name in NAMES}
     reports["n3"] |= NOT_READY | {"boot": 2, "version": "0.2.0", "settings__limits": "bb"}
     found = {each.check: each for each in wrong(look(0.0), look(3.0, **reports))}
@@ -320,7 +318,7 @@ def test_doctor_advises_upgrading_an_unpolled_node_that_blocks_a_newer_data_form
 
 
 def test_doctor_gives_only_a_membership_warning_for_a_removed_node_that_still_runs() -> None:
-    """n3 was removed, and still runs: it knows no leader, and nobody is connected with it."""
+    """The removed node n3 knows no leader and has no connections, which `doctor` must not report as a fault."""
 
     def known(*names: str, connected: bool = True) -> dict[str, Any]:
         peers = [{"name": n, "connected": connected, "version": None, "format_level_max": None} for n in names]  # fmt: skip
@@ -353,7 +351,6 @@ def test_missing_connection_between_responding_nodes_is_reported() -> None:
 
 
 def test_doctor_names_the_node_that_keeps_the_cluster_on_an_older_data_format() -> None:
-    """A node that knows no higher one; or one that is not there."""
     low = {"format_levels": {"current": 1, "min": 1, "max": 2}}
     held = {"format_levels": {"current": 1, "min": 1, "max": 1}}
     mixed, found = wrong(look(n1=low, n2=held, n3=low))
@@ -367,7 +364,7 @@ def test_doctor_names_the_node_that_keeps_the_cluster_on_an_older_data_format() 
 
 @pytest.mark.parametrize("rate", [0.9, 0.97, 0.995, 1.0, 1.0004, 1.006, 1.02, 1.5])
 def test_clock_drift_is_detected_despite_response_latency(rate: float) -> None:
-    """The true rate lies between the bounds; what is said to be wrong surely is."""
+    """The computed bounds must contain the true clock rate, so that latency cannot cause a false report of drift."""
     first, second = look(0.0, n2={"rate": rate}), look(3.0, n2={"rate": rate})
     pairs = {name: (first.by_node[name], second.by_node[name]) for name in NAMES}
     slow, fast = relative_clock_rate_bounds(pairs["n2"], pairs["n1"])
@@ -382,7 +379,7 @@ def test_clock_drift_is_detected_despite_response_latency(rate: float) -> None:
 
 
 def test_doctor_warns_that_the_clock_check_is_inconclusive_when_responses_are_slow() -> None:
-    """Answers that took as long as the time between: that nothing was found says nothing. Nor does a clock that was restarted."""
+    """Clock drift cannot be measured if responses are about as slow as the poll interval, or if a node restarted."""
     slow_way = [
         ClusterPoll(
             tuple(
@@ -422,7 +419,6 @@ def test_unreadable_certificate_is_reported() -> None:
 
 
 def test_leader_changes_and_stalls_between_polls_are_reported() -> None:
-    """Not what changed because a node was restarted."""
     later = look(3.0, n2={"leader_changes": 2}, n3={"stalls": 1})
     assert [(each.check, each.nodes) for each in wrong(look(0.0), later)] == [
         ("leader changes", ("n2",)),
@@ -435,7 +431,7 @@ def test_leader_changes_and_stalls_between_polls_are_reported() -> None:
 
 
 class FakeClient:
-    """Answers each look in turn, and the last one for ever."""
+    """A fake client that returns the given cluster polls in order and then repeats the last one."""
 
     def __init__(self, rounds: list[ClusterPoll]) -> None:
         self.rounds = rounds
@@ -483,7 +479,6 @@ def test_doctor_prints_advice_and_exits_1_when_it_finds_a_severe_problem(
 
 
 def test_doctor_exits_0_on_healthy_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The certificates of these reports are of a time when they were good."""
     good = {name: {"certificates": []} for name in NAMES}
     result = invoke(monkeypatch, [look(0.0, **good), look(3.0, **good)], "doctor", "--json")
     assert result.exit_code == 0
@@ -508,7 +503,6 @@ def test_doctor_measures_local_fsync_latency(tmp_path: Path) -> None:
 def test_watch_prints_one_line_per_poll_without_terminal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """With rates from the second one on, over the time that the nodes say has passed."""
     more = {name: {"locks__grants_total": 400} for name in NAMES}
     rounds = [look(0.0), look(3.0, without=("n3",), **more)]
     result = invoke(monkeypatch, rounds, "status", "--watch", "--rounds", "2")
@@ -538,7 +532,6 @@ def test_watch_keeps_polling_unreachable_cluster_and_exits_69(
 
 
 def test_watch_draws_a_table_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One row for each node; what cannot be known is a dash."""
     console = Console(force_terminal=True, width=200, record=True, color_system=None)
     monkeypatch.setattr(status_watch, "create_console", lambda: console)
     result = invoke(monkeypatch, [look(0.0, without=("n3",))], "status", "--watch", "--rounds", "1")
@@ -572,7 +565,6 @@ def test_doctor_and_status_watch_exit_2_when_the_endpoint_is_a_missing_sqlite_fi
 def test_doctor_advice_for_a_node_that_cannot_be_polled_matches_the_request_error(
     error: holdfast.HoldfastError, advice: str, word: str
 ) -> None:
-    """What is advised, and what is shown, says which it is."""
     now = ClusterPoll(look(without=("n3",)).reports, {"http://n3": error})
     (found,) = wrong(now)
     assert (found.check, found.nodes) == ("answers", ("http://n3",))
@@ -587,7 +579,7 @@ def test_doctor_advice_for_a_node_that_cannot_be_polled_matches_the_request_erro
 def test_doctor_warns_of_a_nearly_full_limit_using_the_node_with_the_highest_applied_index() -> (
     None
 ):
-    """The most advanced node counts: n1 lags, and n3 is too old to report its limits."""
+    """Node n1 lags and n3 is too old to report its limits, so the warning must use the report of n2."""
     limits = {"done_max": 100, "done_bytes_max": 1_000}
     empty = {"done": 0, "attempts": 0, "done_bytes": 0}
     locks = {"done": 70, "attempts": 10, "done_bytes": 799}

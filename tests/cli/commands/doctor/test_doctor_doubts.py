@@ -1,4 +1,4 @@
-"""What `doctor` and `status` say about doubts with older nodes, slow listings and stores without nodes."""
+"""Tests of how `doctor` and `status` report keys in doubt with older nodes, slow listings and non-cluster stores."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def client_that_lists_one_key(then):
 
 
 async def test_listing_that_is_too_slow_names_the_keys_found_so_far(monkeypatch):
-    """An older node reports no age, so it comes from the time at which the hold ended."""
+    """An older node does not report the age of a doubt, so the age is computed from the time at which the hold ended."""
     monkeypatch.setattr(doubts, "LISTING_SECONDS_MAX", 0.01)
     client = client_that_lists_one_key(asyncio.Event().wait)
     found = doubts.build_finding(await doubts.read_cluster_doubts(client, poll_of_older_node()))

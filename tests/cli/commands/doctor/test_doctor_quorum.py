@@ -1,4 +1,4 @@
-"""`doctor` judges the quorum as the leader sees it, and knows removed and empty nodes."""
+"""Tests that `holdfast doctor` judges the quorum from the leader's view and recognizes removed and empty nodes."""
 
 from dataclasses import replace
 

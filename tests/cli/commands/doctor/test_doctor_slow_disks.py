@@ -1,4 +1,4 @@
-"""`holdfast doctor` names slow disks and backed-off timeouts, each with its remedy."""
+"""Tests that `holdfast doctor` reports slow disks and backed-off timeouts, each with a remedy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`holdfast doctor` names failing snapshots with their reason, and the nodes that throttle."""
+"""Tests that `holdfast doctor` reports failing snapshots with their reason, and names the nodes that throttle."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`holdfast doctor` names a stalled node and its remedy, whether it reaches the nodes directly or through a proxy."""
+"""Tests that `holdfast doctor` reports a stalled node and a remedy, both directly and through a proxy."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def find_problems(poll: ClusterPoll):
 
 
 class ProxiedClient:
-    """A client whose only endpoint gives `responses` in turn."""
+    """A fake client with a single endpoint that cycles through `responses`, like a load balancer."""
 
     def __init__(self, *responses, n3_url: str | None = None) -> None:
         self._responses = itertools.cycle(responses)

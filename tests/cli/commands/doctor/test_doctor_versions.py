@@ -1,4 +1,4 @@
-"""`holdfast doctor` calls a cluster uniform only if it has seen the same version and format level on every node."""
+"""Tests that `holdfast doctor` reports uniform versions only if every node has the same version and format level."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from .test_doctor import raw
 
 
 def poll(*builds: tuple[str, int] | None, responding: int = 3) -> ClusterPoll:
-    """Poll the first nodes of a cluster with these versions and highest levels; None is a node that is down."""
+    """Return a poll of a cluster in which the first `responding` nodes answer.
+
+    Each item of `builds` is a node's version and highest format level, or None for a node that is down.
+    """
     peers: list[dict[str, Any]] = [
         {
             "name": f"n{number}",

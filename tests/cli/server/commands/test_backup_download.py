@@ -1,4 +1,4 @@
-"""`holdfast backup` names a node whose backup is damaged, writes only verified backups, and rotates only its own."""
+"""Tests that `holdfast backup` reports damaged downloads, writes only verified backups and rotates only its own files."""
 
 import asyncio
 import contextlib
@@ -34,7 +34,10 @@ def flip_last_bit(content):
 
 
 async def back_up(file, *responses, options=()):
-    """Run the command against one server for each response, stopped if that is None; return its result and their URLs."""
+    """Run `holdfast backup` against one fake server per response, and return the result and the servers' URLs.
+
+    A response of None stands for a server that is stopped.
+    """
     urls, stopped = [], []
     async with contextlib.AsyncExitStack() as stack:
         for response in responses:

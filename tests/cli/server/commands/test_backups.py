@@ -1,4 +1,4 @@
-"""`holdfast backup verify` and `holdfast restore`: what they refuse, and that the same restore on each machine is the same."""
+"""Tests of `holdfast backup verify` and `holdfast restore`: refusals, and identical results on every machine."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def file(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def config(tmp_path: Path) -> Callable[..., Path]:
-    """Write a cluster.yml on free ports."""
+    """Return a function that writes a cluster.yml with free ports."""
 
     def make(incarnation: int = 1, nodes: int = 3, more: str = "") -> Path:
         ports = find_free_ports(2 * nodes)
@@ -75,7 +75,6 @@ def config(tmp_path: Path) -> Callable[..., Path]:
 
 
 def test_verify_summarizes_backup_without_listing_keys(file: Path) -> None:
-    """Not which keys are in it."""
     found = run_for_json("backup", "verify", file)
     assert found["ok"] is True
     shown = {name: found[name] for name in ("cluster", "index", "term", "format", "incarnation")}
@@ -90,7 +89,6 @@ def test_verify_summarizes_backup_without_listing_keys(file: Path) -> None:
 
 @pytest.mark.parametrize("what", ["verify", "restore"])
 def test_a_damaged_backup_is_refused(file: Path, config: Callable[..., Path], what: str) -> None:
-    """A flipped bit, a cut, a file of another kind, and a state that breaks the machine's own rules under a right hash."""
     whole = file.read_bytes()
     flipped = bytearray(whole)
     flipped[-1] ^= 1
@@ -117,7 +115,6 @@ def test_a_damaged_backup_is_refused(file: Path, config: Callable[..., Path], wh
 def test_restoring_nodes_one_by_one_gives_the_same_state_hash_as_restoring_all_at_once(
     file: Path, config: Callable[..., Path], nodes: int, tmp_path: Path
 ) -> None:
-    """For any number of nodes: the state that each begins with has the same hash."""
     path = config(nodes=nodes)
     options = ("--holds", "keep", "--config", path)
     together = run_for_json("restore", file, *options)
@@ -134,7 +131,7 @@ def test_restoring_nodes_one_by_one_gives_the_same_state_hash_as_restoring_all_a
 def test_restore_as_root_assigns_files_to_data_dir_owner(
     file: Path, config: Callable[..., Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """That is who owns `data_dir`: with the unit for systemd, nobody else corrects it."""
+    """Under the systemd unit, nothing else would give the restored files to the user that runs the service."""
     data = tmp_path / "data"
     data.mkdir()
     if os.geteuid() == 0:
@@ -163,7 +160,6 @@ def test_restore_removes_all_locks_and_sessions_when_told_to_drop_held_locks(
 def test_restore_without_backup_starts_fencing_tokens_above_those_of_the_lost_cluster(
     config: Callable[..., Path],
 ) -> None:
-    """Without a backup: nobody holds anything. The incarnation must have been raised for it."""
     result = run("restore", "--without-backup", "--config", config(0))
     assert (result.exit_code, "set it above every value used before" in result.stderr) == (1, True)
     begun = run_for_json("restore", "--without-backup", "--config", config(2))
@@ -174,7 +170,7 @@ def test_restore_without_backup_starts_fencing_tokens_above_those_of_the_lost_cl
 def test_bootstrap_is_refused_if_the_config_declares_a_restore_that_has_not_been_run(
     config: Callable[..., Path], file: Path
 ) -> None:
-    """`--bootstrap` on an empty directory would give out tokens of the incarnation before; on a restored one it does nothing."""
+    """Bootstrapping an empty data directory instead of restoring would reuse the old cluster's fencing tokens."""
     path = config(1, nodes=1)
     result = run("up", "--config", path)
     assert (result.exit_code, "requires a restore" in result.stderr) == (2, True)
@@ -192,8 +188,10 @@ def test_bootstrap_is_refused_if_the_config_declares_a_restore_that_has_not_been
 def test_up_command_refuses_to_start_when_no_existing_data_directory_is_bootstrapped(
     config: Callable[..., Path],
 ) -> None:
-    """time 0: `serve` without `--bootstrap` begins a directory that waits to be admitted; time 1: `up` finds no cluster that could
-    do so. Where one node belongs to a cluster, the others can still be admitted."""
+    """`serve` without `--bootstrap` creates a data directory that waits to be admitted to a cluster.
+
+    If all existing directories are in that state, no node can admit them. One bootstrapped node is enough.
+    """
     loaded = load(config(0, nodes=3), {})
     assert find_missing_bootstrap_error(loaded) is None
     directories = [node.data_dir for node in loaded.nodes]
@@ -230,7 +228,7 @@ def test_restore_requires_either_backup_file_or_without_backup_flag(
 def test_restore_requires_an_explicit_choice_to_keep_or_drop_held_locks(
     file: Path, config: Callable[..., Path]
 ) -> None:
-    """Neither is right for everybody."""
+    """`--holds` has no default, because neither keeping nor dropping locks is right for every application."""
     result = run("restore", file, "--config", config())
     assert result.exit_code == 2
     assert "--holds" in result.stderr
@@ -240,7 +238,6 @@ def test_restore_requires_an_explicit_choice_to_keep_or_drop_held_locks(
 def test_restore_fails_unless_the_configured_cluster_generation_exceeds_the_backups(
     file: Path, config: Callable[..., Path], before: int, configured: int
 ) -> None:
-    """With the line that has to stand in cluster.yml."""
     if before:
         machine = Machine.restore(state())
         machine.state.last_token += before << 40
@@ -253,7 +250,6 @@ def test_restore_fails_unless_the_configured_cluster_generation_exceeds_the_back
 def test_restore_refuses_nonempty_directory(
     file: Path, config: Callable[..., Path], tmp_path: Path
 ) -> None:
-    """And so none of the others is written to; a second restore over the first is refused like any other."""
     options = ("restore", file, "--holds", "keep", "--config", config())
     place = tmp_path / "data" / "n2"
     place.mkdir(parents=True)
@@ -281,7 +277,6 @@ def test_restore_refuses_directory_of_running_node(
 def test_restore_refuses_while_any_node_is_listening(
     file: Path, config: Callable[..., Path]
 ) -> None:
-    """Also one of another machine, of which no directory is here."""
     path = config()
     address = path.read_text().split("raft: '")[1].split("'")[0]
     with socket.create_server(("127.0.0.1", int(address.split(":")[1]))):
@@ -306,7 +301,6 @@ def test_restore_refuses_a_backup_with_more_held_locks_than_the_configured_limit
 
 
 def test_backup_of_unreachable_cluster_exits_69_and_leaves_no_file(tmp_path: Path) -> None:
-    """And leaves nothing behind where there is none."""
     (port,) = find_free_ports(1)
     file = tmp_path / "the.backup"
     result = run("backup", "--endpoints", f"http://127.0.0.1:{port}", file)
@@ -317,7 +311,6 @@ def test_backup_of_unreachable_cluster_exits_69_and_leaves_no_file(tmp_path: Pat
 def test_restore_takes_the_members_from_cluster_yml_and_not_from_the_backup(
     tmp_path: Path, config: Callable[..., Path]
 ) -> None:
-    """The members of the cluster had changed before the backup was made."""
     members = Configuration(9, (Member("n1"), Member("n7")))
     file = write(tmp_path, build_snapshot_payload(members, state()))
     assert run_for_json("backup", "verify", file)["holds"] == 2

@@ -1,4 +1,4 @@
-"""Which configuration a command reads, what `config init` writes, and what `config check` says."""
+"""Tests of which configuration file a command reads, and of `holdfast config init` and `config check`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def invoke(*arguments: str) -> Any:
 
 @pytest.fixture(autouse=True)
 def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Where the commands run."""
+    """Change the working directory to a new, empty folder."""
     folder = tmp_path / "here"
     folder.mkdir()
     monkeypatch.chdir(folder)
@@ -37,7 +37,6 @@ def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_init_writes_valid_three_node_config() -> None:
-    """Three nodes on this machine, and `config check` is content with it."""
     assert invoke("config", "init").exit_code == 0
     result = invoke("config", "check")
     assert result.exit_code == 0
@@ -46,13 +45,11 @@ def test_init_writes_valid_three_node_config() -> None:
 
 
 def test_init_shell_quotes_file_name_in_suggested_command() -> None:
-    """Whatever the file is called."""
     (typed,) = re.findall(r"Start them with: (.*)$", invoke("config", "init", "a b.yml").stdout)
     assert shlex.split(typed) == ["holdfast", "up", "--config", "a b.yml"]
 
 
 def test_init_never_writes_over_a_file() -> None:
-    """Somebody may have changed it."""
     Path("cluster.yml").write_text("mine")
     result = invoke("config", "init")
     assert result.exit_code == 1
@@ -61,7 +58,7 @@ def test_init_never_writes_over_a_file() -> None:
 
 
 def test_init_writes_the_same_cluster_id_and_nodes_that_the_up_command_uses_by_default() -> None:
-    """Who begins without a file and writes one later goes on with the same data."""
+    """A user who starts without a config file and creates one later must keep the same cluster and data."""
     kept = load(first_config.ensure_default_config(Path("data")), {})
     first_config.write_default_config(Path("cluster.yml"))
     written = load(Path("cluster.yml"), {})
@@ -72,7 +69,6 @@ def test_init_writes_the_same_cluster_id_and_nodes_that_the_up_command_uses_by_d
 def test_explicit_config_path_overrides_environment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """From any folder, and whatever HOLDFAST_CONFIG says."""
     file = tmp_path / "other.yml"
     file.write_text(ONE_NODE)
     for variable in ("", str(tmp_path / "gone.yml")):
@@ -87,7 +83,6 @@ def test_explicit_config_path_overrides_environment(
     [["config", "check"], ["serve", "--node", "n1"], ["restore", "--without-backup"]],
 )
 def test_missing_config_exits_2_and_suggests_config_init(words: list[str]) -> None:
-    """Exit code 2."""
     result = invoke(*words)
     assert result.exit_code == 2
     assert "holdfast config init" in result.stderr
@@ -97,14 +92,12 @@ def test_missing_config_exits_2_and_suggests_config_init(words: list[str]) -> No
     "words", [["up", "--config"], ["serve", "--node", "n1", "--config"], ["config", "check"]]
 )
 def test_missing_explicit_config_file_exits_2(words: list[str]) -> None:
-    """It is no reason to take the defaults."""
     result = invoke(*words, "gone.yml")
     assert result.exit_code == 2
     assert "gone.yml: there is no such file" in result.stderr
 
 
 def test_config_check_summarizes_valid_file() -> None:
-    """Says what would be started."""
     Path("cluster.yml").write_text(ONE_NODE)
     result = invoke("config", "check", "--config", "cluster.yml")
     assert result.exit_code == 0
@@ -116,7 +109,6 @@ def test_config_check_summarizes_valid_file() -> None:
 
 
 def test_config_check_reports_fault_tolerance(tmp_path: Path) -> None:
-    """In plain words: one node is not available, an even number is of no use, and an odd one above it survives that many."""
     said = {}
     for count in (1, 2, 3, 4, 5, 7):
         nodes = [
@@ -138,7 +130,6 @@ def test_config_check_reports_fault_tolerance(tmp_path: Path) -> None:
 
 
 def test_config_check_reports_line_of_invalid_setting(tmp_path: Path) -> None:
-    """With the path, the nearest name, and exit code 2."""
     file = tmp_path / "cluster.yml"
     file.write_text(
         "cluster: c\ndata_dir: d\nnodes:\n  - {name: n1, http: '127.0.0.1:1', raft: '127.0.0.1:2'}\n"

@@ -1,4 +1,4 @@
-"""`holdfast journal verify` and `dump` on files that a journal wrote."""
+"""Tests of `holdfast journal verify` and `holdfast journal dump` on real journal files."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SESSION = "0123456789abcdef0123456789abcdef"
 
 @pytest.fixture
 def data(tmp_path: Path) -> Path:
-    """Four entries of a node that was stopped."""
+    """Return the data directory of a stopped node whose journal has four entries."""
     path = tmp_path / "n1"
     directory = DataDirectory.open(path, cluster="c", node="n1")
     journal = Journal(directory)
@@ -49,7 +49,6 @@ def snapshot_of(path: Path) -> dict[str, bytes]:
 
 
 def test_verify_describes_intact_journal_without_modifying_it(data: Path) -> None:
-    """Whose it is, what it spans, what was voted."""
     before = snapshot_of(data)
     result = run("verify", str(data), "--json")
     assert result.exit_code == 0
@@ -66,7 +65,7 @@ def test_verify_describes_intact_journal_without_modifying_it(data: Path) -> Non
 
 
 def test_verify_reports_torn_tail_without_truncating(data: Path) -> None:
-    """A start would drop it; looking does not."""
+    """Starting a node truncates a partly written last entry, but `verify` must leave the files unchanged."""
     directory = DataDirectory.open(data, cluster="c", node="n1")
     journal = Journal(directory)
     journal.add(ENTRY_APPLICATION + b"never synced whole", 5, 2)
@@ -85,7 +84,6 @@ def test_verify_reports_torn_tail_without_truncating(data: Path) -> None:
 
 
 def test_verify_and_dump_report_corrupt_journal_like_startup(data: Path) -> None:
-    """Which file, which offset, what to do; exit code 1."""
     segment = next(data.glob("journal-*"))
     damaged = bytearray(segment.read_bytes())
     damaged[100] ^= 1
@@ -98,7 +96,7 @@ def test_verify_and_dump_report_corrupt_journal_like_startup(data: Path) -> None
 
 
 def test_dump_decodes_entries_and_hides_session_ids(data: Path) -> None:
-    """An operator looks for a key; the id of a session would let them act as it."""
+    """Session ids are hidden because anyone who knows one can act as that session."""
     result = run("dump", str(data))
     assert result.exit_code == 0
     assert "1234collectPayment" in result.stdout
@@ -108,7 +106,6 @@ def test_dump_decodes_entries_and_hides_session_ids(data: Path) -> None:
 
 
 def test_dump_prints_inclusive_index_range_as_json_lines(data: Path) -> None:
-    """One object a line, both ends included."""
     result = run("dump", str(data), "--from", "2", "--to", "3", "--json")
     entries = [json.loads(line) for line in result.stdout.splitlines()]
     assert [entry["index"] for entry in entries] == [2, 3]
@@ -116,7 +113,6 @@ def test_dump_prints_inclusive_index_range_as_json_lines(data: Path) -> None:
 
 
 def test_verify_exits_1_on_directory_without_journal(tmp_path: Path) -> None:
-    """Somebody named the wrong one."""
     result = run("verify", str(tmp_path))
     assert result.exit_code == 1
     assert "not the data directory of a node" in result.stderr

@@ -1,4 +1,4 @@
-"""`holdfast backup --data-dir` and `holdfast restore DIR`, on the data directory of a stopped node."""
+"""Tests of `holdfast backup --data-dir` and `holdfast restore DIR` on the data directory of a stopped node."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ LIMITS = Limits(sessions_max=1)
 
 
 def write_directory(path: Path, *, is_empty: bool = False) -> Path:
-    """Write a node without a snapshot, whose last entry completes a payment and is not known to be committed."""
+    """Write a data directory with no snapshot, whose last entry completes a payment and is not known to be committed."""
     operations = (
         OpenSession(SESSION, 10_000),
         OpenSession("refused by the limits".ljust(32, "s"), 10_000),
@@ -55,7 +55,7 @@ def source(tmp_path: Path) -> Path:
 
 
 def fingerprint(directory: Path) -> dict[Path, tuple[int, int]]:
-    """Return the times of the last change of everything in a directory; a new hard link changes them too."""
+    """Return the mtime and ctime of everything in a directory; the ctime also reveals a new hard link."""
     stats = {path: path.stat() for path in (directory, *directory.rglob("*"))}
     return {path: (stat.st_mtime_ns, stat.st_ctime_ns) for path, stat in stats.items()}
 

@@ -1,4 +1,4 @@
-"""`holdfast up` with real node processes: one start of a cluster, and what a person does with it."""
+"""End-to-end test of `holdfast up` with real node processes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.timeout(400)
 
 
 class Up:
-    """A running `holdfast up --json`."""
+    """A running `holdfast up --json` process with a three-node cluster."""
 
     def __init__(self, folder: Path) -> None:
         ports = find_free_ports(6)
@@ -44,7 +44,7 @@ class Up:
         self._process = await holdfast("up", "--json", "--config", str(self.config))
 
     async def until(self, **wanted: str) -> dict[str, Any]:
-        """The next event that has these values."""
+        """Read events until one has the `wanted` field values, and return that event."""
         assert self._process is not None
         assert self._process.stdout is not None
         async with asyncio.timeout(WITHIN_SECONDS):
@@ -95,7 +95,6 @@ async def cluster_up(folder: Path) -> AsyncIterator[Up]:
 
 @pytest.mark.usefixtures("node_processes")
 async def test_up_serves_locks_restarts_killed_node_and_stops_on_ctrl_c(tmp_path: Path) -> None:
-    """Ready, a stale writer is refused, a lock around a command, a second `up` refuses, a killed node comes back, Ctrl-C."""
     async with cluster_up(tmp_path) as up:
         await up.until(event="all_ready")
 

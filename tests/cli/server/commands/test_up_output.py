@@ -1,4 +1,4 @@
-"""What `holdfast up` shows to a person, and where the rest of what the nodes say is kept."""
+"""Tests of the messages that `holdfast up` prints, and of the log files that keep the nodes' output."""
 
 from __future__ import annotations
 
@@ -33,8 +33,7 @@ def told(
 
 
 def test_closed_output_stream_does_not_abort_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The terminal was closed, or `holdfast up | head` has read enough: nodes, and a program whose lock is lost, must still be
-    stopped in an orderly way."""
+    """Nodes and commands must still be stopped cleanly after the terminal closes or `holdfast up | head` stops reading."""
     for name in ("stdout", "stderr"):
         read_end, write_end = os.pipe()
         os.close(read_end)
@@ -47,7 +46,6 @@ def test_closed_output_stream_does_not_abort_process(monkeypatch: pytest.MonkeyP
 
 
 def test_healthy_startup_prints_one_line_per_node_and_next_steps() -> None:
-    """The addresses come last, with a command that works."""
     started = [SupervisorEvent("started", node=f"n{n}", pid=n) for n in (1, 2, 3)]
     ready = [SupervisorEvent("ready", node=f"n{n}") for n in (1, 2, 3)]
     lines = told([*started, *ready, SupervisorEvent("all_ready", nodes=("n1", "n2", "n3"))])
@@ -60,7 +58,6 @@ def test_healthy_startup_prints_one_line_per_node_and_next_steps() -> None:
 
 
 def test_command_suggested_after_startup_includes_non_default_endpoints() -> None:
-    """The command would look at the default ones."""
     assert (
         "HOLDFAST_ENDPOINTS=http://127.0.0.1:7601 "
         in told([SupervisorEvent("all_ready")], NODES[:1])[-1]
@@ -68,7 +65,6 @@ def test_command_suggested_after_startup_includes_non_default_endpoints() -> Non
 
 
 def test_supervisor_events_are_printed_as_readable_messages() -> None:
-    """A death says how."""
     died = SupervisorEvent("died", node="n1", pid=7, how="signal 9 (SIGKILL)")
     assert told([died]) == ["n1: process 7 died (signal 9 (SIGKILL))"]
     assert told([SupervisorEvent("restarting", node="n1", after_seconds=2.0)]) == [
@@ -82,7 +78,6 @@ def test_supervisor_events_are_printed_as_readable_messages() -> None:
 
 
 def test_up_suggests_the_members_apply_command_for_a_node_that_is_not_yet_a_member() -> None:
-    """`up` starts it, and it waits until the cluster admits it."""
     reporter = up.EventPrinter(NODES, NodeLogs(), lambda name: name == "n3")
     told = reporter.format_event(SupervisorEvent("waiting", nodes=("n2", "n3"))).splitlines()
     assert "still waiting for n2, n3" in told[0]
@@ -93,7 +88,6 @@ def test_up_suggests_the_members_apply_command_for_a_node_that_is_not_yet_a_memb
 def test_up_prints_the_latest_error_from_the_log_of_a_node_that_refuses_to_start(
     tmp_path: Path,
 ) -> None:
-    """Its sentence for people, out of its log, and not that of an earlier start."""
     logs = NodeLogs({"n1": tmp_path / "n1.log"})
     for said in (b"holdfast: an older reason\n", b'{"event": "x"}\nholdfast: not its directory\n'):
         with logs.open_log("n1") as file:
@@ -109,7 +103,6 @@ def test_up_prints_the_latest_error_from_the_log_of_a_node_that_refuses_to_start
 
 
 def test_full_disk_is_printed_without_traceback(tmp_path: Path) -> None:
-    """In one sentence, and not with the traceback of its log."""
     logs = NodeLogs({"n1": tmp_path / "n1.log"})
     with logs.open_log("n1") as file:
         file.write(
@@ -127,7 +120,6 @@ def test_full_disk_is_printed_without_traceback(tmp_path: Path) -> None:
 def test_node_log_size_is_bounded_across_restarts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node that dies again and again fills no disk."""
     monkeypatch.setattr(node_logs, "FILE_BYTES_MAX", 10)
     path = tmp_path / "n1.log"
     logs = NodeLogs({"n1": path})

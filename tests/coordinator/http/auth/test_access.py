@@ -1,4 +1,4 @@
-"""Who may do what: every call of openapi.yaml, tried by every kind of identity; and what a refusal does not tell."""
+"""Tests of access control: every route of openapi.yaml with every kind of identity, and that refusals leak no state."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ NOT_ITS_OWN = {"POST /v1/sessions/renew", "POST /v1/sessions/close", "POST /v1/l
 
 @pytest.fixture
 async def guarded(serve: Callable[..., Any], node: Any) -> Caller:
-    """The worker has a session that holds mine/held with token 1."""
+    """Serve a node with access control, on which the identity `worker` holds `mine/held` with token 1."""
     caller: Caller = await serve(node, access=ACCESS)
     await send(caller, "POST", "/v1/sessions", "worker", json={"session": SESSION, "ttl_ms": 9_000})
     body = LOCK | {"session": SESSION, "request_id": 1, "attempt": {"digest": "d"}}
@@ -152,7 +152,7 @@ async def send(caller: Caller, method: str, path: str, who: str | None, **how: A
 
 
 async def status(caller: Caller, call: str, headers: dict[str, str], **how: Any) -> int:
-    """Without the body: that of a stream has no end."""
+    """Send a request and return its status without reading the body, which never ends for a stream."""
     method, path = call.replace("{file}", "icon.svg").split()
     if path == STREAM_PATH:
         headers = headers | UPGRADE
@@ -161,7 +161,7 @@ async def status(caller: Caller, call: str, headers: dict[str, str], **how: Any)
 
 
 def test_every_route_has_an_access_rule_and_a_test_case():
-    """A route that is added has to be thought about twice: in `rights.ROUTE_ACCESS_RULES` (or no node starts), and here."""
+    """Every new route needs both an entry in `rights.ROUTE_ACCESS_RULES` and a test case in this module."""
     assert set(DESCRIBED) == set(WHO)
     assert set(DESCRIBED) <= set(rights.ROUTE_ACCESS_RULES)
 
@@ -178,7 +178,6 @@ def test_route_without_access_rule_fails_startup(
 async def test_each_route_refuses_callers_lacking_a_credential_permission_or_key_prefix(
     guarded: Caller, call: str
 ) -> None:
-    """401 for a stranger and for a wrong credential, 403 without the right or for another prefix, and success otherwise."""
     who, how = WHO[call]
     wrong = [
         {},
@@ -205,7 +204,7 @@ async def test_each_route_refuses_callers_lacking_a_credential_permission_or_key
 
 
 async def test_401_names_auth_scheme_and_403_leaks_no_state(guarded: Caller) -> None:
-    """Neither depends on what there is: for a key that is held, one that is not, and a session that is another's or nobody's."""
+    """A refusal must look the same whether or not the key is held, so that it reveals nothing about the key."""
     stranger = await send(guarded, "GET", "/v1/locks", None, params=LOCK)
     assert stranger.code == "unauthenticated"
     assert stranger.headers["WWW-Authenticate"] == 'Bearer realm="holdfast"'
@@ -228,7 +227,6 @@ async def test_401_names_auth_scheme_and_403_leaks_no_state(guarded: Caller) -> 
 async def test_multi_key_acquire_is_forbidden_unless_caller_has_permission_for_every_key(
     guarded: Caller, node: Any
 ) -> None:
-    """One that is not covered is enough to be refused, before anything happens."""
     before = len(node.submitted)
     body = {"keys": ["mine/1", "mine/2", "other/3"], "ttl_ms": 1_000}
     refused = await send(guarded, "POST", "/v1/locks/acquire", "worker", json=body)
@@ -239,14 +237,13 @@ async def test_multi_key_acquire_is_forbidden_unless_caller_has_permission_for_e
 
 
 async def test_unauthorized_request_is_refused_before_body_is_parsed(guarded: Caller) -> None:
-    """Who may not make a call at all is refused before its body is looked at."""
     for who, code in ((None, "unauthenticated"), ("reader", "forbidden")):
         refused = await send(guarded, "POST", "/v1/locks/acquire", who, data=b"{")
         assert refused.code == code
 
 
 async def test_duplicate_authorization_headers_are_refused(guarded: Caller) -> None:
-    """Which of them a proxy before us has looked at, nobody knows."""
+    """With two Authorization headers, a proxy and the node could each authenticate a different one."""
     path, params = "/v1/locks", LOCK
     both = [*bearer("nobody").items(), *bearer("auditor").items()]
     for headers in (both, both[::-1], [("authorization", "Bearer " + "x" * 10_000)]):
@@ -255,7 +252,7 @@ async def test_duplicate_authorization_headers_are_refused(guarded: Caller) -> N
 
 
 async def test_cross_origin_request_is_forbidden(serve: Callable[..., Any], node: Any) -> None:
-    """Not even where everybody may do everything: it would run in the browser of somebody on the machine. The node's own may."""
+    """Even without access control, a foreign web page must not be able to call a local node through the user's browser."""
     caller: Caller = await serve(node)
     await caller.acquire("k")
     body = {"key": "k"} | SAID
@@ -272,14 +269,13 @@ async def test_cross_origin_request_is_forbidden(serve: Callable[..., Any], node
 async def test_open_metrics_setting_exposes_only_metrics_route(
     serve: Callable[..., Any], node: Any
 ) -> None:
-    """For a Prometheus that has no credential; nothing else is opened with it."""
     caller: Caller = await serve(node, access=access_of(identity("a"), metrics_open=True))
     assert (await caller.get("/metrics")).status == 200
     assert (await caller.get("/v1/cluster")).status == 401
 
 
 async def test_state_hash_requires_admin_right(guarded: Caller) -> None:
-    """It holds up the node."""
+    """Computing the state hash blocks the node, so only administrators may request it."""
     params = {"state_hash": "true"}
     assert (await send(guarded, "GET", "/v1/cluster", "auditor", params=params)).status == 403
     assert (await send(guarded, "GET", "/v1/cluster", "admin", params=params)).status == 200
@@ -292,14 +288,13 @@ def test_every_route_and_key_is_permitted_when_access_control_is_off():
 
 
 def test_authorization_of_an_unknown_route_fails_with_403():
-    """What carries calls by name may be asked for one that is none."""
     with pytest.raises(Problem) as refused:
         rights.authorize(UNRESTRICTED_IDENTITY, "DELETE /v1/everything")
     assert refused.value.status == 403
 
 
 async def test_unknown_path_stays_404_under_access_control(guarded: Caller) -> None:
-    """The paths are no secret: they stand in openapi.yaml."""
+    """A 404 for an unauthenticated caller leaks nothing, because openapi.yaml publishes all paths."""
     assert (await guarded.get("/v1/nothing")).code == "not_found"
     assert (await guarded.send("PUT", "/v1/locks")).code == "method_not_allowed"
 

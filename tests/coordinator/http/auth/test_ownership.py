@@ -1,4 +1,4 @@
-"""Sessions belong to the identity that opened them; what is shown is cut to what may be read; who steps in is written down."""
+"""Tests of session ownership, of responses filtered by read permission, and of the audit of operator actions."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ACCESS = access_of(
 
 
 class As:
-    """Calls of one identity."""
+    """A caller that sends every request with the credential of one identity."""
 
     def __init__(self, caller: Caller, name: str) -> None:
         self._caller = caller
@@ -58,7 +58,7 @@ Three = tuple[As, As, As]
 
 
 async def test_another_identity_cannot_use_a_session_it_knows_the_id_of(three: Three) -> None:
-    """For it there is no such session, whatever it asks, and it cannot tell that there is one."""
+    """Another identity's session gets the same response as an unknown session, so its existence is not revealed."""
     ada, _, chief = three
     assert (await ada.open()).body["session"] == SESSION
     token = (await ada.acquire("a/1", session=SESSION, request_id=1)).body["token"]
@@ -82,7 +82,6 @@ async def test_another_identity_cannot_use_a_session_it_knows_the_id_of(three: T
 
 
 async def test_two_identities_can_use_same_session_id_independently(three: Three) -> None:
-    """They are two: neither is refused, nor sees, nor ends what is the other's."""
     ada, bob, _ = three
     await ada.open()
     assert (await bob.open()).status == 201
@@ -95,7 +94,7 @@ async def test_two_identities_can_use_same_session_id_independently(three: Three
 async def test_retry_at_another_node_resolves_to_same_session(
     serve: Callable[..., Any], node: Any
 ) -> None:
-    """Every node makes the same id of it, from the name alone: the table that a second server reads knows the session."""
+    """Every node derives the same internal session id from the identity's name and the caller's session id."""
     first = As(await serve(node, access=ACCESS), "ada")
     second = As(await serve(node, access=ACCESS), "ada")
     await first.open()
@@ -108,7 +107,6 @@ async def test_retry_at_another_node_resolves_to_same_session(
 async def test_rotated_credential_keeps_identitys_sessions(
     serve: Callable[..., Any], node: Any
 ) -> None:
-    """Both are valid while they are changed; the identity is the same."""
     digest = ACCESS.identities[0]
     assert digest.name == "ada"
     both = access_of(
@@ -125,7 +123,7 @@ def _digests(name: str) -> list[str]:
 
 
 async def test_lock_table_never_stores_callers_session_id(three: Three, node: Any) -> None:
-    """So that a journal, a snapshot or a backup is no help to who finds it. What is an implicit session's is its caller's too."""
+    """A session id acts as a secret, so a leaked journal, snapshot or backup must not contain one."""
     ada, _, _ = three
     await ada.open()
     await ada.acquire("a/1", session=SESSION)
@@ -142,7 +140,7 @@ async def test_lock_table_never_stores_callers_session_id(three: Three, node: An
 
 
 def test_distinct_identity_and_session_pairs_get_distinct_ids() -> None:
-    """Moving a letter from one to the other makes another session."""
+    """Pairs of identity name and session id that concatenate to the same string must still get different ids."""
     names = [identity(name) for name in ("a", "ab", "abc")]
     access = access_of(*names)
     ids = {
@@ -157,7 +155,6 @@ def test_distinct_identity_and_session_pairs_get_distinct_ids() -> None:
 
 
 async def test_listing_pages_through_readable_keys_without_gaps(three: Three) -> None:
-    """Each key once, in order, across prefixes, whatever the size of a page; the last page says that it is the last."""
     ada, bob, chief = three
     for key in ("a/1", "a/2", "b/1", "c/1", "c/2", "d", "shared/1"):
         await chief.acquire(key, ttl_ms=60_000)
@@ -206,7 +203,6 @@ async def test_listing_of_completed_keys_shows_only_keys_the_caller_may_read(thr
 async def test_other_keys_of_a_multi_key_lock_are_shown_only_to_callers_who_may_read_them(
     three: Three, node: Any
 ) -> None:
-    """Those of a waiter, of the hold it waits for, of a record of the history."""
     ada, bob, chief = three
     await chief.open("session-of-the-chief")
     await chief.acquire("b/1", ttl_ms=60_000)
@@ -241,7 +237,6 @@ async def test_other_keys_of_a_multi_key_lock_are_shown_only_to_callers_who_may_
 
 
 async def test_event_stream_shows_only_readable_keys(three: Three) -> None:
-    """Without a prefix it is of everything that may be; other keys of the same event are left out."""
     ada, _, chief = three
     caller = ada._caller
     async with caller.http.get(f"{caller.url}/v1/events", headers=bearer("ada")) as stream:
@@ -259,7 +254,6 @@ async def test_event_stream_shows_only_readable_keys(three: Three) -> None:
 async def test_deadlock_error_omits_keys_that_the_caller_may_not_access(
     three: Three, node: Any
 ) -> None:
-    """Whoever may neither lock nor read them need not know which they are."""
     ada, _, chief = three
     await chief.open("session-of-the-chief")
     await ada.open()
@@ -300,7 +294,10 @@ def audits(logs: list[Any]) -> list[dict[str, Any]]:
 
 
 async def test_operator_action_is_audited_and_recorded_in_history(three: Three) -> None:
-    """As the cluster knows it, before what it says of itself. The line has the tokens, and no key."""
+    """The history names the authenticated identity before the self-declared operator name.
+
+    The audit log line contains the tokens, but not the key.
+    """
     ada, _, chief = three
     await chief.acquire("a/1", ttl_ms=60_000)
     with capture_logs() as logs:
@@ -335,7 +332,6 @@ async def test_operator_action_is_audited_and_recorded_in_history(three: Three) 
 
 
 async def test_refused_operator_action_is_audited(three: Three, node: Any) -> None:
-    """For its rights, for what it says, and by the machine."""
     ada, _, chief = three
     with capture_logs() as logs:
         await ada.post("/v1/cluster/step-down")
@@ -360,7 +356,7 @@ async def test_refused_operator_action_is_audited(three: Three, node: Any) -> No
 async def test_force_release_of_multi_key_lock_requires_permission_for_every_key(
     serve: Callable[..., Any], node: FakeNode
 ) -> None:
-    """Time 0: an operator of `pay/` forces `pay/1`. Its hold stands on `payroll/9`, too, which would be in doubt from then on."""
+    """A forced release of `pay/1` would also leave `payroll/9` in doubt, because one hold covers both keys."""
     access = access_of(
         identity("worker", grant("acquire")),
         identity("pay", grant("force", "pay/")),

@@ -1,4 +1,4 @@
-"""A 403 names the identity, the right and the key, and a right covers its names in every Redis database."""
+"""Tests that a 403 names the identity, the right and the key, and that rights apply in every Redis database."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reloaded identities apply to new requests, and to the connections and requests that are already open."""
+"""Tests that reloaded access rules apply to new requests, and to connections and requests that are already open."""
 
 from __future__ import annotations
 
@@ -38,7 +38,6 @@ async def try_acquire(caller: Any, key: str, name: str = "worker", **fields: Any
 async def test_revoking_a_permission_ends_the_callers_websocket_watch_and_waiting_acquire(
     serve, node, loss
 ):
-    """Its stream, its watch and its waiter end; the stream of another identity stays."""
     caller = await serve(node, access=access_of(OTHER, WORKER))
     assert await try_acquire(caller, "b/held", "other") == 200
     waiting = asyncio.create_task(try_acquire(caller, "b/held", wait_ms=30_000))
@@ -60,7 +59,7 @@ async def test_revoking_a_permission_ends_the_callers_websocket_watch_and_waitin
 
 
 async def test_keep_alive_connection_uses_reloaded_rules_for_each_request(serve, node):
-    """These requests take the fast path, also after access control or a rate limit is turned on."""
+    """The requests of this test take the HTTP fast path, even after access control or a rate limit is turned on."""
     caller = await serve(node)
     assert await try_acquire(caller, "b/1") == 200
     for number, (access, status) in enumerate(

@@ -1,4 +1,4 @@
-"""A stream skips authorization only for the routes on which it cannot fail."""
+"""Tests that the stream skips authorization only for routes on which authorization cannot fail."""
 
 from __future__ import annotations
 

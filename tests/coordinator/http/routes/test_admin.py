@@ -1,4 +1,4 @@
-"""The operator's calls: what is refused, and with which code."""
+"""Tests of the cluster administration routes: their responses, refusals and error codes."""
 
 from __future__ import annotations
 
@@ -31,12 +31,10 @@ async def post(
 
 
 async def test_step_down_response_names_the_new_leader(make_node: Any) -> None:
-    """Whichever node was asked."""
     assert await post(make_node(), "/v1/cluster/step-down") == (200, {"leader": "n2"})
 
 
 async def test_replace_node_response_names_replaced_node(make_node: Any) -> None:
-    """It is admitted when the answer comes."""
     body = {"node": "n2"}
     assert await post(make_node(), "/v1/cluster/replace-node", body) == (200, {"node": "n2"})
 
@@ -45,7 +43,6 @@ N4 = {"node": "n4", "raft": "10.0.0.4:7701", "http": "http://10.0.0.4:7601"}
 
 
 async def test_a_node_is_added_and_removed(make_node: Any) -> None:
-    """The engine gets its name and addresses."""
     node = make_node()
     assert await post(node, "/v1/cluster/members/add", N4) == (200, {"added": "n4"})
     body = {"node": "n4"}
@@ -67,7 +64,7 @@ async def test_a_node_is_added_and_removed(make_node: Any) -> None:
     ],
 )
 async def test_add_member_refuses_unusable_address(make_node: Any, field: str, value: str) -> None:
-    """It would stand in the log of every node."""
+    """An invalid member address must be refused up front, because it would be stored in every node's log."""
     node = make_node()
     status, problem = await post(node, "/v1/cluster/members/add", N4 | {field: value})
     assert (status, problem["code"], node.changes) == (400, "bad_request", [])
@@ -77,7 +74,6 @@ async def test_add_member_refuses_unusable_address(make_node: Any, field: str, v
 async def test_config_reload_response_contains_the_version_of_the_member_address_list(
     make_node: Any,
 ) -> None:
-    """Of the addresses that the node goes by now."""
     assert await post(make_node(), "/v1/cluster/reload") == (200, {"epoch": 7})
 
 
@@ -85,7 +81,6 @@ async def test_config_reload_response_contains_the_version_of_the_member_address
 async def test_refused_admin_operation_returns_http_error_with_the_reason(
     make_node: Any, code: Any, status: int, shown: str
 ) -> None:
-    """With its sentence."""
     for path, body in (
         ("step-down", None),
         ("replace-node", {"node": "n2"}),
@@ -100,7 +95,6 @@ async def test_refused_admin_operation_returns_http_error_with_the_reason(
 
 
 async def test_replacing_an_unknown_node_returns_400_listing_the_members(make_node: Any) -> None:
-    """And those that are."""
     status, problem = await post(make_node(), "/v1/cluster/replace-node", {"node": "n9"})
     assert (status, problem["field"]) == (400, "node")
     assert "n1, n2" in problem["detail"]

@@ -1,4 +1,4 @@
-"""Attempts, release outcomes, partial completion and resolving as done, on each path into a node."""
+"""Tests of attempts, release outcomes, partial completion and resolving as done, over HTTP and the stream."""
 
 from __future__ import annotations
 
@@ -64,7 +64,10 @@ class Worker:
         return body
 
     async def _stream(self, kind: int, fields: dict[str, Any]) -> Any:
-        """Send no nulls in place of defaults and one key as a string, so that the fast path sees the entry."""
+        """Send a call over the stream, encoded so that the server's fast path handles it.
+
+        Defaults are spelled out instead of sent as nulls, and a single key is sent as a string.
+        """
         fields["call"] = next(self._numbers)
         if kind == numbers.ACQUIRE:
             keys = fields["keys"]
@@ -106,7 +109,6 @@ async def worker(request, serve, node, monkeypatch):
 
 
 async def test_completing_a_retried_job_stores_the_result_only_for_its_idempotency_key(worker):
-    """Another digest is refused while the key is held, in doubt and done."""
     other = {"digest": "other", "recover": True}
     assert "recovering" not in await worker.acquire("pay", "customer", attempt=FIRST)
     assert (await worker.acquire("pay", attempt=other))["code"] == "payload_mismatch"

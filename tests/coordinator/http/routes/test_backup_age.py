@@ -1,4 +1,4 @@
-"""The age of the last backup in the metrics and in `doctor`."""
+"""Tests of how the metrics and `doctor` report the age of the last backup."""
 
 import asyncio
 import math

@@ -1,4 +1,4 @@
-"""The call that sends a backup: whole, after everything acknowledged before it, one at a time."""
+"""Tests of the backup route: a backup is complete, includes acknowledged writes, and only one runs at a time."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 async def test_backup_is_complete_and_includes_acknowledged_writes(
     caller: Any, node: Any, tmp_path: Path
 ) -> None:
-    """And holds what was acknowledged before."""
     await caller.acquire("k")
     reply = await caller.post("/v1/cluster/backup", None)
     assert (reply.status, reply.headers["Content-Type"]) == (200, "application/octet-stream")
@@ -43,14 +42,13 @@ async def test_refused_backup_returns_the_matching_http_status_and_error_code(
 
 
 async def test_backup_without_quorum_returns_503_no_leader(caller: Any, node: Any) -> None:
-    """What a node alone knows may lack what was acknowledged."""
+    """A backup needs a quorum, because a node's local state may lack acknowledged writes."""
     node.read_refusal = Refused("no_leader", "nobody leads")
     reply = await caller.post("/v1/cluster/backup", None)
     assert (reply.status, reply.code) == (503, "no_leader")
 
 
 async def test_concurrent_backup_returns_503_overloaded(caller: Any, node: Any) -> None:
-    """Who comes meanwhile may ask another node, or again."""
     began, go_on = asyncio.Event(), asyncio.Event()
     open_backup = node.open_backup
 

@@ -1,4 +1,4 @@
-"""Every call of the API, as its caller sees it."""
+"""Tests of every call of the HTTP API, from the caller's point of view."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ BOB = "bob-0123456789abcdef"
 
 
 async def test_first_acquire_gets_token_1_and_second_is_refused_with_holder(caller, node):
-    """One caller works; the other learns at once that somebody does, and who, but not how to act as them."""
+    """The refusal describes the holder, but omits the session id that would let another caller act as the holder."""
     granted = await caller.acquire("1234collectPayment", owner="worker 7")
     assert granted.status == 200
     session = granted.body["session"]
@@ -52,7 +52,7 @@ async def test_first_acquire_gets_token_1_and_second_is_refused_with_holder(call
 
 
 async def test_release_is_idempotent(caller):
-    """A caller whose answer was lost asks again and hears the same."""
+    """A caller that lost the response to a release must be able to retry and get the same response."""
     grant = (await caller.acquire("k")).body
     body = {"token": grant["token"], "session": grant["session"]}
     for _ in range(2):
@@ -63,7 +63,7 @@ async def test_release_is_idempotent(caller):
 
 
 async def test_release_by_another_session_is_refused(caller):
-    """A token is not a secret: it takes the session's id as well to end a hold."""
+    """A token is not a secret, so ending a hold also requires the session id."""
     grant = (await caller.acquire("k")).body
     await caller.open(BOB)
     refused = await caller.post("/v1/locks/release", {"token": grant["token"], "session": BOB})
@@ -72,7 +72,6 @@ async def test_release_by_another_session_is_refused(caller):
 
 
 async def test_multi_key_grant_has_one_fencing_token_and_the_previous_grant_of_each_key(caller):
-    """`previous` of several keys is a mapping."""
     first = (await caller.acquire("a")).body
     await caller.post("/v1/locks/release", {"token": 1, "session": first["session"]})
     both = await caller.post("/v1/locks/acquire", {"keys": ["a", "b"], "ttl_ms": 5000})
@@ -81,7 +80,6 @@ async def test_multi_key_grant_has_one_fencing_token_and_the_previous_grant_of_e
 
 
 async def test_a_session_is_opened_renewed_and_closed(caller, node):
-    """Its id may be the client's own; closing tells which holds ended."""
     opened = await caller.post("/v1/sessions", {"session": ALICE, "ttl_ms": 10_000, "owner": "a"})
     assert opened.status == 201
     assert opened.body == {
@@ -104,7 +102,6 @@ async def test_a_session_is_opened_renewed_and_closed(caller, node):
 
 
 async def test_a_session_without_an_id_gets_128_random_bits(caller):
-    """Nobody guesses it, and it is a valid id."""
     ids = {(await caller.post("/v1/sessions", {"ttl_ms": 1000})).body["session"] for _ in range(3)}
     assert len(ids) == 3
     assert all(len(bytes.fromhex(session)) == 16 for session in ids)
@@ -112,7 +109,7 @@ async def test_a_session_without_an_id_gets_128_random_bits(caller):
 
 
 async def test_acquire_that_opens_a_session_uses_the_session_id_given_by_the_caller(caller):
-    """So that it can ask again under the same request id."""
+    """A caller that chooses the session id can safely retry the acquire under the same request id."""
     first = await caller.acquire("k", session=ALICE, ttl_ms=5_000, request_id="r")
     again = await caller.acquire("k", session=ALICE, ttl_ms=5_000, request_id="r")
     assert first.body["session"] == ALICE
@@ -120,7 +117,6 @@ async def test_acquire_that_opens_a_session_uses_the_session_id_given_by_the_cal
 
 
 async def test_a_waiting_acquire_is_granted_when_the_holder_releases(caller, node):
-    """It is pushed, not polled."""
     grant = (await caller.acquire("k")).body
     waiting = asyncio.create_task(caller.acquire("k", wait_ms=30_000))
     await node.queued.wait()
@@ -138,7 +134,7 @@ async def test_expired_wait_returns_409_wait_timeout(caller, node):
 
 
 async def test_cancelling_an_already_granted_acquire_releases_the_lock(caller):
-    """The caller that never heard of its grant takes it back by its name."""
+    """A caller that never received its grant has no token, so it cancels the acquire by request id."""
     await caller.open(ALICE)
     await caller.acquire("k", session=ALICE, request_id=1, settled=0)
     cancelled = await caller.post("/v1/locks/cancel", {"session": ALICE, "request_id": 1})
@@ -146,7 +142,6 @@ async def test_cancelling_an_already_granted_acquire_releases_the_lock(caller):
 
 
 async def test_every_acquire_field_reaches_state_machine(caller, node):
-    """No field is dropped on the way."""
     await caller.open(ALICE)
     await caller.post(
         "/v1/locks/acquire",
@@ -167,7 +162,6 @@ async def test_every_acquire_field_reaches_state_machine(caller, node):
 
 
 async def test_lock_read_returns_holder_and_queue_without_session_ids(caller, node):
-    """GET and POST read the same; the POST keeps the key out of the URL."""
     await caller.open(ALICE)
     await caller.open(BOB)
     await caller.acquire("k", session=ALICE, owner="a")
@@ -214,7 +208,6 @@ async def test_lock_read_returns_holder_and_queue_without_session_ids(caller, no
 
 
 async def test_lock_listing_is_filtered_by_prefix_and_paginated(caller):
-    """`next` of one page is `after` of the following; it is null at the end."""
     for key in ("pay/1", "pay/2", "pay/3", "other"):
         await caller.acquire(key)
     first = (await caller.get("/v1/locks", prefix="pay/", limit=2)).body
@@ -228,7 +221,6 @@ async def test_lock_listing_is_filtered_by_prefix_and_paginated(caller):
 
 
 async def test_key_with_unicode_and_reserved_characters_round_trips_through_query_string(caller):
-    """Percent-encoding, spaces, plus signs and four-byte characters."""
     key = "zahlung/ü 1+1=2&x/\U0001f4b6"
     await caller.acquire(key)
     assert (await caller.get("/v1/locks", key=key)).body["key"] == key
@@ -242,7 +234,6 @@ async def test_check_distinguishes_current_token_from_stale_one(caller):
 
 
 async def test_local_read_needs_no_leader_and_reports_staleness(caller, node):
-    """While there is no leader a linearizable read is refused, definitely; the node's own view is not."""
     await caller.acquire("k")
     node.read_refusal = Refused("no_leader", "there is none")
     refused = await caller.get("/v1/locks", key="k")
@@ -259,7 +250,7 @@ async def test_local_read_needs_no_leader_and_reports_staleness(caller, node):
 
 
 async def test_unconfirmed_read_returns_no_leader_not_unknown_outcome(caller, node):
-    """Reading has no effect, so there is nothing to be unsure of."""
+    """A read has no effect, so its outcome is never unknown."""
     node.read_refusal = Unknown("no majority answered")
     refused = await caller.get("/v1/locks", key="k")
     assert (refused.status, refused.code) == (503, "no_leader")
@@ -298,7 +289,6 @@ async def test_cluster_route_returns_nodes_view_of_cluster(caller):
 
 
 async def test_state_hash_is_returned_only_on_request(caller, node):
-    """Nodes that have applied the same entries show the same; so it changes with the state, and with nothing else."""
     assert "state_hash" not in (await caller.get("/v1/cluster", state_hash="false")).body
     before = (await caller.get("/v1/cluster", state_hash="true")).body["state_hash"]
     assert before == node.machine.state_hash().hex()
@@ -315,7 +305,7 @@ async def test_state_hash_request_returns_429_when_the_state_is_too_large(caller
 
 
 async def test_leaderless_node_is_healthy_but_not_ready(caller, node):
-    """A node without a leader must not be restarted for it, and must not be sent callers."""
+    """A node without a leader should get no traffic, but a liveness probe must not restart it."""
     assert (await caller.get("/readyz")).body == {"ready": True}
     node.is_ready = False
     assert (await caller.get("/readyz")).code == "overloaded"
@@ -327,7 +317,6 @@ async def test_leaderless_node_is_healthy_but_not_ready(caller, node):
 
 @pytest.mark.parametrize("path", ["/v1/locks/acquire", "/v1/sessions"])
 async def test_msgpack_is_negotiated_separately_for_request_and_response(caller, path):
-    """The body by Content-Type, the answer by Accept, independently."""
     body = {"ttl_ms": 5_000} | ({"key": "k"} if "locks" in path else {})
     packed = await caller.send(
         "POST",
@@ -357,7 +346,7 @@ async def test_a_body_without_a_content_type_is_json(caller):
 
 
 async def test_acquire_with_unknown_outcome_returns_504(caller, node):
-    """The caller has to be able to tell 'no' from 'nobody knows'."""
+    """A caller must be able to distinguish a definite refusal from an unknown outcome."""
     node.answers = [Unknown("the leader changed"), Detached()]
     for _ in range(2):
         unknown = await caller.acquire("k")
@@ -365,7 +354,7 @@ async def test_acquire_with_unknown_outcome_returns_504(caller, node):
 
 
 async def test_waiting_acquire_aborted_by_the_leader_returns_503_no_leader(caller, node):
-    """The leader took this node for dead: nothing was acquired, and the caller may ask again."""
+    """When the leader considers a node dead, it withdraws that node's waiters. Their callers may safely retry."""
     node.answers = [Withdrawn(removed=True)]
     refused = await caller.acquire("k")
     assert (refused.status, refused.code) == (503, "no_leader")
@@ -388,7 +377,6 @@ async def test_waiting_acquire_aborted_by_the_leader_returns_503_no_leader(calle
     ],
 )
 async def test_each_refusal_code_maps_to_its_http_status(caller, node, code, status):
-    """And carries what the machine said of it; the two that pass by themselves say when to come again."""
     node.answers = [Refused(code, "because", "keys", "sessions_max", "expired")]
     refused = await caller.acquire("k")
     assert (refused.status, refused.code) == (status, code)
@@ -407,7 +395,6 @@ async def test_unexpected_state_machine_result_is_internal_error(caller, node):
 
 
 async def test_port_in_use_raises_listen_error_naming_address(caller, node):
-    """Nothing is left running by the attempt."""
     with pytest.raises(
         HttpListenError, match=rf"cannot listen for HTTP on 127.0.0.1:{caller.port}: "
     ):

@@ -1,4 +1,4 @@
-"""Keys in doubt at a node: who sees their details, large pages and events, metrics, and `doctor` and `status`."""
+"""Tests of keys in doubt: who may see their details, large pages and events, metrics, `doctor` and `status`."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ async def run(caller: Any, name: str, *words: str, who: str | None = None) -> An
 async def test_kept_arguments_notes_and_changed_results_reach_only_readers_of_their_key(
     serve, node, who
 ):
-    """The neighbour may read a further key of the same attempts."""
+    """The `neighbour` identity may read another key of the same attempts, which must not reveal their details."""
     caller = await serve(node, access=ACCESS)
     await fail(node, "pay/1", "customer/1", arguments="secret arguments")
     await fail(node, "pay/2", "customer/1")
@@ -151,7 +151,7 @@ async def test_listing_has_every_key_in_doubt_at_any_page_size(caller, node, by,
 async def test_page_of_1000_keys_with_the_largest_arguments_fits_the_client(
     caller, node, character, is_whole
 ):
-    """In JSON the control characters of a whole page would take 24 MB, so it is cut short."""
+    """A full page of JSON-escaped control characters would take 24 MB, so the server returns a shorter page."""
     for number in range(1_000):
         await fail(node, f"pay/{number:04}", arguments=character * 4_096)
     reply = await caller.get("/v1/closed", limit=1_000)

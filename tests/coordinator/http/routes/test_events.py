@@ -1,4 +1,4 @@
-"""The stream of events: in order, without gaps, resumable; bounded for every watcher; ended with a reason."""
+"""Tests of the event stream: ordering, resumption without gaps, limits per watcher, and the reason for its end."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Event(NamedTuple):
 
 
 class Watch:
-    """Reads a stream as a browser does."""
+    """A parser of a server-sent event stream that behaves like a browser's `EventSource`."""
 
     def __init__(self, response: Any) -> None:
         self.response = response
@@ -51,7 +51,7 @@ class Watch:
         self.last_id = ""
 
     async def next(self) -> Event | None:
-        """The next event, None at the end of the stream. Checks it against `openapi.yaml`."""
+        """Return the next event, validated against `openapi.yaml`, or None at the end of the stream."""
         fields: dict[str, str] = {}
         while line := await self._read_line():
             if line.startswith(":"):
@@ -81,7 +81,7 @@ class Watch:
         return Event(fields.get("id"), fields["event"], data)
 
     async def ids(self, last: int) -> list[int]:
-        """Of all events up to revision `last`; only those are looked at."""
+        """Read events up to revision `last` and return their ids, without parsing their data."""
         ids: list[int] = []
         while not ids or ids[-1] != last:
             line = await asyncio.wait_for(self.response.content.readline(), WAIT_SECONDS)
@@ -109,14 +109,14 @@ async def watching(
 
 
 async def _cycle(node: FakeNode, *keys: str) -> None:
-    """One hold of these keys: two records."""
+    """Acquire and release the keys once, which adds two events to the history."""
     token = node.machine.last_token + 1
     await node.submit(Acquire(keys or ("k",), ALICE))
     await node.submit(Release(ALICE, token))
 
 
 class Observed(Metrics):
-    """Says when a stream has ended."""
+    """Metrics that record why each event stream ended, and let a test wait for that end."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -147,7 +147,6 @@ async def node(make_node: Callable[..., FakeNode]) -> FakeNode:
 
 
 async def test_stream_starts_with_current_revision_then_sends_events_in_order(caller, node):
-    """From now on: what was before is not told. An id is the revision."""
     await _cycle(node)
     async with watching(caller) as watch:
         assert await watch.next() == Event(
@@ -173,7 +172,7 @@ async def test_stream_starts_with_current_revision_then_sends_events_in_order(ca
 
 
 async def test_watcher_resumes_on_any_node_without_gap_or_duplicate(caller, node, serve, make_node):
-    """Revisions are those of the log, so another node goes on where the first one stopped. The header is later than the URL."""
+    """Revisions are the same on every node. The `Last-Event-ID` header takes precedence over the `after` parameter."""
     for _ in range(3):
         await _cycle(node)
     async with watching(caller, after=0) as watch:
@@ -188,7 +187,6 @@ async def test_watcher_resumes_on_any_node_without_gap_or_duplicate(caller, node
 
 
 async def test_watcher_receives_a_burst_of_3000_events_completely_and_in_order(caller, node):
-    """More than one step reads, over several blocks of the event log, while it grows."""
     async with watching(caller, after=0) as watch:
         await watch.next()
         growing = asyncio.ensure_future(_cycles(node, 1_500))
@@ -205,7 +203,6 @@ async def _cycles(node: FakeNode, count: int) -> None:
 
 
 async def test_a_watcher_of_a_prefix_sees_the_keys_under_it_and_no_others(caller, node):
-    """Not even beside one of its own, in a hold of several keys."""
     async with watching(caller, prefix="pay/") as watch:
         await watch.next()
         await _cycle(node, "secret/1")
@@ -216,7 +213,7 @@ async def test_a_watcher_of_a_prefix_sees_the_keys_under_it_and_no_others(caller
 
 
 async def test_idle_stream_sends_heartbeat_with_current_revision(serve, node):
-    """Its comment carries an id: a reader of a quiet prefix resumes after what happened elsewhere."""
+    """A heartbeat carries an event id, so a watcher of a quiet prefix can resume past the events of other prefixes."""
     caller = await serve(node, timeouts=StreamTimeouts(heartbeat_seconds=0.01))
     async with watching(caller, prefix="quiet/") as watch:
         await watch.next()
@@ -229,7 +226,6 @@ async def test_idle_stream_sends_heartbeat_with_current_revision(serve, node):
 
 
 async def test_compacted_revision_returns_410_with_oldest_revision(serve, make_node):
-    """It says which is the oldest. The one right before that is still a place to begin."""
     limits = Limits(trail_blocks_max=1)
     node = make_node(limits)
     await node.submit(OpenSession(ALICE, 600_000))
@@ -248,8 +244,11 @@ async def test_compacted_revision_returns_410_with_oldest_revision(serve, make_n
 async def test_event_stream_ends_with_compaction_error_when_a_snapshot_skips_its_events(
     serve, make_node
 ):
-    """time 0: a watcher has seen revision 2. time 1: its node takes over a state whose event log begins later: there is a gap,
-    and the stream says so rather than going on behind it."""
+    """An event stream must report a gap in the history instead of silently skipping it.
+
+    time 0: a watcher has seen revision 2.
+    time 1: its node installs a snapshot whose event log begins at a later revision.
+    """
     limits = Limits(trail_blocks_max=1)
     node, ahead = make_node(limits), make_node(limits)
     for each in (node, ahead):
@@ -273,7 +272,7 @@ async def test_event_stream_ends_with_compaction_error_when_a_snapshot_skips_its
 async def test_lagging_node_catches_up_before_serving_a_watch_from_a_newer_revision(
     caller, node, make_node
 ):
-    """The reader has seen more on another node. A revision that nobody has seen is refused instead of waited for in vain."""
+    """A watcher may have seen a newer revision on another node. A revision that does not exist yet is refused."""
     ahead = make_node()
     await ahead.submit(OpenSession(ALICE, 600_000))
     await _cycle(ahead)
@@ -308,7 +307,6 @@ async def test_watcher_limit_refuses_with_429_until_a_watcher_leaves(serve, node
 async def test_every_watcher_gets_every_event_when_watchers_are_woken_in_batches(
     serve, node, monkeypatch
 ):
-    """Each has both events, however many groups they are woken in."""
     monkeypatch.setattr("holdfast_coordinator.http.stream.watchers.WAKE_BATCH_SIZE", 10)
     caller = await serve(node)
     async with contextlib.AsyncExitStack() as streams:
@@ -321,7 +319,7 @@ async def test_every_watcher_gets_every_event_when_watchers_are_woken_in_batches
 
 
 async def test_lagging_watchers_are_served_one_per_loop_iteration(caller, node, monkeypatch):
-    """Blocks that have been packed take a moment each to read: one in a turn of the loop. Nobody is forgotten."""
+    """Unpacking a block of old events takes time, so the server reads at most one per event loop iteration."""
     await _cycles(node, 2 * EVENT_BLOCK_RECORDS)
     last = node.machine.event_log.last_revision
     turn, reads = 0, Counter()
@@ -349,7 +347,7 @@ async def test_lagging_watchers_are_served_one_per_loop_iteration(caller, node, 
 
 
 async def test_timed_out_watcher_waits_do_not_accumulate(node):
-    """A quiet cluster for a year: nothing grows with each comment line that is sent meanwhile."""
+    """On an idle cluster, each heartbeat abandons one wait for events. Those waits must not leak memory."""
     watchers = WatcherRegistry(node)
     watchers.register(1)
     last = node.machine.event_log.last_revision
@@ -366,7 +364,6 @@ async def test_timed_out_watcher_waits_do_not_accumulate(node):
 
 
 async def test_stopping_node_ends_streams_immediately_with_reason(node):
-    """The reader goes on with another node; the node does not wait for it."""
     server = await start_http(node, "127.0.0.1", 0, shutdown_grace_seconds=60)
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
     writer.write(b"GET /v1/events HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -393,7 +390,7 @@ CYCLES_THAT_FILL = 200
 
 @contextlib.asynccontextmanager
 async def _deaf(caller: Caller) -> AsyncIterator[socket.socket]:
-    """A reader that takes the first event, and no other."""
+    """Open an event stream that reads the first event and then stops reading."""
     loop = asyncio.get_running_loop()
     with socket.socket() as connection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
@@ -426,7 +423,6 @@ async def _fill(node: FakeNode, metrics: Observed) -> None:
 
 
 async def test_slow_reader_receives_buffered_events_before_stream_ends_with_an_error(serve, node):
-    """What it was sent before is whole and in order; then comes the reason, and the end."""
     metrics = Observed()
     timeouts = StreamTimeouts(slow_reader_seconds=1.5)
     caller = await serve(node, metrics=metrics, timeouts=timeouts)
@@ -443,7 +439,6 @@ async def test_slow_reader_receives_buffered_events_before_stream_ends_with_an_e
 
 
 async def test_reader_that_never_reads_is_disconnected(serve, node):
-    """It does not even take the reason. Its connection, and what is buffered for it, do not stay."""
     metrics = Observed()
     # After three times as long the kernel ends the connection, also if this process has stood still: then nobody is told why.
     caller = await serve(node, metrics=metrics, timeouts=StreamTimeouts(slow_reader_seconds=0.5))
@@ -456,7 +451,7 @@ async def test_reader_that_never_reads_is_disconnected(serve, node):
 
 @pytest.mark.skipif(TCP_USER_TIMEOUT is None, reason="this system has no such option")
 async def test_event_stream_sets_tcp_user_timeout_for_dead_readers(caller, monkeypatch):
-    """It acknowledges nothing any more; three times the patience is enough."""
+    """A dead reader acknowledges no packets, so the kernel drops it after three times the slow-reader timeout."""
     timeouts = []
     prepare = StreamResponse.prepare
 
@@ -472,7 +467,6 @@ async def test_event_stream_sets_tcp_user_timeout_for_dead_readers(caller, monke
 
 
 async def test_slow_reader_does_not_delay_other_watchers(serve, node):
-    """Others have every event long before the slow one is given up."""
     caller = await serve(node, timeouts=StreamTimeouts(slow_reader_seconds=3_600))
     async with _deaf(caller), watching(caller) as watch:
         await watch.next()
@@ -489,7 +483,7 @@ async def _cycles_of_long_keys(node: FakeNode) -> None:
 
 
 async def test_internal_error_aborts_stream_and_is_logged(caller, node, monkeypatch):
-    """A second answer in the same connection would be taken for a part of the first."""
+    """The server must abort the connection, because a client would read an error response as part of the stream."""
 
     text = "customers/4711"
 

@@ -1,4 +1,4 @@
-"""What happened: the history of a key, and the event log as a file that can be checked without the cluster."""
+"""Tests of a key's history, and of the exported event log, which can be verified without the cluster."""
 
 from __future__ import annotations
 
@@ -46,7 +46,6 @@ async def _cycle(caller: Caller, key: str, token: int) -> None:
 
 
 async def test_history_lists_holders_times_and_end_reasons(worker, node):
-    """With the time of day for people, and whoever stepped in by name."""
     await worker.acquire("k", session=ALICE, owner="worker 7", context="task 3")
     node.advance(1_500)
     node.wall_ms += 60_000
@@ -90,7 +89,6 @@ async def test_history_lists_holders_times_and_end_reasons(worker, node):
 
 
 async def test_history_supports_pagination_and_filtering_by_time_range(worker, node):
-    """Both ends are inclusive; GET and POST read the same."""
     for token in range(1, 5):
         node.wall_ms = token * 1_000
         await _cycle(worker, "k", token)
@@ -109,7 +107,6 @@ async def test_history_supports_pagination_and_filtering_by_time_range(worker, n
 
 
 async def test_long_history_search_yields_to_event_loop(worker, node, monkeypatch):
-    """And finds the same, also what comes after the step in which nothing matched."""
     monkeypatch.setattr("holdfast.table.event_log.EVENT_BLOCK_RECORDS", 4)
     monkeypatch.setattr("holdfast.protocol.history.history_search.BLOCKS_PER_STEP", 1)
     for token in range(1, 11):
@@ -124,7 +121,7 @@ async def test_long_history_search_yields_to_event_loop(worker, node, monkeypatc
 
 
 async def test_truncated_history_reports_first_kept_revision(serve, make_node):
-    """A history without its beginning must not look like one that has it."""
+    """A history whose beginning was dropped must not look complete."""
     limits = Limits(trail_blocks_max=1)
     caller = await serve(make_node(limits))
     await caller.open(ALICE, 600_000)
@@ -208,7 +205,7 @@ async def test_lock_explain_route_reports_the_revision_and_time_its_statistics_s
 async def test_listing_of_blocked_keys_spreads_lookups_of_last_owners_over_several_requests(
     serve, make_node, monkeypatch
 ):
-    """Only a key that was closed below format level 8 needs the history for that."""
+    """Only keys that were closed below format level 8 need a history search to find their last owner."""
     node = make_node()
     node.level = 7
     worker = await serve(node)
@@ -258,7 +255,7 @@ def _lines(raw: bytes) -> list[dict[str, Any]]:
 
 
 def _packed(records: list[dict[str, Any]]) -> bytes:
-    """As `openapi.yaml` says it, written without looking at the machine."""
+    """Pack the records as `openapi.yaml` specifies, independently of the lock table's implementation."""
     rows = []
     for record in records:
         row = [record.get(name) for name in MEMBERS]
@@ -270,7 +267,7 @@ def _packed(records: list[dict[str, Any]]) -> bytes:
 
 
 def _check(lines: list[dict[str, Any]]) -> int:
-    """Recompute every hash; how many records the file has."""
+    """Verify every hash of an exported history, and return the number of records."""
     first, last = lines[0], lines[-1]
     assert (first["line"], first["format"], last["line"]) == ("trail", 1, "end")
     revision, before, records, position = first["first_revision"], None, 0, 1
@@ -294,7 +291,7 @@ def _check(lines: list[dict[str, Any]]) -> int:
 
 
 async def _many(caller: Caller, node: FakeNode) -> None:
-    """Two full blocks and a bit, with every member in use somewhere."""
+    """Write a little more than two blocks of events, using every record field at least once."""
     await caller.acquire(
         "ünï/\U0001f4b6", session=ALICE, owner="ö", context="c", mode="shared", limit=2
     )
@@ -306,7 +303,6 @@ async def _many(caller: Caller, node: FakeNode) -> None:
 
 
 async def test_exported_history_has_a_hash_chain_that_reveals_tampering_offline(worker, node):
-    """Every hash follows from the lines that people read; a change of any of them is found."""
     await _many(worker, node)
     reply = await worker.get("/v1/history/export")
     assert (reply.status, reply.headers["Content-Type"]) == (200, "application/jsonl")
@@ -328,7 +324,6 @@ async def test_exported_history_has_a_hash_chain_that_reveals_tampering_offline(
 
 
 async def test_export_continues_hash_chain_of_previous_export(worker, node):
-    """The chain runs through both files; what the first had of the open block comes again in a full one."""
     await _cycle(worker, "k", 1)
     first = _lines((await worker.get("/v1/history/export")).raw)
     assert _check(first) == 2
@@ -345,7 +340,6 @@ async def test_export_continues_hash_chain_of_previous_export(worker, node):
 
 
 async def test_export_includes_events_compacted_while_it_is_read(worker, node):
-    """The file is the event log of one moment."""
     await _many(worker, node)
     pieces = export_event_log(node.machine.event_log, "test", 0)
     data = next(pieces)
@@ -358,8 +352,7 @@ async def test_export_includes_events_compacted_while_it_is_read(worker, node):
 
 
 async def test_export_yields_to_event_loop_between_blocks(worker, node, monkeypatch):
-    """A heartbeat that waits for a whole event log is late, however fast the reader is. Here every piece takes more than its
-    share."""
+    """An export that did not yield would delay heartbeats. The test makes every block exceed its time slice."""
     spend = TimeSliceScheduler.charge_time
     monkeypatch.setattr(TimeSliceScheduler, "charge_time", lambda turns, _: spend(turns, 1.0))
     await _many(worker, node)
@@ -387,7 +380,7 @@ async def test_export_yields_to_event_loop_between_blocks(worker, node, monkeypa
 
 
 async def test_history_export_returns_503_without_a_leader(worker, node):
-    """It says that it is everything up to now, so it has to know."""
+    """An export claims to be complete up to now, which a node cannot confirm without a leader."""
     node.read_refusal = Refused("no_leader", "there is none")
     refused = await worker.get("/v1/history/export")
     assert (refused.status, refused.code) == (503, "no_leader")

@@ -1,4 +1,4 @@
-"""Writes with an old fence that a resource has refused: from its guard to those who look at the lock."""
+"""Tests of late-write reports, from the guard that rejects a stale fencing token to the views of the lock."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def nodes(serve, make_node):
 
 
 async def test_write_rejected_for_a_stale_fencing_token_is_reported_to_every_node(nodes):
-    """The guard works in a thread, as the drivers of databases do, and the client is closed at once."""
+    """The guard runs in a thread, as database drivers do, and the client closes immediately after the report."""
     async with holdfast.connect([each.url for each in nodes], stream=False) as hf:
         guard = MemoryGuard(on_refused=hf.report_late_write)
         guard.raise_floor("k", 42)
@@ -47,8 +47,6 @@ async def test_write_rejected_for_a_stale_fencing_token_is_reported_to_every_nod
 
 
 async def test_sync_client_reports_a_stale_token_write_and_reads_it_back_from_history(nodes):
-    """`explain` and `history` of a client have the report, with its time."""
-
     def work():
         with holdfast.connect_sync(nodes[0].url) as hf:
             hf.report_late_write(Stale("k", 41, 42))
@@ -64,7 +62,6 @@ async def test_sync_client_reports_a_stale_token_write_and_reads_it_back_from_hi
 async def test_stale_write_report_reaches_live_nodes_although_one_node_is_unreachable(
     nodes, unused_tcp_port
 ):
-    """Neither for the writer, who gets the refusal, nor for the nodes that are there; and a store without nodes ignores it."""
     gone = f"http://127.0.0.1:{unused_tcp_port}"
     for where in ([gone, nodes[0].url], "memory://late"):
         async with holdfast.connect(where) as hf:
@@ -100,7 +97,6 @@ async def test_stale_write_report_with_a_token_that_is_not_stale_is_a_bad_reques
 async def test_stale_write_reports_need_read_permission_to_view_and_acquire_permission_to_send(
     serve, node
 ):
-    """And accepted from those who may lock it."""
     everybody = identity("all", grant("read"), grant("acquire"))
     caller = await serve(node, access=access_of(everybody, identity("me", grant("read", "mine/"))))
 

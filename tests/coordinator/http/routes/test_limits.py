@@ -1,4 +1,4 @@
-"""The routes under `/v1/cluster/limits`, and the usage of limits in metrics, the node report and findings."""
+"""Tests of the routes under `/v1/cluster/limits`, and of limit usage in metrics, the node report and findings."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ async def test_limits_cannot_be_changed_while_cluster_format_version_is_below_7(
     caller: Any, node: Any
 ) -> None:
     async def barrier() -> None:
-        """Pass without the entry that would raise the level."""
+        """Return immediately, without appending the log entry that would raise the format level."""
 
     node.barrier = barrier
     assert (await caller.get(LIMITS)).body["changeable"] is False
@@ -205,7 +205,7 @@ async def test_every_capacity_limit_has_a_usage_metric_and_a_maximum_metric(
 async def test_quota_warning_clears_after_the_quota_is_raised_as_the_warning_advises(
     caller: Any,
 ) -> None:
-    """Also for a quota that the node's file lacks. Metrics, the report and findings never show its prefix."""
+    """The quota is absent from the node's configuration file. No metric, report or finding may reveal its prefix."""
 
     async def advice() -> list[str]:
         findings = (await caller.get("/v1/cluster/findings")).body["findings"]
@@ -241,7 +241,7 @@ async def test_node_estimates_disk_needed_for_history_from_the_age_of_the_oldest
 async def test_reordering_quotas_is_previewed_and_applied_as_a_limit_change(
     caller: Any, node: Any
 ) -> None:
-    """Otherwise no command could end the warning that cluster.yml differs."""
+    """If reordering quotas did not count as a change, no command could clear the warning that cluster.yml differs."""
     quotas = [dataclasses.asdict(each) for each in reversed(QUOTAS)]
     preview = (await caller.post(PREVIEW, {"quotas": quotas})).body
     assert [each["limit"] for each in preview["changes"]] == ["order of quotas"]

@@ -1,4 +1,4 @@
-"""Shared holds, semaphores, unclean ends, checkpoints, done records, force, deadlocks: each as its caller sees it."""
+"""Tests of shared holds, semaphores, unclean ends, checkpoints, done records, force and deadlocks over HTTP."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ BY_OPS = {"reason": "its machine burned", "operator": "ops@example.org"}
 
 @pytest.fixture
 async def workers(caller: Caller) -> Caller:
-    """Three sessions are open, each good for ten seconds."""
+    """Return a caller for which three sessions are open, each with a 10-second lease."""
     for session in (ALICE, BOB, CAROL):
         assert (await caller.open(session)).status == 201
     return caller
@@ -35,7 +35,7 @@ def _refused(reply: Reply, status: int, code: str) -> dict[str, Any]:
 
 
 async def _expire(node: FakeNode, caller: Caller, *alive: str) -> None:
-    """Everybody's lease runs out but that of `alive`."""
+    """Advance cluster time by 15 seconds while renewing only the sessions in `alive`."""
     for _ in range(3):
         node.advance(5_000)
         for session in alive:
@@ -46,7 +46,6 @@ async def _expire(node: FakeNode, caller: Caller, *alive: str) -> None:
 
 
 async def test_every_acquire_option_reaches_state_machine(workers, node):
-    """No field is dropped on the way."""
     await workers.acquire("k", session=ALICE, mode="shared", limit=3, require_clean=True)
     terms = Terms("shared", 3, "grant", 0, require_clean=True)
     assert node.submitted[-1] == Acquire(("k",), ALICE, terms=terms)
@@ -68,7 +67,7 @@ async def test_holders_of_a_shared_lock_get_the_same_fencing_token_and_exclude_a
 
 
 async def test_shared_lock_on_several_keys_returns_a_fencing_token_per_key(workers):
-    """Their phases may have begun at different times."""
+    """Each key has its own fencing token because the keys' shared phases may have begun at different times."""
     await workers.acquire("a", session=ALICE, mode="shared")
     body = {"keys": ["a", "b"], "session": BOB, "mode": "shared"}
     both = (await workers.post("/v1/locks/acquire", body)).body
@@ -78,7 +77,7 @@ async def test_shared_lock_on_several_keys_returns_a_fencing_token_per_key(worke
 
 
 async def test_semaphore_gives_no_fencing_token_and_refuses_a_different_permit_count(workers):
-    """No check of a remembered highest can work where several hold at once; so nothing pretends to be one."""
+    """A resource that accepts only the highest token cannot serve concurrent holders, so a semaphore has no fence."""
     granted = (await workers.acquire("k", session=ALICE, mode="shared", limit=2)).body
     assert (granted["fence"], granted["limit"]) == (None, 2)
     other = await workers.acquire("k", session=BOB, mode="shared", limit=3)
@@ -93,7 +92,7 @@ async def test_semaphore_gives_no_fencing_token_and_refuses_a_different_permit_c
 
 
 async def test_key_refuses_acquires_for_the_requested_delay_after_its_lease_expires(workers, node):
-    """For a resource that cannot check tokens: the last holder's calls are over by then."""
+    """The delay protects resources that cannot check fencing tokens: it lets the last holder's calls finish."""
     await workers.acquire("k", session=ALICE, on_unclean="delay", delay_ms=60_000)
     await _expire(node, workers, BOB)
     closed = _refused(await workers.acquire("k", session=BOB), 409, "closed")["closed"]
@@ -149,7 +148,6 @@ async def test_acquire_with_require_clean_is_refused_if_the_previous_holders_lea
 async def test_next_holder_gets_the_progress_note_saved_by_a_holder_whose_lease_expired(
     workers, node
 ):
-    """A clean end takes the checkpoint away; an expiry does not. Who has lost the hold writes nothing any more."""
     await workers.acquire("k", session=ALICE)
     note = {"session": ALICE, "token": 1, "value": "psp_called\nref=77"}
     for _ in range(2):
@@ -174,7 +172,6 @@ async def test_multi_key_grant_returns_the_saved_progress_note_of_each_key(worke
 
 
 async def test_acquire_of_completed_key_returns_stored_result(workers, node):
-    """The message that comes a second time an hour later gets the result. Completing is repeatable."""
     await workers.acquire("k", session=ALICE)
     done = {"session": ALICE, "token": 1, "result": '{"capture":"c-9"}', "retain_ms": 60_000}
     for _ in range(2):
@@ -205,7 +202,7 @@ async def test_acquire_of_completed_key_returns_stored_result(workers, node):
 async def test_storing_a_result_beyond_the_result_limit_returns_429_and_keeps_the_lock_held(
     serve, make_node
 ):
-    """A result is never forgotten early to make room for another."""
+    """The cluster must never evict a stored result early to make room for a new one."""
     limits = Limits(done_max=1)
     caller = await serve(make_node(limits))
     await caller.open(ALICE)
@@ -219,7 +216,6 @@ async def test_storing_a_result_beyond_the_result_limit_returns_429_and_keeps_th
 
 
 async def test_completed_and_blocked_keys_can_be_listed_by_prefix_and_by_reason(workers, node):
-    """Paged like locks; GET and POST read the same."""
     for token, key in enumerate(("pay/1", "pay/2", "other"), start=1):
         await workers.acquire(key, session=ALICE)
         done = {"session": ALICE, "token": token, "result": key, "retain_ms": 600_000}
@@ -244,7 +240,7 @@ async def test_completed_and_blocked_keys_can_be_listed_by_prefix_and_by_reason(
 
 
 async def test_force_release_returns_lowest_valid_fencing_token_and_notifies_old_holder(workers):
-    """The floor is above the token that was forced out and below every grant to come: a ledger refuses the old one by it."""
+    """The returned floor is above the forced token and below all future tokens, so a resource can reject the old holder."""
     await workers.acquire("k", session=ALICE)
     for _ in range(2):  # with the token, a repeat is answered as the first time
         body = {"key": "k", "token": 1, **BY_OPS}
@@ -263,7 +259,7 @@ async def test_force_release_returns_lowest_valid_fencing_token_and_notifies_old
 
 
 async def test_force_release_refuses_free_key_or_stale_token(workers):
-    """An operator who looked a minute ago does not strike the next holder."""
+    """An operator who acts on an outdated token must not end the hold of the next holder."""
     nobody = await workers.post("/v1/locks/force-release", {"key": "k", **BY_OPS})
     _refused(nobody, 409, "not_held")
     await workers.acquire("k", session=ALICE)
@@ -278,7 +274,7 @@ async def test_force_release_refuses_free_key_or_stale_token(workers):
 
 
 async def _crossed(workers: Caller, node: FakeNode) -> tuple[asyncio.Task[Reply], Reply]:
-    """Alice holds a and waits for b; Bob holds b and asks for a."""
+    """Create a deadlock: Alice holds `a` and waits for `b`, then Bob, who holds `b`, asks for `a`."""
     await workers.acquire("a", session=ALICE, context="task 1", owner="alice")
     await workers.acquire("b", session=BOB, context="task 2", owner="bob")
     waiting = asyncio.create_task(
@@ -292,7 +288,7 @@ async def _crossed(workers: Caller, node: FakeNode) -> tuple[asyncio.Task[Reply]
 async def test_acquire_that_would_deadlock_is_refused_and_the_error_lists_the_wait_cycle(
     workers, node
 ):
-    """Its sessions are shown as references: nobody learns to act as another."""
+    """The cycle names sessions by reference only, because a session id would let the caller act as that session."""
     waiting, reply = await _crossed(workers, node)
     refused = _refused(reply, 409, "deadlock")
     assert refused["cycle"] == [
@@ -317,7 +313,6 @@ async def test_acquire_that_would_deadlock_is_refused_and_the_error_lists_the_wa
 
 
 async def test_explain_route_names_the_lock_holders_that_block_each_waiter(workers, node):
-    """On whichever of its keys; and how long grants of the key have taken."""
     await workers.acquire("a", session=ALICE, owner="alice")
     await workers.acquire("b", session=BOB, context="c")
     node.advance(400)
@@ -434,7 +429,7 @@ REFUSALS: dict[str, tuple[str, str, dict[str, Any]]] = {
 
 
 async def _set_the_stage(caller: Caller, node: FakeNode) -> asyncio.Task[Reply]:
-    """A key in each of the ways in which a request for it can be refused; Bob and Carol are alive."""
+    """Prepare one key for each way in which an acquire can be refused, keeping Bob's and Carol's sessions alive."""
     for session in (ALICE, BOB, CAROL):
         await caller.open(session, 60_000 if session != ALICE else 10_000)
     await caller.acquire("held", session=CAROL)  # 1
@@ -473,7 +468,6 @@ WAIT = ("/v1/locks/acquire", {"key": "j", "wait_ms": 9})
 async def test_limit_reached_names_limit_and_leaves_state_unchanged(
     serve, make_node, limits, limit, ask
 ):
-    """Neither a result nor a checkpoint of another key is forgotten to make room; the hold goes on."""
     node = make_node(Limits(**limits))
     caller = await serve(node)
     await caller.post("/v1/sessions", {"session": ALICE, "ttl_ms": 600_000, "owner": "o"})
@@ -496,7 +490,6 @@ async def test_limit_reached_names_limit_and_leaves_state_unchanged(
 
 @pytest.mark.parametrize("refusal", REFUSALS)
 async def test_refused_request_leaves_state_unchanged(caller, node, refusal):
-    """The state is the same to the last bit, but for what counts requests."""
     waiting = await _set_the_stage(caller, node)
     code, path, body = REFUSALS[refusal]
     before = node.hash_but_for_counters()

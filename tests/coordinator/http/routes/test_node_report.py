@@ -1,4 +1,4 @@
-"""`GET /v1/cluster/node`: what one node tells of itself."""
+"""Tests of the node report, `GET /v1/cluster/node`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import holdfast
 
 
 async def test_node_report_has_version_clock_peers_disk_and_counts(caller: Any) -> None:
-    """Versions, clock, peers, disk, certificates, settings, and how much there is; no key, no owner."""
     await caller.acquire("secret/key", owner="somebody")
     reply = await caller.get("/v1/cluster/node")
     assert reply.status == 200
@@ -45,7 +44,6 @@ async def test_node_report_has_version_clock_peers_disk_and_counts(caller: Any) 
 
 
 async def test_client_reads_node_report_from_each_endpoint(caller: Any) -> None:
-    """With the time before and after; or says why not."""
     nobody = "http://127.0.0.1:9"
     async with holdfast.connect(f"{caller.url},{nobody}") as client:
         reports = await client.reports()

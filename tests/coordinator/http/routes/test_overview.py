@@ -1,4 +1,4 @@
-"""The calls that find the cause when a lock is stuck."""
+"""Tests of the diagnostic routes that help to find out why a lock is stuck."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BOB = "bob-0123456789abcdef"
 
 @asynccontextmanager
 async def waiting(caller: Any, node: Any, key: str, **fields: Any) -> AsyncIterator[None]:
-    """Somebody waits for `key`."""
+    """Keep one acquire waiting for `key` for the duration of the block."""
     node.queued.clear()
     request = asyncio.create_task(caller.acquire(key, wait_ms=30_000, **fields))
     await node.queued.wait()
@@ -32,7 +32,6 @@ async def waiting(caller: Any, node: Any, key: str, **fields: Any) -> AsyncItera
 async def test_top_locks_route_lists_contended_lock_first_with_holder_and_remaining_lease(
     caller, node
 ):
-    """A client renews every third of its lease: one that is much later has stopped."""
     await caller.open(ALICE)
     await caller.acquire("old", ttl_ms=60_000)
     await caller.acquire("stuck", session=ALICE, owner="worker 7", context="task 1")
@@ -61,7 +60,6 @@ async def test_top_locks_route_lists_contended_lock_first_with_holder_and_remain
 
 
 async def test_wait_chain_route_follows_waiting_holders_and_detects_a_cycle(caller, node):
-    """`a` stands still because its holder waits for `b`."""
     await caller.open(ALICE)
     await caller.open(BOB)
     await caller.acquire("a", session=ALICE)
@@ -77,7 +75,7 @@ async def test_wait_chain_route_follows_waiting_holders_and_detects_a_cycle(call
 
 @pytest.mark.parametrize("by", ["ref", "token", "owner"])
 async def test_session_is_looked_up_without_revealing_its_id(caller, node, by):
-    """Its id is not shown: whoever knows it could act in its name."""
+    """A session id must stay secret, because anyone who knows it can act as that session."""
     await caller.post("/v1/sessions", {"session": ALICE, "ttl_ms": 10_000, "owner": "worker 7"})
     await caller.open(BOB)
     await caller.acquire("k", session=ALICE)
@@ -96,14 +94,13 @@ async def test_session_is_looked_up_without_revealing_its_id(caller, node, by):
 
 
 async def test_session_lookup_refuses_more_than_one_selector(caller):
-    """A second field would be ignored, and people would not notice."""
+    """Silently ignoring a second selector would mislead the caller."""
     for more in ({"owner": "w"}, {"limit": 3}, {"token": 1}):
         refused = await caller.post("/v1/sessions/read", {"session_ref": "x", **more})
         assert (refused.code, refused.body["field"]) == ("bad_request", *more)
 
 
 async def test_unreadable_keys_appear_in_no_response(serve, node):
-    """Neither as a lock, nor beside another key, nor in a chain, nor as a session's."""
     everybody = identity("all", grant("read"), grant("acquire"))
     mine = identity("me", grant("read", "mine/"))
     caller = await serve(node, access=access_of(everybody, mine))
@@ -126,7 +123,6 @@ async def test_unreadable_keys_appear_in_no_response(serve, node):
 
 
 async def test_health_warnings_include_severity_and_advice(caller, node):
-    """The node that answers has a peer which it does not reach."""
     findings = (await caller.get("/v1/cluster/findings")).body["findings"]
     assert all(each["severity"] in ("warning", "bad") and each["advice"] for each in findings)
     node.leader = None
@@ -136,7 +132,6 @@ async def test_health_warnings_include_severity_and_advice(caller, node):
 
 
 async def test_reason_and_operator_of_a_leadership_transfer_are_logged(caller):
-    """They stand in the audit log; an empty reason says nothing, and is refused."""
     said = {"reason": "it is slow", "operator": "ada"}
     with structlog.testing.capture_logs() as logs:
         assert (await caller.post("/v1/cluster/step-down", said)).body == {"leader": "n2"}

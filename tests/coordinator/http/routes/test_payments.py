@@ -1,4 +1,4 @@
-"""The attempts of payments at a node: their fields in `openapi.yaml`, on the stream, and under access control."""
+"""Tests of payment attempts at a node: their fields in `openapi.yaml`, on the stream, and under access control."""
 
 from __future__ import annotations
 
@@ -80,7 +80,11 @@ async def test_only_a_payment_may_reopen_a_key_or_leave_a_note(caller):
 
 @pytest.mark.parametrize("stream", [True, False])
 async def test_worker_with_only_the_right_to_acquire_resends_books_and_reopens(serve, node, stream):
-    """The second call sends only if it knows the first age, and the third books only if it knows the note."""
+    """A worker without read permission must still receive the state that a payment retry needs.
+
+    The second call resends only if it knows the age of the first attempt. The third call books only if it knows the stored
+    note.
+    """
     caller = await serve(node, access=access_of(identity("worker", grant("acquire", "pay"))))
     send = Mock(side_effect=[TimeoutError, holdfast.Paid("ch_1")])
     book, find = Mock(side_effect=[KeyError, None, None]), Mock(return_value=None)

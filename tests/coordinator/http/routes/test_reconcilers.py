@@ -1,4 +1,4 @@
-"""The heartbeats of reconcilers at a node: their ages in `doctor`, findings and metrics, their rights, and what they cost."""
+"""Tests of reconciler heartbeats: their age in `doctor`, findings and metrics, their permissions and their cost."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def find_paid(item: str) -> str:
 
 
 async def make_pass(caller, *templates, token=None, recover=find_paid, **options):
-    """Make one pass with a client of its own, as a scheduled job does."""
+    """Run one reconciliation pass with a new client, as a scheduled job does."""
     async with holdfast.connect(caller.url, token=token) as hf:
         functions = [hf.once(each, recover=recover)(find_paid) for each in templates]
         return await hf.reconcile(*functions, **options)

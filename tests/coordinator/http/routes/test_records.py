@@ -1,4 +1,4 @@
-"""Verification periods, exports and imports at a node: visibility, audit, limits, bad input, the log and the findings."""
+"""Tests of verification periods and of record exports and imports: visibility, audit, limits, errors and findings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Callers that go away, faults of ours, too much at once, and stopping."""
+"""Tests of the HTTP server under client disconnects, internal errors, overload and shutdown."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ def _post(path: str, body: object) -> bytes:
 
 
 async def test_waiter_is_removed_from_the_queue_when_its_client_disconnects(caller, node):
-    """The node sees the cancellation, and the next caller is not behind somebody who will never answer."""
     grant = (await caller.acquire("k")).body
     _, writer = await asyncio.open_connection("127.0.0.1", caller.port)
     writer.write(_post("/v1/locks/acquire", {"key": "k", "ttl_ms": 10_000, "wait_ms": 30_000}))
@@ -38,7 +37,6 @@ async def test_waiter_is_removed_from_the_queue_when_its_client_disconnects(call
 
 
 async def test_waiter_is_withdrawn_when_its_client_half_closes_the_connection(caller, node):
-    """It sent its request and closed its side: nobody reads the answer of a minute later."""
     await caller.acquire("k")
     _, writer = await asyncio.open_connection("127.0.0.1", caller.port)
     writer.write(_post("/v1/locks/acquire", {"key": "k", "ttl_ms": 10_000, "wait_ms": 30_000}))
@@ -49,7 +47,6 @@ async def test_waiter_is_withdrawn_when_its_client_half_closes_the_connection(ca
 
 
 async def test_internal_error_returns_500_and_is_logged_without_request_data(caller, node):
-    """The log names the place; a key, even one in the exception's text, is in neither."""
     node.answers = [
         KeyError("customers/4711"),
         RuntimeError("customers/4711"),
@@ -68,7 +65,7 @@ async def test_internal_error_returns_500_and_is_logged_without_request_data(cal
 
 
 async def test_nothing_is_logged_of_an_ordinary_request(caller, capsys, caplog):
-    """No access log: a query holds keys."""
+    """The server keeps no access log, because query strings contain lock keys."""
     caplog.set_level("DEBUG")
     with structlog.testing.capture_logs() as logs:
         await caller.acquire("customers/4711")
@@ -79,7 +76,6 @@ async def test_nothing_is_logged_of_an_ordinary_request(caller, capsys, caplog):
 
 
 async def test_requests_beyond_concurrency_limit_get_503_overloaded(serve, node):
-    """A definite refusal: it was never given to the node. Room comes back when a request ends."""
     caller = await serve(node, http_limits=HttpLimits(requests_in_flight_max=1))
     grant = (await caller.acquire("k")).body
     waiting = asyncio.create_task(caller.acquire("k", wait_ms=30_000))
@@ -94,7 +90,6 @@ async def test_requests_beyond_concurrency_limit_get_503_overloaded(serve, node)
 
 
 async def test_stopping_node_withdraws_waiters(node):
-    """A node that stops keeps nobody, and the machine keeps no waiter of it."""
     server = await start_http(node, "127.0.0.1", 0, shutdown_grace_seconds=0.01)
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
     for n in range(2):
@@ -125,7 +120,6 @@ async def test_documented_metrics_match_exported_metrics(serve, node):
 
 
 async def test_metrics_count_requests_without_exposing_lock_keys(serve, node):
-    """Every name that the dashboards use is there; a caller cannot invent a label."""
     metrics = Metrics()
     metrics.observe_fsync(0.001)
     metrics.observe_apply(0.0001)
@@ -191,7 +185,6 @@ async def test_metrics_count_requests_without_exposing_lock_keys(serve, node):
 
 @pytest.mark.parametrize("accept", ["*/*", "application/msgpack"])
 async def test_responses_have_cache_control_no_store(caller, accept):
-    """A lock's state of a second ago is wrong."""
     for path in ("/v1/locks", "/v1/cluster", "/no/such"):
         reply = await caller.send("GET", path, headers={"Accept": accept})
         assert reply.headers["Cache-Control"] == "no-store"

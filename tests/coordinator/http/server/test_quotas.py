@@ -1,4 +1,4 @@
-"""What one tenant may use: counted exactly by the machine, and how often it may ask by each node for itself."""
+"""Tests of tenant quotas, which the lock table enforces exactly, and of rate limits, which each node enforces alone."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ALICE = "alice-0123456789abcdef"
 
 
 class Clock:
-    """Seconds; only the test moves it."""
+    """A clock in seconds that advances only when the test changes `now`."""
 
     def __init__(self) -> None:
         self.now = 1_000.0
@@ -46,7 +46,6 @@ def test_rate_limit_of_a_prefix_applies_in_every_redis_database(clock):
 
 
 def test_rate_limiter_allows_one_second_burst_then_steady_rate(clock):
-    """A crowd that starts together is let in; who floods is told when there will be room."""
     rates = RateLimiter([TenantRateLimit("pay/", None, 4)], clock)
     assert [_refused(rates, "pay/1") for _ in range(4)] == [None] * 4
     refused = _refused(rates, "pay/2")
@@ -65,7 +64,6 @@ def test_rate_limiter_allows_one_second_burst_then_steady_rate(clock):
 
 
 def test_rate_limit_applies_only_to_its_tenant(clock):
-    """By prefix of any of the keys, or by owner; a refusal takes nothing from the other buckets that it would have counted for."""
     rates = RateLimiter(
         [TenantRateLimit(None, "batch", 1), TenantRateLimit("pay/", None, 1)], clock
     )
@@ -86,7 +84,6 @@ def test_rate_limiter_without_rates_is_falsy(clock):
 
 
 async def test_rate_limited_request_is_refused_before_submission(serve, node, clock):
-    """With the limit's name and when to come again; other tenants notice nothing."""
     metrics = Metrics(clock)
     caller = await serve(node, rates=[TenantRateLimit("pay/", None, 2)], metrics=metrics)
     assert [(await caller.acquire(f"pay/{n}")).status for n in range(2)] == [200, 200]
@@ -103,7 +100,7 @@ async def test_rate_limited_request_is_refused_before_submission(serve, node, cl
 
 
 async def test_metrics_name_no_tenant(serve, make_node, clock):
-    """Neither prefixes nor owners are in metrics: a quota has a number there, or the name that the operator gave."""
+    """Metrics label a quota with a number or an operator-chosen name, never with its prefix or owner."""
     limits = Limits(quotas=(Quota(prefix="pay/", holds=0), Quota(owner="batch", sessions=0)))
     rates = [TenantRateLimit("slow/", None, 1)]
     for labels, expected in (
@@ -125,8 +122,13 @@ async def test_metrics_name_no_tenant(serve, make_node, clock):
 
 
 async def test_retry_does_not_count_against_rate_limit(serve, node, clock):
-    """time 0: the answer to a request is lost, or its wait goes on. time 1: it is asked again under the same id. A refusal now
-    would look like the outcome of the request, and might cost it its place in the queue."""
+    """A retry under the same request id must bypass the rate limit.
+
+    time 0: the response to an acquire is lost, or the acquire is still waiting.
+    time 1: the client retries under the same request id.
+
+    A refusal at time 1 would look like the outcome of the original request, and could cost it its place in the queue.
+    """
     caller = await serve(node, rates=[TenantRateLimit(None, "batch", 2)], metrics=Metrics(clock))
     await caller.post("/v1/sessions", {"session": ALICE, "ttl_ms": 60_000, "owner": "batch"})
     assert (await caller.acquire("k", session=ALICE, request_id=1)).body["token"] == 1
@@ -145,7 +147,6 @@ async def test_retry_does_not_count_against_rate_limit(serve, node, clock):
 
 
 async def test_acquire_beyond_the_held_locks_quota_returns_429_naming_the_quota(serve, make_node):
-    """Exact and the same on all nodes, because the machine counts; a release makes room."""
     limits = Limits(quotas=(Quota(prefix="pay/", holds=1, waiters=1),))
     node = make_node(limits)
     caller = await serve(node)

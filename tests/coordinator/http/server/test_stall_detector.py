@@ -1,4 +1,4 @@
-"""The watchdog tells a hung call from slow ones and from a paused process."""
+"""Tests that the watchdog distinguishes a hung call from slow calls and from a paused process."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ SYNC = BlockingCall(StallCause.DISK, "sync")
 
 
 class Timeline:
-    """A detector that is sampled in virtual time."""
+    """A `StallDetector` driven by a virtual clock."""
 
     def __init__(self) -> None:
         self.detector = StallDetector()
         self.now = 1_000.0
 
     def run(self, seconds: float, call: BlockingCall | None) -> tuple[bool, bool]:
-        """Sample `call` for `seconds`, and return whether the node is then stalled, and hung."""
+        """Sample `call` for `seconds`, and return the detector's `(is_stalled, is_hung)`."""
         for _ in range(round(seconds / SAMPLE_SECONDS)):
             self.now += SAMPLE_SECONDS
             self.detector.record_sample(self.now, call)
@@ -79,5 +79,5 @@ def test_non_storage_call_has_longer_stall_threshold():
 
 @pytest.mark.parametrize("module", _DISK_MODULES)
 def test_module_whose_stalls_are_blamed_on_the_disk_exists(module: str) -> None:
-    """The modules are named in strings, which a move would leave behind without an error."""
+    """The watchdog names modules in strings, so moving a module would break the match without any error."""
     assert importlib.util.find_spec(module) is not None

@@ -1,4 +1,4 @@
-"""A stream entry can express everything that the body of the equivalent HTTP request can."""
+"""Tests that a stream entry can express everything that the body of the equivalent HTTP request can."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from holdfast_coordinator.http.stream import frames
 
 @pytest.mark.parametrize(("entry", "route"), frames.ENTRY_ROUTES.items())
 def test_websocket_request_has_the_same_fields_as_the_equivalent_http_body(entry, route):
-    """A field added to a body must be appended to its entry, with the same type and default."""
+    """A field added to an HTTP body must also be appended to the matching stream entry, with the same type and default."""
     body = CALLS[route.removeprefix("POST ")].body
     expected = {field.name: field for field in msgspec.structs.fields(body)}
     actual = {field.name: field for field in msgspec.structs.fields(entry)}

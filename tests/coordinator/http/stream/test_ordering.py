@@ -1,4 +1,4 @@
-"""Operations reach the node in the order in which their frames were sent."""
+"""Tests that stream operations reach the node in the order in which their frames were sent."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from kit.waiting import until
 
 
 async def test_operations_are_submitted_in_the_order_they_were_sent(caller: Any, node: Any) -> None:
-    """Frames of all sizes and pings, sent without waiting."""
     sessions = [f"{number:032}" for number in range(300)]
     async with (
         aiohttp.ClientSession() as http,

@@ -1,4 +1,4 @@
-"""The stream as a client of another kind would use it: a WebSocket, msgpack, and the numbers of docs/reference/stream.md."""
+"""Tests of the stream protocol as a third-party client would use it, following docs/reference/stream.md."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ OTHER = "another-session-of-it"
 
 
 class Peer:
-    """One connection. `hear` is the next entry, over frames."""
+    """A raw WebSocket client of the stream. `hear` returns the next entry, regardless of frame boundaries."""
 
     def __init__(self, socket: aiohttp.ClientWebSocketResponse) -> None:
         self.socket = socket
@@ -53,7 +53,7 @@ class Peer:
         return await self.hear()
 
     async def ended(self) -> int | None:
-        """The code with which the node ends the connection."""
+        """Wait for the node to close the WebSocket, and return the close code."""
         message = await self.socket.receive(timeout=50.0)
         assert message.type in (aiohttp.WSMsgType.CLOSE, aiohttp.WSMsgType.CLOSED), message
         # aiohttp changes `close_code` to 1006 if the node is gone before it can answer the close frame.
@@ -81,7 +81,6 @@ def acquire(call: int, session: str, request_id: int, key: str, wait_ms: int = 0
 
 
 async def test_node_sends_hello_with_its_limits_first(caller):
-    """A client need not know them in advance."""
     async with caller.http.ws_connect(caller.url + numbers.STREAM_PATH) as socket:
         (hello,) = msgpack.unpackb(await socket.receive_bytes())
     assert hello == [
@@ -99,7 +98,6 @@ async def test_node_sends_hello_with_its_limits_first(caller):
 
 
 async def test_requests_of_one_frame_are_answered_in_one_frame(peer):
-    """Each answer repeats the number of its call."""
     await peer.say(
         [numbers.OPEN, 7, SESSION, 10_000],
         acquire(8, SESSION, 1, "k"),
@@ -130,7 +128,6 @@ async def test_requests_of_one_frame_are_answered_in_one_frame(peer):
 async def test_acquire_response_includes_the_previous_holders_token_and_saved_progress_note(
     peer, node
 ):
-    """As the plain call does, with the keys left out: the caller knows them."""
     await peer.ask(numbers.OPEN, 1, SESSION, 10_000)
     await peer.ask(*acquire(2, SESSION, 1, "k"))
     await peer.ask(numbers.CHECKPOINT, 3, SESSION, 1, "half way")
@@ -177,7 +174,6 @@ BAD = [
 async def test_websocket_error_has_the_same_status_and_body_as_the_http_error(
     caller, peer, path, body
 ):
-    """Word for word, with the field that is wrong; and nothing else of its frame is refused."""
     assert (await caller.open(SESSION)).status == 201
     held = {"session": SESSION, "request_id": 100}
     assert (await caller.acquire("held", **held)).status == 200
@@ -203,7 +199,6 @@ async def test_websocket_error_has_the_same_status_and_body_as_the_http_error(
     ],
 )
 async def test_malformed_request_is_refused_while_others_in_the_same_frame_succeed(peer, entry):
-    """Under its own number."""
     await peer.say([numbers.OPEN, 4, SESSION, 10_000], entry)
     answers = {answer[1]: answer for answer in (await peer.hear(), await peer.hear())}
     assert answers[4][0] == numbers.OPEN
@@ -217,19 +212,16 @@ async def test_malformed_request_is_refused_while_others_in_the_same_frame_succe
      msgpack.packb([[numbers.RENEW, 0, SESSION, "more"]]), msgpack.packb([[99, True]])],
 )  # fmt: skip
 async def test_frame_without_readable_request_ids_closes_the_websocket_with_1002(peer, data):
-    """1002: a protocol error. Nothing of it took effect."""
     await peer.socket.send_bytes(data)
     assert await peer.ended() == numbers.CLOSE_PROTOCOL
 
 
 async def test_a_text_message_ends_the_connection(peer):
-    """Frames are binary."""
     await peer.socket.send_str("[]")
     assert await peer.ended() == numbers.CLOSE_PROTOCOL
 
 
 async def test_a_frame_of_too_many_operations_ends_the_connection(peer, node):
-    """1009, and none of them is passed on."""
     many = numbers.FRAME_OPERATIONS_MAX + 1
     await peer.say(*([numbers.RENEW, number, SESSION] for number in range(1, many + 1)))
     assert await peer.ended() == numbers.CLOSE_TOO_BIG
@@ -237,13 +229,11 @@ async def test_a_frame_of_too_many_operations_ends_the_connection(peer, node):
 
 
 async def test_a_frame_of_too_many_bytes_ends_the_connection(peer):
-    """The same."""
     await peer.socket.send_bytes(bytes(numbers.FRAME_BYTES_MAX + 1))
     assert await peer.ended() == numbers.CLOSE_TOO_BIG
 
 
 async def test_frame_of_exactly_maximum_size_is_accepted(peer):
-    """The bound is the last that is allowed."""
     room = numbers.FRAME_BYTES_MAX - len(msgpack.packb([[numbers.RENEW, 1, "x" * 65_536]])) + 65_536
     frame = msgpack.packb([[numbers.RENEW, 1, "x" * room]])
     assert len(frame) == numbers.FRAME_BYTES_MAX
@@ -252,7 +242,6 @@ async def test_frame_of_exactly_maximum_size_is_accepted(peer):
 
 
 async def test_request_beyond_the_in_flight_limit_is_refused_as_overloaded(peer, monkeypatch):
-    """Definite: it took no effect. Waiting acquires count."""
     monkeypatch.setattr(numbers, "WINDOW", 1)
     await peer.ask(numbers.OPEN, 1, SESSION, 10_000)
     await peer.ask(*acquire(2, SESSION, 1, "k"))
@@ -264,7 +253,6 @@ async def test_request_beyond_the_in_flight_limit_is_refused_as_overloaded(peer,
 async def test_requests_beyond_the_in_flight_limit_are_refused_even_if_sent_in_one_frame(
     peer, monkeypatch
 ):
-    """The window holds within a frame as between two."""
     monkeypatch.setattr(numbers, "WINDOW", 3)
     await peer.ask(numbers.OPEN, 1, SESSION, 10_000)
     await peer.ask(*acquire(2, SESSION, 1, "k"))
@@ -277,7 +265,6 @@ async def test_requests_beyond_the_in_flight_limit_are_refused_even_if_sent_in_o
 
 
 async def test_waiting_acquire_does_not_block_other_requests(caller, peer):
-    """The grant comes by itself; other calls of the connection go on meanwhile."""
     await peer.ask(numbers.OPEN, 1, SESSION, 10_000)
     await peer.ask(*acquire(2, SESSION, 1, "k"))
     async with connected(caller) as other:
@@ -293,7 +280,6 @@ async def test_waiting_acquire_does_not_block_other_requests(caller, peer):
 async def test_session_expiry_is_pushed_to_every_connection_that_used_the_session(
     caller, peer, node
 ):
-    """To every connection that has used the session, and once."""
     async with connected(caller) as second, connected(caller) as stranger:
         await peer.ask(numbers.OPEN, 1, SESSION, 10_000)
         await second.ask(numbers.RENEW, 1, SESSION)
@@ -307,7 +293,6 @@ async def test_session_expiry_is_pushed_to_every_connection_that_used_the_sessio
 async def test_closed_session_no_longer_counts_toward_sessions_tracked_per_connection(
     peer, node, monkeypatch
 ):
-    """A client may have many, one after the other."""
     monkeypatch.setattr(connection, "TRACKED_SESSIONS_MAX", 1)
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     await peer.ask(numbers.CLOSE, 2, SESSION)
@@ -317,7 +302,6 @@ async def test_closed_session_no_longer_counts_toward_sessions_tracked_per_conne
 
 
 async def test_force_release_is_pushed_to_holder(caller, peer):
-    """With its token, once."""
     await peer.ask(numbers.OPEN, 1, SESSION, 10_000)
     await peer.ask(*acquire(2, SESSION, 1, "k"))
     force = {"key": "k", "reason": "stuck", "operator": "olga"}
@@ -327,14 +311,13 @@ async def test_force_release_is_pushed_to_holder(caller, peer):
 
 
 async def happen(peer: Peer, key: str, request_id: int) -> int:
-    """A lock cycle: two events. The token."""
+    """Acquire and release `key`, which creates two events, and return the token."""
     token: int = (await peer.ask(*acquire(1_000 + request_id, SESSION, request_id, key)))[2]
     await peer.ask(numbers.RELEASE, 2_000 + request_id, SESSION, token)
     return token
 
 
 async def test_watch_delivers_events_under_its_prefix_in_order(caller, peer):
-    """In the order of the log, with the revisions by which it can be resumed; on a connection that goes on with its calls."""
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     async with connected(caller) as watcher:
         assert await watcher.ask(numbers.WATCH, 7, "a/") == [numbers.WATCH, 7, 0, 1]
@@ -358,7 +341,6 @@ async def test_watch_delivers_events_under_its_prefix_in_order(caller, peer):
 
 
 async def test_idle_watch_gets_progress_revision(serve, node):
-    """From time to time, whether anything happened elsewhere or not; no room is needed for it."""
     caller = await serve(node, timeouts=StreamTimeouts(heartbeat_seconds=0.01))
     async with connected(caller) as peer, connected(caller) as watcher:
         await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
@@ -370,7 +352,6 @@ async def test_idle_watch_gets_progress_revision(serve, node):
 
 
 async def test_watch_sends_no_more_events_than_the_client_has_asked_for(caller, peer):
-    """The rest stays in the event log, and comes when the client says so."""
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     for number in range(1, 4):
         await happen(peer, "k", number)
@@ -387,7 +368,6 @@ async def test_watch_sends_no_more_events_than_the_client_has_asked_for(caller, 
 async def test_ending_a_watch_under_backpressure_keeps_other_watch_and_connection(
     caller, peer, monkeypatch
 ):
-    """The other watch and the connection wait on until there is room for what is on its way, and then go on."""
     waiting: asyncio.Queue[Any] = asyncio.Queue()
 
     protocols: list[Any] = []
@@ -428,7 +408,6 @@ async def test_ending_a_watch_under_backpressure_keeps_other_watch_and_connectio
 
 
 async def test_watch_from_compacted_revision_is_refused_with_410(peer, node):
-    """Then it is over: the locks have to be read anew."""
     node.machine.event_log.open_first = 100
     kind, call, status, problem = await peer.ask(numbers.WATCH, 7, "", 5)
     assert (kind, call, status, problem["code"]) == (numbers.REFUSED, 7, 410, "no_longer_kept")
@@ -436,7 +415,6 @@ async def test_watch_from_compacted_revision_is_refused_with_410(peer, node):
 
 
 async def test_watcher_overtaken_by_compaction_is_refused_and_counted(caller, peer, node):
-    """And it is counted: an operator sees that readers cannot follow."""
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     async with connected(caller) as watcher:
         assert (await watcher.ask(numbers.WATCH, 7, "", None, 1))[:2] == [numbers.WATCH, 7]
@@ -461,7 +439,6 @@ async def test_watcher_overtaken_by_compaction_is_refused_and_counted(caller, pe
     ],
 )
 async def test_invalid_watch_is_refused_naming_the_field(peer, entry, field):
-    """As everything is."""
     kind, call, status, problem = await peer.ask(*entry)
     assert (kind, call, status, problem["field"]) == (numbers.REFUSED, 7, 400, field)
 
@@ -477,7 +454,7 @@ async def test_invalid_watch_is_refused_naming_the_field(peer, entry, field):
 async def test_invalid_request_that_reuses_the_id_of_a_watch_ends_only_that_watch(
     caller, peer, entry, field
 ):
-    """Its client cannot tell it from any other end; so no event follows, and the number of its watches is one less."""
+    """A client reads any refusal under a watch's id as the end of that watch, so the node must really end the watch."""
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     async with connected(caller) as watcher:
         assert (await watcher.ask(numbers.WATCH, 7, "", None, 1))[:2] == [numbers.WATCH, 7]
@@ -494,7 +471,6 @@ async def test_invalid_request_that_reuses_the_id_of_a_watch_ends_only_that_watc
 
 
 async def test_watches_are_limited_and_end_with_their_connection(caller, peer, node):
-    """A connection has a bound of its own, a node another."""
     async with connected(caller) as watcher:
         for number in range(1, numbers.WATCHES_MAX + 1):
             assert (await watcher.ask(numbers.WATCH, number))[0] == numbers.WATCH
@@ -508,7 +484,6 @@ async def test_watches_are_limited_and_end_with_their_connection(caller, peer, n
 
 
 async def test_reconnecting_waiter_keeps_queue_position(caller, peer, node, monkeypatch):
-    """A connection breaks while an acquire waits; asked for again on another one, under the same request id, it has its place."""
     monkeypatch.setattr(connection, "RECONNECT_GRACE_SECONDS", 50.0)
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     await peer.ask(*acquire(2, SESSION, 1, "k"))
@@ -526,7 +501,7 @@ async def test_reconnecting_waiter_keeps_queue_position(caller, peer, node, monk
 
 
 async def test_waiter_that_does_not_reconnect_is_withdrawn(caller, peer, node, monkeypatch):
-    """After a while that is short beside a lease, so that nobody is granted to a dead client for long."""
+    """The reconnect grace period is much shorter than a lease, so a dead client's waiter cannot block a key for long."""
     monkeypatch.setattr(connection, "RECONNECT_GRACE_SECONDS", 0.0)
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     await peer.ask(*acquire(2, SESSION, 1, "k"))
@@ -545,14 +520,12 @@ async def test_waiter_that_does_not_reconnect_is_withdrawn(caller, peer, node, m
 async def test_websocket_errors_use_the_http_status_codes_for_unknown_outcome_and_refusal(
     peer, node, outcome, status, code
 ):
-    """The codes are those of the plain call."""
     node.answers.append(outcome)
     kind, _, told, problem = await peer.ask(numbers.RENEW, 1, SESSION)
     assert (kind, told, problem["code"]) == (numbers.REFUSED, status, code)
 
 
 async def test_stopping_node_closes_stream_with_1001(caller, node, serve):
-    """1001: go on with another node."""
     other = await serve(node)
     async with connected(other) as peer:
         await other.server.close()
@@ -560,7 +533,6 @@ async def test_stopping_node_closes_stream_with_1001(caller, node, serve):
 
 
 async def test_client_that_reads_no_responses_is_disconnected(node, serve):
-    """What is on its way to it is bounded, and so is the time that it gets."""
     caller = await serve(node, timeouts=StreamTimeouts(slow_reader_seconds=0.05))
     _reader, writer = await asyncio.open_connection("127.0.0.1", caller.port, limit=1024)
     handshake = (
@@ -584,14 +556,13 @@ async def test_client_that_reads_no_responses_is_disconnected(node, serve):
 
 
 async def test_non_websocket_request_gets_426(caller):
-    """426, with the protocol that is needed."""
     refused = await caller.get(numbers.STREAM_PATH)
     assert (refused.status, refused.code) == (426, "upgrade_required")
     assert refused.headers["Upgrade"] == "websocket"
 
 
 async def test_cross_origin_handshake_is_forbidden(caller):
-    """A browser would let it, to the loopback of whoever looks at that page."""
+    """Browsers allow cross-origin WebSockets, so any web page could otherwise reach a node on its visitor's machine."""
     with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
         await caller.http.ws_connect(
             caller.url + numbers.STREAM_PATH, headers={"Origin": "http://evil.example"}
@@ -602,7 +573,6 @@ async def test_cross_origin_handshake_is_forbidden(caller):
 
 
 async def test_rate_limits_apply_to_stream_acquires(node, serve):
-    """A quota's rate is asked for each new acquire, and not for its repeats."""
     caller = await serve(
         node, rates=[TenantRateLimit("k", None, 1)], metrics=Metrics(lambda: 1_000.0)
     )
@@ -615,7 +585,6 @@ async def test_rate_limits_apply_to_stream_acquires(node, serve):
 
 
 async def test_metrics_count_stream_operations(caller, peer):
-    """Acquires by their outcome, refusals by their code, connections, and renewals beside those that came as requests."""
     await peer.ask(numbers.OPEN, 1, SESSION, 10_000)
     await peer.ask(*acquire(2, SESSION, 1, "k"))
     await peer.ask(*acquire(3, SESSION, 2, "k"))
@@ -634,7 +603,6 @@ async def test_metrics_count_stream_operations(caller, peer):
 
 
 async def test_follower_announces_leader_on_connect_and_on_change(caller, node):
-    """At the beginning, and when there is a new leader; so that its clients may go there. The leader says nothing of it."""
     node.leader = "n2"
     there = [numbers.LEADER, 0, "n2", "http://127.0.0.1:7602"]
     async with caller.http.ws_connect(caller.url + numbers.STREAM_PATH) as socket:
@@ -652,7 +620,6 @@ async def test_follower_announces_leader_on_connect_and_on_change(caller, node):
 
 
 async def test_node_announces_changed_member_addresses(caller, node):
-    """At the beginning, and when it changes again."""
     node.has_changed = True
     there = [numbers.MEMBERS, 0, ["http://127.0.0.1:7601", "http://127.0.0.1:7602"]]
     async with caller.http.ws_connect(caller.url + numbers.STREAM_PATH) as socket:
@@ -666,7 +633,6 @@ async def test_node_announces_changed_member_addresses(caller, node):
 
 
 async def test_client_connecting_during_election_gets_next_leader_hint(caller, node):
-    """Also if that is the one that there was before."""
     node.leader = "n2"
     node.tell()
     node.leader = None

@@ -1,4 +1,4 @@
-"""Who may do what on the stream: what each may do with plain calls, and nothing else."""
+"""Tests that an identity has exactly the same permissions on the stream as over plain HTTP."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def guarded(serve: Callable[..., Any], node: Any) -> Caller:
 
 
 def entries(session: str, token: int) -> list[list[Any]]:
-    """One of every kind that names a session."""
+    """Return one stream entry of each kind that acts on an existing session, other than an acquire."""
     return [
         [numbers.RENEW, 21, session],
         [numbers.RELEASE, 22, session, token],
@@ -43,7 +43,6 @@ def entries(session: str, token: int) -> list[list[Any]]:
 
 
 async def test_websocket_request_requires_the_same_permission_as_the_http_request(guarded):
-    """Every key of a request is looked at, and a frame is not refused for one of its entries."""
     async with connected(guarded, headers=bearer("worker")) as worker:
         await worker.say(
             [numbers.OPEN, 1, SESSION, 10_000],
@@ -58,7 +57,6 @@ async def test_websocket_request_requires_the_same_permission_as_the_http_reques
 
 
 async def test_read_only_identity_gets_403_for_stream_operations(guarded):
-    """It carries calls of those who lock."""
     async with connected(guarded, headers=bearer("reader")) as reader:
         for entry in (
             [numbers.OPEN, 1, SESSION, 9_000],
@@ -70,7 +68,6 @@ async def test_read_only_identity_gets_403_for_stream_operations(guarded):
 
 
 async def test_session_of_another_identity_is_invisible(guarded):
-    """Whoever learns its id can do nothing with it: it names another session, on the stream and off it."""
     async with connected(guarded, headers=bearer("worker")) as worker:
         await worker.ask(numbers.OPEN, 1, SESSION, 10_000)
         await worker.ask(*acquire(2, SESSION, 1, "mine/k"))
@@ -86,7 +83,7 @@ async def test_session_of_another_identity_is_invisible(guarded):
 
 
 async def test_session_expiry_notification_carries_the_session_id_the_client_chose(guarded, node):
-    """The lock table knows it by another one."""
+    """With access control, the lock table stores a derived session id, which the client would not recognize."""
     async with connected(guarded, headers=bearer("worker")) as worker:
         await worker.ask(numbers.OPEN, 1, SESSION, 1_000)
         node.advance(2_000)

@@ -1,4 +1,4 @@
-"""docs/reference/stream.md and the frames of exchange.txt match a running node."""
+"""Tests that docs/reference/stream.md and the frames in exchange.txt match a running node."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PROSE = " ".join(PAGE.split())
 
 
 class Shown(NamedTuple):
-    """One frame of the page. `mark`: `>` from the client, `<` from the node."""
+    """One documented frame. `mark` is `>` for a frame from the client and `<` for one from the node."""
 
     mark: str
     value: Any
@@ -38,8 +38,7 @@ def shown(text: str) -> Iterator[Shown]:
 
 
 async def test_documented_exchange_matches_node_byte_for_byte(caller):
-    """Byte for byte, in this order, on one connection. What the page shows in one frame may come in two, if something else is
-    decided in between."""
+    """The node may split one documented frame into several, so the test compares the concatenated entries."""
     frames = list(shown(EXCHANGE))
     assert len(frames) > 20
     async with caller.http.ws_connect(caller.url + numbers.STREAM_PATH) as socket:
@@ -58,13 +57,11 @@ async def test_documented_exchange_matches_node_byte_for_byte(caller):
 
 
 def test_documented_bytes_decode_to_documented_json():
-    """So that a reader may believe the JSON."""
     for frame in shown(EXCHANGE):
         assert msgpack.unpackb(frame.data) == frame.value
 
 
 def test_protocol_docs_list_every_message_type_and_field():
-    """A field that is added must be told here."""
     for kind, fields in stream_frames.ENTRY_FIELD_NAMES.items():
         row = re.findall(rf"^\| {kind} \| `\[{kind}, (.*?)\]` \|", PAGE, re.MULTILINE)[0]
         names = [each.partition("=")[0] for each in row.split(", ")]
@@ -87,7 +84,6 @@ KINDS = {
 
 
 def test_documented_limits_match_node_constants():
-    """Numbers in prose grow old."""
     assert f"for {connection.RECONNECT_GRACE_SECONDS:g} s after" in PROSE
     assert f"{connection.SEND_BUFFER_HIGH_WATER_BYTES // 1024} KiB are unread" in PROSE
     assert f"if {connection.SEND_BUFFER_MAX_BYTES // 1024**2} MiB have gathered" in PROSE

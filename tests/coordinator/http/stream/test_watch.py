@@ -1,4 +1,4 @@
-"""The library's watch on the stream of real nodes: the same as over server-sent events, on the connection of its calls."""
+"""Tests of the client's watch over the WebSocket stream, which must behave like a watch over server-sent events."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ WORKER = "a-session-that-works"
 
 
 async def happen(node: Any, key: str = "k", times: int = 1) -> None:
-    """Holds of this key, one after the other: two events each."""
+    """Acquire and release `key` the given number of times, creating two events each time."""
     await node.submit(OpenSession(WORKER, 60_000))
     for _ in range(times):
         token = node.machine.last_token + 1
@@ -36,7 +36,7 @@ async def take(watch: Any, count: int) -> list[int]:
 
 
 async def sample(caller: Any, name: str) -> float:
-    """What a metric says now, over all samples whose names and labels begin so."""
+    """Return the sum of all metric samples whose line starts with `name`."""
     lines = (await caller.get("/metrics")).raw.decode().splitlines()
     return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(name))
 
@@ -46,7 +46,6 @@ EVENT_REQUESTS = 'holdfast_http_request_duration_seconds_count{method="GET",rout
 
 
 async def test_watches_and_lock_requests_share_one_websocket(caller, node):
-    """Each has its prefix, and one that ends leaves the others and the calls alone."""
     async with holdfast.connect(caller.url) as hf, hf.watch("a/") as first:
         async with hf.watch("b/") as second:
             async with hf.lock("a/1"), hf.lock("b/1"):
@@ -61,7 +60,6 @@ async def test_watches_and_lock_requests_share_one_websocket(caller, node):
 
 
 async def test_watch_resumes_at_another_node_without_gap_or_duplicate(node, serve, make_node):
-    """When its node stops in the middle of what it has to tell."""
     await happen(node, times=3)
     other = make_node()
     other.machine, other._sequence = Machine.restore(node.machine.snapshot()), node._sequence
@@ -78,7 +76,7 @@ async def test_watch_resumes_at_another_node_without_gap_or_duplicate(node, serv
 
 
 async def test_idle_watch_advances_its_revision(node, serve):
-    """So that it may go on elsewhere, later, although what follows its last event is not kept any more."""
+    """An idle watch needs a current revision to resume on another node after older events have been compacted."""
     caller = await serve(node, timeouts=StreamTimeouts(heartbeat_seconds=0.01))
     async with holdfast.connect(caller.url) as hf, hf.watch("quiet/") as watch:
         waiting = asyncio.ensure_future(anext(watch))
@@ -93,7 +91,6 @@ async def test_idle_watch_advances_its_revision(node, serve):
 
 
 async def test_slow_watch_reader_misses_no_events_and_does_not_block_lock_requests(caller, node):
-    """The node sends as much as there is room for; the calls of the client go on; and in the end nothing is missing."""
     count = 2 * numbers.EVENTS_WINDOW_MAX
     async with holdfast.connect(caller.url) as hf, hf.watch("k") as watch:
         await happen(node, times=count // 2)
@@ -112,7 +109,7 @@ async def test_slow_watch_reader_misses_no_events_and_does_not_block_lock_reques
 
 @pytest.mark.parametrize("how", ["closed", "cancelled", "forgotten"])
 async def test_abandoned_watch_is_ended_at_the_node(node, serve, how):
-    """Also if it was never closed: `async for` closes nothing. The connection stays."""
+    """Leaving an `async for` loop does not close a watch, so a garbage-collected watch must also end at the node."""
     caller = await serve(node, timeouts=StreamTimeouts(heartbeat_seconds=0.01))
     async with holdfast.connect(caller.url) as hf:
         watch = hf.watch()
@@ -146,7 +143,6 @@ async def test_abandoned_watch_is_ended_at_the_node(node, serve, how):
 async def test_watch_from_compacted_revision_raises_unless_restart_is_enabled(
     caller, node, restart
 ):
-    """At the beginning; the marker comes when the new watch has begun."""
     await happen(node)
     node.machine.event_log.open_first = 100
     async with holdfast.connect(caller.url) as hf:
@@ -160,7 +156,6 @@ async def test_watch_from_compacted_revision_raises_unless_restart_is_enabled(
 
 
 async def test_watches_beyond_connection_limit_fall_back_to_sse(caller, node):
-    """Nobody has to know how many there may be."""
     async with holdfast.connect(caller.url) as hf:
         watches = [hf.watch() for _ in range(numbers.WATCHES_MAX + 1)]
         for each in watches:
@@ -179,7 +174,7 @@ async def test_watches_beyond_connection_limit_fall_back_to_sse(caller, node):
 
 
 async def test_watch_on_older_node_falls_back_to_sse(caller, node, monkeypatch):
-    """It would not say how far it has looked, and a quiet watch could not go on elsewhere."""
+    """An older node sends no progress revisions on the stream, so an idle watch there could not resume on another node."""
     hello = frames.build_greeting
 
     def older(*of: Any) -> list[Any]:

@@ -1,4 +1,4 @@
-"""What comes together in one frame is counted one by one."""
+"""Tests that the watcher limit counts each of the watches that arrive in one frame."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 async def test_watches_beyond_the_watcher_limit_are_refused_even_if_sent_in_one_frame(
     serve: Callable[..., Any], node: Any
 ) -> None:
-    """Sixteen at a node that takes five; and when they are over, there is room again."""
     caller = await serve(node, http_limits=HttpLimits(watchers_max=5))
     for _ in range(2):
         async with caller.http.ws_connect(caller.url + numbers.STREAM_PATH) as socket:

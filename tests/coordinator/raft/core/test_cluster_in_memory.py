@@ -1,4 +1,4 @@
-"""Whole clusters in virtual time: elections, partitions, crashes. Deterministic, no sleeping."""
+"""Deterministic tests of whole Raft clusters in virtual time: elections, partitions and crashes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from holdfast_jepsen.doubles.memory_cluster import Cluster, MemoryJournal, Virtu
 
 
 def test_three_nodes_elect_leader_and_apply_same_entries_in_order() -> None:
-    """Every node applies every proposal, in one order."""
     three = Shielded()
     leader = three.elect()
     for number in range(50):
@@ -26,8 +25,6 @@ def test_three_nodes_elect_leader_and_apply_same_entries_in_order() -> None:
 
 
 def test_simulated_cluster_is_deterministic_for_a_given_seed() -> None:
-    """Determinism itself, down to every index and term."""
-
     def run() -> list[Any]:
         three = Shielded(seed=7)
         leader = three.elect()
@@ -40,7 +37,6 @@ def test_simulated_cluster_is_deterministic_for_a_given_seed() -> None:
 
 
 def test_leader_crash_elects_new_leader_and_keeps_applied_entries() -> None:
-    """The others agree on a new one within two election times, and keep what was applied."""
     three = Shielded()
     first = three.elect()
     three.propose(first, b"kept")
@@ -56,7 +52,6 @@ def test_leader_crash_elects_new_leader_and_keeps_applied_entries() -> None:
 
 
 def test_restart_reapplies_committed_entries_once_before_new_ones() -> None:
-    """Everything committed is applied again, once, before anything new."""
     three = Shielded()
     leader = three.elect()
     three.propose(leader, b"a")
@@ -71,10 +66,9 @@ def test_restart_reapplies_committed_entries_once_before_new_ones() -> None:
 
 
 class TestD19Elections:
-    """No pre-vote, no stickiness, no terms in rejections."""
+    """Deviation D19: pysyncobj has no pre-vote and no leader stickiness, and its rejections carry no term."""
 
     def test_rejoining_partitioned_node_does_not_depose_leader(self) -> None:
-        """It asks first, is told that the leader lives, and follows it again."""
         three = Shielded()
         leader = three.elect()
         term = three.kernel(leader).term
@@ -92,7 +86,6 @@ class TestD19Elections:
         assert three.kernel(other).leader == three.kernel(third).leader == leader
 
     def test_cluster_recovers_when_node_rejoins_with_higher_term(self) -> None:
-        """A node that reached a higher term all the same is heard, and the cluster goes on."""
         three = Shielded()
         leader = three.elect()
         other = next(n for n in three.names if n != leader)
@@ -112,7 +105,6 @@ class TestD19Elections:
         assert all(three.hosts[n].payloads[-1:] == [b"alive"] for n in three.names)
 
     def test_leader_without_quorum_steps_down_within_election_timeout(self) -> None:
-        """And the others have a new one by then."""
         three = Shielded()
         leader = three.elect()
         three.cluster.isolate(leader)
@@ -122,7 +114,6 @@ class TestD19Elections:
         assert three.leader() not in (None, leader)
 
     def test_vote_request_is_ignored_while_leader_is_active(self) -> None:
-        """Not by a follower, and not by the leader itself."""
         three = Shielded()
         leader = three.elect()
         term = three.kernel(leader).term
@@ -133,7 +124,6 @@ class TestD19Elections:
 
 
 def test_followers_elect_a_new_leader_early_when_the_leaders_connections_close() -> None:
-    """A dead process is replaced long before an election time has passed."""
     waits = []
     for seed in range(20):
         three = Shielded(seed=seed)
@@ -147,7 +137,7 @@ def test_followers_elect_a_new_leader_early_when_the_leaders_connections_close()
 
 
 def test_one_follower_losing_leader_connection_does_not_change_leader() -> None:
-    """The other one still hears the leader, and says so."""
+    """The other follower still hears from the leader, so it denies the disconnected follower's pre-vote."""
     three = Shielded()
     leader = three.elect()
     term = three.kernel(leader).term
@@ -161,10 +151,10 @@ def test_one_follower_losing_leader_connection_does_not_change_leader() -> None:
 
 
 class TestD20OldAnswersAreNoNews:
-    """A leader is stopped; acknowledgements wait in its sockets; it goes on."""
+    """Deviation D20: a paused leader resumes and finds old acknowledgements waiting in its sockets."""
 
     def test_holdfast_leader_steps_down_after_a_long_pause_despite_buffered_acks(self) -> None:
-        """They belong to appends from before, so it steps down at once."""
+        """The buffered acks answer appends from before the pause, so they do not prove that the leader still has a quorum."""
         three = Shielded()
         leader = three.elect()
         others = [n for n in three.names if n != leader]
@@ -187,12 +177,18 @@ TOLD = 24
 
 
 class TestD2InAWholeCluster:
-    """Leader L, follower F, and G, which is cut off. What L sent to F is lost with a connection;
-    L goes on sending behind the gap, so that F asks for the backlog more than once. F gets it, L
-    answers its clients, F gets the beginning of the second copy, and L is killed: one crash."""
+    """Deviation D2 in a whole cluster: duplicated appends and a single crash can lose acknowledged entries.
+
+    The cluster has a leader L, a follower F, and a node G that is cut off.
+
+    time 0: entries that L sent to F are lost with a connection.
+    time 1: L keeps sending later entries, so F requests the backlog more than once.
+    time 2: F receives the backlog, and L answers its clients.
+    time 3: F receives the start of the second copy, and L is killed.
+    """
 
     def test_stock_pysyncobj_loses_acknowledged_entries_after_duplicated_appends(self) -> None:
-        """F cut its log at the second copy, and is elected without the rest."""
+        """The follower truncates its log at the second copy of the backlog, and is then elected without the lost entries."""
         clock = VirtualClock()
         names = ["n1", "n2", "n3"]
         cluster = Cluster(
@@ -235,7 +231,7 @@ class TestD2InAWholeCluster:
 
     @pytest.mark.parametrize("more", range(6))
     def test_holdfast_keeps_acknowledged_entries_after_duplicated_appends(self, more: int) -> None:
-        """Wherever the leader dies after it has answered."""
+        """The parameter `more` varies how many further messages the follower receives before the leader crashes."""
         three = Shielded(max_entry_bytes=150)
         leader = three.elect()
         three.cluster.run_for(0.3)
@@ -257,7 +253,10 @@ class TestD2InAWholeCluster:
 
 
 def _open_a_gap(cluster: Cluster, leader: str, put: Callable[[int], None]) -> str:
-    """The beginning of the schedule; gives F. What L sends to F from now on is held."""
+    """Make one follower miss some of the leader's entries, and return that follower's name.
+
+    Further messages from the leader to that follower are held back.
+    """
     follower, third = (n for n in cluster.names if n != leader)
     cluster.cut_link(leader, third)
     cluster.cut_link(follower, third)
@@ -287,7 +286,7 @@ def _deliver_next(cluster: Cluster, leader: str, follower: str) -> None:
 
 
 def _disturb(cluster: Cluster, chance: random.Random, journals: dict[str, MemoryJournal]) -> None:
-    """At most one fault or repair."""
+    """Inject or repair at most one randomly chosen fault."""
     dice = chance.random()
     one, other = chance.sample(cluster.names, 2)
     if dice < 0.06:
@@ -308,7 +307,10 @@ def _disturb(cluster: Cluster, chance: random.Random, journals: dict[str, Memory
 
 
 def _shielded_run(seed: int, *, seconds: int = 30) -> tuple[int, int]:
-    """A run with power losses. Checks every applied entry; gives (applied, leaders seen)."""
+    """Run a cluster under random faults and power losses, checking every applied entry.
+
+    Return the number of applied entries and the number of leaders seen.
+    """
     three = Shielded(seed=seed)
     chance = random.Random(seed)  # noqa: S311 - a seeded run
     applied: dict[int, tuple[int, bytes]] = {}
@@ -349,15 +351,16 @@ def _shielded_run(seed: int, *, seconds: int = 30) -> tuple[int, int]:
 
 @pytest.mark.parametrize("seed", range(12))
 def test_applied_entries_survive_random_partitions_delays_and_power_losses(seed: int) -> None:
-    """Random cuts, delays and power losses: every node applies the same entry at an index, what
-    one has applied all have in the end, a term has one leader, and the cluster recovers."""
+    """Under random faults, all nodes apply the same entry at each index, and each term has at most one leader.
+
+    The cluster must also recover, with every entry that any node has applied.
+    """
     applied, leaders = _shielded_run(seed)
     assert applied > 50
     assert leaders > 1
 
 
 def test_lagging_peer_receives_backlog_in_bounded_batches() -> None:
-    """Neither in one tick, nor with a burst of every later entry: and it catches up in a second."""
     three = Shielded(max_entry_bytes=512 * 1024)
     leader = three.elect()
     other = next(n for n in three.names if n != leader)
@@ -380,7 +383,6 @@ def test_lagging_peer_receives_backlog_in_bounded_batches() -> None:
 
 
 def test_leader_without_quorum_bounds_uncommitted_entries() -> None:
-    """A leader without a majority does not pile up entries that would have to be taken back."""
     three = Shielded(max_uncommitted_entries=8)
     leader = three.elect()
     three.cluster.isolate(leader)
@@ -392,7 +394,6 @@ def test_leader_without_quorum_bounds_uncommitted_entries() -> None:
 
 
 def test_single_node_cluster_elects_itself_and_applies_entries() -> None:
-    """It elects itself and applies."""
     one = Shielded(1)
     leader = one.elect()
     one.propose(leader, b"x")
@@ -401,7 +402,6 @@ def test_single_node_cluster_elects_itself_and_applies_entries() -> None:
 
 
 def test_five_node_cluster_survives_two_node_failures() -> None:
-    """A majority of three goes on."""
     five = Shielded(5)
     leader = five.elect()
     five.crash(leader)

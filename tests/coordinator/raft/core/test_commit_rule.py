@@ -1,4 +1,4 @@
-"""pysyncobj itself sends, appends, acknowledges and commits entries."""
+"""Tests that pysyncobj itself sends, appends, acknowledges and commits entries."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, VirtualClock
 def test_replication_and_commits_go_through_pysyncobj(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Each of 20 entries passes the library's transport to both followers and back, and commits in a tick of the library."""
+    """Each of 20 entries must pass through pysyncobj's transport to both followers, and commit in a pysyncobj tick."""
     counts: Counter[str] = Counter()
     send, deliver, tick = KernelTransport.send, KernelTransport.deliver, SyncObj.doTick
 
@@ -62,7 +62,11 @@ def clock() -> VirtualClock:
 def test_older_term_entry_commits_only_with_current_term_entry(
     clock: VirtualClock,
 ) -> None:
-    """Time 0: n1 leads term 2 with entry 3 of term 1; time 1: a majority has that one, and not the first of term 2."""
+    """A majority that stores an entry of an older term is not enough to commit that entry.
+
+    time 0: n1 leads term 2, and its log contains entry 3 from term 1.
+    time 1: a majority has entry 3, but not the first entry of term 2.
+    """
     journal = MemoryJournal()
     journal.add(b"\x10old", 2, 1)
     journal.add(b"\x10old", 3, 1)
@@ -82,7 +86,6 @@ def test_older_term_entry_commits_only_with_current_term_entry(
 def test_follower_adopts_higher_term_from_append_of_reelected_leader(
     clock: VirtualClock,
 ) -> None:
-    """Its next append fits the log, and is still the first that the follower hears of the term."""
     follower = kernel("n1", ("n2", "n3"), clock=clock)
     follower.receive("n2", append(1, 4, term=1))
     follower.tick()

@@ -1,4 +1,4 @@
-"""What a leader, and every node, counts of those that learn, were replaced, or get a snapshot."""
+"""Tests of how nodes track learners, peers with replaced disks, and peers that are receiving a snapshot."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ from holdfast_coordinator.raft.membership.peers import (
 
 
 def test_peer_with_a_replaced_disk_is_refused_based_on_the_snapshots_member_list() -> None:
-    """A snapshot may bring them without the entries that admitted those disks: the old one of n3 must not serve beside the new one.
-    What they say of the node itself is the log's matter."""
+    """A snapshot can list a replaced disk without the log entry that admitted it, and the old disk must still be refused."""
     cluster = Gated()
     book = cluster.books["n1"]
     members = (
@@ -34,7 +33,7 @@ def test_peer_with_a_replaced_disk_is_refused_based_on_the_snapshots_member_list
 
 
 def test_learner_whose_disk_was_replaced_can_vote_after_promotion() -> None:
-    """It needs an entry behind the admission of its present disk: what the one before had is gone."""
+    """A learner needs an entry later than the admission of its current disk, because its earlier progress is lost."""
     cluster = Changing()
     leader = cluster.elect()
     kernel = cluster.kernel(leader)
@@ -59,7 +58,6 @@ def test_learner_whose_disk_was_replaced_can_vote_after_promotion() -> None:
 
 
 def test_snapshot_transfer_is_pending_until_peer_acks_its_last_index() -> None:
-    """One entry less is not enough."""
     nodes = Nodes(seed=1)
     leader = nodes.elect()
     peer = next(name for name in nodes.names if name != leader)

@@ -1,7 +1,7 @@
-"""Where pysyncobj 0.3.17 departs from Raft: its behaviour, and ours, on the same schedule.
+"""Tests of where pysyncobj 0.3.17 deviates from Raft, comparing it with Holdfast on the same message schedule.
 
-Each class is one deviation of the audit, by number. Within a class the first test shows the library
-as it is shipped; if one of those fails, the library has changed, and the pin should be reconsidered.
+Each class covers one numbered deviation. The `test_stock_pysyncobj_*` tests show the unmodified library. If one of
+them fails, the library has changed, and the version pin should be reconsidered.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def clock() -> VirtualClock:
 
 
 def lead_stock(node: StockNode, clock: VirtualClock, *voters: str) -> None:
-    """Time out, stand for election, and get these votes."""
+    """Make an unmodified pysyncobj node time out, start an election and receive the votes of `voters`."""
     clock.now += 1
     node.tick()
     for voter in voters:
@@ -53,7 +53,7 @@ def lead_stock(node: StockNode, clock: VirtualClock, *voters: str) -> None:
 
 
 def stand(node: Kernel, clock: VirtualClock, *voters: str) -> None:
-    """Time out, and get the pre-votes that a real election needs."""
+    """Make `node` time out and receive the pre-votes of `voters`, so that it starts a real election."""
     clock.now += 1
     node.tick()
     for voter in voters:
@@ -62,7 +62,7 @@ def stand(node: Kernel, clock: VirtualClock, *voters: str) -> None:
 
 
 def lead(node: Kernel, clock: VirtualClock, *voters: str) -> None:
-    """Stand, and get these votes."""
+    """Make `node` the leader with the pre-votes and votes of `voters`."""
     stand(node, clock, *voters)
     say(node)
     for voter in voters:
@@ -75,12 +75,11 @@ def ack(next_index: int, *, term: int, stamp: int = 1) -> Ack:
 
 
 class TestD2FollowerCutsWhatItHasAcknowledged:
-    """Two copies of one backlog are on the way; the leader dies within the second one."""
+    """Deviation D2: a follower receives a backlog twice, and the leader dies partway through the second copy."""
 
     def test_stock_pysyncobj_truncates_acknowledged_entries_on_a_duplicate_append(
         self, clock: VirtualClock
     ) -> None:
-        """The first batch of the second copy cuts the log below what was acknowledged."""
         follower = stock("n1", TWO, clock=clock)
         follower.receive("n2", stock_append(1, 9))
         assert follower.take()[-1][1]["next_node_idx"] == 10
@@ -90,7 +89,6 @@ class TestD2FollowerCutsWhatItHasAcknowledged:
     def test_holdfast_duplicate_append_keeps_acknowledged_entries(
         self, clock: VirtualClock
     ) -> None:
-        """What is present and agrees stays, and is acknowledged only as far as the batch goes."""
         journal = MemoryJournal()
         follower = kernel("n1", TWO, clock=clock, journal=journal)
         follower.receive("n2", append(1, 9))
@@ -101,7 +99,6 @@ class TestD2FollowerCutsWhatItHasAcknowledged:
         assert follower.commit_index == 4
 
     def test_follower_truncates_log_at_first_conflicting_entry(self, clock: VirtualClock) -> None:
-        """A new leader's entries replace the old ones from the first that differs."""
         journal = MemoryJournal()
         follower = kernel("n1", TWO, clock=clock, journal=journal)
         follower.receive("n2", append(1, 6))
@@ -111,7 +108,7 @@ class TestD2FollowerCutsWhatItHasAcknowledged:
         assert say(follower)[-1] == ("n3", ack(6, term=2, stamp=7))
 
     def test_conflict_with_committed_entry_stops_node(self, clock: VirtualClock) -> None:
-        """Nothing that Raft allows does this, so it is not covered up."""
+        """Raft never overwrites a committed entry, so such a conflict is a serious fault that must not be hidden."""
         follower = kernel("n1", TWO, clock=clock)
         follower.receive("n2", append(1, 6, commit=5))
         with pytest.raises(EngineFailure, match="contradicts entry 4"):
@@ -120,7 +117,6 @@ class TestD2FollowerCutsWhatItHasAcknowledged:
     def test_leader_resends_entries_only_once_when_several_appends_are_rejected(
         self, clock: VirtualClock
     ) -> None:
-        """Three appends behind one gap come back as three resets; the backlog is sent once."""
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, host=host)
         lead(leader, clock, "n2")
@@ -141,7 +137,6 @@ class TestD2FollowerCutsWhatItHasAcknowledged:
     def test_leader_does_not_resend_in_flight_entries_when_an_earlier_entry_is_acked(
         self, clock: VirtualClock
     ) -> None:
-        """Entries on their way are not sent again when an earlier one is acknowledged."""
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, host=host)
         lead(leader, clock, "n2")
@@ -155,10 +150,10 @@ class TestD2FollowerCutsWhatItHasAcknowledged:
 
 
 class TestD3AcknowledgementsWithoutATerm:
-    """An acknowledgement of an earlier leadership arrives in a later one."""
+    """Deviation D3: an acknowledgement from an earlier term arrives in a later term."""
 
     def test_stock_pysyncobj_commits_on_ack_from_older_term(self, clock: VirtualClock) -> None:
-        """The entry is committed, and its client told so, with the leader as its only holder."""
+        """Stock pysyncobj commits the entry and answers its client although only the leader stores the entry."""
         leader = stock("n1", TWO, clock=clock)
         lead_stock(leader, clock, "n2")
         leader.put("grant")
@@ -170,7 +165,6 @@ class TestD3AcknowledgementsWithoutATerm:
         assert leader.applied == ["grant"]
 
     def test_holdfast_drops_ack_from_older_term(self, clock: VirtualClock) -> None:
-        """Only an acknowledgement of the present term counts."""
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, host=host)
         lead(leader, clock, "n2")
@@ -188,8 +182,10 @@ class TestD3AcknowledgementsWithoutATerm:
     def test_follower_does_not_ack_an_entry_that_a_newer_leader_just_truncated(
         self, clock: VirtualClock
     ) -> None:
-        """Within one round: an entry is appended, then cut by a newer leader. Its acknowledgement
-        must not leave, or the old leader would count an entry that is nowhere."""
+        """A follower appends an entry and a newer leader truncates it, both before the follower has sent its ack.
+
+        Sending the ack would let the old leader count a copy that no longer exists.
+        """
         follower = kernel("n1", TWO, clock=clock)
         follower.receive("n2", append(1, 3))
         follower.receive("n3", append(1, 2, term=2))
@@ -198,7 +194,6 @@ class TestD3AcknowledgementsWithoutATerm:
     def test_leader_ignores_acks_for_entries_or_appends_it_has_not_sent(
         self, clock: VirtualClock
     ) -> None:
-        """An acknowledgement beyond the own log, or with a stamp of the future, is dropped."""
         leader = kernel("n1", TWO, clock=clock)
         lead(leader, clock, "n2")
         leader.receive("n2", ack(100, term=leader.term))
@@ -207,7 +202,7 @@ class TestD3AcknowledgementsWithoutATerm:
 
 
 class _FakeSocket:
-    """As much of the library's TcpConnection as its transport uses."""
+    """A stub of the parts of pysyncobj's `TcpConnection` that its transport uses."""
 
     def __init__(self) -> None:
         self.deliver: Callable[[Any], None] = lambda _message: None
@@ -220,14 +215,14 @@ class _FakeSocket:
 
 
 class TestD4SupersededSocketsDeliver:
-    """A peer connects again while its earlier socket still holds unread messages. The other half
-    of this, on real sockets, is in test_transport.py."""
+    """Deviation D4: a peer reconnects while its previous socket still holds unread messages.
+
+    test_transport.py covers the same case on real sockets.
+    """
 
     def test_stock_pysyncobj_delivers_messages_from_superseded_socket(
         self, clock: VirtualClock
     ) -> None:
-        """An old append arrives after a newer one."""
-
         class Owner:
             encryptor = None
 
@@ -247,7 +242,6 @@ class TestD4SupersededSocketsDeliver:
         assert received == ["new", "old"]
 
     def test_holdfast_stale_append_leaves_matching_log_unchanged(self, clock: VirtualClock) -> None:
-        """An append of the past changes nothing in a log that agrees with it."""
         journal = MemoryJournal()
         follower = kernel("n1", TWO, clock=clock, journal=journal)
         follower.receive("n2", append(1, 3))
@@ -256,7 +250,7 @@ class TestD4SupersededSocketsDeliver:
 
 
 class _Watched(MemoryJournal):
-    """Notes when it is synced."""
+    """An in-memory journal that appends "sync" to `events` on every sync."""
 
     def __init__(self, events: list[str]) -> None:
         super().__init__()
@@ -268,17 +262,16 @@ class _Watched(MemoryJournal):
 
 
 class TestD5NothingIsPromisedBeforeItIsOnDisk:
-    """The durability barrier. (What the journal itself does is tested with the journal.)"""
+    """Deviation D5: a node must sync entries and votes to disk before it acknowledges them."""
 
     def test_stock_pysyncobj_acks_entry_before_fsync(self, clock: VirtualClock) -> None:
-        """A power loss after the acknowledgement takes the entry with it."""
+        """With stock pysyncobj, a power loss right after the acknowledgement would lose the entry."""
         follower = stock("n1", TWO, clock=clock)
         follower.receive("n2", stock_append(1, 3))
         assert follower.take()[-1][1]["success"] is True
         assert follower.journal.durable_index == 0
 
     def test_holdfast_fsyncs_before_sending_votes_and_acks(self, clock: VirtualClock) -> None:
-        """Votes and acknowledgements leave after the sync, for many messages after one sync."""
         events: list[str] = []
         follower = kernel("n1", TWO, clock=clock, journal=_Watched(events))
         follower.receive("n3", VoteRequest(1, 1, 0))
@@ -290,7 +283,7 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
         assert events == ["sync", "Vote", "Ack", "Ack"]
 
     def test_leader_may_send_entries_before_its_own_fsync(self, clock: VirtualClock) -> None:
-        """All disks then work in parallel. The leader counts its own copy only after its sync."""
+        """Sending first lets all disks sync in parallel. This is safe because the leader counts its copy only once synced."""
         events: list[str] = []
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, journal=_Watched(events), host=host)
@@ -304,8 +297,6 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
         assert events == ["Append", "Append", "sync"]
 
     def test_failed_fsync_sends_no_ack(self, clock: VirtualClock) -> None:
-        """The failure goes to the owner, and the acknowledgement is gone."""
-
         class Broken(MemoryJournal):
             def _store(self, state: State) -> None:
                 raise EngineFailure("no space left")
@@ -318,7 +309,6 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
         assert said == []
 
     def test_candidate_persists_own_vote_before_requesting_votes(self, clock: VirtualClock) -> None:
-        """Its own vote survives a power loss before anybody hears of the candidacy."""
         journal = MemoryJournal()
         candidate = kernel("n1", TWO, clock=clock, journal=journal)
         stand(candidate, clock, "n2")
@@ -328,7 +318,6 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
         assert (after.getCurrentTerm(), after.getVotedForNodeId()) == (1, "n1")
 
     def test_single_node_cluster_applies_only_fsynced_entries(self, clock: VirtualClock) -> None:
-        """With nobody to wait for, the own sync still comes first."""
         journal, host = MemoryJournal(), RecordingHost()
         alone = kernel("n1", (), clock=clock, journal=journal, host=host)
         clock.now += 1
@@ -345,12 +334,11 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
 
 
 class TestD12CallbackThatRaises:
-    """The application fails while it is told of an applied entry."""
+    """Deviation D12: the application's callback raises when it is notified of an applied entry."""
 
     def test_stock_pysyncobj_reapplies_entry_after_callback_raises(
         self, clock: VirtualClock
     ) -> None:
-        """One replica has then executed it twice."""
         alone = stock("n1", (), clock=clock)
         lead_stock(alone, clock)
 
@@ -367,8 +355,6 @@ class TestD12CallbackThatRaises:
     def test_holdfast_does_not_reapply_entry_after_callback_raises(
         self, clock: VirtualClock
     ) -> None:
-        """The failure comes out, and whoever ticks on does not get the entry a second time."""
-
         class Fails(RecordingHost):
             def apply(self, index: int, term: int, payload: bytes) -> NoReturn:
                 super().apply(index, term, payload)
@@ -387,12 +373,11 @@ class TestD12CallbackThatRaises:
 
 
 class TestD13PoisonPill:
-    """The replicated operation itself fails half-way."""
+    """Deviation D13: a replicated operation raises an exception partway through being applied."""
 
     def test_stock_pysyncobj_keeps_reapplying_an_entry_whose_apply_raises_midway(
         self, clock: VirtualClock
     ) -> None:
-        """Nothing behind the entry is ever applied, and the damage grows with each tick."""
         alone = stock("n1", (), clock=clock)
         lead_stock(alone, clock)
         alone.raft.broken = True
@@ -406,7 +391,7 @@ class TestD13PoisonPill:
     def test_holdfast_stops_without_retrying_when_applying_an_entry_raises_midway(
         self, clock: VirtualClock
     ) -> None:
-        """The entry counts as applied before the host sees it, so there is no second time."""
+        """Holdfast marks an entry as applied before passing it to the application, so a failed entry is never retried."""
 
         class Fails(RecordingHost):
             def apply(self, index: int, term: int, payload: bytes) -> Collection[str]:
@@ -427,12 +412,12 @@ class TestD13PoisonPill:
 
 
 class TestD15RepliesToAnEarlierLife:
-    """A follower restarts; a reply to a request of its earlier life arrives."""
+    """Deviation D15: a restarted follower receives the reply to a request that it sent before the restart."""
 
     def test_stock_pysyncobj_resolves_new_request_with_reply_from_before_restart(
         self, clock: VirtualClock
     ) -> None:
-        """Request numbers begin at 1 in every life."""
+        """pysyncobj restarts its request numbers at 1 in every process, so an old reply matches a new request."""
         follower = stock("n1", TWO, clock=clock)
         follower.receive("n2", stock_append(1, 1))
         outcomes: list[Any] = []
@@ -443,7 +428,7 @@ class TestD15RepliesToAnEarlierLife:
         assert outcomes == [6]
 
     def test_holdfast_schema_has_no_command_forwarding_messages(self, clock: VirtualClock) -> None:
-        """Commands are not forwarded inside the library, and nothing else is in the schema."""
+        """Holdfast does not use pysyncobj's command forwarding, so its replies cannot be confused after a restart."""
         follower = kernel("n1", TWO, clock=clock)
         with pytest.raises(EngineFailure, match="this is a bug in Holdfast"):
             follower._raft._applyCommand(b"x", None, 0)
@@ -455,18 +440,17 @@ class TestD15RepliesToAnEarlierLife:
 
 
 class TestD17VotesAreCountedNotVoters:
-    """One vote is delivered twice, in a cluster of five."""
+    """Deviation D17: one vote is delivered twice in a cluster of five nodes."""
 
     def test_stock_pysyncobj_counts_a_vote_twice_and_elects_a_leader_with_two_of_five_voters(
         self, clock: VirtualClock
     ) -> None:
-        """Another candidate can be elected in the same term by the other three."""
+        """With only two real voters, the other three nodes could elect a second leader in the same term."""
         candidate = stock("n1", FOUR, clock=clock)
         lead_stock(candidate, clock, "n2", "n2")
         assert candidate.is_leader
 
     def test_holdfast_counts_each_voter_once(self, clock: VirtualClock) -> None:
-        """It takes a third node."""
         candidate = kernel("n1", FOUR, clock=clock)
         stand(candidate, clock, "n2", "n3")
         say(candidate)
@@ -481,12 +465,12 @@ _exploded: list[str] = []
 
 
 def explode(where: str) -> None:
-    """What an attacker's pickle calls."""
+    """Record that a test pickle was unpickled, standing in for an attacker's code."""
     _exploded.append(where)
 
 
 class Bomb:
-    """Calls `explode` when it is unpickled."""
+    """An object that calls `explode` when it is unpickled."""
 
     def __init__(self, where: str) -> None:
         self.where = where
@@ -501,10 +485,12 @@ def _no_explosions_before() -> None:
 
 
 class TestD18PickleFromTheWire:
-    """Any stranger who can connect sends a frame. Strangers on real sockets: test_transport.py."""
+    """Deviation D18: pysyncobj unpickles frames from anyone who can connect.
+
+    test_transport.py covers unauthenticated peers on real sockets.
+    """
 
     def test_stock_pysyncobj_unpickles_frame_from_unauthenticated_client(self) -> None:
-        """The frame is unpickled before anybody knows who sent it."""
         import zlib
 
         connection = TcpConnection(poller=None)
@@ -515,7 +501,6 @@ class TestD18PickleFromTheWire:
         assert _exploded == ["wire"]
 
     def test_holdfast_rejects_bytes_outside_message_schema(self) -> None:
-        """Bytes that are not a message are refused, whatever they are."""
         for raw in (pickle.dumps(Bomb("wire")), ["readonly"], {"type": "status"}, [0], [1, "x"], 7):
             with pytest.raises(MessageError):
                 decode(raw, entry_bytes_max=100)
@@ -542,12 +527,11 @@ class TestD18PickleFromTheWire:
         ],
     )
     def test_decoder_rejects_a_raft_message_with_invalid_field_values(self, raw: Any) -> None:
-        """The schema is checked in depth."""
         with pytest.raises(MessageError):
             decode(raw, entry_bytes_max=100)
 
     def test_entry_at_size_limit_is_accepted(self) -> None:
-        """Its mark does not count."""
+        """The entry's leading type byte does not count toward the size limit."""
         command = b"\x10" + bytes(100)
         told = decode([0, 2, 1, 1, 1, 1, [[2, command]]], entry_bytes_max=100)
         assert isinstance(told, Append)
@@ -555,10 +539,10 @@ class TestD18PickleFromTheWire:
 
 
 class TestD34PickleInTheLog:
-    """Log entries are data from elsewhere, too."""
+    """Deviation D34: pysyncobj unpickles log entries, although they are untrusted data from peers or from disk."""
 
     def test_stock_pysyncobj_unpickles_every_entry(self, clock: VirtualClock) -> None:
-        """Whoever can write to the log or send an entry executes code on every node."""
+        """With stock pysyncobj, anyone who can write to the log or send an entry can execute code on every node."""
         follower = stock("n1", TWO, clock=clock)
         message = stock_append(1, 1, commit=2)
         message["entries"] = [(b"\x00" + pickle.dumps(Bomb("log")), 2, 1)]
@@ -570,7 +554,6 @@ class TestD34PickleInTheLog:
     def test_stock_pysyncobj_sends_large_entries_as_pickled_chunks(
         self, clock: VirtualClock
     ) -> None:
-        """From the batch size on."""
         leader = stock("n1", TWO, clock=clock)
         lead_stock(leader, clock, "n2")
         leader.put("x" * 70_000)
@@ -579,7 +562,7 @@ class TestD34PickleInTheLog:
 
     @pytest.mark.parametrize("kind", [0, 2, 3, 4, 19, 255])
     def test_holdfast_rejects_unknown_entry_types_from_peer(self, kind: int) -> None:
-        """Also the library's own: regular, membership, version."""
+        """The rejected types include pysyncobj's own regular, membership and version entries."""
         command = bytes([kind]) + pickle.dumps(Bomb("log"))
         raw = [0, 1, 1, 1, 0, 1, [[1, command]]]
         with pytest.raises(MessageError, match="unknown type"):
@@ -587,7 +570,7 @@ class TestD34PickleInTheLog:
         assert _exploded == []
 
     def test_holdfast_stops_at_unknown_entry_type_in_own_log(self, clock: VirtualClock) -> None:
-        """It is neither executed nor skipped: a newer version may know what it means."""
+        """An entry of unknown type must be neither executed nor skipped, because a newer version may give it a meaning."""
         journal = MemoryJournal()
         journal.add(b"\x01", 1, 0)
         journal.add(b"\x00" + pickle.dumps(Bomb("log")), 2, 1)
@@ -598,7 +581,6 @@ class TestD34PickleInTheLog:
         assert _exploded == []
 
     def test_holdfast_rejects_proposal_that_would_need_chunking(self, clock: VirtualClock) -> None:
-        """The bound is checked where the host proposes."""
         host = RecordingHost()
         alone = kernel("n1", (), clock=clock, host=host, max_entry_bytes=1000)
         clock.now += 1
@@ -608,7 +590,6 @@ class TestD34PickleInTheLog:
             alone.tick()
 
     def test_maximum_size_entries_replicate_unchunked(self, clock: VirtualClock) -> None:
-        """Several of them, to a peer that was away."""
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, host=host, max_entry_bytes=1000)
         lead(leader, clock, "n2")
@@ -621,12 +602,12 @@ class TestD34PickleInTheLog:
 
 
 class TestD35StaleStamps:
-    """A command is stamped and queued on a leader that is deposed before it appends it."""
+    """Deviation D35: a leader timestamps and queues a command, but is deposed before it appends the command."""
 
     def test_deposed_stock_pysyncobj_leader_forwards_its_queued_command_to_the_new_leader(
         self, clock: VirtualClock
     ) -> None:
-        """The new leader appends the old leader's idea of now."""
+        """With stock pysyncobj, the new leader would append a command that carries the old leader's timestamp."""
         leader = stock("n1", TWO, clock=clock)
         lead_stock(leader, clock, "n2")
         leader.put("stamped at 12:00")
@@ -638,7 +619,7 @@ class TestD35StaleStamps:
     def test_holdfast_deposed_leader_does_not_propose_a_queued_command(
         self, clock: VirtualClock
     ) -> None:
-        """The host is asked only in the step that appends, in the term of the entry."""
+        """Holdfast asks the application for a payload only at the moment of appending, in the entry's own term."""
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, host=host)
         lead(leader, clock, "n2")
@@ -653,7 +634,7 @@ class TestD35StaleStamps:
     def test_application_is_notified_of_leadership_before_it_is_asked_for_proposals(
         self, clock: VirtualClock
     ) -> None:
-        """So it can begin to account time at the right moment."""
+        """The application must know when its leadership began in order to measure the elapsed time for its first entry."""
         host = RecordingHost()
         order: list[str] = []
         host.on_leader_change = lambda leader, _term: order.append(f"leader {leader}")  # type: ignore[method-assign]
@@ -665,7 +646,7 @@ class TestD35StaleStamps:
 
 
 class TestD7CommitIndexBeyondTheLog:
-    """The commit index reached the disk, the entries did not."""
+    """Deviation D7: the commit index reached the disk, but the entries that it covers did not."""
 
     def _journal(self, commit_index: Callable[[MemoryJournal], int]) -> MemoryJournal:
         class Lying(MemoryJournal):
@@ -681,7 +662,6 @@ class TestD7CommitIndexBeyondTheLog:
     def test_stock_pysyncobj_commits_without_quorum_when_commit_index_exceeds_log(
         self, clock: VirtualClock
     ) -> None:
-        """A leader answers its clients without any acknowledgement."""
         leader = stock("n1", TWO, clock=clock, journal=self._journal(lambda _journal: 30))
         lead_stock(leader, clock, "n2")
         leader.put("alone")
@@ -692,7 +672,6 @@ class TestD7CommitIndexBeyondTheLog:
     def test_holdfast_waits_for_quorum_when_commit_index_exceeds_log(
         self, clock: VirtualClock
     ) -> None:
-        """Whatever the journal says."""
         host = RecordingHost()
         leader = kernel(
             "n1", TWO, clock=clock, journal=self._journal(lambda _journal: 30), host=host
@@ -707,12 +686,12 @@ class TestD7CommitIndexBeyondTheLog:
 
 
 class TestD22BacktrackingOneIndexAProbe:
-    """A follower has 200 entries of a leader that has gone."""
+    """Deviation D22: a follower has 200 conflicting entries from a former leader, and the new leader must backtrack."""
 
     def test_holdfast_repairs_divergent_follower_in_two_responses(
         self, clock: VirtualClock
     ) -> None:
-        """The answer names the beginning of the conflicting term, not the index before."""
+        """The follower's rejection names the first index of the conflicting term, instead of just the previous index."""
         follower = kernel("n1", TWO, clock=clock)
         follower.receive("n2", append(1, 3, commit=3))
         follower.receive("n2", append(3, 203, term=2, prev_term=1))
@@ -721,7 +700,6 @@ class TestD22BacktrackingOneIndexAProbe:
         assert say(follower) == [("n3", Ack(4, 4, False, True, 1))]
 
     def test_stock_pysyncobj_backtracks_one_index_per_round_trip(self, clock: VirtualClock) -> None:
-        """One index for each round trip and heartbeat."""
         follower = stock("n1", TWO, clock=clock)
         follower.receive("n2", stock_append(1, 3, commit=3))
         follower.receive("n2", stock_append(3, 203, term=2, prev_term=1))
@@ -731,10 +709,9 @@ class TestD22BacktrackingOneIndexAProbe:
 
 
 class TestD30TheClockRunsInSuspend:
-    """Election times and stamps use the clock that the engine gives."""
+    """Deviation D30: Raft timers must use the engine's clock, which keeps running while the machine is suspended."""
 
     def test_holdfast_timers_use_injected_clock(self, clock: VirtualClock) -> None:
-        """No time passes for a node unless its clock says so."""
         alone = kernel("n1", (), clock=clock)
         for _ in range(10):
             alone.tick()
@@ -744,7 +721,6 @@ class TestD30TheClockRunsInSuspend:
         assert alone.is_leader
 
     def test_engine_clock_is_clock_boottime(self) -> None:
-        """On a system that has it."""
         import time
 
         from holdfast_coordinator.raft.engine import boot_clock
@@ -756,12 +732,12 @@ class TestD30TheClockRunsInSuspend:
 
 
 class TestNeedlessRounds:
-    """What costs a sync, a frame or a wake, and changes nothing, is left out."""
+    """Tests that the Raft engine skips syncs, messages and wake-ups that would change nothing."""
 
     def test_follower_that_just_acked_does_not_ack_a_commit_index_update(
         self, clock: VirtualClock
     ) -> None:
-        """It only says how far the log is committed. A heartbeat, later, is answered."""
+        """An append that only advances the commit index needs no ack, but a later heartbeat still gets one."""
         follower = kernel("n1", TWO, clock=clock)
         follower.receive("n2", append(1, 3))
         say(follower)
@@ -776,7 +752,7 @@ class TestNeedlessRounds:
     def test_single_node_cluster_commits_without_waiting_for_heartbeat(
         self, clock: VirtualClock
     ) -> None:
-        """What it has proposed is on disk after `release`: the next tick is due at once, and applies it."""
+        """Once a proposed entry is synced, the next tick is due immediately and applies the entry."""
         host = RecordingHost()
         alone = kernel("n1", (), clock=clock, host=host)
         clock.now += 1
@@ -794,7 +770,7 @@ class TestNeedlessRounds:
         assert (alone.next_deadline() or 0) > clock.now
 
     def test_follower_acks_commit_only_append_after_reconnect(self, clock: VirtualClock) -> None:
-        """The acknowledgement before may be lost."""
+        """The follower's previous ack may have been lost with the old connection."""
         follower = kernel("n1", TWO, clock=clock)
         follower.receive("n2", append(1, 3))
         say(follower)
@@ -803,7 +779,7 @@ class TestNeedlessRounds:
         assert say(follower) == [("n2", ack(4, term=1, stamp=2))]
 
     def acknowledged(self, clock: VirtualClock) -> tuple[Kernel, RecordingHost]:
-        """A leader that will commit entry 3 in its next tick."""
+        """Return a leader that will commit entry 3 in its next tick, and its host."""
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, host=host)
         lead(leader, clock, "n2")
@@ -814,7 +790,7 @@ class TestNeedlessRounds:
         return leader, host
 
     def committing(self, clock: VirtualClock) -> tuple[Kernel, RecordingHost]:
-        """A leader that has committed and applied entry 3 in its last tick, and has told nobody."""
+        """Return a leader that has just committed and applied entry 3 without notifying its followers, and its host."""
         leader, host = self.acknowledged(clock)
         leader.tick()
         assert host.payloads == [b"x"]
@@ -822,7 +798,10 @@ class TestNeedlessRounds:
         return leader, host
 
     def a_moment_later(self, leader: Kernel, clock: VirtualClock) -> float:
-        """The next round has nothing to say. The round after that comes when the leader wants it, soon; returns when that was."""
+        """Assert that the leader sends nothing now, then tick it at its next deadline, and return that deadline.
+
+        The deadline must be at most `COMMIT_NOTICE_DELAY_SECONDS` away.
+        """
         leader.tick()
         assert say(leader) == []
         told_by = leader.next_deadline() or 0
@@ -832,7 +811,6 @@ class TestNeedlessRounds:
         return told_by
 
     def test_next_append_piggybacks_commit_index(self, clock: VirtualClock) -> None:
-        """A caller who was answered asks again at once: one append for each peer says both."""
         leader, host = self.committing(clock)
         host.queue.append(b"y")
         leader.tick()
@@ -845,7 +823,6 @@ class TestNeedlessRounds:
     def test_leader_sends_commit_index_at_once_when_a_follower_has_waiting_clients(
         self, clock: VirtualClock, transferring: bool
     ) -> None:
-        """Also by a leader that proposes nothing more. The other one hears it a moment later. One that has left hears nothing."""
         leader, host = self.acknowledged(clock)
         host.awaited_at = ("n2", "n9")
         if transferring:
@@ -860,7 +837,6 @@ class TestNeedlessRounds:
     def test_lagging_peer_gets_commit_index_with_its_missing_entries(
         self, clock: VirtualClock
     ) -> None:
-        """What it is sent says how far the log is committed, too."""
         leader, host = self.acknowledged(clock)
         host.awaited_at = ("n2", "n3")
         leader._raft.next_index[leader._replica.peers["n3"]] = 3
@@ -872,7 +848,6 @@ class TestNeedlessRounds:
         assert sorted(told) == [("n2", 3, 0), ("n3", 3, 1)]
 
     def test_commit_index_is_not_sent_over_full_connection(self, clock: VirtualClock) -> None:
-        """It has more to read than it can."""
         leader, host = self.acknowledged(clock)
         host.awaited_at = ("n2", "n3")
         leader.pause_peer("n3")
@@ -882,7 +857,6 @@ class TestNeedlessRounds:
     def test_scheduled_commit_index_update_is_sent_on_the_next_tick(
         self, clock: VirtualClock
     ) -> None:
-        """Such as the end of a long entry."""
         leader, _ = self.committing(clock)
         leader._replication.schedule_commit_notice({"n2"})
         assert (leader.next_deadline() or 0) <= clock.now
@@ -892,8 +866,6 @@ class TestNeedlessRounds:
     def test_followers_without_waiting_clients_get_the_commit_index_after_a_short_delay(
         self, clock: VirtualClock
     ) -> None:
-        """The next round may come at once, and has nothing to say; two milliseconds later it is said, whether anything is
-        proposed or not."""
         leader, _ = self.committing(clock)
         told_by = self.a_moment_later(leader, clock)
         told = [m for _, m in say(leader) if isinstance(m, Append)]
@@ -901,7 +873,7 @@ class TestNeedlessRounds:
         assert (leader.next_deadline() or 0) > told_by
 
     def test_follower_acks_before_applying(self, clock: VirtualClock) -> None:
-        """Callers wait for the answer, and the leader for nothing else. It applies in the same round all the same."""
+        """A commit waits for the follower's ack but not for its apply, so sending the ack first reduces latency."""
         host = RecordingHost()
         follower = kernel("n1", TWO, clock=clock, host=host)
         follower.receive("n2", append(1, 3, commit=3))
@@ -915,7 +887,6 @@ class TestNeedlessRounds:
     def test_ack_of_an_already_committed_entry_does_not_trigger_a_tick(
         self, clock: VirtualClock
     ) -> None:
-        """The first follower's word commits an entry; the second's only moves its own index."""
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, host=host)
         lead(leader, clock, "n2")
@@ -930,7 +901,7 @@ class TestNeedlessRounds:
 
 
 def test_two_leaders_in_one_term_stop_the_node() -> None:
-    """It proves that a vote was lost; nothing that follows could be trusted."""
+    """Two leaders in one term prove that a stored vote was lost, so the log can no longer be trusted."""
     follower = kernel("n1", TWO, clock=VirtualClock())
     follower.receive("n2", append(1, 2))
     with pytest.raises(EngineFailure, match="both lead term 1"):
@@ -938,7 +909,6 @@ def test_two_leaders_in_one_term_stop_the_node() -> None:
 
 
 def test_follower_never_polls_the_application_for_proposals() -> None:
-    """Only a leader proposes."""
     three = Shielded()
     leader = three.elect()
     three.cluster.run_for(2)

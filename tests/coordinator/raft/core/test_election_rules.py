@@ -1,4 +1,4 @@
-"""One node and what it is told: when it starts an election, whom it asks, and whom it rejects, to the very instant."""
+"""Tests of one node's election rules, with exact timing: when it starts an election, and when it grants a vote."""
 
 from __future__ import annotations
 
@@ -25,7 +25,6 @@ from holdfast_coordinator.raft.core.messages import (
 
 class TestWhenItStarts:
     def test_pre_vote_starts_only_after_election_deadline(self) -> None:
-        """Behind it the others are asked whether they would vote; nothing has changed yet."""
         node = follower()
         assert node.after(SHORTEST) == []
         assert node.kernel.leader == "n2"
@@ -38,7 +37,6 @@ class TestWhenItStarts:
 
     @pytest.mark.parametrize("falls", [0.0, 0.25, 1.0])
     def test_election_timeout_is_randomized_between_min_and_max(self, falls: float) -> None:
-        """Anew with each heartbeat, and for each attempt."""
         node = follower()
         node.dice.falls = falls
         node.hears("n2", Append(1, 1, 2, 1, 2, ()))
@@ -49,7 +47,6 @@ class TestWhenItStarts:
 
     @pytest.mark.parametrize("falls", [0.0, 0.5, 1.0])
     def test_follower_starts_election_early_when_leader_disconnects(self, falls: float) -> None:
-        """And tries again soon, as long as that was less than an election time ago."""
         node = follower()
         node.dice.falls = falls
         node.kernel.on_peer_disconnected("n2")
@@ -69,7 +66,6 @@ class TestWhenItStarts:
         assert node.kernel.next_deadline() == node.clock.now + usual
 
     def test_isolated_follower_forgets_leader(self) -> None:
-        """Its callers are told so; it has nobody to ask for a vote, and waits for a connection."""
         node = follower()
         for peer in ("n2", "n3"):
             node.kernel.on_peer_disconnected(peer)
@@ -80,7 +76,7 @@ class TestWhenItStarts:
         assert (node.kernel.term, node.kernel.next_deadline()) == (1, None)
 
     def test_leader_reconnect_restores_full_election_timeout(self) -> None:
-        """Its process was there all the time."""
+        """A reconnect shows that the leader's process is still alive, so no early election is needed."""
         node = follower()
         node.kernel.on_peer_disconnected("n2")
         node.kernel.on_peer_connected("n2")
@@ -90,20 +86,17 @@ class TestWhenItStarts:
         assert node.kernel.next_deadline() == 1000 + SHORTEST
 
     def test_non_leader_disconnect_does_not_trigger_early_election(self) -> None:
-        """Only the leader is waited for."""
         node = follower()
         node.kernel.on_peer_disconnected("n3")
         assert node.kernel.next_deadline() == node.clock.now + SHORTEST
 
     def test_leader_keeps_leading_when_peer_disconnects(self) -> None:
-        """It stands for no election against itself."""
         node = leader()
         node.kernel.on_peer_disconnected("n2")
         assert [peer for peer, _ in node.after(HEARTBEAT + JUST)] == ["n3"]
         assert node.kernel.is_leader
 
     def test_postponing_election_never_moves_deadline_earlier(self) -> None:
-        """A stall puts it off, and brings none forward."""
         node = follower()
         node.dice.falls = 1.0
         node.kernel.postpone_election()
@@ -113,14 +106,12 @@ class TestWhenItStarts:
         assert node.kernel.next_deadline() == node.clock.now + LONGEST
 
     def test_election_timeout_returns_to_normal_under_next_leader(self) -> None:
-        """That the one before was lost a moment ago does not hurry anybody any more."""
         node = follower()
         node.kernel.on_peer_disconnected("n2")
         node.hears("n3", append(2, 3, term=2, prev_term=1))
         assert node.kernel.next_deadline() == node.clock.now + SHORTEST
 
     def test_single_node_cluster_elects_itself_after_one_timeout(self) -> None:
-        """There is nobody to ask."""
         node = Node()
         assert node.kernel.next_deadline() == node.clock.now + SHORTEST
         node.after(SHORTEST + JUST)
@@ -129,7 +120,7 @@ class TestWhenItStarts:
 
     @pytest.mark.parametrize("reads", range(1, 12))
     def test_clock_jump_within_tick_does_not_skip_pre_vote(self, reads: int) -> None:
-        """The deadline passes between two looks at the clock: the others are asked first all the same, however often it comes."""
+        """The election deadline passes between two clock reads within one tick."""
         node = follower()
         for _ in range(2):
             node.clock.jump_after(reads)
@@ -138,7 +129,6 @@ class TestWhenItStarts:
             assert node.kernel.term == 1
 
     def test_isolated_node_sends_no_pre_vote_and_sets_no_election_timer(self) -> None:
-        """Nothing but a message can change that, so there is no deadline either."""
         node = follower()
         node.kernel.on_peer_disconnected("n2")
         node.kernel.on_peer_disconnected("n3")
@@ -149,7 +139,6 @@ class TestWhenItStarts:
 
 class TestPreVotes:
     def test_pre_vote_quorum_starts_election(self) -> None:
-        """Of five, two others; one of them who says it twice is one."""
         node = follower("n2", "n3", "n4", "n5")
         node.after(SHORTEST + JUST)
         node.hears("n3", PreVote(2))
@@ -163,7 +152,6 @@ class TestPreVotes:
         assert node.kernel.stats.elections == 1
 
     def test_unrequested_pre_votes_and_pre_votes_for_another_term_are_ignored(self) -> None:
-        """Neither earlier nor later ones."""
         node = follower()
         assert node.hears("n3", PreVote(2)) == []
         node.after(SHORTEST + JUST)
@@ -173,7 +161,6 @@ class TestPreVotes:
         assert node.dropped("pre-vote without a question") == 3
 
     def test_leader_heartbeat_cancels_pending_pre_vote(self) -> None:
-        """time 0: n1 asks; time 1: its leader speaks; time 2: an answer comes, late. The leader stays."""
         node = follower()
         node.after(SHORTEST + JUST)
         node.hears("n2", Append(1, 1, 2, 1, 2, ()))
@@ -183,7 +170,6 @@ class TestPreVotes:
         assert (node.kernel.term, node.kernel.leader) == (1, "n2")
 
     def test_pre_vote_count_resets_after_each_election_timeout(self) -> None:
-        """Of five: one answered the first question, one the second."""
         node = follower("n2", "n3", "n4", "n5")
         node.after(SHORTEST + JUST)
         node.hears("n3", PreVote(2))
@@ -199,7 +185,6 @@ class TestTheLeaderLease:
     LEASE = SHORTEST * LEADER_LEASE_FRACTION
 
     def test_follower_refuses_votes_during_leader_lease(self) -> None:
-        """Until most of an election time has passed, and no longer."""
         node = follower()
         node.clock.now += self.LEASE - JUST
         assert node.hears("n3", PreVoteRequest(2, 2, 1)) == []
@@ -214,7 +199,6 @@ class TestTheLeaderLease:
         assert node.kernel.term == 2
 
     def test_empty_heartbeat_renews_leader_lease(self) -> None:
-        """Also one that brings nothing."""
         node = follower()
         node.clock.now += self.LEASE
         node.hears("n2", Append(1, 1, 2, 1, 2, ()))
@@ -222,23 +206,21 @@ class TestTheLeaderLease:
         assert node.hears("n3", PreVoteRequest(2, 2, 1)) == []
 
     def test_follower_grants_a_pre_vote_to_its_current_leader_despite_the_lease(self) -> None:
-        """Which has lost its leadership, and wants it again."""
         node = follower()
         assert node.hears("n2", PreVoteRequest(2, 2, 1)) == [("n2", PreVote(2))]
 
     def test_leader_lease_ends_when_leader_connection_closes(self) -> None:
-        """A closed socket says that the process has gone."""
+        """A closed connection suggests that the leader's process has died, so the follower may vote immediately."""
         node = follower()
         node.kernel.on_peer_disconnected("n2")
         assert node.hears("n3", PreVoteRequest(2, 2, 1)) == [("n3", PreVote(2))]
 
     def test_leadership_transfer_bypasses_leader_lease(self) -> None:
-        """It has called for it itself."""
         node = follower()
         assert node.hears("n3", VoteRequest(2, 2, 1, is_transfer=True)) == [("n3", Vote(2))]
 
     def test_leader_with_recent_quorum_acks_refuses_votes(self) -> None:
-        """It counts from when it asked them, and not from when it heard them."""
+        """The leader's lease starts when it sent the acknowledged appends, not when the acks arrived."""
         node = leader("n2", "n3", "n4", "n5")
         sent = {
             peer: each for peer, each in node.after(HEARTBEAT + JUST) if isinstance(each, Append)
@@ -262,7 +244,7 @@ class TestAsAVoter:
     def test_vote_requires_up_to_date_candidate_log(
         self, last: int, last_term: int, is_given: bool
     ) -> None:
-        """The later term first, then the longer log. The own one ends with entry 3 of term 1."""
+        """Logs are compared by last term first, then by length. The voter's own log ends with entry 3 of term 1."""
         node = follower(entries=2)
         node.clock.now += SHORTEST
         answer = [("n3", PreVote(3))] if is_given else []
@@ -275,21 +257,19 @@ class TestAsAVoter:
     def test_candidate_with_stale_term_receives_current_term(
         self, term: int, is_given: bool
     ) -> None:
-        """Without an answer it would ask for ever."""
+        """Without a reply that carries the current term, a candidate with a stale term would keep asking forever."""
         node = follower()
         node.clock.now += SHORTEST
         answer = PreVote(2) if is_given else TermNotice(1)
         assert node.hears("n3", PreVoteRequest(term, 9, 1)) == [("n3", answer)]
 
     def test_vote_request_from_older_term_is_refused(self) -> None:
-        """Also if the candidate is the leader, or was called."""
         node = follower()
         node.clock.now += SHORTEST
         assert node.hears("n3", VoteRequest(0, 9, 0, is_transfer=True)) == [("n3", TermNotice(1))]
         assert node.dropped("vote request of an older term") == 1
 
     def test_voter_grants_one_vote_per_term(self) -> None:
-        """The second candidate gets none, the first one its own again."""
         node = follower()
         node.clock.now += SHORTEST
         request = VoteRequest(2, 2, 1, is_transfer=False)
@@ -300,7 +280,7 @@ class TestAsAVoter:
 
 class TestAsACandidate:
     def candidate(self) -> Node:
-        """Of five, in term 2."""
+        """Return a candidate in term 2 of a five-node cluster."""
         node = follower("n2", "n3", "n4", "n5")
         node.after(SHORTEST + JUST)
         for peer in ("n3", "n4"):
@@ -313,7 +293,6 @@ class TestAsACandidate:
     def test_timed_out_candidate_does_not_start_a_new_term_without_a_pre_vote(
         self, reads: int
     ) -> None:
-        """However the clock jumps while it asks for them."""
         node = self.candidate()
         node.clock.now += SHORTEST + JUST
         node.clock.jump_after(reads)
@@ -321,7 +300,6 @@ class TestAsACandidate:
         assert node.kernel.term == 2
 
     def test_candidate_counts_each_voter_once_in_current_term_only(self) -> None:
-        """Not a vote of another term, nor one twice."""
         node = self.candidate()
         for peer, term in (("n3", 2), ("n3", 2), ("n4", 1), ("n4", 3)):
             node.hears(peer, Vote(term))
@@ -335,7 +313,6 @@ class TestAsACandidate:
         assert node.host.leaders[-1] == ("n1", 2)
 
     def test_vote_is_ignored_after_candidate_steps_down(self) -> None:
-        """Somebody else leads that term."""
         node = self.candidate()
         node.hears("n3", Vote(2))
         node.hears("n4", Append(2, 1, 2, 1, 1, own(3, 3, term=2)))
@@ -347,7 +324,6 @@ class TestAsACandidate:
 
 class TestACallToStartAnElection:
     def test_transfer_request_starts_election_without_pre_vote(self) -> None:
-        """Without a pre-vote, and although a heartbeat has come since. The term after it is an ordinary one again."""
         node = follower()
         node.hears("n2", TimeoutNow(1))
         node.hears("n2", Append(1, 1, 2, 1, 2, ()))
@@ -355,7 +331,7 @@ class TestACallToStartAnElection:
         assert [each for _, each in node.after(SHORTEST + JUST)] == [PreVoteRequest(3, 2, 1)] * 2
 
     def test_transfer_target_delays_its_election_while_its_send_buffers_are_full(self) -> None:
-        """The connections are full: a node that were always about to stand would do nothing else."""
+        """A transfer target that cannot send must wait for its normal deadline instead of busy-looping on the election."""
         node = follower()
         node.hears("n2", TimeoutNow(1))
         for peer in ("n2", "n3"):
@@ -369,7 +345,6 @@ class TestACallToStartAnElection:
     def test_transfer_request_is_accepted_only_from_current_leader(
         self, peer: str, term: int
     ) -> None:
-        """Anybody else is not listened to."""
         node = follower()
         node.hears(peer, TimeoutNow(term))
         assert node.after(0) == []
@@ -378,7 +353,6 @@ class TestACallToStartAnElection:
 
 class TestALeaderOfAnotherTerm:
     def test_leader_of_older_term_is_rejected_with_current_term(self) -> None:
-        """And is not followed."""
         node = follower()
         node.hears("n3", TermNotice(4))
         assert (node.kernel.term, node.kernel.leader) == (4, None)
@@ -388,7 +362,6 @@ class TestALeaderOfAnotherTerm:
         assert node.kernel.last_index == 2
 
     def test_follower_keeps_its_leader_when_a_peer_announces_the_same_term(self) -> None:
-        """Nor does it take the leader away."""
         node = follower()
         node.hears("n3", TermNotice(1))
         assert (node.kernel.term, node.kernel.leader) == (1, "n2")

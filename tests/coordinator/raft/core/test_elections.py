@@ -1,4 +1,4 @@
-"""Who leads, how soon, and how one leader follows another. Virtual time; the numbers are the default timing's."""
+"""Tests of Raft elections, failover times and leadership transfer, in virtual time with the default timeouts."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ def others(cluster: Shielded, leader: str) -> list[str]:
 
 
 def seconds_until_a_leader(cluster: Shielded, *, besides: str) -> float:
-    """Virtual seconds until another one has committed in its own term."""
+    """Run until a node other than `besides` has committed as leader, and return the virtual seconds that passed."""
     began = cluster.clock.now
     cluster.cluster.run_until(lambda: cluster.leader() not in (None, besides), within=10)
     return cluster.clock.now - began
 
 
 class TestAClosedConnectionIsAReasonToStand:
-    """A process that dies closes its sockets; one that freezes does not."""
+    """A crashed leader's sockets close, which triggers an early election. A frozen leader is detected only by timeout."""
 
     @pytest.mark.parametrize("seed", range(40))
     def test_crashed_leader_is_replaced_within_min_election_timeout(self, seed: int) -> None:
-        """Also when the two others stand in the same moment, and split the votes."""
+        """The seeds include runs in which both followers campaign at the same moment and split the vote."""
         three = Shielded(seed=seed)
         leader = three.elect()
         three.cluster.run_for(0.3)
@@ -35,7 +35,6 @@ class TestAClosedConnectionIsAReasonToStand:
         assert seconds_until_a_leader(three, besides=leader) < 0.4
 
     def test_median_failover_after_leader_crash_is_under_150_ms(self) -> None:
-        """The median of the same twenty."""
         times = []
         for seed in range(20):
             three = Shielded(seed=seed)
@@ -46,7 +45,7 @@ class TestAClosedConnectionIsAReasonToStand:
         assert sorted(times)[10] < 0.15
 
     def test_disconnected_follower_does_not_depose_live_leader(self) -> None:
-        """The third node still hears it, and grants no pre-vote."""
+        """The third node still hears from the leader, so it denies the disconnected follower's pre-vote."""
         three = Shielded()
         leader = three.elect()
         term = three.kernel(leader).term
@@ -60,7 +59,7 @@ class TestAClosedConnectionIsAReasonToStand:
         assert {three.kernel(name).term for name in three.names} == {term}
 
     def test_frozen_leader_is_replaced_within_election_timeout(self) -> None:
-        """Nothing closes; the heartbeats stay away."""
+        """A frozen leader closes no connections, so its followers notice only the missing heartbeats."""
         three = Shielded()
         leader = three.elect()
         three.cluster.run_for(0.3)
@@ -71,7 +70,6 @@ class TestAClosedConnectionIsAReasonToStand:
 
 
 def test_append_from_former_leader_does_not_delay_proposals() -> None:
-    """Its entries are of an older term, and the leader has to answer them; it proposes in the same tick all the same."""
     three = Shielded()
     leader = three.elect()
     three.cluster.run_for(0.3)
@@ -84,10 +82,9 @@ def test_append_from_former_leader_does_not_delay_proposals() -> None:
 
 
 class TestD20ALeaderWithoutAMajority:
-    """It is one no longer within about an election time, and answers nothing meanwhile."""
+    """Deviation D20: a leader without a quorum steps down within about an election timeout and serves no request."""
 
     def test_leader_without_quorum_steps_down_after_max_election_timeout(self) -> None:
-        """After the longest election time, whatever old answers lie in its buffers."""
         three = Shielded()
         leader = three.elect()
         three.cluster.isolate(leader)
@@ -95,9 +92,12 @@ class TestD20ALeaderWithoutAMajority:
         assert not three.kernel(leader).is_leader
 
     def test_partitioned_old_leader_cannot_serve_linearizable_read(self) -> None:
-        """A read is an entry: the old leader cannot commit it, so its caller is never answered from the old
-        state. time 0: the leader is cut off; time 1: the others have another one, which commits W; time 2:
-        the old leader, which still believes to lead, is asked for a read."""
+        """A linearizable read is a log entry, which a partitioned leader cannot commit.
+
+        time 0: the leader is cut off.
+        time 1: the other nodes elect a new leader, which commits the write W.
+        time 2: the old leader, which still believes that it leads, receives a read.
+        """
         three = Shielded(election_s=(0.4, 5.0))  # it goes on believing for 5 s
         old = three.elect()
         three.cluster.run_for(0.3)
@@ -118,10 +118,10 @@ class TestD20ALeaderWithoutAMajority:
 
 
 class TestD19ACutOffNodeReturns:
-    """It has heard nothing for a minute."""
+    """Deviation D19: a node rejoins the cluster after being cut off for a minute."""
 
     def test_rejoining_node_does_not_raise_term_or_depose_leader(self) -> None:
-        """Its term has not risen, because nobody granted it a pre-vote."""
+        """An isolated node receives no pre-votes, so its term does not rise while it is cut off."""
         five = Shielded(5)
         leader = five.elect()
         lonely = others(five, leader)[0]
@@ -135,13 +135,12 @@ class TestD19ACutOffNodeReturns:
 
 
 class TestD22Backtracking:
-    """A follower whose log departs from the leader's, or ends far before it."""
+    """Deviation D22: repair of a follower whose log diverges from the leader's, or lags far behind it."""
 
     def _append_requests(self, three: Shielded, peer: str, leader: str) -> list[Append]:
         return [m for m in three.cluster.messages_in_flight(leader, peer) if isinstance(m, Append)]
 
     def test_200_divergent_entries_are_repaired_in_few_round_trips(self) -> None:
-        """The old leader wrote them alone, cut off; it follows within two heartbeats."""
         three = Shielded()
         old = three.elect()
         three.cluster.run_for(0.3)
@@ -163,7 +162,6 @@ class TestD22Backtracking:
         assert three.clock.now - began < 0.25
 
     def test_follower_100000_entries_behind_catches_up_in_large_batches(self) -> None:
-        """In batches as large as a frame, not one by one."""
         three = Shielded(max_uncommitted_entries=5000)
         leader = three.elect()
         late = others(three, leader)[0]
@@ -180,10 +178,13 @@ class TestD22Backtracking:
 
 
 class TestD36LeadershipTransfer:
-    """The leader stops proposing, waits until one peer has everything, and asks it to start an election."""
+    """Deviation D36: leadership transfer.
+
+    The leader stops proposing, waits until one peer has its whole log, and asks that peer to start an election.
+    """
 
     def test_leadership_transfer_completes_in_few_round_trips(self) -> None:
-        """No leader lease check and no pre-vote prevents it, and no heartbeat delays it."""
+        """A transfer election bypasses the leader lease and the pre-vote, and does not wait for a heartbeat."""
         three = Shielded()
         leader = three.elect()
         three.cluster.run_for(0.3)
@@ -191,7 +192,6 @@ class TestD36LeadershipTransfer:
         assert seconds_until_a_leader(three, besides=leader) < 12 * LATENCY
 
     def test_leadership_transfer_under_load_loses_no_proposal(self) -> None:
-        """What was proposed is committed by the new leader; what was not stays with the host."""
         three = Shielded()
         leader = three.elect()
         three.cluster.run_for(0.3)
@@ -206,7 +206,7 @@ class TestD36LeadershipTransfer:
             assert three.hosts[name].payloads == [b"%d" % number for number in range(50)]
 
     def test_lagging_transfer_target_catches_up_before_election(self) -> None:
-        """It is asked only once it has the whole log; without it the vote would be refused."""
+        """The leader asks the target to campaign only once it has the whole log, because otherwise it would get no votes."""
         three = Shielded()
         leader = three.elect()
         three.cluster.run_for(0.3)
@@ -222,7 +222,7 @@ class TestD36LeadershipTransfer:
         assert seconds_until_a_leader(three, besides=leader) < 0.3
 
     def test_leader_resumes_one_second_after_failed_transfer(self) -> None:
-        """The targets acknowledge entries, and start no election."""
+        """The followers keep acknowledging entries, but are patched to ignore the request to start an election."""
         three = Shielded()
         leader = three.elect()
         three.cluster.run_for(0.3)
@@ -239,7 +239,6 @@ class TestD36LeadershipTransfer:
         assert three.hosts[leader].payloads == [b"x"]
 
     def test_only_current_leader_can_request_transfer_election(self) -> None:
-        """And only in its own term."""
         clock = VirtualClock()
         follower = kernel("n1", ("n2", "n3"), clock=clock)
         follower.receive("n2", append(1, 2))
@@ -253,7 +252,6 @@ class TestD36LeadershipTransfer:
         assert [m for _, m in say(follower)] == [VoteRequest(2, 2, 1, is_transfer=True)] * 2
 
     def test_transfer_is_refused_without_connected_peer(self) -> None:
-        """Said at once."""
         three = Shielded()
         leader = three.elect()
         for other in others(three, leader):

@@ -1,4 +1,4 @@
-"""What a node may believe of how far the log is committed: only what a leader that knows has told it on this connection."""
+"""Tests that a node trusts a leader's commit index only if it is reliable and arrived on the current connection."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from holdfast_coordinator.raft.core.messages import Append
 
 
 def settled() -> tuple[Shielded, str, str]:
-    """Three nodes with a few entries committed everywhere: the cluster, its leader, a follower."""
+    """Return a three-node cluster with five entries committed everywhere, its leader, and one follower."""
     three = Shielded()
     leader = three.elect()
     for number in range(5):
@@ -24,8 +24,6 @@ def test_all_nodes_learn_commit_index_once_leader_commits_in_its_term() -> None:
 
 
 def test_restarted_node_takes_leader_commit_index_from_leader_not_disk() -> None:
-    """time 0: it is away while entries are committed, in the same term; time 1: it has started, and applied all that it has;
-    time 2: the leader's first append says how far the others are; time 3: it is there."""
     three, leader, away = settled()
     three.crash(away)
     for number in range(5):
@@ -54,8 +52,12 @@ def test_leader_commit_index_from_earlier_connection_is_discarded() -> None:
 
 
 def test_follower_ignores_leader_commit_index_until_the_leader_commits_in_its_own_term() -> None:
-    """time 0: the leader commits an entry, the others do not hear that it is committed; time 1: it dies; time 2: another is
-    elected, whose own entry is not acknowledged yet. What it says may be too little."""
+    """A new leader's commit index can be too low until it has committed an entry of its own term.
+
+    time 0: the leader commits an entry, but the followers do not learn of the commit.
+    time 1: the leader dies.
+    time 2: a new leader is elected, and its first entry is not yet acknowledged.
+    """
     three, leader, _ = settled()
     others = [name for name in three.names if name != leader]
     three.propose(leader, b"the last")

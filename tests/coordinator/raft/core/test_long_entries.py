@@ -1,4 +1,4 @@
-"""An entry that its host applies in many rounds: the node goes on with everything else, and the entry counts once, at its end."""
+"""Tests that a node keeps working while it applies one entry over many ticks, and applies that entry only once."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ROUNDS = 40
 def slow(
     apply: Callable[[int, int, bytes], bool], seen: list[int]
 ) -> Callable[[int, int, bytes], bool | PartlyAppliedMarker]:
-    """`apply`, but every entry takes `ROUNDS` calls."""
+    """Wrap `apply` so that every entry takes `ROUNDS` calls to finish."""
 
     def applying(index: int, term: int, payload: bytes) -> bool | PartlyAppliedMarker:
         seen.append(index)
@@ -29,7 +29,6 @@ def slow(
 
 @pytest.mark.parametrize("where", ["leader", "follower"])
 def test_entry_applied_over_several_ticks_is_applied_once_and_in_order(where: str) -> None:
-    """Whoever leads goes on to lead, and nothing behind the entry is applied before it."""
     three = Shielded()
     leader = three.elect()
     name = leader if where == "leader" else next(each for each in three.names if each != leader)

@@ -1,4 +1,4 @@
-"""What a peer may say, up to the last value that is allowed, and not one further."""
+"""Tests that the Raft message decoder accepts every boundary value and rejects values just beyond it."""
 
 from __future__ import annotations
 
@@ -59,13 +59,13 @@ NINE = tuple(Member(f"n{number}") for number in range(MEMBERS_MAX))
 
 
 def raw(message: Message) -> list[Any]:
-    """As it arrives."""
+    """Return the message as a peer receives it: unpacked from msgpack, but not yet decoded."""
     found: list[Any] = msgpack.unpackb(msgpack.packb(encode(message)))
     return found
 
 
 def own(length: int) -> bytes:
-    """An entry whose payload has this length."""
+    """Return an application log entry with a payload of `length` bytes."""
     return ENTRY_APPLICATION + bytes(length)
 
 
@@ -115,7 +115,6 @@ AT_THE_BOUNDS: list[Message] = [
 
 @pytest.mark.parametrize("message", AT_THE_BOUNDS, ids=lambda each: type(each).__name__)
 def test_message_with_boundary_values_round_trips(message: Message) -> None:
-    """It means the same at the other end. With a field more or less it is refused."""
     found = raw(message)
     assert decode(found, ENTRY_BYTES_MAX) == message
     for wrong in ([*found, 0], found[:-1]):
@@ -125,7 +124,6 @@ def test_message_with_boundary_values_round_trips(message: Message) -> None:
 
 @pytest.mark.parametrize("message", AT_THE_BOUNDS, ids=lambda each: type(each).__name__)
 def test_negative_or_oversized_number_is_rejected_in_every_field(message: Message) -> None:
-    """Whichever field it is in."""
     found = raw(message)
     numbers = [place for place, value in enumerate(found) if place and type(value) is int]
     for place in numbers:
@@ -168,13 +166,11 @@ TOO_MUCH: list[Message] = [
 
 @pytest.mark.parametrize("message", TOO_MUCH, ids=lambda each: type(each).__name__)
 def test_message_just_beyond_bounds_is_rejected(message: Message) -> None:
-    """Too long, too many, or against the order of terms."""
     with pytest.raises(MessageError):
         decode(raw(message), ENTRY_BYTES_MAX)
 
 
 def test_node_replacement_entry_round_trips_node_name_and_data_directory_id() -> None:
-    """In the log as in a message; a name of one letter, and one as long as a name may be."""
     for name in ("n", NAME):
         assert decode_directory_admission_entry(
             encode_directory_admission_entry(name, DIRECTORY)
@@ -187,7 +183,6 @@ def test_node_replacement_entry_round_trips_node_name_and_data_directory_id() ->
 
 
 def test_entry_size_limit_excludes_type_byte() -> None:
-    """The byte of the type does not count."""
     validate_log_entry(own(ENTRY_BYTES_MAX), ENTRY_BYTES_MAX)
     with pytest.raises(MessageError):
         validate_log_entry(own(ENTRY_BYTES_MAX + 1), ENTRY_BYTES_MAX)

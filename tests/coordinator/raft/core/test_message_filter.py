@@ -1,4 +1,4 @@
-"""How an append is held against the own log, and what a leader makes of the answer."""
+"""Tests of how a follower compares an append with its log, and how the leader handles the response."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from holdfast_coordinator.raft.errors import EngineFailure
 
 
 def log(first: int, *terms: int) -> list[tuple[bytes, int, int]]:
-    """Entries of these terms, from index `first` on."""
+    """Return log entries with the given terms, starting at index `first`."""
     return [(b"%d" % term, first + place, term) for place, term in enumerate(terms)]
 
 
 def append(prev: int, prev_term: int, *terms: int) -> Append:
-    """Entries of these terms behind `prev`, of a leader in term 9."""
+    """Return an append from a leader in term 9, with entries of the given terms after index `prev`."""
     return Append(9, 0, prev, prev_term, 1, tuple((term, b"%d" % term) for term in terms))
 
 
@@ -56,12 +56,11 @@ LOG = log(5, 1, 1, 3, 3, 3)
 def test_follower_takes_only_missing_and_conflicting_entries_from_an_append(
     message: Append, plan: object
 ) -> None:
-    """Everything up to entry 5 is committed."""
+    """The follower's log is committed up to entry 5."""
     assert compare_append_with_log(message, LOG, 5) == plan
 
 
 def test_append_whose_prev_term_differs_from_the_first_log_entry_is_a_mismatch() -> None:
-    """There is none before it to go back to."""
     assert compare_append_with_log(append(5, 2), LOG, 4) == LogMismatch(6)
     assert compare_append_with_log(append(5, 1), LOG, 4) == NoNewEntries(5)
     assert compare_append_with_log(append(6, 2), log(5, 1, 1), 4) == LogMismatch(6)
@@ -69,7 +68,6 @@ def test_append_whose_prev_term_differs_from_the_first_log_entry_is_a_mismatch()
 
 @pytest.mark.parametrize("message", [append(7, 2), append(6, 1, 4), append(5, 1, 1, 4)])
 def test_append_conflicting_with_committed_entry_stops_node(message: Append) -> None:
-    """One entry further it is an ordinary conflict."""
     assert not isinstance(compare_append_with_log(message, LOG, 6), NoNewEntries)
     with pytest.raises(EngineFailure, match="contradicts entry 7, which is committed here"):
         compare_append_with_log(message, LOG, 7)
@@ -82,12 +80,11 @@ def test_append_conflicting_with_committed_entry_stops_node(message: Append) -> 
 def test_next_index_after_a_rejection_is_clamped_between_match_index_and_log_end(
     wanted: int, match: int, following: int
 ) -> None:
-    """Never behind what it has acknowledged, nor beyond the own end, which is entry 10."""
+    """The leader's log ends at entry 10."""
     assert next_index_after_rejection(Ack(1, wanted, False, True, 1), match, 10) == following
 
 
 def test_vote_tally_resets_in_new_term() -> None:
-    """A new term begins without any."""
     voters = VoteTally()
     assert voters.voter_names(-1) == frozenset()
     assert [voters.record_vote(3, name) for name in ("a", "b", "a")] == [True, True, False]
@@ -97,7 +94,6 @@ def test_vote_tally_resets_in_new_term() -> None:
 
 
 def test_append_right_after_the_last_committed_entry_is_accepted() -> None:
-    """What comes behind it contradicts nothing."""
     with pytest.raises(EngineFailure, match="contradicts entry 9"):
         compare_append_with_log(append(8, 3, 4), LOG, 9)
     assert compare_append_with_log(append(9, 3, 4), LOG, 9) == NewEntries(9, 3, [(b"4", 10, 4)], 10)

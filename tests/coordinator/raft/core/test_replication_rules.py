@@ -1,4 +1,4 @@
-"""One leader and one follower, message by message: what is sent to whom, what counts as acknowledged, and what is committed."""
+"""Message-by-message tests of Raft replication: what is sent, what counts as acknowledged, and what is committed."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ from holdfast_coordinator.raft.errors import EngineFailure
 
 
 def appends(said: list[tuple[str, Message]]) -> dict[str, Append]:
-    """The last one to each peer."""
+    """Return the last `Append` sent to each peer."""
     return {peer: each for peer, each in said if isinstance(each, Append)}
 
 
 def acknowledge(node: Node, *peers: str, up_to: int | None = None, term: int = 1) -> None:
-    """These peers have everything on their disks, or the entries up to `up_to`."""
+    """Make `peers` acknowledge the leader's whole log, or only the entries through `up_to`."""
     last = node.kernel.last_index if up_to is None else up_to
     for peer in peers:
         node.hears(peer, Ack(term, last + 1, True, False, node.stamps[peer]))
 
 
 def established(*peers: str, **config: int) -> Node:
-    """A leader whose first entry is committed."""
+    """Return a leader whose first entry is committed."""
     node = leader(*peers, **config)
     node.after(JUST)
     acknowledge(node, *(peers or ("n2", "n3")))
@@ -55,7 +55,6 @@ def propose(node: Node, *payloads: bytes) -> list[tuple[str, Message]]:
 
 class TestWhatIsSent:
     def test_new_entries_go_to_every_connected_peer_at_once(self) -> None:
-        """The same to all. Who is not connected gets them later."""
         node = established()
         last = node.kernel.last_index
         sent = appends(propose(node, b"a", b"b"))
@@ -69,7 +68,6 @@ class TestWhatIsSent:
         assert (missed.prev_index, len(missed.entries)) == (last + 2, 1)
 
     def test_heartbeat_is_sent_only_when_due(self) -> None:
-        """And not with every tick."""
         node = established()
         node.after(HEARTBEAT + JUST)
         assert node.after(HEARTBEAT) == []
@@ -78,7 +76,6 @@ class TestWhatIsSent:
         assert due["n2"].entries == ()
 
     def test_proposals_stop_at_uncommitted_entry_limit(self) -> None:
-        """The host keeps the rest."""
         node = established(max_uncommitted_entries=3)
         propose(node, *[b"x"] * 5)
         assert node.kernel.last_index - node.kernel.commit_index == 3
@@ -90,14 +87,13 @@ class TestWhatIsSent:
         assert node.host.queue == type(node.host.queue)()
 
     def test_leader_stops_with_an_error_when_an_oversized_entry_is_proposed(self) -> None:
-        """Its peers would refuse it, and it would never be committed. One at the limit is sent."""
+        """Peers would reject an oversized entry, so it could never be committed."""
         node = established(max_entry_bytes=10)
         assert appends(propose(node, bytes(10)))
         with pytest.raises(EngineFailure, match="11 bytes was proposed; the limit is 10"):
             propose(node, bytes(11))
 
     def test_replication_pauses_while_peer_connection_is_full(self) -> None:
-        """Until there is room: then all at once. News of room where it was never full is none."""
         node = established()
         node.kernel.pause_peer("n3")
         assert sorted(appends(propose(node, b"a"))) == ["n2"]
@@ -109,7 +105,7 @@ class TestWhatIsSent:
         assert node.after(0) == []
 
     def test_long_backlog_is_sent_in_bounded_batches(self) -> None:
-        """The next one when the last has left, so that no more than that is in memory for each peer."""
+        """Sending a backlog in batches bounds the memory that the leader uses for each peer."""
         payload = bytes(REPLICATION_BYTES_PER_TICK // 4)
         node = established(max_entry_bytes=len(payload))
         node.host.queue += [payload] * 10
@@ -126,7 +122,6 @@ class TestWhatIsSent:
             assert max(share) < 8
 
     def test_disconnect_discards_pending_appends(self) -> None:
-        """The next one begins with what the peer says that it has."""
         node = established()
         node.host.queue.append(b"a")
         node.kernel.tick()
@@ -136,7 +131,6 @@ class TestWhatIsSent:
         assert [peer for peer, _ in first] == ["n2"]
 
     def test_disconnect_discards_pending_responses(self) -> None:
-        """Whoever asked asks again. Others get theirs."""
         node = follower()
         node.clock.now += SHORTEST
         for peer in ("n2", "n3"):
@@ -148,7 +142,6 @@ class TestWhatIsSent:
 
 class TestWhatIsCommitted:
     def test_entry_commits_exactly_at_quorum(self) -> None:
-        """Of five: this node and two others; which ones does not matter."""
         node = established("n2", "n3", "n4", "n5")
         before = node.kernel.commit_index
         propose(node, b"a", b"b")
@@ -163,7 +156,6 @@ class TestWhatIsCommitted:
         assert node.host.payloads == [b"a", b"b"]
 
     def test_duplicate_acks_from_one_peer_count_once(self) -> None:
-        """Nor does an older acknowledgement take anything back."""
         node = established("n2", "n3", "n4", "n5")
         before = node.kernel.commit_index
         propose(node, b"a")
@@ -183,7 +175,6 @@ class TestWhatIsCommitted:
     def test_stale_term_or_unsolicited_ack_does_not_commit(
         self, term: int, beyond: int, later: int
     ) -> None:
-        """Of an older term, of an entry that does not exist, or of a message that was not sent yet."""
         node = established()
         propose(node, b"a")
         stamp = max(node.stamps.values())
@@ -195,7 +186,6 @@ class TestWhatIsCommitted:
         assert node.host.payloads == [b"a"]
 
     def test_leader_steps_down_on_response_from_higher_term(self) -> None:
-        """It has voted for somebody else."""
         node = established()
         node.hears("n2", Ack(3, 2, True, False, 1))
         assert (node.kernel.term, node.kernel.is_leader, node.kernel.leader) == (3, False, None)
@@ -203,7 +193,7 @@ class TestWhatIsCommitted:
 
 class TestWithoutAMajority:
     def test_leader_without_quorum_steps_down_after_max_election_timeout(self) -> None:
-        """It counts from when the last answered message was sent; who is connected does not matter."""
+        """The timeout runs from when the last acknowledged append was sent, even if the peers are still connected."""
         node = established()
         heard_at = node.clock.now
         while node.clock.now < heard_at + LONGEST - HEARTBEAT:
@@ -214,7 +204,7 @@ class TestWithoutAMajority:
         assert not node.kernel.is_leader
 
     def test_delayed_old_ack_does_not_shorten_leader_lease(self) -> None:
-        """Time 0: both peers answer. Time 1: an answer comes that lay in a buffer. The leader rejects a candidate all the same."""
+        """An old ack that arrives after newer acks must not make the leader grant a pre-vote."""
         node = established()
         old = node.stamps["n2"]
         last = node.kernel.last_index
@@ -229,7 +219,7 @@ class TestWithoutAMajority:
 
 class TestAFollower:
     def test_follower_trusts_commit_index_once_leader_commits_in_its_term(self) -> None:
-        """It may know too little before. That this node is behind is certain."""
+        """A new leader's commit index may be too low, but an index beyond the follower's log does prove that the follower lags."""
         node = follower(entries=2)
         node.clock.now += SHORTEST
         node.hears("n3", Append(2, 3, 3, 1, 1, ()))
@@ -243,7 +233,7 @@ class TestAFollower:
         assert node.kernel.leader_commit_index is None
 
     def test_follower_commits_only_prefix_matching_leader(self) -> None:
-        """The rest of its log may be another's."""
+        """The follower's entries after the matching prefix may come from a different leader."""
         node = follower(entries=5)
         node.clock.now += SHORTEST
         node.hears("n3", Append(2, 6, 3, 1, 1, ()))
@@ -251,19 +241,16 @@ class TestAFollower:
         assert node.kernel.last_index == 6
 
     def test_follower_commit_index_is_capped_at_its_last_entry(self) -> None:
-        """However far the leader is."""
         node = follower(entries=1)
         node.hears("n2", append(2, 4, commit=99, stamp=2))
         assert node.kernel.commit_index == 4
 
     def test_follower_skips_duplicate_entries_in_append(self) -> None:
-        """The leader has gone back a little, and sends old and new entries together."""
         node = follower(entries=4)
         assert node.hears("n2", append(3, 7, stamp=2)) == [("n2", Ack(1, 8, True, False, 2))]
         assert node.kernel.last_index == 7
 
     def test_follower_applies_committed_entries_on_an_immediate_next_tick(self) -> None:
-        """Which is due at once."""
         node = follower()
         node.kernel.receive("n2", append(2, 3, commit=3, stamp=2))
         assert node.kernel.next_deadline() == 0.0
@@ -272,7 +259,6 @@ class TestAFollower:
         assert (node.kernel.next_deadline() or 0.0) > node.clock.now
 
     def test_pending_ack_to_former_leader_is_dropped_on_term_change(self) -> None:
-        """Time 0: an entry is taken from n2, leader of term 1. Time 1, before the answer has left: there is a term 4."""
         node = follower()
         node.kernel.receive("n2", append(2, 3, stamp=2))
         assert node.hears("n3", TermNotice(4)) == []
@@ -280,7 +266,7 @@ class TestAFollower:
 
 
 def test_leader_reports_a_follower_as_lagging_only_while_the_follower_is_connected() -> None:
-    """As long as it is connected: another one gets a snapshot. The last entry that it has may go."""
+    """The leader need not keep log entries for a disconnected follower, which can catch up from a snapshot."""
     node = established()
     has = node.kernel.last_index
     propose(node, b"a", b"b", b"c")
@@ -293,7 +279,6 @@ def test_leader_reports_a_follower_as_lagging_only_while_the_follower_is_connect
 
 class TestATransferOfTheLeadership:
     def test_leader_resends_timeout_now_until_the_transfer_times_out(self) -> None:
-        """Every quarter of a second, until it is given up; nothing is proposed meanwhile."""
         node = established()
         propose(node, b"a")
         acknowledge(node, "n3")
@@ -320,7 +305,6 @@ class TestATransferOfTheLeadership:
         assert not node.host.queue
 
     def test_leadership_transfer_ends_on_term_change(self) -> None:
-        """Whoever leads then has nothing to do with it."""
         node = established()
         assert node.kernel.transfer_leadership()
         node.hears("n2", append(node.kernel.last_index, node.kernel.last_index + 1, term=2))

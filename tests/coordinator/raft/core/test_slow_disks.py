@@ -1,4 +1,4 @@
-"""Slow disks and networks in virtual time: leadership transfer, and timeouts that back off and recover."""
+"""Tests of slow disks and networks in virtual time: leadership transfer, and timeouts that back off and recover."""
 
 from __future__ import annotations
 
@@ -211,7 +211,7 @@ class TestBackoff:
     def test_term_is_unchanged_when_one_followers_disk_turns_slow_later_than_the_others(
         self, seed: int
     ) -> None:
-        """Its timeout has not backed off yet, but the other two nodes know why the leader was silent."""
+        """The last follower's election timeout has not backed off yet, but the other two nodes already expect slow disks."""
         cluster = SlowCluster(seed=seed)
         (old, slow, late), term = cluster.roles(), cluster.term
         cluster.run_for(0.1)

@@ -1,6 +1,7 @@
-"""The unmodified library where it meets the application: versions, methods, callbacks, members, its lock manager, its clock.
+"""Tests of unmodified pysyncobj's application interface: versions, methods, callbacks, members, locks and clock.
 
-Ours runs the same schedule beside it, wherever it has the thing at all. The numbers are those of docs/internals/engine.md.
+Where Holdfast has an equivalent, it runs the same schedule for comparison. The deviation numbers are those of
+docs/internals/engine.md.
 """
 
 from __future__ import annotations
@@ -37,12 +38,12 @@ def clock() -> VirtualClock:
 
 
 def put(item: str, method: int = 0) -> bytes:
-    """A log entry as the library writes it: the number of a replicated method, and its arguments."""
+    """Return a log entry in pysyncobj's format: the number of a replicated method, and its arguments."""
     return REGULAR + pickle.dumps((method, (item,)))
 
 
 def stock_entries(*commands: bytes) -> dict[str, Any]:
-    """A leader's append of entries 2 and following, all of them committed."""
+    """Return a pysyncobj append that carries `commands` as committed entries, starting at index 2."""
     entries = [(command, index, 1) for index, command in enumerate(commands, 2)]
     return {
         "type": "append_entries",
@@ -58,7 +59,7 @@ class TestD14CodeVersionsAndNumbersOfMethods:
     def test_stock_pysyncobj_applies_later_entries_twice_after_unknown_code_version(
         self, clock: VirtualClock
     ) -> None:
-        """The rest of its log is counted one entry too low from then on."""
+        """After it skips the version entry, pysyncobj's applied index stays one too low."""
         follower = stock("n1", TWO, clock=clock)
         version = VERSION + pickle.dumps(1)
         follower.receive("n2", stock_entries(put("first"), version, put("second"), put("third")))
@@ -69,7 +70,7 @@ class TestD14CodeVersionsAndNumbersOfMethods:
     def test_stock_pysyncobj_replays_wrong_method_after_method_is_added(
         self, clock: VirtualClock
     ) -> None:
-        """time 0: "put" is the only method and has number 0; time 1: the next release has "pop" as well; time 2: it replays."""
+        """pysyncobj logs methods by number, so a release that adds `pop` takes over the number 0 that `put` had."""
 
         class NextRelease(Replica):
             @replicated
@@ -90,7 +91,6 @@ class TestD14CodeVersionsAndNumbersOfMethods:
     def test_holdfast_rejects_code_version_and_method_number_entries(
         self, clock: VirtualClock
     ) -> None:
-        """Both kinds of entries are refused before they are in the log, and the host's bytes come as they were written, once."""
         for command in (VERSION + pickle.dumps(1), put("first")):
             with pytest.raises(MessageError):
                 validate_log_entry(command, entry_bytes_max=1000)
@@ -105,8 +105,11 @@ class TestD14CodeVersionsAndNumbersOfMethods:
 
 class TestD21CallbacksThatAreNeverCalled:
     def test_stock_pysyncobj_never_answers_command_lost_with_connection(self) -> None:
-        """time 0: a follower forwards a command; time 1: the connection breaks and comes back, to the same leader. Nobody asks
-        again, and nobody tells the caller."""
+        """pysyncobj neither resends a forwarded command nor reports its loss.
+
+        time 0: a follower forwards a command.
+        time 1: the connection breaks and is restored to the same leader.
+        """
         three = Three()
         leader = three.elect()
         follower = next(name for name in three.cluster.names if name != leader)
@@ -129,7 +132,7 @@ class TestD21CallbacksThatAreNeverCalled:
     def test_stock_pysyncobj_executes_command_after_caller_timed_out(
         self, clock: VirtualClock
     ) -> None:
-        """time 0: there is no leader; time 1: the caller gives up; an hour later there is one, and it is done."""
+        """pysyncobj keeps a command queued while there is no leader, and appends it even an hour later."""
         node = stock("n1", TWO, clock=clock, commandsWaitLeader=True)
         outcomes: list[Any] = []
         node.put("too late", lambda _result, error: outcomes.append(error))
@@ -142,7 +145,7 @@ class TestD21CallbacksThatAreNeverCalled:
 
 
 def joined(name: str) -> bytes:
-    """The library's entry for a new member."""
+    """Return pysyncobj's log entry that adds the member `name`."""
     return MEMBERSHIP + pickle.dumps(["add", name, PickledPeer(name, int(name[1:]))])
 
 
@@ -150,9 +153,12 @@ class TestD28ThreeListsOfMembers:
     def test_stock_pysyncobj_elects_a_leader_with_two_of_five_votes_after_restart(
         self, clock: VirtualClock
     ) -> None:
-        """time 0: n4 and n5 have joined through the log, five nodes have committed it; time 1: n1 is killed within the second in
-        which the library stores its commit index, and starts with the three members of its constructor; time 2: one vote of
-        another makes it the leader, while n3, n4 and n5 are a majority of five."""
+        """After a restart, pysyncobj ignores membership entries beyond its stored commit index.
+
+        time 0: n4 and n5 join through the log, and five nodes commit the change.
+        time 1: n1 is killed before pysyncobj stores its commit index, and restarts with its three configured members.
+        time 2: one other vote makes n1 the leader, although n3, n4 and n5 form a majority of five.
+        """
         journal = MemoryJournal()
         before = stock("n1", TWO, clock=clock, journal=journal, dynamicMembershipChange=True)
         before.receive("n2", stock_entries(joined("n4"), joined("n5")))
@@ -165,7 +171,6 @@ class TestD28ThreeListsOfMembers:
         assert after.is_leader
 
     def test_stock_pysyncobj_lets_new_member_with_empty_log_vote(self, clock: VirtualClock) -> None:
-        """A new member votes for whoever asks first, before it has a single entry."""
         new = stock("n4", ("n1", "n2", "n3"), clock=clock, dynamicMembershipChange=True)
         vote = {"type": "request_vote", "term": 9, "last_log_index": 1, "last_log_term": 0}
         new.receive("n1", vote)
@@ -182,10 +187,10 @@ class TestD28ThreeListsOfMembers:
 
 
 class TestD29TheLibrarysLockManager:
-    """Applied directly: this is what every replica does with such an entry."""
+    """Deviation D29: pysyncobj's lock manager trusts client clocks. The tests apply its operations as a replica would."""
 
     def test_stock_pysyncobj_grants_held_lock_to_client_with_fast_clock(self) -> None:
-        """B's clock is 20 s fast. A has asked a second ago and holds the lock for another 9 s by every honest clock."""
+        """Client B's clock is 20 s fast. Client A acquired the lock 1 s ago, so it should hold it for another 9 s."""
         locks = pysyncobj.batteries._ReplLockManagerImpl(10.0)
         assert locks.acquire("k", "A", 1000.0, _doApply=True)
         assert locks.acquire("k", "B", 1001.0 + 20.0, _doApply=True)
@@ -201,7 +206,7 @@ class TestD29TheLibrarysLockManager:
         assert not locks.isAcquired("k", "A", 1002.0)
 
     def test_holdfast_lock_expiry_ignores_client_clocks(self) -> None:
-        """Whoever asks, the lock is held until cluster time says that it is not; and the next holder has a higher token."""
+        """A lock expires only by cluster time, and the next holder gets a higher token."""
         machine = Machine()
 
         def ask(session: str, sequence: int, elapsed_ms: int) -> Any:
@@ -219,7 +224,7 @@ class TestD29TheLibrarysLockManager:
 
 
 class SuspendedMachine:
-    """The kernel's clocks of a machine that was suspended: one of them runs on."""
+    """Simulated system clocks, of which only `CLOCK_BOOTTIME` advances while the machine is suspended."""
 
     def __init__(self) -> None:
         self.clocks = {
@@ -240,7 +245,7 @@ class SuspendedMachine:
 
 
 class TestD30TheClockInSuspend:
-    """time 0: a leader has just heard of both followers; time 1: its machine is suspended for an hour; time 2: it goes on."""
+    """Deviation D30: a leader's machine is suspended for an hour right after it has heard from its followers."""
 
     @pytest.fixture
     def machine(self, monkeypatch: pytest.MonkeyPatch) -> SuspendedMachine:
@@ -251,7 +256,6 @@ class TestD30TheClockInSuspend:
     def test_stock_pysyncobj_leader_keeps_leading_after_hour_of_suspend(
         self, machine: SuspendedMachine
     ) -> None:
-        """An hour later it is still the leader, in the term of then."""
         leader = stock("n1", TWO, clock=the_librarys_clock)
         machine.awake(1)
         leader.tick()

@@ -1,4 +1,7 @@
-"""The unmodified library on the schedules of elections and clocks: what test_elections.py and others show to be cured."""
+"""Tests that show the election and clock faults of unmodified pysyncobj.
+
+test_elections.py and other modules show that Holdfast corrects these faults.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ NAMES = ("n1", "n2", "n3")
 
 
 class Three:
-    """Three stock nodes in virtual time."""
+    """A cluster of three unmodified pysyncobj nodes in virtual time."""
 
     def __init__(self, **conf: float) -> None:
         self.clock = VirtualClock()
@@ -43,7 +46,7 @@ class Three:
 
 
 def test_d19_stock_pysyncobj_rejoining_node_deposes_healthy_leader() -> None:
-    """It stands alone, again and again; when it is back, its term is the highest, and everybody follows that."""
+    """A node that cannot reach the leader keeps starting elections, and its rising term spreads to the other nodes."""
     three = Three()
     leader = three.elect()
     term = three.node(leader).term
@@ -54,8 +57,12 @@ def test_d19_stock_pysyncobj_rejoining_node_deposes_healthy_leader() -> None:
 
 
 def test_d20_stock_pysyncobj_resumed_leader_counts_stale_acks_as_quorum() -> None:
-    """time 0: a leader is stopped; time 1: five seconds pass, in which another may be elected; time 2: it goes on, reads what had
-    lain in its sockets, and still believes that a majority is with it."""
+    """Acks that waited in a paused leader's sockets make it believe that it still has a quorum.
+
+    time 0: the leader is paused.
+    time 1: five seconds pass, in which another leader could be elected.
+    time 2: the leader resumes and reads the buffered acks.
+    """
     three = Three()
     leader = three.elect()
     others = [name for name in NAMES if name != leader]
@@ -72,7 +79,7 @@ def test_d20_stock_pysyncobj_resumed_leader_counts_stale_acks_as_quorum() -> Non
 
 
 def test_d25_stock_pysyncobj_starts_election_with_unread_heartbeat() -> None:
-    """The heartbeat is there, but the tick looks at its deadline first."""
+    """pysyncobj's tick checks the election deadline before it reads a heartbeat that may be waiting."""
     clock = VirtualClock()
     follower = stock("n1", ("n2", "n3"), clock=clock)
     follower.receive("n2", stock_append(1, 3))
@@ -84,7 +91,7 @@ def test_d25_stock_pysyncobj_starts_election_with_unread_heartbeat() -> None:
 
 
 def test_d27_stock_pysyncobj_omits_prev_log_index_when_next_index_is_beyond_its_log() -> None:
-    """A follower with a longer log sends it there."""
+    """A follower with a longer log than the leader's can move the leader's next index beyond the end of its log."""
     three = Three()
     leader = three.elect()
     follower = next(name for name in NAMES if name != leader)
@@ -104,7 +111,7 @@ def test_d27_stock_pysyncobj_omits_prev_log_index_when_next_index_is_beyond_its_
 
 
 def test_d36_stock_pysyncobj_does_not_transfer_leadership_with_unacked_entries() -> None:
-    """Which under load is always."""
+    """A leader under load always has unacknowledged entries, so pysyncobj's transfer would never succeed there."""
     three = Three()
     leader = three.elect()
     node = three.node(leader)

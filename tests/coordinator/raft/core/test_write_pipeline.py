@@ -1,4 +1,4 @@
-"""The kernel while a journal write is in flight: what goes on, what waits, and when the event loop blocks."""
+"""Tests of the Raft kernel while a journal write is in flight: what proceeds, what waits, and when the loop blocks."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ Sent = list[tuple[str, Message]]
 
 @pytest.fixture
 def writer(monkeypatch: pytest.MonkeyPatch) -> HeldWriter:
-    """A writer that gets every write of the journal that it is given to."""
+    """Return a `HeldWriter`, and make journals pass every write to their writer instead of writing inline."""
     monkeypatch.setattr(write_pipeline, "LONG_WRITES_IN_PLACE_MAX", 0)
     return HeldWriter()
 
@@ -76,7 +76,7 @@ def ack(index: int, *, term: int = 1, stamp: int = 1) -> Ack:
 class TestLeader:
     @pytest.fixture
     def node(self, writer: HeldWriter) -> Node:
-        """A leader of three that has sent entry 3, and is still writing it."""
+        """Return the leader of a three-node cluster, which has sent entry 3 and is still writing it to disk."""
         node = hold_writes(leader(), writer)
         acknowledge(node, "n2", "n3")
         assert commit_indexes(propose(node, b"x")) == {"n2": 2, "n3": 2}
@@ -192,7 +192,7 @@ class TestLeader:
 class TestFollower:
     @pytest.fixture
     def node(self, writer: HeldWriter) -> Node:
-        """A follower of n2 that is still writing entry 3."""
+        """Return a follower of n2 that is still writing entry 3 to disk."""
         node = hold_writes(follower(), writer)
         assert node.hears("n2", append(2, 3)) == []
         return node

@@ -1,4 +1,4 @@
-"""The handshake of two peer registries, without a network."""
+"""A helper that runs the handshake between two peer registries without a network."""
 
 from holdfast_coordinator.raft.membership.peers import ACCEPTED, PeerRegistry
 

@@ -1,4 +1,4 @@
-"""A configuration as bytes: in the log, and in front of the state in a snapshot."""
+"""Tests of how a cluster's member configuration is encoded in log entries and snapshots."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ TWO = (Member("n1", ("10.0.0.1", 7701), "http://10.0.0.1:7601", directory="ab" *
 
 
 def test_snapshot_includes_configuration_only_after_membership_change() -> None:
-    """Snapshots of a cluster that never changed have the bytes that they always had."""
+    """A cluster whose members never changed keeps the snapshot format of older versions."""
     assert (
         build_snapshot_payload(None, b"state")
         == build_snapshot_payload(initial_configuration(["n1"]), b"state")
@@ -43,7 +43,6 @@ def test_snapshot_includes_configuration_only_after_membership_change() -> None:
 
 
 def test_member_name_of_min_and_max_length_is_accepted() -> None:
-    """And as long as a file name."""
     for name in ("a", "n" * 64):
         members = (Member(name),)
         assert decode_configuration(1, encode_members(members, 0)).members == members
@@ -72,14 +71,12 @@ def fields(**changed: object) -> list[object]:
     ],
 )
 def test_invalid_configuration_is_rejected(members: list[object]) -> None:
-    """Nobody, one twice, no order, no vote, a field out of range, or too many."""
     with pytest.raises(ConfigurationDecodeError):
         decode_configuration(1, msgpack.packb([1, 0, members]))
 
 
 @given(st.binary(max_size=60))
 def test_decoding_arbitrary_bytes_raises_only_configuration_decode_error(data: bytes) -> None:
-    """Nothing else is raised."""
     try:
         found = decode_configuration(1, data)
     except ConfigurationDecodeError:
@@ -94,7 +91,6 @@ LARGEST = {
 
 
 def test_configuration_with_maximum_member_count_and_field_sizes_is_decoded() -> None:
-    """As many as there may be, each with the longest names, and the last epoch."""
     for changed in ({key: value} for key, value in LARGEST.items()):
         assert len(decode_configuration(1, msgpack.packb([1, 0, [fields(**changed)]])).members) == 1
     members = [fields(**LARGEST | {"name": f"{n}" * NAME_BYTES_MAX}) for n in range(MEMBERS_MAX)]
@@ -110,7 +106,6 @@ def test_configuration_with_maximum_member_count_and_field_sizes_is_decoded() ->
     ],
 )  # fmt: skip
 def test_configuration_field_beyond_limit_is_rejected(changed: dict[str, object]) -> None:
-    """Of each field; and of the epoch."""
     with pytest.raises(ConfigurationDecodeError):
         decode_configuration(1, msgpack.packb([1, 0, [fields(**changed)]]))
     for epoch in (-1, NUMBER_MAX):
@@ -119,7 +114,6 @@ def test_configuration_field_beyond_limit_is_rejected(changed: dict[str, object]
 
 
 def test_half_of_voters_is_not_quorum() -> None:
-    """Nobody counts who has no vote, nor anybody twice."""
     four = frozenset(["n1", "n2", "n3", "n4"])
     assert not is_majority(["n1", "n2", "n2", "n9"], four)
     assert is_majority(["n1", "n2", "n3"], four)
@@ -130,7 +124,6 @@ def test_half_of_voters_is_not_quorum() -> None:
 
 
 def test_config_file_with_a_newer_epoch_overrides_member_addresses_from_the_raft_log() -> None:
-    """Than the log does; one of the same epoch does not, unless the members were never written."""
     places = {"n1": Member("n1", ("new", 1), "http://new"), "n9": Member("n9", ("else", 9))}
     written = Configuration(17, TWO, epoch=2)
     assert resolve_member_addresses(written, places, 2) == TWO
@@ -141,7 +134,6 @@ def test_config_file_with_a_newer_epoch_overrides_member_addresses_from_the_raft
 
 
 def test_truncated_configuration_is_rejected() -> None:
-    """Wherever that is in front of the state."""
     whole = build_snapshot_payload(Configuration(17, TWO), b"")
     assert split_snapshot_payload(whole) == (Configuration(17, TWO), b"")
     for length in range(len(SNAPSHOT_MAGIC), len(whole)):

@@ -1,4 +1,4 @@
-"""Whose data directory is accepted, between engines on real sockets."""
+"""Tests of which peers' data directories a Raft engine accepts, on real sockets."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NAMES = ("n1", "n2", "n3")
 
 
 class Engines:
-    """A cluster in this loop."""
+    """A cluster of real Raft engines that run on the test's event loop."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -55,7 +55,7 @@ class Engines:
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Engines]:
-    """Three founders that have elected a leader."""
+    """Yield three bootstrapped engines that have elected a leader."""
     engines = Engines(tmp_path)
     for name in NAMES:
         await engines.start(name, bootstrap=True)
@@ -68,7 +68,6 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Engines]:
 async def test_node_with_a_wiped_disk_rejoins_only_after_replace_node(
     cluster: Engines,
 ) -> None:
-    """Asked at a node that does not lead; the flag to found a cluster does not help the newcomer."""
     with pytest.raises(AdminRefused, match="nothing to replace"):
         await cluster.engines["n1"].admin.replace_node("n3")
     await cluster.stop("n3")
@@ -97,7 +96,6 @@ async def test_node_with_a_wiped_disk_rejoins_only_after_replace_node(
 
 
 async def test_leadership_transfer_can_be_requested_at_any_node(cluster: Engines) -> None:
-    """By a node that does not lead; and by a leader that is about to stop."""
     first = cluster.leader()
     assert first is not None
     await until(lambda: all(e.leader == first.node for e in cluster.engines.values()))

@@ -1,4 +1,4 @@
-"""Nodes that start with `--bootstrap` beside a running cluster stay new nodes until it admits them."""
+"""Tests that nodes started with `--bootstrap` next to a running cluster remain new nodes until it admits them."""
 
 import pytest
 from handshakes import handshake

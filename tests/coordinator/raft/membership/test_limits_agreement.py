@@ -1,4 +1,4 @@
-"""Every node replays the log with the cluster's initial limits, whatever its own file says."""
+"""Tests that every node replays the log with the cluster's initial limits, regardless of its own configuration file."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ THREE = Limits(quotas=(Quota(owner="a", holds=3),))
 
 @dataclass
 class Host(RecordingHost):
-    """Reports its limits as a node does. With `report` False it says nothing; with None it acts as an older version."""
+    """A host that reports its limits to peers as a real node does.
+
+    With `report` set to False it reports nothing. With None it behaves like an older version.
+    """
 
     report: bool | None = True
     limits: Limits | None = None
@@ -115,7 +118,7 @@ async def make(
 
 @pytest.fixture
 async def three(make: Callable[..., Cluster]) -> Cluster:
-    """Three founders with a log written under `THREE`."""
+    """Return a bootstrapped three-node cluster whose log was written under the limits `THREE`."""
     cluster = make("n1", "n2", "n3")
     for name in cluster.members:
         await cluster.start(name, THREE)
@@ -137,7 +140,7 @@ async def test_restarted_node_prefers_its_stored_state_machine_limits_to_its_con
 async def test_startup_fails_on_changed_state_machine_limits_if_only_their_hash_was_stored(
     make, copy
 ):
-    """A directory of an older version has only the digest. One start with the old values completes it."""
+    """An older version stored only a hash of the limits. One start with the old values stores the values themselves."""
     cluster = make("n1")
     await cluster.start("n1", THREE)
     await cluster.commit_on_all()
@@ -179,7 +182,7 @@ async def test_node_with_a_replaced_disk_adopts_and_persists_the_clusters_state_
 async def test_replacement_node_adopts_the_clusters_state_machine_limits_despite_an_early_restart(
     three,
 ):
-    """The leader is connected and sends entries, but none is accepted until the limits have arrived."""
+    """A replacement node accepts no entries from the leader until it has received the cluster's limits."""
     three.hosts["n1"].report = three.hosts["n2"].report = False
     host = await three.replace_disk_of_n3(TWO)
     engine = three.engines["n3"]

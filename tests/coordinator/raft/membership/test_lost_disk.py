@@ -1,4 +1,4 @@
-"""D37: a node whose disk was lost is no voter until it was admitted and has caught up."""
+"""Tests of deviation D37: a node that lost its disk must not vote until it has been admitted and has caught up."""
 
 from __future__ import annotations
 
@@ -42,7 +42,10 @@ from holdfast_jepsen.doubles.memory_cluster import Cluster, MemoryJournal, Virtu
 
 
 def schedule(cluster: Gated) -> tuple[str, str, str]:
-    """Until time 1 of D37: E is acknowledged by L and F; G is cut off; F's disk is lost. Gives L, F, G."""
+    """Commit an entry on the leader and one follower while the third node is cut off, then wipe that follower's disk.
+
+    Return the names of the leader, the wiped follower and the third node.
+    """
     leader = cluster.elect()
     cluster.run_for(0.5)
     follower, third = (name for name in cluster.names if name != leader)
@@ -54,10 +57,14 @@ def schedule(cluster: Gated) -> tuple[str, str, str]:
 
 
 class TestD37ALostDiskVotes:
-    """E is acknowledged by L and F, G is cut off; F's disk is lost; L dies; F (empty) meets G."""
+    """Deviation D37: the vote of a node with a wiped disk can lose a committed entry.
+
+    time 0: leader L and follower F commit entry E while node G is cut off.
+    time 1: F loses its disk, and L dies.
+    time 2: F restarts empty and connects to G.
+    """
 
     def test_stock_pysyncobj_loses_committed_entry_when_wiped_node_votes(self) -> None:
-        """F and G elect one of them; E was acknowledged, and is gone."""
         clock = VirtualClock()
         journals = {name: MemoryJournal() for name in NAMES}
         cluster = Cluster(
@@ -99,7 +106,6 @@ class TestD37ALostDiskVotes:
     def test_holdfast_refuses_wiped_node_regardless_of_bootstrap_flag(
         self, bootstrap: bool
     ) -> None:
-        """Without L there is no majority, so nothing is granted; with L back, E is there."""
         cluster = Gated()
         leader, follower, third = schedule(cluster)
         cluster.crash(leader)
@@ -118,7 +124,6 @@ class TestD37ALostDiskVotes:
         assert cluster.kernel(follower).last_index == 1
 
     def test_holdfast_replacement_node_catches_up_before_voting(self) -> None:
-        """replace-node, catching up, a later term: then L may die, and E survives."""
         cluster = Gated()
         leader, follower, third = schedule(cluster)
         cluster.bootstrap = False
@@ -138,7 +143,6 @@ class TestD37ALostDiskVotes:
             assert cluster.hosts[name].payloads == [b"E", b"F"]
 
     def test_holdfast_wiped_node_cannot_rejoin_without_a_quorum_of_the_other_nodes(self) -> None:
-        """With G still cut off, L alone cannot admit F, and F gets no connection by waiting."""
         cluster = Gated()
         leader, follower, _ = schedule(cluster)
         cluster.bootstrap = False
@@ -151,7 +155,7 @@ class TestD37ALostDiskVotes:
         assert cluster.kernel(follower).last_index == 1
 
     def test_old_data_directory_is_refused_once_its_replacement_is_in_the_raft_log(self) -> None:
-        """Or both could serve as the same voter: the old one is found again after the replacement."""
+        """If the old data directory turned up again, it and its replacement could otherwise both act as the same voter."""
         cluster = Gated()
         leader, follower, third = schedule(cluster)
         cluster.bootstrap = False
@@ -168,7 +172,7 @@ class TestD37ALostDiskVotes:
             assert cluster.books[name].check_peer(follower, old).code == DIRECTORY_MISMATCH
 
     def test_new_cluster_elects_no_leader_until_all_initial_members_have_connected(self) -> None:
-        """Two of three would be a majority; but they could not tell the third from its replacement."""
+        """Two of three nodes are a majority, but could not tell the third node's original disk from a replacement."""
         cluster = Gated()
         cluster.crash("n3")
         cluster.places = {name: Place(place) for place, name in enumerate(NAMES, 1)}
@@ -182,7 +186,6 @@ class TestD37ALostDiskVotes:
         cluster.elect()
 
     def test_five_node_cluster_stays_available_during_node_replacement(self) -> None:
-        """And the replaced one counts afterwards, when two others are gone."""
         cluster = Gated(("n1", "n2", "n3", "n4", "n5"))
         leader = cluster.elect()
         lost, *others = (name for name in cluster.names if name != leader)
@@ -203,7 +206,7 @@ class TestD37ALostDiskVotes:
 
 
 class TestWhatAnAdmittedNodeMayDo:
-    """Node n1 was admitted by entry 3; it has only begun to catch up."""
+    """Tests of a replacement node, n1, that was admitted by entry 3 and has only begun to catch up."""
 
     @pytest.fixture
     def newcomer(self) -> tuple[Kernel, PeerRegistry]:
@@ -229,7 +232,6 @@ class TestWhatAnAdmittedNodeMayDo:
     def test_replacement_node_neither_votes_nor_campaigns_while_catching_up(
         self, newcomer: tuple[Kernel, PeerRegistry]
     ) -> None:
-        """However long it hears nothing, and whoever asks; but it learns the term."""
         node, _ = newcomer
         node.receive("n2", PreVoteRequest(7, 9, 6))
         node.receive("n2", VoteRequest(7, 9, 6, is_transfer=True))
@@ -243,7 +245,7 @@ class TestWhatAnAdmittedNodeMayDo:
     def test_replacement_node_votes_only_in_terms_after_the_term_it_joined_in(
         self, newcomer: tuple[Kernel, PeerRegistry]
     ) -> None:
-        """Not in that term itself: an earlier life of it may have voted there."""
+        """The node may already have voted in the term in which it rejoins, before its disk was lost."""
         node, book = newcomer
         entries = ((4, b"\x10E"), (4, encode_directory_admission_entry("n1", directory_id(9))))
         node.receive("n2", Append(4, 3, 1, 0, 1, entries))
@@ -262,7 +264,6 @@ class TestWhatAnAdmittedNodeMayDo:
     def test_replacement_node_remembers_the_first_term_it_may_vote_in_after_restart(
         self, newcomer: tuple[Kernel, PeerRegistry]
     ) -> None:
-        """On disk before it votes."""
         _, book = newcomer
         book.enable_voting_if_caught_up(commit_index=3, term=4)
         again = PeerRegistry.open(
@@ -273,12 +274,11 @@ class TestWhatAnAdmittedNodeMayDo:
 
 
 def through_verdict(admission: int) -> HandshakeVerdict:
-    """A member's verdict on a directory that was admitted by that entry."""
+    """Return the handshake verdict that accepts a data directory admitted by the log entry at index `admission`."""
     return HandshakeVerdict(ACCEPTED, admission)
 
 
 def test_leader_counts_a_replacement_nodes_acks_only_from_the_entry_that_added_the_node() -> None:
-    """Acknowledgements below it move the leader on, and commit nothing."""
     clock = VirtualClock()
     book = Place(1).open_registry("n1", bootstrap=True)
     for peer in ("n2", "n3"):
@@ -312,8 +312,6 @@ def test_leader_counts_a_replacement_nodes_acks_only_from_the_entry_that_added_t
 
 
 class TestThePeerBook:
-    """Judging, remembering, founding."""
-
     def founders(self) -> dict[str, PeerRegistry]:
         return {
             name: Place(place).open_registry(name, bootstrap=True)
@@ -321,7 +319,7 @@ class TestThePeerBook:
         }
 
     def test_replacement_node_gets_higher_boot_ids_than_the_nodes_it_replaces(self) -> None:
-        """Callers are told of outcomes by (node, boot, sequence): a new directory must not name one again."""
+        """Outcomes are matched to callers by (node, boot, sequence), so a new data directory must not reuse a boot id."""
         place = Place(1)
         founder = place.open_registry("n1", bootstrap=True)
         assert [founder.boot_id(1), founder.boot_id(2)] == [1, 2]
@@ -335,7 +333,7 @@ class TestThePeerBook:
     def test_bootstrapping_node_may_vote_only_after_a_handshake_with_all_initial_members(
         self,
     ) -> None:
-        """Not before: whoever votes must know which directories to refuse."""
+        """A voter must know every initial member's data directory, so that it can refuse a wiped or replaced one."""
         books = self.founders()
         assert handshake(books["n1"], books["n2"])
         assert not books["n1"].may_vote(1)
@@ -350,7 +348,6 @@ class TestThePeerBook:
     def test_handshake_refuses_a_non_bootstrapping_node_with_an_unknown_data_directory(
         self,
     ) -> None:
-        """It was not told to found anything, and nobody has admitted it."""
         books = self.founders()
         late = Place(7).open_registry("n3", bootstrap=False)
         assert late.build_introduction().state == NEWCOMER
@@ -360,13 +357,13 @@ class TestThePeerBook:
         assert other.check_peer("n3", late.build_introduction()).code == NEW_DIRECTORY
 
     def test_handshake_refuses_a_peer_with_different_state_machine_limits(self) -> None:
-        """Their machines would decide differently about one log."""
+        """Nodes with different limits would compute different states from the same log."""
         books = self.founders()
         other = HandshakeIdentity(bytes.fromhex(directory_id(2)), b"x" * 16, FOUNDER)
         assert books["n1"].check_peer("n2", other).code == LIMITS_MISMATCH
 
     def test_corrupt_peer_registry_file_fails_startup(self) -> None:
-        """With a sentence: guessing would mean trusting anybody."""
+        """Without a valid registry, a node could not tell which peers' data directories to trust."""
         place = Place(1)
         place.open_registry("n1", bootstrap=True)
         data = bytearray(place.disk.file_contents(WHERE, PEERS_FILE_NAME))
@@ -376,13 +373,11 @@ class TestThePeerBook:
             place.open_registry("n1", bootstrap=True)
 
     def test_old_node_stops_when_the_log_says_it_was_replaced(self) -> None:
-        """The log tells it, should its old directory come back."""
         book = self.founders()["n3"]
         with pytest.raises(EngineFailure, match="n3 was replaced"):
             book.record_new_directory("n3", 9, directory_id(33))
 
     def test_replaying_an_older_node_replacement_does_not_undo_a_newer_one(self) -> None:
-        """When a journal is replayed after a restart."""
         book = self.founders()["n1"]
         assert book.record_new_directory("n3", 9, directory_id(33))
         assert book.record_new_directory("n3", 12, directory_id(34))
@@ -392,7 +387,7 @@ class TestThePeerBook:
     def test_data_directory_is_marked_bootstrapped_only_after_initial_members_handshake(
         self, tmp_path: Path
     ) -> None:
-        """That is how `holdfast up` knows whether to found a cluster."""
+        """`holdfast up` uses `is_bootstrapped` to decide whether to bootstrap a new cluster."""
         from holdfast_coordinator.raft.storage.disk import OsDisk
 
         assert not is_bootstrapped(tmp_path / "n1")

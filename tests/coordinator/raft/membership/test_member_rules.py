@@ -1,4 +1,4 @@
-"""Changes of members, one message at a time: who learns, when a learner gets its vote, and what is refused."""
+"""Message-by-message tests of membership changes: learners, their promotion to voters, and refused changes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ N4 = Member("n4", ("there", 4), "http://there:4")
 
 
 def joining() -> Node:
-    """A leader of three, and n4, which learns: it is connected, and has nothing yet."""
+    """Return the leader of three voters, with a connected learner n4 that has no entries yet."""
     node = established()
     node.kernel.change_members(adds=True, member=N4)
     acknowledge(node, "n2", "n3", up_to=node.kernel.last_index - 1)
@@ -39,13 +39,12 @@ def voters(node: Node) -> str:
 
 
 def beat(node: Node) -> None:
-    """Until the next heartbeat, with which a leader sees to its learner."""
+    """Advance to the leader's next heartbeat, at which it checks whether to promote its learner."""
     node.after(HEARTBEAT + JUST)
 
 
 class TestALearner:
     def test_learner_is_promoted_after_catching_up(self) -> None:
-        """With all that was in the log when it came, and not an entry less."""
         node = joining()
         beat(node)
         goal = node.kernel.last_index
@@ -63,7 +62,6 @@ class TestALearner:
     def test_learner_that_caught_up_slowly_is_promoted_only_after_acking_the_newer_entries(
         self,
     ) -> None:
-        """What was written meanwhile is the next round's. If that is quick, it delays nobody."""
         node = joining()
         beat(node)
         goal = node.kernel.last_index
@@ -83,7 +81,7 @@ class TestALearner:
         assert voters(node) == "n1 n2 n3 n4"
 
     def test_learner_is_not_promoted_while_too_few_voters_are_responsive(self) -> None:
-        """Time 0: n4 has everything. Time 1: n3 has not answered for an election time: of four, three are needed."""
+        """The learner has caught up, but four voters would need a quorum of three, and too few of them are responding."""
         node = joining()
         beat(node)
         for _ in range(int(SHORTEST / HEARTBEAT) + 1):
@@ -95,7 +93,6 @@ class TestALearner:
         assert voters(node) == "n1 n2 n3"
 
     def test_learner_that_never_connects_can_be_removed(self) -> None:
-        """Nobody knows its data directory."""
         cluster = Changing()
         cluster.change("n4", adds=True)
         cluster.live(0.3)
@@ -107,7 +104,6 @@ class TestALearner:
 
 class TestWhatIsRefused:
     def test_existing_member_is_not_added_again(self) -> None:
-        """To ask for what is so already changes nothing; at another address it would be another node."""
         node = joining()
         last = node.kernel.last_index
         node.kernel.change_members(adds=True, member=N4)
@@ -121,7 +117,6 @@ class TestWhatIsRefused:
             node.kernel.change_members(adds=False, member=Member("n9"))
 
     def test_members_cannot_share_an_address(self) -> None:
-        """For each other, and for callers. Addresses that are not known do not clash."""
         node = joining()
         for _ in range(3):
             beat(node)
@@ -135,7 +130,6 @@ class TestWhatIsRefused:
 
 
 def test_member_list_from_a_peer_updates_allowed_peers_but_not_voters() -> None:
-    """The latest that anybody has said. Who votes is a matter of the own log."""
     node = established()
 
     def told(index: int, *names: str) -> None:
@@ -157,7 +151,7 @@ def test_member_list_from_a_peer_updates_allowed_peers_but_not_voters() -> None:
 
 
 def test_node_learns_data_directory_ids_from_a_member_list_sent_by_a_peer() -> None:
-    """A node that was away while others were replaced accepts them, and refuses the ones before."""
+    """A node that was away while peers were replaced must accept their new data directories."""
     cluster = Gated()
     leader = cluster.elect()
     one, two = (name for name in cluster.names if name != leader)
@@ -175,7 +169,6 @@ def test_node_learns_data_directory_ids_from_a_member_list_sent_by_a_peer() -> N
 
 
 def test_duplicate_request_to_replace_a_node_appends_only_one_log_entry() -> None:
-    """As long as the first request is on its way."""
     cluster = Gated()
     leader = cluster.elect()
     gone, other = (name for name in cluster.names if name != leader)
@@ -192,10 +185,9 @@ def test_duplicate_request_to_replace_a_node_appends_only_one_log_entry() -> Non
 
 
 class TestTheBookOnDisk:
-    """Every change is there after the next start."""
+    """Tests of how the peer registry persists and counts peers' data directories."""
 
     def test_peer_registry_changes_survive_restart(self) -> None:
-        """Whom it has met, who was replaced, and from which term on it votes."""
         place = Place(1)
         book = place.open_registry("n1", bootstrap=False)
 
@@ -229,7 +221,6 @@ class TestTheBookOnDisk:
     def test_replacement_node_counts_toward_quorum_once_it_has_the_entry_that_added_it(
         self,
     ) -> None:
-        """Both it and the leader have to have that entry; a founder always counts."""
         book = Place(1).open_registry("n1", bootstrap=True)
         theirs = HandshakeIdentity(
             bytes.fromhex(directory_id(2)), book.build_introduction().limits, FOUNDER

@@ -1,4 +1,4 @@
-"""Members change while the cluster serves: one at a time, and no majority that is none decides anything."""
+"""Tests of membership changes in a serving cluster: one change at a time, and no decision without a real majority."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def place_of(name: str) -> Member:
 
 
 class Changing(Gated):
-    """Nodes join and leave; whoever is not connected knocks again and again, if the dialer knows the other."""
+    """A cluster whose nodes join and leave. Two nodes connect only if the dialing node has the other as an allowed peer."""
 
     def _connect(self, one: str, other: str) -> None:
         one, other = sorted((one, other))
@@ -30,7 +30,7 @@ class Changing(Gated):
             super()._connect(one, other)
 
     def join(self, name: str, *, bootstrap: bool = False) -> None:
-        """A machine with an empty disk, whose cluster.yml names the founders and itself."""
+        """Start a new node with an empty disk, configured with the initial members and itself."""
         self.names = sorted({*self.names, name})
         self.places[name] = Place(int(name[1:]))
         self.bootstrap = bootstrap
@@ -38,13 +38,13 @@ class Changing(Gated):
         self.start(name)
 
     def change(self, name: str, *, adds: bool) -> None:
-        """An operator asks the leader."""
+        """Ask the leader to add or remove the member `name`, as an operator would."""
         leader = self.elect()
         self.kernel(leader).change_members(adds=adds, member=place_of(name))
         self.run_round_on_node(leader)
 
     def live(self, seconds: float) -> None:
-        """Time passes, and nodes dial."""
+        """Run the cluster for `seconds`, while disconnected nodes keep trying to connect."""
         for _ in range(int(seconds * 10)):
             self.run_for(0.1)
             self.knock()
@@ -58,7 +58,7 @@ class Changing(Gated):
         self.live(1)
 
     def serves(self, payload: bytes) -> None:
-        """Everybody who runs and belongs applies it."""
+        """Propose `payload`, and assert that every running member applies it."""
         leader = self.elect()
         self.propose(leader, payload)
         self.live(0.5)
@@ -67,7 +67,6 @@ class Changing(Gated):
 
 
 def test_cluster_grows_from_three_to_five_and_survives_two_failures() -> None:
-    """Each learns first, then votes; then two of the founders die at once."""
     cluster = Changing()
     cluster.serves(b"A")
     cluster.grow("n4")
@@ -82,7 +81,6 @@ def test_cluster_grows_from_three_to_five_and_survives_two_failures() -> None:
 
 
 def test_all_three_members_are_replaced_one_by_one() -> None:
-    """One by one, the leader last: somebody else leads before it is removed."""
     cluster = Changing()
     for name in ("n4", "n5", "n6"):
         cluster.grow(name)
@@ -103,7 +101,6 @@ def test_all_three_members_are_replaced_one_by_one() -> None:
 
 
 def test_cluster_grows_from_one_to_three_and_shrinks_back() -> None:
-    """The smallest majorities there are."""
     cluster = Changing(("n1",))
     cluster.serves(b"A")
     cluster.grow("n2")
@@ -119,7 +116,6 @@ def test_cluster_grows_from_one_to_three_and_shrinks_back() -> None:
 
 
 def test_learner_does_not_count_toward_quorum() -> None:
-    """Two of three are away: the learner has everything, and nothing is committed."""
     cluster = Changing()
     leader = cluster.elect()
     cluster.join("n4")
@@ -140,7 +136,7 @@ def test_learner_does_not_count_toward_quorum() -> None:
 
 
 def four() -> tuple[Changing, str]:
-    """Four voters, and who leads."""
+    """Return a cluster of four voters, and the name of its leader."""
     cluster = Changing()
     cluster.grow("n4")
     leader = cluster.elect()
@@ -149,7 +145,7 @@ def four() -> tuple[Changing, str]:
 
 
 def test_removed_node_receives_removal_entry_only_after_commit() -> None:
-    """Else it would be the only one with the newest log, and without a vote: after the leader's death nobody could lead."""
+    """Otherwise the removed node could be the only one with the newest log, and no one could succeed a crashed leader."""
     cluster, leader = four()
     removed, *rest = [name for name in cluster.names if name != leader]
     kernel = cluster.kernel(leader)
@@ -165,7 +161,6 @@ def test_removed_node_receives_removal_entry_only_after_commit() -> None:
 
 
 def test_removed_node_learns_of_its_removal() -> None:
-    """Once the others have it, it gets the entry too, and leaves."""
     cluster, leader = four()
     removed = next(name for name in cluster.names if name != leader)
     cluster.change(removed, adds=False)
@@ -177,7 +172,6 @@ def test_removed_node_learns_of_its_removal() -> None:
 
 
 def test_membership_change_is_reverted_when_its_entry_is_truncated() -> None:
-    """A leader that is cut off adds a node in its own log alone; the next leader's log has nothing of it."""
     cluster = Changing()
     leader = cluster.elect()
     cluster.isolate(leader)
@@ -193,7 +187,6 @@ def test_membership_change_is_reverted_when_its_entry_is_truncated() -> None:
 
 
 def test_membership_change_completes_under_continuous_load() -> None:
-    """What a leader does once in a heartbeat does not wait for a quiet moment."""
     cluster = Changing()
     cluster.join("n4")
     cluster.change("n4", adds=True)
@@ -207,7 +200,6 @@ def test_membership_change_completes_under_continuous_load() -> None:
 
 
 def test_membership_change_survives_truncation_of_later_entries() -> None:
-    """The entry that names the members is the last one that is left."""
     kernel = Changing().kernel("n1")
     membership = kernel._membership
     for index, name in ((7, "n4"), (9, "n5")):
@@ -220,7 +212,7 @@ def test_membership_change_survives_truncation_of_later_entries() -> None:
 
 
 def test_second_membership_change_waits_for_first() -> None:
-    """Two at once could make two majorities that do not meet."""
+    """Two concurrent membership changes could create two majorities that do not overlap."""
     cluster, leader = four()
     kernel = cluster.kernel(leader)
     others = [name for name in cluster.names if name != leader]
@@ -233,7 +225,7 @@ def test_second_membership_change_waits_for_first() -> None:
 
 
 def test_new_leader_changes_no_members_before_committing_in_its_term() -> None:
-    """Until then a change of its predecessor may stand in other logs."""
+    """Until a new leader has committed an entry, other logs may still hold its predecessor's uncommitted membership change."""
     cluster = Changing()
     cluster.run_until(lambda: any(cluster.kernel(n).is_leader for n in NAMES), within=10)
     leader = next(name for name in NAMES if cluster.kernel(name).is_leader)
@@ -245,7 +237,6 @@ def test_new_leader_changes_no_members_before_committing_in_its_term() -> None:
 
 
 def test_removal_that_would_lose_quorum_is_refused() -> None:
-    """Of four, two are dead: without the third voter the leader would be alone."""
     cluster, leader = four()
     dead, gone, needed = [name for name in cluster.names if name != leader]
     cluster.crash(dead)
@@ -261,7 +252,7 @@ def test_removal_that_would_lose_quorum_is_refused() -> None:
 
 
 def test_new_node_joins_existing_cluster_despite_bootstrap_flag() -> None:
-    """The units and charts of the deployment kit always say so."""
+    """The systemd units and Helm charts in the deployment kit always pass the bootstrap flag."""
     cluster = Changing()
     cluster.join("n4", bootstrap=True)
     cluster.live(1)
@@ -273,7 +264,7 @@ def test_new_node_joins_existing_cluster_despite_bootstrap_flag() -> None:
 
 
 def test_extra_node_in_cluster_yml_does_not_change_quorum() -> None:
-    """An operator writes the new node into it everywhere, restarts the nodes, and adds the node later."""
+    """An operator may add a new node to every cluster.yml and restart the nodes before adding it to the cluster."""
     cluster = Changing()
     cluster.serves(b"A")
     for name in NAMES:
@@ -286,7 +277,6 @@ def test_extra_node_in_cluster_yml_does_not_change_quorum() -> None:
 
 
 def test_restarted_node_takes_members_from_log_not_cluster_yml() -> None:
-    """Whatever its cluster.yml says."""
     cluster, _ = four()
     for name in (*NAMES, "n4"):
         cluster.crash(name)
@@ -299,7 +289,6 @@ def test_restarted_node_takes_members_from_log_not_cluster_yml() -> None:
 
 
 def test_editing_cluster_yml_changes_the_initial_members_only_before_bootstrap() -> None:
-    """A wrong name can be corrected until the cluster is founded. After that, a shorter file makes no smaller majority."""
     place = Place(1)
     assert place.open_registry("n1", bootstrap=True, members=("n1", "n2", "m3")).founding
     book = place.open_registry("n1", bootstrap=True)
@@ -315,7 +304,7 @@ def test_editing_cluster_yml_changes_the_initial_members_only_before_bootstrap()
 
 
 def test_changed_cluster_yml_during_upgrade_does_not_change_quorum() -> None:
-    """The version before did not keep who founded the cluster."""
+    """The previous version did not store the initial members in the peer registry."""
     place = Place(1)
     book = place.open_registry("n1", bootstrap=True)
     for number, name in ((2, "n2"), (3, "n3")):
@@ -337,7 +326,7 @@ def test_changed_cluster_yml_during_upgrade_does_not_change_quorum() -> None:
 
 
 class Ticking(VirtualClock):
-    """Time passes between two looks at the clock."""
+    """A virtual clock that advances by one millisecond on every read."""
 
     def __call__(self) -> float:
         self.now += 0.001
@@ -345,7 +334,7 @@ class Ticking(VirtualClock):
 
 
 def test_non_voter_never_campaigns_despite_clock_jumps() -> None:
-    """pysyncobj looks at the clock once more after the kernel has."""
+    """pysyncobj reads the clock again after the kernel does, so it could see an election deadline that the kernel missed."""
     clock = Ticking()
     book = Place(1).open_registry("n1", bootstrap=False)
     kernel = Kernel(

@@ -1,4 +1,4 @@
-"""A data directory that was replaced by an older copy is refused, and nothing else is taken for one."""
+"""Tests that a data directory rolled back to an older copy is refused, and that intact directories are not."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ DATA = Path("/data")
 
 
 class Copies(Engines):
-    """Engines with short timeouts, whose directories can be copied and put back."""
+    """A cluster of engines with short timeouts, whose data directories can be copied and rolled back."""
 
     async def start(self, name: str, *, bootstrap: bool = False, is_older: bool = False) -> Engine:
         config = EngineConfig(
@@ -76,7 +76,7 @@ class Copies(Engines):
         await until(is_applied)
 
     async def replace(self, name: str) -> str:
-        """Ask n1 to replace a node, through elections, and return its refusal or an empty string."""
+        """Ask n1 to replace a node, retrying across elections, and return the refusal's text or an empty string."""
         async with asyncio.timeout(50):
             while True:
                 await until(lambda: self.engines["n1"].leader is not None)
@@ -109,7 +109,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 async def test_node_with_a_rolled_back_data_directory_is_refused_until_replaced(
     cluster: Copies, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Only n1 and n3 have the entry, and n2 has merely seen n3 start. No restart hides that."""
+    """Only n1 and n3 store the entry, and n2 has merely seen n3 start. Restarting n3 must not hide its rollback."""
     await cluster.stop("n3")
     cluster.copy("n3")
     await cluster.start("n3")
@@ -150,7 +150,7 @@ async def test_node_with_a_rolled_back_data_directory_is_refused_until_replaced(
 async def test_stale_copy_of_running_node_is_refused_after_cluster_restart(
     cluster: Copies, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The copy has the run that its peers know, but not the entries. Only it and one peer return."""
+    """The copy was taken while n3 ran, so it records the run that its peers know, but lacks the later entries."""
     await cluster.stop("n2")
     cluster.copy("n3")
     await cluster.commit(b"grant")
@@ -177,7 +177,7 @@ async def test_downgrade_then_upgrade_is_not_detected_as_rollback(cluster: Copie
 
 
 def test_leader_refuses_a_follower_that_lost_entries_it_had_acknowledged() -> None:
-    """No handshake shows this rollback. The refusal survives the leader's restart."""
+    """The handshake cannot detect this rollback, because only the journal is old. The refusal must survive a restart."""
     cluster = Gated()
     leader = cluster.elect()
     follower = next(name for name in NAMES if name != leader)
@@ -212,7 +212,7 @@ FIRST_RUN = Run(1, b"first", Position(0, has_voted=False, last_index=1))
 def test_rollback_is_reported_only_when_a_peer_lost_state_that_raft_must_keep(
     position: tuple[int, bool, int], loss: str | None
 ) -> None:
-    """The same holds for a node that started at that position, and has since caught up elsewhere."""
+    """The verdict must be the same for a node that restarted at `position` and has since caught up from other peers."""
     then, caught_up = Position(*position), Position(9, has_voted=True, last_index=99)
     for found in (
         SEEN.find_loss(RunHistory(1, [FIRST_RUN]), then),

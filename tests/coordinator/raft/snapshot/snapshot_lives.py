@@ -1,4 +1,4 @@
-"""Nodes whose disks are in memory: kernel, real journal, real snapshot store, and a host that keeps a list."""
+"""Test nodes with in-memory disks: a real kernel, journal and snapshot store, and a host whose state is a list."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ RESTORE_STEPS = 3
 
 
 def through_the_codec(message: Message) -> Message:
-    """What a message is after it has been on the wire."""
+    """Encode and decode a message, as sending it to a peer would."""
     return decode(msgpack.unpackb(msgpack.packb(encode(message))), entry_bytes_max=2**20)
 
 
 class ListHost:
-    """Its state is the list of everything applied."""
+    """A Raft host whose state is the list of all applied entries."""
 
     has_waiting_callers = False
 
@@ -67,7 +67,7 @@ class ListHost:
 
 
 def replayer(_parameters: dict[str, Any], payload: bytes | None) -> ListHost:
-    """The host, as a compactor makes it."""
+    """Create the `ListHost` on which a compactor replays the journal, starting from the snapshot `payload` if given."""
     host = ListHost()
     if payload is not None:
         for _ in host.load_snapshot(0, 0, payload):
@@ -76,7 +76,10 @@ def replayer(_parameters: dict[str, Any], payload: bytes | None) -> ListHost:
 
 
 class Life:
-    """One life of one node on a disk; `disk.copy_after_process_kill()` and the like give the next."""
+    """One run of a node on a disk, from start to crash.
+
+    To simulate a restart, create another `Life` on `disk.copy_after_process_kill()` or a similar copy.
+    """
 
     def __init__(
         self,
@@ -117,14 +120,14 @@ class Life:
         return [each for each in self.directory.files.list_files() if each.startswith("snapshot-")]
 
     def read_snapshot(self) -> None:
-        """The rounds in which the host reads a snapshot that has arrived."""
+        """Tick the kernel until the host has loaded a received snapshot."""
         for _ in range(RESTORE_STEPS + 1):
             self.kernel.tick()
 
     # A node alone is its own majority.
 
     def propose(self, *payloads: bytes) -> None:
-        """Commit and apply, as the only node of its cluster."""
+        """Commit and apply the payloads in a single-node cluster."""
         self.host.queue.extend(payloads)
         for _ in range(20):
             self.clock.now += 1
@@ -146,7 +149,7 @@ class Life:
         )
 
     def take_snapshot(self, keep: int = KEEP) -> SnapshotInfo:
-        """What the compactor process and its parent do, step by step, on this disk."""
+        """Take a snapshot in this process, with the same steps as the compactor subprocess and its parent."""
         job = self.job()
         info = build_snapshot(self.directory.files, job, replayer)
         self.commit_temporary(job, info, keep)
@@ -161,7 +164,7 @@ class Life:
 
 
 class Nodes:
-    """A cluster of lives in virtual time."""
+    """A cluster of `Life` nodes in virtual time."""
 
     def __init__(self, count: int = 3, *, seed: int = 0, **config: Any) -> None:
         self.names = [f"n{number}" for number in range(1, count + 1)]
@@ -204,7 +207,7 @@ class Nodes:
         self.cluster.run_round_on_node(name)
 
     def settle(self, *names: str, within: float = 20) -> None:
-        """Until these nodes have applied everything that the leader has."""
+        """Run until the named nodes have applied the leader's whole log."""
         leader = self.elect()
 
         def done() -> bool:

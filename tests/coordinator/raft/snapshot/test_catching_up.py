@@ -1,4 +1,4 @@
-"""D22: a peer 100,000 entries behind catches up in seconds, by entries or by a snapshot."""
+"""Tests of deviation D22: a peer that is 100,000 entries behind catches up in seconds, by entries or by a snapshot."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ SECONDS_MAX = 3.0
 
 
 def far_behind() -> tuple[Nodes, str, str]:
-    """Two nodes have committed 100,000 entries without the third."""
+    """Commit 100,000 entries while one of three nodes is cut off. Return the cluster, its leader and that node."""
     nodes = Nodes(seed=2)
     leader = nodes.elect()
     away = next(name for name in nodes.names if name != leader)

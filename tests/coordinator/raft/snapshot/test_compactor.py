@@ -1,4 +1,4 @@
-"""Taking a snapshot: the process that replays the journal, and the node that starts it and uses the result."""
+"""Tests of the compactor subprocess that builds a snapshot from the journal, and of how the node runs it."""
 
 from __future__ import annotations
 
@@ -60,7 +60,6 @@ OWN = b"\x10"
 
 
 def test_compactor_snapshot_matches_node_state() -> None:
-    """From nothing, and then from the snapshot before: at the same entry the bytes are equal."""
     life = Life(MemoryDisk())
     for start in (0, 10, 20):
         life.propose(*(b"%d" % number for number in range(start, start + 10)))
@@ -70,7 +69,6 @@ def test_compactor_snapshot_matches_node_state() -> None:
 
 
 def test_compactor_snapshot_restores_a_lock_table_identical_to_the_live_one(tmp_path: Path) -> None:
-    """Grants, refusals, waits and expiries, some of them from a snapshot; with the node's own limits."""
     limits = Limits(ttl_ms_min=1, waiters_per_key_max=3)
     machine = Machine(limits)
     directory = DataDirectory.open(tmp_path / "n1", cluster="c", node="n1")
@@ -127,7 +125,6 @@ def test_compactor_snapshot_restores_a_lock_table_identical_to_the_live_one(tmp_
 
 
 def test_compactor_reads_committed_entries_correctly_while_the_journal_is_written() -> None:
-    """At every step of an append, a cut and a roll, a reader finds exactly what it was told is committed."""
     life = Life(MemoryDisk(), peers=("n2", "n3"), segment_bytes=400)
     journal = life.journal
     for index in range(2, 8):
@@ -194,7 +191,6 @@ def test_reading_entries_missing_from_journal_raises(after: int, through: int, t
 
 
 def test_gap_between_base_snapshot_and_journal_is_detected() -> None:
-    """The base is older than the journal reaches: segments before it are dropped."""
     life = Life(MemoryDisk())
     for number in range(9):
         life.propose(b"%d" % number * 200)
@@ -253,7 +249,7 @@ sys.exit(compactor.main(replayer))
 
 
 class RealLife(Life):
-    """A node alone, on a real disk."""
+    """A single-node cluster on a real disk."""
 
     def __init__(self, path: Path) -> None:
         self.clock = VirtualClock()
@@ -346,7 +342,6 @@ async def test_node_runs_compactor_adopts_snapshot_and_trims_journal(
 async def test_compactor_failure_is_logged_and_not_retried_immediately(
     real: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """... and is not started again at once."""
     life = real()
     life.propose(*words(40))
     for code in ("raise SystemExit('no luck')", "print('nonsense')", 'print(\'{"error": "bad"}\')'):
@@ -364,7 +359,7 @@ async def test_compactor_failure_is_logged_and_not_retried_immediately(
 async def test_killed_compactor_is_retried_with_backoff_until_success(
     real: Any, list_process: tuple[str, ...], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """SIGKILL is what the OOM killer sends. A success resets the delay."""
+    """The compactor dies by SIGKILL, as it would under the OOM killer. A success resets the backoff."""
     life = real()
     life.propose(*words(10))
     healthy = tmp_path / "healthy"
@@ -398,7 +393,7 @@ async def test_killed_compactor_is_retried_with_backoff_until_success(
 async def test_node_kills_compactor_before_cgroup_memory_limit(
     real: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The process prints a warning, and then reports its own growth into the reserve of a made-up control group."""
+    """The fake compactor prints a warning, then makes a fake cgroup report memory use close to its limit."""
     life = real()
     life.propose(*words(10))
     (tmp_path / "memory.stat").write_text(f"anon {300 << 20}\n")
@@ -416,7 +411,7 @@ async def test_node_kills_compactor_before_cgroup_memory_limit(
 async def test_compactor_is_preferred_oom_killer_victim(
     real: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Only Linux has the score. A page cache that fills the container does not stop the snapshot."""
+    """Only Linux has `oom_score_adj`. The test also checks that a cgroup full of page cache does not stop the snapshot."""
     life = real()
     life.propose(*words(10))
     (tmp_path / "memory.stat").write_text(f"anon {700 << 20}\nfile {1348 << 20}\n")
@@ -465,7 +460,7 @@ async def test_snapshot_installed_from_leader_supersedes_running_compaction(
 
 
 def test_d23_compactor_exits_when_parent_dies(real: Any, list_process: tuple[str, ...]) -> None:
-    """kill -9 closes the pipe; whatever the process was doing, it ends, and has renamed nothing."""
+    """The test closes the compactor's stdin, which is what happens when its parent is killed."""
     life = real()
     life.propose(*words(10))
     script = Path(list_process[1])
@@ -486,7 +481,7 @@ def test_d23_compactor_exits_when_parent_dies(real: Any, list_process: tuple[str
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux signals the death of a parent")
 def test_compactor_dies_with_its_parent_without_having_to_notice(real, list_process):
-    """The pipe stays open here, as it appears to a subprocess whose watching thread gets no CPU time."""
+    """The compactor's stdin stays open, which simulates a compactor whose stdin-watching thread gets no CPU time."""
     life = real()
     life.propose(*words(10))
     script = Path(list_process[1])
@@ -504,7 +499,6 @@ def test_compactor_dies_with_its_parent_without_having_to_notice(real, list_proc
 
 
 def test_compactor_skips_internal_entries_and_rejects_unknown_types() -> None:
-    """A new leader's NO_OP and an admission change nothing in the host's state."""
     life = Life(MemoryDisk())
     life.propose(b"one")
     life.kernel._raft.append_command(encode_directory_admission_entry("n9", "5a" * 16))

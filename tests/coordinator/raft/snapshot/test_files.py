@@ -1,4 +1,4 @@
-"""A snapshot's file: what it says of itself, and that no damage to it goes unnoticed."""
+"""Tests of snapshot files: their headers, and the detection of any corruption."""
 
 from __future__ import annotations
 
@@ -126,7 +126,6 @@ def test_temporary_snapshot_with_unexpected_term_or_length_is_not_committed(
 def test_disk_error_while_receiving_is_reported_and_keeps_old_snapshot(
     files: MemoryDirectory, call: str
 ) -> None:
-    """While a leader's snapshot arrives: no space, or an error of the drive."""
     made = write(files)
     receiver = SnapshotReceiver(made)
     info = compute_snapshot_info(30, 5, PAYLOAD)
@@ -153,7 +152,6 @@ def test_disk_error_while_receiving_is_reported_and_keeps_old_snapshot(
 
 
 def test_inspect_verifies_snapshot_at_any_path_without_modifying_it(tmp_path: Path) -> None:
-    """... and changes nothing; it checks every byte."""
     info = compute_snapshot_info(12, 3, PAYLOAD)
     path = tmp_path / "copy of a snapshot"
     path.write_bytes(encode_header(SnapshotHeader(info, "c", installed=True)) + PAYLOAD)

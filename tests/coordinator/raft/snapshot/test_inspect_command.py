@@ -1,4 +1,4 @@
-"""`holdfast snapshot inspect FILE`: an operator's look at what a node would start from."""
+"""Tests of `holdfast snapshot inspect FILE`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A follower copies only the files that it lacks, makes room for them, and starts on a disk that its leftovers have filled."""
+"""Tests of a follower that receives a snapshot with record files.
+
+The follower copies only the files that it lacks, frees disk space for them, and can start on a disk that is full of
+leftovers from earlier transfers.
+"""
 
 import errno
 import itertools
@@ -65,7 +69,7 @@ def used_bytes(path):
 
 
 class Host:
-    """A host that reads the files of each snapshot, and finds wrong ones."""
+    """A host that reads the files of each snapshot that it loads, and detects wrong contents."""
 
     def __init__(self):
         self.files, self.is_suspended = {}, False
@@ -91,7 +95,7 @@ class Host:
 
 
 class Pair:
-    """A leader's sender, and a whole follower on a real disk."""
+    """A leader's snapshot sender, connected to a complete follower on a real disk."""
 
     def __init__(self, root, monkeypatch):
         self.path, self.clock, self.stamps = root / "n1", VirtualClock(), itertools.count(1)
@@ -394,7 +398,7 @@ class TestRoom:
 class TestLeftovers:
     @pytest.fixture
     def path(self, joined):
-        """A data directory with the snapshot of entry 10, and every kind of leftover."""
+        """Return a data directory with the snapshot of entry 10 and every kind of leftover file."""
         store = snapshots.SnapshotStore(joined.directory.files, cluster="c", life=9)
         commit_snapshot(store, joined.directory.files, 5, "o")
         for name in (f"store-{12:020}.1-1.tmp", f"store-{3:020}", f"store-{11:020}", "received"):

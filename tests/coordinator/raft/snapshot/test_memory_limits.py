@@ -1,4 +1,4 @@
-"""Memory limits are found in the layouts of cgroup v1 and v2 that hosts and containers have."""
+"""Tests that memory limits are found in the cgroup v1 and v2 layouts of hosts and containers."""
 
 from __future__ import annotations
 

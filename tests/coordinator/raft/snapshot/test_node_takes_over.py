@@ -1,4 +1,4 @@
-"""A node that takes over a leader's snapshot: what its own callers hear."""
+"""Tests of the outcomes that a node's callers get when the node installs a snapshot from the leader."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SESSION = "s" * 32
 
 
 class Cluster:
-    """Two nodes on a scripted log; n2 can be frozen, and then be given the state of n1."""
+    """Two nodes on a scripted log, of which n2 can be frozen and then install a snapshot of n1."""
 
     def __init__(self) -> None:
         self.now_ns = 10**12
@@ -44,7 +44,7 @@ class Cluster:
         return await task
 
     async def forwarded_before_n2_freezes(self, *operations: Operation) -> list[asyncio.Future]:
-        """n2 has sent them on, and applies nothing from now on."""
+        """Submit the operations at n2, freeze n2 once it has forwarded them, and return their futures."""
         tasks = [self.ask("n2", operation) for operation in operations]
         for _ in range(4):
             await asyncio.sleep(0)
@@ -53,7 +53,7 @@ class Cluster:
         return tasks
 
     async def install(self) -> None:
-        """n2 gets the state of n1 instead of the entries, and goes on."""
+        """Install a snapshot of n1 on n2 in place of the missed entries, and unfreeze n2."""
         engine = self.log.engines["n2"]
         payload = self.nodes["n1"].machine.snapshot()
         for _ in self.nodes["n2"].load_snapshot(self.log.committed, self.log.term, payload):
@@ -86,7 +86,6 @@ async def test_installed_snapshot_replaces_lock_table(cluster: Cluster) -> None:
 async def test_pending_request_returns_unknown_outcome_when_a_snapshot_skips_its_entry(
     cluster: Cluster,
 ) -> None:
-    """... and asks again under the same request id, on the same node: the same grant."""
     await cluster.asked("n1", OpenSession(SESSION, 10_000))
     (task,) = await cluster.forwarded_before_n2_freezes(acquire("k", request_id="r1"))
     await cluster.install()
@@ -111,7 +110,6 @@ async def test_pending_request_completes_normally_when_its_entry_follows_the_sna
 async def test_waiter_gets_unknown_outcome_when_a_snapshot_skips_the_entry_that_granted_its_lock(
     cluster: Cluster,
 ) -> None:
-    """Two callers wait at n2. One is granted while n2 is behind; the other after it has caught up."""
     await cluster.asked("n1", OpenSession(SESSION, 10_000))
     other = "t" * 32
     await cluster.asked("n1", OpenSession(other, 10_000))
@@ -133,7 +131,6 @@ async def test_waiter_gets_unknown_outcome_when_a_snapshot_skips_the_entry_that_
 async def test_waiter_still_queued_in_an_installed_snapshot_is_granted_later(
     cluster: Cluster,
 ) -> None:
-    """The operation is in the snapshot and its end is not: the caller goes on waiting."""
     assert isinstance(await cluster.asked("n1", OpenSession(SESSION, 10_000)), SessionOpened)
     grant = await cluster.asked("n1", acquire("k"))
     assert isinstance(grant, Granted)

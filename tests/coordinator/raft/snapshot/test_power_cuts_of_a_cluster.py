@@ -1,7 +1,7 @@
-"""Whole clusters on disks that lose what was not synced: real journals, real snapshots, virtual time.
+"""Tests of whole clusters under power cuts, with real journals and snapshots on simulated disks, in virtual time.
 
-The power fails at any step of any write, of one node or of all of them at once, and any part of what was not
-synced survives, torn or whole. Everything comes from the seed.
+Power can fail at any step of any write, on one node or on all at once. Any subset of the unsynced writes survives,
+whole or torn. The seed determines every choice.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ SEGMENT_BYTES = 2000
 
 
 class PowerCut(BaseException):
-    """Ends the node in the middle of what it was writing."""
+    """Raised to stop a node in the middle of a disk write."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
@@ -30,7 +30,7 @@ class PowerCut(BaseException):
 
 
 class Unreliable(Nodes):
-    """A cluster whose power fails. What any node has applied was promised to somebody."""
+    """A cluster with random power cuts. `promised` holds every entry that any node has applied, which must not be lost."""
 
     def __init__(self, seed: int) -> None:
         self.chance = random.Random(seed)  # noqa: S311 - a schedule, not a secret
@@ -58,13 +58,13 @@ class Unreliable(Nodes):
             raise PowerCut(name)
 
     def note_promises(self) -> None:
-        """Whatever is applied anywhere never changes, and is never applied elsewhere as something else."""
+        """Record all applied entries in `promised`, and assert that no two nodes have applied different entries at an index."""
         for life in self.lives.values():
             for item in life.host.state:
                 assert self.promised.setdefault(item[0], item) == item
 
     def cut_power(self, name: str) -> None:
-        """Of this node, or of all; then they start, which may be interrupted as well."""
+        """Cut the power of one node, or sometimes of all, and restart them. The restart may suffer another power cut."""
         self.note_promises()
         victims = self.names if self.chance.random() < ALL_AT_ONCE else [name]
         while True:
@@ -104,7 +104,7 @@ class Unreliable(Nodes):
         return disk.copy_after_power_cut(survivors)
 
     def live(self, number: int) -> None:
-        """A little of everything that a cluster does."""
+        """Run one round of random cluster activity, starting with a few proposals."""
         leader = self.leader()
         if leader is not None:
             for each in range(self.chance.randint(1, 4)):
@@ -127,7 +127,7 @@ class Unreliable(Nodes):
 
 
 def run(seed: int, *, rounds: int = 120) -> Unreliable:
-    """Checks while it runs, and at the end that the cluster recovers with everything that it promised."""
+    """Run a cluster under random power cuts, and assert that it recovers with every applied entry."""
     nodes = Unreliable(seed)
     nodes.steps_left = STEPS_MAX
     for number in range(rounds):
@@ -152,14 +152,12 @@ def run(seed: int, *, rounds: int = 120) -> Unreliable:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(16))
 def test_applied_entries_survive_repeated_cluster_wide_power_cuts(seed: int) -> None:
-    """Everything that any node had applied is there afterwards, on all of them, at the same index."""
     nodes = run(seed)
     assert nodes.all_cuts > 2
     assert len(nodes.promised) > 20
 
 
 def test_power_cut_simulation_is_deterministic_for_a_given_seed() -> None:
-    """So that a failure can be looked at again."""
     one, two = run(3), run(3)
     assert (one.promised, one.cuts, one.torn, one.clock.now) == (
         two.promised,
@@ -170,7 +168,6 @@ def test_power_cut_simulation_is_deterministic_for_a_given_seed() -> None:
 
 
 def test_simulation_exercises_torn_writes_power_cuts_and_snapshot_recovery() -> None:
-    """Between them they tear writes, interrupt starts, and go on from snapshots."""
     runs = [run(seed, rounds=60) for seed in range(100, 108)]
     assert sum(nodes.torn for nodes in runs) > 3
     assert sum(nodes.cuts for nodes in runs) > 15
@@ -180,7 +177,7 @@ def test_simulation_exercises_torn_writes_power_cuts_and_snapshot_recovery() -> 
 def test_simulation_fails_when_the_disk_ignores_fsync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The checks can fail: without syncs, what was promised is lost."""
+    """This test shows that the simulation's checks can fail: without fsync, applied entries are lost."""
     monkeypatch.setattr("holdfast_jepsen.doubles.memory_disk.MemoryFile.sync", lambda _self: None)
 
     def run_them() -> None:

@@ -1,4 +1,4 @@
-"""Three real nodes that take snapshots all the time: one that was away, and kill -9 across compactions."""
+"""Tests of three real node processes that take snapshots constantly: a lagging node, and SIGKILL during compaction."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ LOADS = 3
 
 
 class Locks:
-    """Takes locks and remembers what was granted."""
+    """A client that acquires locks and records the granted tokens in `granted`."""
 
     def __init__(self, cluster: LocalCluster, http: aiohttp.ClientSession) -> None:
         self.cluster = cluster
@@ -42,7 +42,7 @@ class Locks:
         self.number = 0
 
     async def receive_chunk(self, node: str) -> None:
-        """Until one is granted. A refusal is definite; after an unknown outcome another key is used."""
+        """Try to acquire locks at `node` until one is granted, using a new key after an unknown outcome."""
         await until(lambda: self.try_to_take(node))
 
     async def try_to_take(self, node: str) -> bool:
@@ -59,7 +59,7 @@ class Locks:
         return response.status == 200
 
     async def load(self, seed: int) -> None:
-        """From any node that is there, for ever. What is on its way when a node dies is unknown."""
+        """Acquire locks at random nodes until cancelled, ignoring the connection errors of killed nodes."""
         rng = random.Random(seed)  # noqa: S311 - a schedule, not a secret
         while True:
             try:
@@ -71,7 +71,10 @@ class Locks:
         await until(lambda: len(self.granted) >= count)
 
     async def stop(self) -> None:
-        """All nodes, once each has everything that was committed: one may be behind by more than the logs of the others keep."""
+        """Stop all nodes once each has applied every committed entry.
+
+        Without that wait, one node could lag behind the oldest entry that the other journals still keep.
+        """
 
         async def is_readable(node: str) -> bool:
             async with self.http.get(f"{self.cluster.url(node)}/v1/locks?key=k") as response:
@@ -107,7 +110,7 @@ async def locks(new_cluster: ClusterFactory) -> Any:
 
 
 def state_at(directory: DataDirectory, index: int, term: int) -> bytes:
-    """What the node would be at this entry, from its files alone."""
+    """Return the node's state at the given log entry, rebuilt from its data directory alone."""
     names = directory.files.list_files()
     job = SnapshotJob(
         data_dir=str(directory.path),
@@ -129,7 +132,7 @@ def state_at(directory: DataDirectory, index: int, term: int) -> bytes:
 
 
 def states(locks: Locks, cluster_id: str) -> list[bytes]:
-    """Of all nodes, stopped, at the last entry that all of them have."""
+    """Return the state of each stopped node at the last log entry that all nodes have."""
     directories = [
         DataDirectory.open(locks.data(name), cluster=cluster_id, node=name)
         for name in locks.cluster.names
@@ -146,7 +149,7 @@ def states(locks: Locks, cluster_id: str) -> list[bytes]:
 
 
 def assert_nothing_is_lost(locks: Locks) -> None:
-    """Every acknowledged grant is in the files of every node, and they are equal to the last byte."""
+    """Assert that all nodes' files rebuild to byte-identical states that contain every acknowledged grant."""
     cluster_id = locks.cluster.config_path.read_text().splitlines()[0].removeprefix("cluster: ")
     found = states(locks, cluster_id)
     assert found[0] == found[1] == found[2]
@@ -157,7 +160,6 @@ def assert_nothing_is_lost(locks: Locks) -> None:
 
 
 async def test_lagging_node_installs_snapshot_and_serves_requests(locks: Locks) -> None:
-    """The others have dropped what it misses. Afterwards it counts in a majority, and answers by itself."""
     await locks.receive_chunk("n1")
     await locks.cluster.kill("n3")
     for name in ("n1", "n2"):
@@ -174,9 +176,9 @@ async def test_lagging_node_installs_snapshot_and_serves_requests(locks: Locks) 
 
 
 async def test_sigkill_during_compactions_loses_no_acknowledged_operation(locks: Locks) -> None:
-    """Nine kills under load, of one random node and of all three by turns, while each takes snapshots all the time.
+    """Under load, the test alternately kills one random node and all three, while the nodes take snapshots constantly.
 
-    A kill may meet a node before its snapshot is whole, every time: that each still takes them is waited for at the end.
+    The kills could interrupt every snapshot, so at the end the test waits until each node completes another one.
     """
     rng = random.Random(1)  # noqa: S311 - a schedule, not a secret
     names = locks.cluster.names

@@ -1,7 +1,7 @@
-"""Every state that a crash can leave behind while a snapshot is taken or installed, and what a start makes of it.
+"""Tests of startup from every disk state that a crash can leave while a snapshot is taken or installed.
 
-After the method of ALICE, as in tests/coordinator/raft/storage: stop before each step, keep any subset of what was not synced,
-with one write torn, and start again. The node must come back with everything that was acknowledged.
+The tests follow the ALICE method, as in tests/coordinator/raft/storage: stop before each step, keep any subset of the
+unsynced writes with one of them torn, and restart. The node must recover everything that was acknowledged.
 """
 
 from __future__ import annotations
@@ -52,7 +52,6 @@ def test_startup_restores_snapshot_and_replays_remaining_journal() -> None:
 
 
 def test_d1_a_crash_at_any_step_of_taking_a_snapshot_loses_nothing() -> None:
-    """Before, between and after: the file, its name, the cut of the journal, the end of the older file."""
     life = alone(MemoryDisk())
     life.propose(*WORDS[:4])
     life.take_snapshot()
@@ -84,9 +83,15 @@ def test_d1_a_crash_at_any_step_of_taking_a_snapshot_loses_nothing() -> None:
 
 
 def test_d1_orphaned_compactor_does_not_affect_restarted_node() -> None:
-    """Time 0: a compactor is at work; time 1: its node is killed, with entries acknowledged since; time 2: the node
-    starts again; time 3: the orphan finishes; time 4, 5: two more starts. The library's orphan renames its dump, and
-    the next start but one clears the journal."""
+    """A compactor that outlives its node must not affect later starts of that node.
+
+    time 0: a compactor starts, and the node acknowledges further entries.
+    time 1: the node is killed and restarts.
+    time 2: the orphaned compactor finishes.
+    time 3: the node restarts twice more.
+
+    In stock pysyncobj, the orphan renames its dump into place, and the second start after that clears the journal.
+    """
     life = alone(MemoryDisk())
     life.propose(*WORDS[:4])
     job = life.job()
@@ -108,7 +113,7 @@ def test_d32_temporary_snapshot_names_are_unique_across_restarts() -> None:
 
 
 class Followed:
-    """A follower with a log of its own that gets a snapshot of entry 50 from a leader of term 2."""
+    """A follower with its own log that receives a snapshot of entry 50 from a leader of term 2."""
 
     PAYLOAD = b'[[50, 2, "state"]]'
 
@@ -123,7 +128,7 @@ class Followed:
         return said
 
     def follow(self) -> None:
-        """Entries 2 to 20 of an older leader; the first ten are committed."""
+        """Append entries 2 to 20 from a leader of term 1, with the first ten committed."""
         entries = tuple((1, b"\x10%d" % index) for index in range(2, 21))
         self.life.kernel.receive("n2", Append(1, 11, 1, 0, 1, entries))
         self.life.kernel.tick()
@@ -141,7 +146,6 @@ class Followed:
 
 
 def test_snapshot_install_is_atomic_under_a_crash_at_any_step() -> None:
-    """... and the new one for certain once the leader may have heard of it."""
     node = Followed(MemoryDisk())
     node.follow()
     disk = node.life.disk
@@ -180,7 +184,6 @@ def test_snapshot_install_is_atomic_under_a_crash_at_any_step() -> None:
 
 
 def test_crash_during_install_recovery_is_recoverable() -> None:
-    """The first start finishes the installation; the power fails at each of its steps."""
     node = Followed(MemoryDisk())
     node.follow()
     stopped: list[MemoryDisk] = []
@@ -209,7 +212,7 @@ def test_crash_during_install_recovery_is_recoverable() -> None:
 
 
 def two_snapshots(keep: int) -> Life:
-    """A node stopped between the renaming of its second snapshot and the removal of the first."""
+    """Return a node that was stopped after renaming its second snapshot, but before removing the first."""
     life = alone(MemoryDisk())
     life.propose(*WORDS[:4])
     life.take_snapshot(keep)
@@ -234,7 +237,7 @@ def flip(life: Life, name: str, at: int) -> None:
 def test_d16_startup_fails_when_the_only_snapshot_is_corrupt_and_the_journal_is_compacted(
     at: int,
 ) -> None:
-    """The library starts with an empty state, can lead, and never applies anything again."""
+    """In this situation, stock pysyncobj starts with an empty state, can become leader, and never applies an entry again."""
     life = alone(MemoryDisk())
     life.propose(*WORDS)
     life.take_snapshot()
@@ -272,7 +275,7 @@ def test_gap_between_older_snapshot_and_journal_fails_startup() -> None:
 
 
 def test_d16_compacted_journal_without_snapshot_fails_startup() -> None:
-    """Without it the node would begin in the middle of history, with an empty table."""
+    """Without the snapshot, the node would replay the rest of its log onto an empty lock table."""
     life = alone(MemoryDisk())
     life.propose(*WORDS)
     life.take_snapshot()
@@ -283,7 +286,7 @@ def test_d16_compacted_journal_without_snapshot_fails_startup() -> None:
 
 
 def test_snapshot_without_journal_fails_startup() -> None:
-    """With the journal went the vote: this node could vote twice in one term."""
+    """The node's vote is lost with its journal, so it could vote twice in one term."""
     life = alone(MemoryDisk())
     life.propose(*WORDS)
     life.take_snapshot()
@@ -308,7 +311,7 @@ def test_a_snapshot_of_another_cluster_is_not_used() -> None:
 
 
 def test_startup_fails_when_the_journal_ends_before_the_snapshot_taken_from_it() -> None:
-    """The snapshot was made of this journal, so its last entry was in it: a disk has gone back in time."""
+    """The journal once contained the snapshot's last entry, so a shorter journal means that the disk was rolled back."""
     life = alone(MemoryDisk())
     life.propose(*WORDS[:4])
     old = {

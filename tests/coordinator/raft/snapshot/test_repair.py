@@ -1,4 +1,4 @@
-"""A node with a damaged snapshot stays in the quorum, applies nothing, and resumes from the leader's snapshot."""
+"""Tests that a node with a damaged snapshot stays in the quorum, applies nothing, and recovers from the leader's."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class RepairableListHost(ListHost):
 
 
 class RepairingNodes(Nodes):
-    """Three nodes with ten entries each, of which a snapshot covers five. `first` leads."""
+    """Three nodes with ten entries each, of which a snapshot covers five. `first` is the leader."""
 
     def __init__(self, seed):
         super().__init__(seed=seed)
@@ -69,7 +69,7 @@ class RepairingNodes(Nodes):
             self.lives[name].kernel.report_damage("a flipped bit")
 
     def run_with_snapshots(self, seconds):
-        """Take the snapshots that peers wait for, as the compactor does."""
+        """Run the cluster for `seconds`, taking the snapshots that peers wait for, as the compactor would."""
         for _ in range(round(seconds / 0.5)):
             self.cluster.run_for(0.5)
             for life in self.lives.values():

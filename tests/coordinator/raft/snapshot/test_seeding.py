@@ -1,4 +1,7 @@
-"""Directories that begin with a given state: a cluster is founded on them by all of their nodes, and by no others."""
+"""Tests of data directories seeded with an initial state, as by a restore from a backup.
+
+A cluster forms only once all of its seeded nodes have connected, and it accepts no other nodes.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ def place(name: str) -> Path:
 
 
 class Founding(Cluster):
-    """Real journals, snapshots and peer books on disks in memory. Nodes judge each other before they connect."""
+    """A cluster with real journals, snapshots and peer registries on in-memory disks, and with peer handshakes."""
 
     def __init__(
         self,
@@ -91,7 +94,7 @@ class Founding(Cluster):
 
 
 def seeded(names: tuple[str, ...] = THREE, seed: InitialState = SEED) -> dict[str, MemoryDisk]:
-    """As if each were restored on its own machine."""
+    """Return one in-memory disk per node, each seeded separately, as if restored on its own machine."""
     disks = {name: MemoryDisk() for name in names}
     for name in names:
         seed_data_directories(seed, {name: place(name)}, names, disk=disks[name])
@@ -102,7 +105,6 @@ def seeded(names: tuple[str, ...] = THREE, seed: InitialState = SEED) -> dict[st
 def test_restored_cluster_keeps_the_backup_state_and_commits_new_entries(
     names: tuple[str, ...],
 ) -> None:
-    """However many nodes the cluster before had; and the power may fail at any time afterwards."""
     cluster = Founding(names, seeded(names))
     leader = cluster.elect()
     cluster.hosts[leader].queue.append(b"new")
@@ -121,7 +123,7 @@ def test_restored_cluster_keeps_the_backup_state_and_commits_new_entries(
 
 
 def test_restored_cluster_elects_no_leader_until_all_nodes_connect() -> None:
-    """Two of three are a majority, but could not tell the third from a node of the cluster before."""
+    """Two of three nodes are a majority, but could not tell the third from a node of the cluster before the restore."""
     cluster = Founding(("n1", "n2"), seeded(), members=THREE)
     cluster.run_for(10)
     assert cluster.leader() is None
@@ -131,7 +133,7 @@ def test_restored_cluster_elects_no_leader_until_all_nodes_connect() -> None:
 
 
 def test_nodes_restored_from_different_backups_do_not_form_a_cluster() -> None:
-    """From another backup, or with other options, at the same index and term: one log on two states would be two clusters."""
+    """The seeds have the same index and term, so only their states differ. A shared log would let the replicas diverge."""
     disks = seeded()
     other = InitialState(SEED.cluster, SEED.index, SEED.term, b"[]")
     disks["n3"] = MemoryDisk()
@@ -144,7 +146,7 @@ def test_nodes_restored_from_different_backups_do_not_form_a_cluster() -> None:
 
 
 def test_restored_node_that_crashed_during_bootstrap_rejoins_the_cluster() -> None:
-    """time 0: n1 has accepted n2, and n2 dies before it has noted that; time 1: n2 comes back: n1 founds nothing any more."""
+    """Node n2 loses its record of the first handshakes, and returns after the others have finished bootstrapping."""
     disks = seeded()
     before = disks["n2"].copy_after_power_cut()
     cluster = Founding(THREE, disks)
@@ -170,7 +172,7 @@ def test_restored_node_that_has_lost_its_file_of_peers_rejoins_the_cluster() -> 
 
 
 def restored_again(seed: InitialState) -> Founding:
-    """n3 loses its disk after the cluster was founded, and is restored alone instead of coming back empty."""
+    """Return a cluster in which n3 lost its disk after the bootstrap, and was then restored from `seed` on its own."""
     cluster = Founding(THREE, seeded())
     cluster.elect()
     cluster.crash("n3")
@@ -183,7 +185,7 @@ def restored_again(seed: InitialState) -> Founding:
 
 
 def admitted(cluster: Founding, name: str) -> None:
-    """The leader lets in the directory with which it came, and one more entry is replicated."""
+    """Have the leader admit the new data directory of `name`, and replicate one more entry."""
     leader = cluster.elect()
     directory = cluster.books[leader].refused[name]
     assert cluster.kernel(leader).propose_directory_admission(name, directory)
@@ -202,7 +204,7 @@ def test_node_restored_again_from_the_same_backup_catches_up_as_a_replacement_no
 
 
 def test_wiped_node_receives_the_restored_state_even_if_its_snapshot_index_is_1() -> None:
-    """As after a restore without a backup. An empty journal has an entry 1 of its own."""
+    """A restore without a backup seeds index 1, which must not be confused with the entry 1 of an empty journal."""
     cluster = Founding(THREE, seeded(seed=InitialState(NEW, 1, 1, b'[[1, 1, "old"]]')))
     cluster.elect()
     cluster.crash("n3")
@@ -213,14 +215,13 @@ def test_wiped_node_receives_the_restored_state_even_if_its_snapshot_index_is_1(
 
 
 def test_peers_refuse_a_node_restored_from_a_backup_with_different_state() -> None:
-    """Its log would fit, and its state would not."""
+    """The restored node's log would match the cluster's, but its state would not."""
     cluster = restored_again(InitialState(SEED.cluster, SEED.index, SEED.term, b"[]"))
     assert LIMITS_MISMATCH in cluster.verdicts
     assert cluster.books["n1"].refused == cluster.books["n2"].refused == {}
 
 
 def test_restored_cluster_refuses_a_data_directory_of_the_original_cluster() -> None:
-    """By the name of the cluster it does not even start, and with the new name it would be another directory."""
     disk = MemoryDisk()
     DataDirectory.open(place("n1"), cluster="c", node="n1", disk=disk).close()
     with pytest.raises(
@@ -238,7 +239,6 @@ def test_restore_writes_nothing_if_any_target_directory_is_not_empty() -> None:
 
 
 def test_restore_refuses_directory_in_use(tmp_path: Path) -> None:
-    """On a real disk, where the lock of another process counts."""
     running = DataDirectory.open(tmp_path, cluster="c", node="n1")
     with pytest.raises(EngineFailure, match="in use by a running node"):
         seed_data_directories(SEED, {"n1": tmp_path}, THREE)
@@ -246,11 +246,11 @@ def test_restore_refuses_directory_in_use(tmp_path: Path) -> None:
 
 
 class Killed(BaseException):
-    """The restore ends in the middle of a write."""
+    """Raised to stop a restore in the middle of a disk write."""
 
 
 def interrupted(steps: int) -> MemoryDisk | None:
-    """What is left of a restore that was killed, and lost its power, at this step of the disk; None: it has fewer."""
+    """Return the disk left by a power cut at step `steps` of a restore, or None if the restore has fewer steps."""
     disk = MemoryDisk()
     left = steps
 
@@ -269,7 +269,6 @@ def interrupted(steps: int) -> MemoryDisk | None:
 
 
 def test_interrupted_restore_leaves_no_startable_partial_state() -> None:
-    """At whatever step: a node takes the directory for empty, or refuses it, until it is whole."""
     found = []
     while (disk := interrupted(len(found) + 1)) is not None:
         names = set(disk.open_directory(place("n1")).list_files()) - {"lock"}

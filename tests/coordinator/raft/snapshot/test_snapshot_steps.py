@@ -1,4 +1,7 @@
-"""Snapshots work in bounded steps whose priority follows the backlog, and a paused node accepts no entries."""
+"""Tests that snapshots are built in bounded steps whose priority follows the backlog.
+
+They also check that a paused node accepts no entries.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,10 @@ def life(tmp_path, monkeypatch):
 
 
 def build_inline_compactor(life, failing=()):
-    """Return a compactor without a subprocess, and the list of its jobs. The jobs with the numbers in `failing` fail."""
+    """Return a compactor that runs without a subprocess, and the list of its jobs.
+
+    The jobs whose 1-based numbers are in `failing` raise an error.
+    """
     compactor, jobs = life.compactor((), after_bytes=1_000), []
 
     def run(job):
@@ -107,7 +113,7 @@ async def test_failed_snapshot_on_request_is_retried_although_none_is_due(life):
 async def test_starved_step_is_restarted_once_at_the_nodes_priority_and_a_stall_is_reported(
     life, tmp_path
 ):
-    """The subprocess records its job, and then gets no CPU time because it waits for more input."""
+    """The fake subprocess records its job and then blocks on stdin, which simulates getting no CPU time."""
     recorded = tmp_path / "jobs"
     recorded.touch()
     script = 'read -r job; printf "%s\\n" "$job" >> "$0"; read more'

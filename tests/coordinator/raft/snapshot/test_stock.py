@@ -1,7 +1,7 @@
-"""What the snapshots of pysyncobj do in the same place: why its serializer is replaced whole.
+"""Tests that show the snapshot faults of unmodified pysyncobj, which are why Holdfast replaces its serializer.
 
-The numbers are those of the audit of pysyncobj 0.3.17. What ours does instead stands in the other modules here, by the
-same numbers.
+The deviation numbers are those of docs/internals/engine.md. The other modules in this folder test Holdfast's behaviour
+under the same numbers.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class _NoPoller:
 
 
 class Replica(SyncObj):  # type: ignore[misc]
-    """A replicated list, in the way of the library's manual."""
+    """A replicated list, written as pysyncobj's manual recommends."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -52,7 +52,7 @@ class Replica(SyncObj):  # type: ignore[misc]
 
 
 class Stock:
-    """One node of the unmodified library."""
+    """One node of unmodified pysyncobj."""
 
     def __init__(
         self,
@@ -118,7 +118,7 @@ def stock(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Stock]:
 
 
 def dump_of(stock: Callable[..., Stock], path: Path, last: int) -> bytes:
-    """The dump of a node that has put the numbers up to `last`."""
+    """Return the pysyncobj dump file of a node that has replicated the numbers 1 to `last`."""
     node = stock(fullDumpFile=str(path))
     node.tick(2)
     node.put(1, last)
@@ -130,7 +130,7 @@ def dump_of(stock: Callable[..., Stock], path: Path, last: int) -> bytes:
 def test_d1_stock_pysyncobj_loses_entries_after_a_crash_between_snapshot_and_log_compaction(
     stock, tmp_path
 ) -> None:
-    """Time 0: the dump gets its name; time 1: kill -9 before the journal is cut, at a later tick; time 2: a start."""
+    """pysyncobj renames its dump in one tick and truncates its journal in a later one. The test restarts in between."""
     path = tmp_path / "dump"
     node = stock(fullDumpFile=str(path))
     node.tick(2)
@@ -151,7 +151,7 @@ def test_d1_stock_pysyncobj_loses_entries_after_a_crash_between_snapshot_and_log
 def test_d10_stock_pysyncobj_discards_acknowledged_entries_when_a_snapshot_arrives_late(
     stock, tmp_path
 ) -> None:
-    """A late snapshot of entry 11 reaches a follower that has acknowledged up to 20."""
+    """A delayed snapshot of entry 11 reaches a follower that has acknowledged the entries up to 20."""
     dump = dump_of(stock, tmp_path / "leader", 9)
     node = stock("n1", ("n2", "n3"), fullDumpFile=str(tmp_path / "follower"))
     entries = [(b"\x01", index, 1) for index in range(2, 21)]
@@ -163,7 +163,6 @@ def test_d10_stock_pysyncobj_discards_acknowledged_entries_when_a_snapshot_arriv
 
 
 def test_d11_stock_pysyncobj_acks_unreadable_snapshot(stock, tmp_path) -> None:
-    """A piece is missing; its own good dump is gone, and the leader hears of success."""
     dump = dump_of(stock, tmp_path / "leader", 9)
     own = tmp_path / "follower"
     own.write_bytes(dump)
@@ -180,7 +179,6 @@ def test_d11_stock_pysyncobj_acks_unreadable_snapshot(stock, tmp_path) -> None:
 def test_d16_stock_pysyncobj_starts_with_an_empty_state_when_its_snapshot_is_corrupt(
     stock, tmp_path
 ) -> None:
-    """... takes part as if nothing were wrong, and has lost what the dump held."""
     path = tmp_path / "dump"
     node = stock(fullDumpFile=str(path))
     node.tick(2)
@@ -197,7 +195,7 @@ def test_d16_stock_pysyncobj_starts_with_an_empty_state_when_its_snapshot_is_cor
 def test_d31_stock_pysyncobj_clears_journal_when_deserializer_returns_lists(
     stock, tmp_path
 ) -> None:
-    """As every deserializer that is not pickle returns them."""
+    """The deserializer returns log entries as lists instead of tuples, as JSON or msgpack would."""
     journal = MemoryJournal()
     for index in range(1, 22):
         journal.add(b"\x01", index, 1)
@@ -215,7 +213,7 @@ def test_d31_stock_pysyncobj_clears_journal_when_deserializer_returns_lists(
 
 
 def test_d32_stock_pysyncobj_replaces_a_good_snapshot_with_a_stale_temporary_file(tmp_path) -> None:
-    """With a serializer of one's own, the rename happens when it returns, written or not."""
+    """With a custom serializer, pysyncobj renames the temporary file as soon as the serializer returns, written or not."""
     path = tmp_path / "dump"
     path.write_bytes(b"good")
     (tmp_path / "dump.tmp").write_bytes(b"stale")
@@ -232,5 +230,5 @@ def test_d32_stock_pysyncobj_replaces_a_good_snapshot_with_a_stale_temporary_fil
 
 
 def test_d23_stock_pysyncobj_forks_multithreaded_process_for_snapshot() -> None:
-    """The default: what a thread holds at that moment stays locked in the child for ever. Ours starts a new program."""
+    """A lock that another thread holds during a fork stays locked in the child. Holdfast starts a new program instead."""
     assert SyncObjConf().useFork is True

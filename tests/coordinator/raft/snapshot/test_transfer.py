@@ -1,4 +1,4 @@
-"""A peer that is too far behind for the leader's log gets the leader's snapshot, whole or not at all."""
+"""Tests that a peer too far behind the leader's log installs the leader's snapshot, either completely or not at all."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ PIECE = 64
 
 @pytest.fixture(autouse=True)
 def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Snapshots of some hundred bytes travel in several pieces."""
+    """Shrink the chunk size so that a snapshot of a few hundred bytes is sent in several chunks."""
     monkeypatch.setattr(snapshot_transfer, "SNAPSHOT_CHUNK_BYTES", PIECE)
 
 
 def behind(*, seed: int = 1, entries: int = 40) -> tuple[Nodes, str, str]:
-    """A cluster of three; one node was away while the others replaced their logs by snapshots."""
+    """Make one of three nodes miss entries that the others then compact. Return the cluster, its leader and that node."""
     nodes = Nodes(seed=seed)
     leader = nodes.elect()
     away = next(name for name in nodes.names if name != leader)
@@ -84,7 +84,6 @@ def test_installed_snapshot_survives_power_cut() -> None:
 
 
 def test_cluster_converges_after_snapshot_install_and_leader_changes() -> None:
-    """The node that installed a snapshot leads later on, with a log that begins with the snapshot."""
     nodes, leader, away = behind()
     nodes.cluster.heal_all()
     nodes.settle(*nodes.names)
@@ -104,7 +103,7 @@ def test_cluster_converges_after_snapshot_install_and_leader_changes() -> None:
 
 
 def test_slow_snapshot_transfer_triggers_no_election() -> None:
-    """Offers and pieces are heartbeats: the follower stays with its leader, and the leader stays one."""
+    """Snapshot offers and chunks count as heartbeats, for both the follower and the leader."""
     nodes, leader, away = behind(entries=200)
     other = next(name for name in nodes.names if name not in (leader, away))
     nodes.crash(other)
@@ -119,7 +118,7 @@ def test_slow_snapshot_transfer_triggers_no_election() -> None:
 
 
 def test_transfer_completes_while_leader_takes_newer_snapshots() -> None:
-    """Each next one would replace what the peer needs behind the one that it is getting."""
+    """The leader must keep the entries that follow the snapshot in transit, or the peer would never catch up."""
     nodes, leader, away = behind(entries=200)
     life = nodes.lives[leader]
     nodes.cluster.LATENCY_SECONDS = 0.05
@@ -181,7 +180,6 @@ DAMAGE: dict[str, Callable[[SnapshotChunk], Message]] = {
 @pytest.mark.parametrize("how", DAMAGE)
 @pytest.mark.parametrize("seed", range(3))
 def test_transfer_recovers_from_lost_or_corrupt_chunks(how: str, seed: int) -> None:
-    """The whole is verified before anything is replaced (D11), and what is missing is sent again."""
     nodes, leader, away = behind(seed=seed)
     nodes.carry = lossy(0.1, seed, DAMAGE[how])
     nodes.cluster.heal_all()
@@ -224,7 +222,6 @@ def test_out_of_order_chunks_are_dropped_and_requested_again() -> None:
 
 
 def test_transfer_resumes_at_offset_after_reconnect() -> None:
-    """What has arrived stays; a new connection does not begin with the first byte."""
     nodes, leader, away = behind(entries=200)
     offsets: list[int] = []
 
@@ -248,7 +245,6 @@ def test_transfer_resumes_at_offset_after_reconnect() -> None:
 def test_transfer_is_finished_after_compaction_and_followed_by_the_newer_snapshot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The leader's log has grown too large, and was cut behind the one on its way: the peer needs the newer one as well."""
     monkeypatch.setattr(compaction, "JOURNAL_GROWTH_FACTOR_MAX", 0)
     nodes, leader, away = behind(entries=200)
     nodes.cluster.heal_all()
@@ -302,7 +298,7 @@ def offer(
 
 
 def test_d10_follower_ahead_of_snapshot_refuses_it_and_keeps_log_suffix() -> None:
-    """It answers what it has instead; what it acknowledged behind the snapshot stays (Raft, section 7)."""
+    """A follower must keep the entries that it acknowledged after the snapshot's index (Raft paper, section 7)."""
     life = follower()
     life.kernel.receive("n2", Append(1, 60, 1, 0, 1, own(2, 63)))
     life.kernel.tick()
@@ -314,7 +310,6 @@ def test_d10_follower_ahead_of_snapshot_refuses_it_and_keeps_log_suffix() -> Non
 
 
 def test_snapshot_from_newer_term_replaces_conflicting_log() -> None:
-    """Entries up to 55 of an older leader, never committed, in the place of what the snapshot holds."""
     life = follower()
     life.kernel.receive("n2", Append(1, 1, 1, 0, 1, own(2, 55)))
     life.kernel.tick()
@@ -345,7 +340,7 @@ def test_d11_snapshot_with_corrupt_chunk_is_never_acked() -> None:
 
 
 def test_snapshot_that_the_state_machine_cannot_load_stops_the_node_and_is_discarded() -> None:
-    """It comes from a newer version of the machine. The next life is the one before."""
+    """The unreadable snapshot stands for one written by a newer version. After a restart the node has its previous state."""
     life = follower()
     unreadable = b"not json"
     life.kernel.receive("n2", offer(payload=unreadable))
@@ -357,7 +352,7 @@ def test_snapshot_that_the_state_machine_cannot_load_stops_the_node_and_is_disca
 
 
 def reading() -> Life:
-    """A follower that has got the whole of the snapshot of entry 50, and whose host has read a part of it."""
+    """Return a follower that has received the whole snapshot of entry 50, and whose host has loaded only part of it."""
     life = follower()
     life.kernel.receive("n2", Append(1, 11, 1, 0, 1, own(2, 20)))
     life.kernel.tick()
@@ -369,7 +364,7 @@ def reading() -> Life:
 
 
 def test_follower_answers_leader_while_loading_snapshot() -> None:
-    """Reading a state of 100,000 locks takes half a second, which is longer than an election."""
+    """Loading a state of 100,000 locks takes half a second, which is long enough for an election timeout."""
     life = reading()
     assert life.kernel.next_deadline() == 0.0
     life.kernel.receive("n2", offer(stamp=4))
@@ -383,8 +378,11 @@ def test_follower_answers_leader_while_loading_snapshot() -> None:
 def test_follower_discards_a_snapshot_when_its_log_passes_the_snapshot_index_during_loading() -> (
     None
 ):
-    """time 0: the host reads the snapshot of entry 50; time 1: n3 is elected, whose log reaches back, and sends all entries up to
-    60, which are acknowledged. The snapshot would take the log back to 50 (D10)."""
+    """Installing the snapshot would roll the log back over acknowledged entries (deviation D10).
+
+    time 0: the host is loading the snapshot of entry 50.
+    time 1: n3 is elected and sends all entries up to 60, which the follower acknowledges.
+    """
     life = reading()
     life.kernel.receive("n3", Append(2, 20, 20, 1, 9, own(21, 60)))
     life.kernel.tick()
@@ -410,7 +408,7 @@ def test_newer_snapshot_supersedes_snapshot_being_loaded() -> None:
 
 
 def test_snapshot_from_former_leader_is_installed_without_ack() -> None:
-    """What is in it is committed, whoever leads now; but the promise was asked for in another term."""
+    """A snapshot holds only committed entries, so it stays valid. Its ack would belong to an earlier term."""
     life = reading()
     life.kernel.receive("n3", Append(2, 1, 55, 1, 9, ()))
     say(life)
@@ -439,7 +437,7 @@ def test_leader_with_corrupt_snapshot_file_sends_the_copy_in_its_memory() -> Non
 
 
 def test_follower_is_not_caught_up_until_snapshot_is_installed() -> None:
-    """It has applied all that it knows of; that this is not all it must not mistake for being ready (node.py)."""
+    """The follower has applied its whole local log, which must not make its node report that it is ready."""
     nodes, _, away = behind()
     nodes.crash(away)
     nodes.cluster.heal_all()

@@ -1,4 +1,4 @@
-"""A snapshot on its way to a peer, piece by piece: what is offered, what is sent after which answer, and what is put together."""
+"""Chunk-by-chunk tests of a snapshot transfer: offers, the sending window, and reassembly by the receiver."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def logged(caplog, event):
 
 
 class Leader:
-    """It has a snapshot of everything up to entry 12, and speaks with n2."""
+    """A leader's `SnapshotSender` that holds a snapshot of entry 12 and sends it to n2."""
 
     def __init__(self) -> None:
         self.files = MemoryDisk().open_directory(PATH)
@@ -68,7 +68,7 @@ class Leader:
         )
 
     def sends(self, received: int, *, stamp: int = 99, index: int = 12) -> list[int]:
-        """Where the pieces begin that follow this answer."""
+        """Deliver a response that reports `received` bytes, and return the offsets of the chunks sent next."""
         answer = SnapshotResponse(4, stamp, index, received, False)
         chunks = self.sender.next_chunks("n2", answer, term=4, new_stamp=lambda: next(self.stamps))
         for chunk in chunks:
@@ -79,7 +79,6 @@ class Leader:
 
 class TestTheLeader:
     def test_leader_rate_limits_snapshot_offers(self) -> None:
-        """Not with every append that cannot be sent."""
         leader = Leader()
         info = compute_snapshot_info(12, 3, PAYLOAD)
         assert leader.offer() == SnapshotOffer(4, 1, 12, 3, len(PAYLOAD), info.digest)
@@ -130,7 +129,6 @@ class TestTheLeader:
         assert sender.transfers == {}
 
     def test_leader_sends_chunks_in_sliding_window(self) -> None:
-        """Every byte once, up to the end."""
         leader = Leader()
         leader.offer()
         assert leader.sends(0, stamp=1) == [0, 10, 20, 30]
@@ -141,13 +139,12 @@ class TestTheLeader:
         assert leader.sends(0, index=11) == []
 
     def test_leader_resumes_transfer_at_peers_offset(self) -> None:
-        """It kept it from an earlier connection."""
         leader = Leader()
         leader.offer()
         assert leader.sends(30, stamp=1) == [30, 40, 50, 60]
 
     def test_leader_resends_chunks_lost_by_peer(self) -> None:
-        """Said in the answer to an offer that was made after that; older answers say nothing new."""
+        """Only the response to an offer made after the chunks were sent proves a loss. Older responses cause no resend."""
         leader = Leader()
         leader.offer()
         leader.sends(0, stamp=1)
@@ -211,7 +208,6 @@ class TestTheLeader:
         assert leader.offer().index == 13
 
     def test_transfer_completes_when_peer_acks_past_snapshot(self) -> None:
-        """An entry of the log before that says nothing. One that was not sent whole does not count as sent."""
         leader = Leader()
         assert not leader.sender.finish_if_caught_up("n2", 12)
         leader.offer()
@@ -233,7 +229,6 @@ class TestTheFollower:
         )
 
     def test_follower_accepts_only_next_chunk_of_latest_offer(self) -> None:
-        """Of the snapshot that was offered last, and not beyond its end."""
         receiver, info = self.receiver(), compute_snapshot_info(12, 3, PAYLOAD)
         assert receiver.receive_chunk(12, 0, b"x") is None
         assert receiver.accept_offer(info) == 0
@@ -250,7 +245,6 @@ class TestTheFollower:
         assert receiver.finish_if_complete() is None
 
     def test_new_offer_discards_partial_snapshot(self) -> None:
-        """Nothing is left of the first one."""
         receiver = self.receiver()
         receiver.accept_offer(compute_snapshot_info(12, 3, PAYLOAD))
         receiver.receive_chunk(12, 0, PAYLOAD[:40])
@@ -273,7 +267,7 @@ class TestTheFollower:
 
 
 def test_follower_fsyncs_incoming_snapshot_incrementally() -> None:
-    """In steps, or the last sync would hold up the loop for as long as the whole disk takes."""
+    """A single sync at the end would block the event loop for as long as writing the whole snapshot takes."""
     disk = MemoryDisk()
     store = SnapshotStore(disk.open_directory(PATH), cluster="c", life=1)
     piece = bytes(SYNC_BYTES // 2)
@@ -289,8 +283,6 @@ def test_follower_fsyncs_incoming_snapshot_incrementally() -> None:
 
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs the list of descriptors")
 def test_superseded_or_incomplete_transfer_leaks_no_open_file(tmp_path: Path) -> None:
-    """Neither of a snapshot that another one has overtaken, nor of one that never came whole."""
-
     def count() -> int:
         return len(list(Path("/proc/self/fd").iterdir()))
 

@@ -1,4 +1,4 @@
-"""A node's journal on a disk in memory, small enough that every power cut can be tried."""
+"""Fixtures for a journal on an in-memory disk, small enough that every possible power cut can be tested."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ RESERVE_BYTES = 128
 
 
 class Store:
-    """One life of a node: its disk, its data directory, its journal."""
+    """The storage of one run of a node: its disk, its data directory and its journal."""
 
     path = PATH
     reserve_bytes = RESERVE_BYTES
@@ -39,14 +39,13 @@ class Store:
         )
 
     def again(self, disk: MemoryDisk) -> Store:
-        """The next life, on what is left."""
         return Store(disk, self.segment_bytes)
 
     def killed(self) -> Store:
         return self.again(self.disk.copy_after_process_kill())
 
     def power_cut(self) -> Store:
-        """Everything that was not synced is gone."""
+        """Simulate a power cut that discards all unsynced writes, and return the reopened store."""
         return self.again(self.disk.copy_after_power_cut())
 
     def names(self) -> list[str]:
@@ -69,5 +68,5 @@ def store() -> Store:
 
 @pytest.fixture
 def big_store() -> Store:
-    """Everything fits into one segment."""
+    """Return a store whose segment is large enough for all entries of a test."""
     return Store(segment_bytes=1 << 20)

@@ -1,4 +1,4 @@
-"""What is not a torn tail is refused, with the file, the offset, and what the operator can do."""
+"""Tests that journal damage other than a torn tail stops startup, with an error naming the file, offset and remedy."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SEGMENT = "journal-00000001.segment"
 
 @pytest.fixture
 def filled(big_store):
-    """Three groups of two entries and a vote, stopped in good order."""
+    """Return a cleanly closed store with three synced groups, each of two entries and a vote."""
     for first in (b"a", b"c", b"e"):
         big_store.add(first * 20, first.upper() * 20)
         big_store.journal.setCurrentTerm(first[0], "n2")
@@ -34,7 +34,6 @@ def refused(store) -> str:
 
 
 def test_a_flipped_bit_anywhere_in_the_log_is_refused(filled) -> None:
-    """Each byte of a log: never another one, never a shorter one."""
     data = filled.disk.file_contents(filled.path, SEGMENT)
     expected = filled.killed().journal[:]
     end = data.rindex(segments.GROUP_MAGIC)  # the seal, an empty group
@@ -59,7 +58,6 @@ def test_error_names_corrupt_entry_and_its_offset(filled) -> None:
 
 
 def test_corrupt_journal_is_left_unmodified(filled) -> None:
-    """The operator may want to look at it, or send it to somebody."""
     flip(filled, SEGMENT, 200)
     before = (
         filled.disk.file_contents(filled.path, SEGMENT),
@@ -75,7 +73,7 @@ def test_corrupt_journal_is_left_unmodified(filled) -> None:
 
 
 def test_truncated_or_zeroed_synced_tail_is_detected(filled) -> None:
-    """The vote file names a group that was on disk: a shorter log is not a torn tail."""
+    """The vote file records which group was synced, so a shorter log cannot be mistaken for a torn tail."""
     data = filled.disk.file_contents(filled.path, SEGMENT)
     second = data.index(segments.GROUP_MAGIC, data.index(segments.GROUP_MAGIC) + 1)
     for left, why in (
@@ -129,7 +127,6 @@ def test_missing_segment_is_detected_at_any_position(store) -> None:
 
 
 def test_misnumbered_segment_is_refused(store) -> None:
-    """A copy of the second segment under the name of the third."""
     for number in range(12):
         store.add(b"%d" % number * 60)
         store.journal.sync()
@@ -148,7 +145,7 @@ def test_corruption_in_an_older_segment_is_refused_instead_of_truncated(store) -
 
 
 def test_corrupt_copy_of_the_vote_is_repaired_from_the_other_copy(filled) -> None:
-    """Both slots hold what was acted upon, so neither can bring back an older vote."""
+    """Both slots of the vote file hold the current vote, so repairing from either cannot restore an older vote."""
     good = filled.disk.file_contents(filled.path, "vote")
     for offset in (0, 40, 511, 4096, 4140, 4607):
         flip(filled, "vote", offset)
@@ -170,7 +167,7 @@ def test_corrupt_copy_of_the_vote_is_repaired_from_the_other_copy(filled) -> Non
     ],
 )
 def test_corrupt_vote_file_stops_node(filled, damage) -> None:
-    """Guessing would be to vote twice in a term."""
+    """A node that guessed its lost vote could vote twice in one term."""
     data = filled.disk.file_contents(filled.path, "vote")
     filled.disk.corrupt_file(filled.path, "vote", damage(data))
     message = refused(filled)
@@ -179,7 +176,7 @@ def test_corrupt_vote_file_stops_node(filled, damage) -> None:
 
 
 def test_vote_file_whose_second_copy_is_newer_than_the_first_is_refused(filled) -> None:
-    """An older file copied over half of it: slot 1 must never be ahead of slot 0."""
+    """Slot 0 is always written first, so no crash can leave slot 1 ahead of it."""
     good = filled.disk.file_contents(filled.path, "vote")
     again = filled.killed()
     again.journal.setCurrentTerm(200, "n3")
@@ -195,7 +192,7 @@ def test_a_missing_vote_file_stops_the_node(filled) -> None:
 
 
 def test_a_vote_file_older_than_the_log_stops_the_node(big_store) -> None:
-    """Somebody restored the vote file alone from a backup."""
+    """The test simulates an operator who restores only the vote file from a backup."""
     old = big_store.disk.file_contents(big_store.path, "vote")
     big_store.add(b"a", term=4)
     big_store.journal.sync()
@@ -204,7 +201,7 @@ def test_a_vote_file_older_than_the_log_stops_the_node(big_store) -> None:
 
 
 def test_recovery_does_not_mistake_an_entry_payload_for_a_record_header(big_store) -> None:
-    """The search for a later group behind a torn tail must not find one inside somebody's payload."""
+    """Recovery searches for later groups after a torn tail, and must not find a forged one inside an entry's payload."""
     group = segments.GroupHeader(9, 1, 9, 1)
     forged, _ = segments.encode_group(group, [], 0, bytes(16))
     big_store.add(b"a")
@@ -224,9 +221,7 @@ def test_recovery_does_not_mistake_an_entry_payload_for_a_record_header(big_stor
 
 
 def test_records_from_a_diverged_copy_of_the_data_directory_are_refused(big_store) -> None:
-    """A part of a copy of this very directory that went its own way: right owner, right number, and yet
-    not what followed here.
-    """
+    """The foreign group has the right directory id and group number, but does not continue this copy's previous group."""
     big_store.add(b"a")
     big_store.journal.sync()
     other = big_store.killed()
@@ -246,7 +241,6 @@ def test_records_from_a_diverged_copy_of_the_data_directory_are_refused(big_stor
 
 
 def test_segment_truncated_at_any_offset_is_refused(filled) -> None:
-    """Also within what was written last, where only its length tells a cut from an end that was never synced."""
     data = filled.disk.file_contents(filled.path, SEGMENT)
     for length in range(segments.GROUPS_OFFSET + 1, len(data)):
         if length % filled.reserve_bytes:
@@ -256,7 +250,7 @@ def test_segment_truncated_at_any_offset_is_refused(filled) -> None:
 
 
 def unsealed(store, payload: bytes) -> tuple[int, bytes]:
-    """A group that was synced last, with nothing behind it yet: where it begins, and the segment."""
+    """Sync `payload` as the last group, without a seal after it. Return the group's offset and the segment's bytes."""
     store.add(b"before")
     store.journal.sync()
     begins = store.journal.files._offset
@@ -266,7 +260,7 @@ def unsealed(store, payload: bytes) -> tuple[int, bytes]:
 
 
 def test_bit_flip_in_the_last_synced_write_is_refused(big_store) -> None:
-    """Its entries may be acknowledged. Nothing of it is missing, so it is no torn tail."""
+    """A complete group may hold acknowledged entries, so it must not be dropped as a torn tail."""
     begins, data = unsealed(big_store, b"payload" * 20)
     ends = len(data.rstrip(b"\0"))
     for offset in range(begins, ends):
@@ -283,7 +277,7 @@ def test_bit_flip_in_the_last_synced_write_is_refused(big_store) -> None:
 
 
 def test_torn_unsynced_write_is_dropped_on_recovery(big_store) -> None:
-    """Its sync never returned, so nobody was promised anything about it."""
+    """Dropping a torn write is safe because its sync never returned, so its entries were never acknowledged."""
     begins, data = unsealed(big_store, b"payload" * 400)
     ends = len(data.rstrip(b"\0"))
     for at in range(begins - begins % 512, ends, 512):

@@ -1,4 +1,4 @@
-"""Whose data directory it is, that only one process uses it, and how often it was started."""
+"""Tests of the data directory: its owner's identity, its exclusive lock, and its boot counter."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_unreadable_boot_counter_is_refused(content) -> None:
 
 
 def test_a_flipped_bit_in_the_boot_counter_is_refused() -> None:
-    """A lower number would give two lives of the node one boot, and each the other's outcomes."""
+    """A reused boot number would let a restarted node mistake an earlier run's outcomes for its own."""
     disk = MemoryDisk()
     for _ in range(3):
         opened(disk).close()
@@ -110,7 +110,6 @@ def test_a_flipped_bit_in_the_boot_counter_is_refused() -> None:
 
 
 def test_manually_repaired_boot_counter_is_accepted() -> None:
-    """As the sentence of the refusal says."""
     disk = MemoryDisk()
     opened(disk).close()
     disk.corrupt_file(PATH, "boot", b"70\n")
@@ -124,9 +123,6 @@ def test_data_directory_path_that_is_a_file_is_refused(tmp_path) -> None:
 
 
 def test_power_cut_during_open_never_repeats_boot_number_or_blocks_startup() -> None:
-    """At every step of the first and of the second opening, whatever survives: the next opening works,
-    and its boot is larger than every one that was returned before.
-    """
     disk = MemoryDisk()
     returned = 0
     tried = 0

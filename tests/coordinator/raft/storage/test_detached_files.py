@@ -1,4 +1,4 @@
-"""A running node recovers after it has failed to lock the copy that replaced its data directory."""
+"""Tests that a running node recovers after it fails to lock a copy that replaced its data directory."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 @pytest.mark.parametrize("remedy", ["mend the copy", "put the original back"])
 def test_watch_locks_the_directory_again_after_a_failed_lock(tmp_path: Path, remedy: str) -> None:
-    """The node keeps running meanwhile, and loses no entry that it wrote after the copy was made."""
     path, original = tmp_path / "data", tmp_path / "original"
     with ExitStack() as stack:
         directory = DataDirectory.open(path, cluster="c", node="n1")

@@ -1,4 +1,4 @@
-"""The directory of the operating system gives the space of a removed file back without harm to others."""
+"""Tests that `OsDirectory` frees the space of a removed file without harming its other readers or links."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SIZE = 3 * TRUNCATE_STEP_BYTES + 5
 
 
 def remove(files: OsDirectory, name: str) -> None:
-    """And wait for the thread that gives its space back."""
+    """Remove a file, and wait for the background thread that frees its space."""
     before = set(threading.enumerate())
     files.remove(name)
     for thread in set(threading.enumerate()) - before:
@@ -27,7 +27,7 @@ def remove(files: OsDirectory, name: str) -> None:
 
 
 def test_removed_large_file_stays_intact_for_open_readers(tmp_path: Path) -> None:
-    """A leader sends its snapshot to a peer while the next one takes its place."""
+    """A leader may still be sending a snapshot to a peer when a newer snapshot replaces it."""
     files = OsDirectory(tmp_path)
     file = files.create("snapshot")
     file.write(SIZE - 3, b"end")
@@ -38,7 +38,7 @@ def test_removed_large_file_stays_intact_for_open_readers(tmp_path: Path) -> Non
 
 
 def test_removed_large_file_stays_intact_under_hard_link(tmp_path: Path) -> None:
-    """An operator keeps copies of the directory by hard links."""
+    """An operator may keep copies of the data directory as hard links."""
     files = OsDirectory(tmp_path)
     file = files.create("segment")
     file.write(SIZE - 3, b"end")

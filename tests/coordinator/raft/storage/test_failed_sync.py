@@ -1,8 +1,10 @@
-"""A sync that failed leaves what it should have written in the page cache, marked as written; the next life must not rely on it.
+"""Tests that a restarted node does not rely on data that a failed sync left only in the page cache.
 
-time 0   a sync fails; the node stops. The cache has the new bytes, the disk has not
-time 1   the node starts again, and reads the cache
-time 2   the power goes: what the node acted upon in that life must be there
+After a failed sync, the kernel marks the pages as clean although they never reached the disk.
+
+time 0: a sync fails and the node stops. The page cache has the new bytes, but the disk does not.
+time 1: the node restarts and reads the bytes from the cache.
+time 2: the power fails. Everything that the restarted node acted on must be on disk.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from holdfast_coordinator.raft.errors import JournalError
 
 
 def stopped_by_a_failed_sync(store, change, *, after: int = 0):
-    """The next life, after the sync number `after` of the change has failed."""
+    """Apply `change`, make a sync fail once `after` syncs have succeeded, and return the store after a restart."""
     left = after
 
     def fail(step) -> None:
@@ -35,7 +37,7 @@ def stopped_by_a_failed_sync(store, change, *, after: int = 0):
 
 
 def test_entries_recovered_after_failed_fsync_survive_power_cut(store) -> None:
-    """It acknowledges the entries that it found at its start, so they have to be on its disk."""
+    """A restarted node acknowledges the entries that it finds at startup, so they must really be on disk."""
     store.add(b"a")
     store.journal.sync()
     again = stopped_by_a_failed_sync(store, lambda journal: journal.add(b"b", 2, 1))
@@ -44,7 +46,6 @@ def test_entries_recovered_after_failed_fsync_survive_power_cut(store) -> None:
 
 
 def test_appends_after_failed_fsync_and_restart_leave_no_hole(store) -> None:
-    """After the power cut the node starts, and has what was synced on top of what it had found."""
     store.add(b"a")
     store.journal.sync()
     again = stopped_by_a_failed_sync(store, lambda journal: journal.add(b"b", 2, 1))
@@ -54,7 +55,6 @@ def test_appends_after_failed_fsync_and_restart_leave_no_hole(store) -> None:
 
 
 def test_journal_recovers_from_second_fsync_failure_during_startup(store) -> None:
-    """The start itself fails in its sync, and the one after it does not."""
     store.add(b"a")
     store.journal.sync()
     again = stopped_by_a_failed_sync(store, lambda journal: journal.add(b"b", 2, 1))
@@ -64,7 +64,7 @@ def test_journal_recovers_from_second_fsync_failure_during_startup(store) -> Non
 
 @pytest.mark.parametrize("slot", [0, 1])
 def test_vote_recovered_after_failed_fsync_survives_power_cut(store, slot: int) -> None:
-    """It tells others of the vote, so the vote has to be on its disk, whichever slot the sync failed for."""
+    """A restarted node acts on the vote that it finds, so the vote must be on disk, whichever slot's sync failed."""
 
     def vote(journal) -> None:
         journal.setCurrentTerm(7, "n2")

@@ -1,4 +1,4 @@
-"""The journal protocol of pysyncobj, and what `sync` promises."""
+"""Tests of the journal: its implementation of pysyncobj's journal interface, and the guarantees of `sync`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from holdfast_jepsen.doubles.memory_disk import MemoryDisk
 
 
 def test_journal_indexes_and_slices_like_list_of_tuples(store) -> None:
-    """Positions, negative positions and slices work, and entries are tuples (pysyncobj compares them)."""
     store.add(b"a", b"b", b"c", term=2)
     assert len(store.journal) == 3
     assert store.journal[0] == (b"a", 1, 2)
@@ -41,7 +40,7 @@ def test_synced_entries_and_vote_survive_power_cut(store) -> None:
 
 
 def test_durable_index_counts_only_synced_untruncated_entries(store) -> None:
-    """The acknowledgement of a follower is clamped to it, so it must fall with a deletion."""
+    """A follower acknowledges entries only up to `durable_index`, so the index must drop when entries are deleted."""
     journal = store.journal
     store.add(b"a", b"b", b"c")
     assert journal.durable_index == 0
@@ -57,7 +56,6 @@ def test_durable_index_counts_only_synced_untruncated_entries(store) -> None:
 
 
 def test_batch_of_entries_needs_one_fsync_unless_the_file_has_to_grow(big_store) -> None:
-    """Group commit: 500 entries, one write, one fdatasync; a clean journal costs nothing."""
     big_store.add(b"warm up")
     big_store.journal.sync()
     calls: list[str] = []
@@ -106,7 +104,7 @@ def test_vote_change_is_synced_even_without_new_entries(store) -> None:
 
 
 def test_appending_an_entry_of_a_later_term_raises_the_term_and_clears_the_vote(store) -> None:
-    """An entry on disk whose term is not would let the node vote again in that term."""
+    """If an entry reached the disk without its term, the node could vote again in that term."""
     store.journal.setCurrentTerm(3, "n2")
     store.add(b"a", term=5)
     store.journal.sync()
@@ -115,7 +113,7 @@ def test_appending_an_entry_of_a_later_term_raises_the_term_and_clears_the_vote(
 
 
 def test_an_entry_that_leaves_a_gap_is_refused(store) -> None:
-    """Lookups are positional: a gap would shift every later entry."""
+    """Entries are looked up by position, so a gap would shift every later entry."""
     store.add(b"a")
     with pytest.raises(JournalError, match="entry 3 cannot follow entry 1"):
         store.journal.add(b"c", 3, 1)
@@ -160,7 +158,6 @@ def test_commit_index_is_persisted_with_the_next_batch_of_entries(store) -> None
 
 
 def test_idle_journal_syncs_its_commit_index_once_and_then_stops_writing(store) -> None:
-    """Idle for a second: the commit index and a seal are written; then nothing more, for ever."""
     store.add(b"a", b"b")
     journal = store.journal
     journal.setRaftCommitIndex(2)
@@ -199,8 +196,6 @@ def test_compaction_deletes_segments_of_dropped_entries(store) -> None:
 
 
 def test_journal_tracks_its_disk_usage(store) -> None:
-    """Through new segments, dropped ones, and a start."""
-
     def segments(store) -> list[str]:
         return [name for name in store.names() if name.endswith(".segment")]
 
@@ -233,7 +228,6 @@ def test_journal_continues_at_the_next_index_after_all_entries_are_deleted(store
 
 
 def test_clearing_the_journal_and_appending_at_a_new_index_is_atomic(store) -> None:
-    """As after the installation of a snapshot: the old log or the new one, never an empty one."""
     store.add(b"a", b"b")
     store.journal.sync()
     store.journal.clear()
@@ -255,7 +249,7 @@ def test_clearing_the_journal_and_appending_at_a_new_index_is_atomic(store) -> N
 @pytest.mark.parametrize("call", ["write", "sync", "reserve", "create", "rename", "sync directory"])
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 def test_journal_never_reports_durability_after_disk_error(store, call, code) -> None:
-    """No acknowledgement on top of a failed fsync: the second one would succeed, and prove nothing."""
+    """After a failed fsync, a second fsync can succeed without writing the lost data, so the journal must stay failed."""
     store.add(b"a")
     store.journal.sync()
 
@@ -302,7 +296,6 @@ def test_closing_the_journal_syncs_pending_entries_and_is_idempotent(store) -> N
 
 
 def test_journal_on_a_real_disk_keeps_its_entries_and_vote_across_a_restart(tmp_path) -> None:
-    """Roll, cut, drop, vote and restart with real files."""
     path = tmp_path / "n1"
 
     def opened() -> tuple[DataDirectory, Journal]:
@@ -333,7 +326,7 @@ def test_journal_on_a_real_disk_keeps_its_entries_and_vote_across_a_restart(tmp_
 
 
 def test_unsynced_entries_can_be_compacted_away(store) -> None:
-    """Then the log on disk has no end that the next group could join."""
+    """After the compaction, the first remaining entry does not continue any entry on disk."""
     store.add(b"a", b"b", b"c", b"d")
     store.journal.deleteEntriesTo(3)
     store.journal.sync()
@@ -344,7 +337,6 @@ def test_unsynced_entries_can_be_compacted_away(store) -> None:
 
 @pytest.mark.parametrize("restart", [False, True])
 def test_compaction_deletes_segments_holding_only_truncated_entries(store, restart) -> None:
-    """Entries 2 to 12 are written a second time, in later segments; the first ones hold nothing then."""
     for number in range(12):
         store.add(b"%d" % number * 60)
         store.journal.sync()
@@ -360,7 +352,6 @@ def test_compaction_deletes_segments_holding_only_truncated_entries(store, resta
 
 
 def test_segment_file_is_deleted_only_when_all_its_entries_are_compacted(store) -> None:
-    """And not before."""
     while store.journal.segment_count < 2:
         store.add(b"entry" * 10)
         store.journal.sync()
@@ -376,7 +367,6 @@ def test_segment_file_is_deleted_only_when_all_its_entries_are_compacted(store) 
 
 
 def test_startup_removes_leftover_temporary_journal_files(store) -> None:
-    """Files of the journal that a crash left under a temporary name. Those of others stay."""
     store.add(b"a")
     store.journal.sync()
     before = store.names()

@@ -1,4 +1,4 @@
-"""The journal against a plain list, through writes in flight, kills, power cuts and failed syncs, in any order."""
+"""Model-based test of the journal against a plain list, under writes in flight, kills, power cuts and failed syncs."""
 
 from __future__ import annotations
 
@@ -20,9 +20,11 @@ PATH = Path("/data/n1")
 
 
 class Against(RuleBasedStateMachine):
-    """`log` and `vote` are what memory must say, `safe_*` what the last write that ended left.
+    """A Hypothesis state machine that compares the journal with a simple model.
 
-    `written` is the log, vote and next index that the latest write has taken. `counted_*` is what the last finished write took.
+    `log` and `vote` are the expected in-memory state, and `safe_*` is what the last completed write left on disk.
+    `written` is the log, vote and next index that the latest write captured. `counted_*` is what the last write that the
+    journal has counted as finished captured.
     """
 
     @initialize()
@@ -129,7 +131,7 @@ class Against(RuleBasedStateMachine):
 
     @rule(at=st.integers(0, 14), fails=st.booleans(), data=st.data())
     def interrupt(self, at: int, fails: bool, data: st.DataObject) -> None:
-        """The held write, or else a new one, ends at its n-th step, and any part of what was not synced survives."""
+        """Interrupt the held write, or a new one, at disk step `at`. Any subset of the unsynced data may survive."""
         last = self.disk.steps + at
 
         def interrupt(_) -> None:

@@ -1,4 +1,4 @@
-"""What the journal relies on when its disk is one of the operating system: see `disk.Directory` and `disk.File`."""
+"""Tests of the `disk.Directory` and `disk.File` guarantees that the journal relies on, on a real file system."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 class System:
-    """Records the descriptors that are open, and the files and directories that were synced."""
+    """A recorder of the open file descriptors, and of the files and directories that were synced."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.opened: dict[int, str] = {}
@@ -64,7 +64,7 @@ class System:
 
 @pytest.fixture
 def system(monkeypatch: pytest.MonkeyPatch) -> Iterator[System]:
-    """Every descriptor is closed at the end of the test."""
+    """Yield a recorder of system calls, and assert afterwards that every descriptor was closed."""
     system = System(monkeypatch)
     yield system
     assert system.opened == {}
@@ -74,7 +74,6 @@ class TestADirectory:
     def test_directory_and_parents_are_created_durably_and_owner_only(
         self, tmp_path: Path, system: System
     ) -> None:
-        """Each name is on disk in the directory above it."""
         OsDisk().open_directory(tmp_path / "data" / "n1")
         assert [stat.S_IMODE(path.stat().st_mode) for path in tmp_path.rglob("*")] == [0o700] * 2
         assert system.synced == [tmp_path.name, "data"]
@@ -82,7 +81,6 @@ class TestADirectory:
         assert len(system.synced) == 2
 
     def test_file_at_directory_path_is_refused(self, tmp_path: Path) -> None:
-        """By the error that the system has for it."""
         (tmp_path / "file").touch()
         with pytest.raises(NotADirectoryError) as refused:
             OsDirectory(tmp_path / "file")
@@ -92,7 +90,6 @@ class TestADirectory:
     def test_file_names_are_listed_sorted_and_durable_after_sync(
         self, tmp_path: Path, system: System
     ) -> None:
-        """A rename replaces what is there."""
         files = OsDirectory(tmp_path)
         for name in ("c", "a", "b"):
             files.create(name).close()
@@ -105,7 +102,6 @@ class TestADirectory:
     def test_directory_lock_is_exclusive_and_names_holder(
         self, tmp_path: Path, system: System
     ) -> None:
-        """The other one is told by whom it is held. A shorter name replaces a longer one whole."""
         one, other = OsDirectory(tmp_path), OsDirectory(tmp_path)
         one.lock("lock", "process 12345")
         with pytest.raises(DirectoryLocked) as locked:
@@ -123,7 +119,7 @@ class TestADirectory:
     def test_unsupported_file_locking_raises_error(
         self, tmp_path: Path, system: System, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """As on some network file systems: nobody may take it for free."""
+        """Some network file systems do not support locks. The directory must not be treated as unlocked in that case."""
 
         def fails(*_: object) -> None:
             raise OSError(errno.ENOLCK, "no locks available")
@@ -136,7 +132,6 @@ class TestADirectory:
     def test_file_removal_is_fast_and_leaks_no_descriptor(
         self, tmp_path: Path, system: System
     ) -> None:
-        """Only the space of a large one is given back by a thread."""
         files = OsDirectory(tmp_path)
         for size, threads in ((LARGE_FILE_BYTES, 0), (LARGE_FILE_BYTES + 1, 1)):
             file = files.create("f")
@@ -154,7 +149,7 @@ class TestADirectory:
     def test_removed_file_is_not_truncated_without_file_lease_support(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Only Linux has leases for that. Elsewhere the system gives the space back after the last reader."""
+        """Only Linux has file leases, which show whether a file has other readers. Elsewhere the OS frees the space itself."""
         monkeypatch.delattr(fcntl, "F_SETLEASE", raising=False)
         failed: list[object] = []
         monkeypatch.setattr(threading, "excepthook", failed.append)
@@ -174,7 +169,6 @@ class TestADirectory:
 
 class TestAFile:
     def test_created_file_is_empty_and_owner_only(self, tmp_path: Path, system: System) -> None:
-        """An older one of that name is emptied; one that is opened is not."""
         files = OsDirectory(tmp_path)
         replace_file(files, "f", b"before")
         file = files.open("f")
@@ -187,7 +181,6 @@ class TestAFile:
         assert system.opened == {}
 
     def test_small_file_is_replaced_atomically(self, tmp_path: Path, system: System) -> None:
-        """Its bytes are on disk before its name is, and its name when the call returns."""
         files = OsDirectory(tmp_path)
         replace_file(files, "f", b"1")
         assert system.synced == ["f" + TEMPORARY_SUFFIX, tmp_path.name]
@@ -196,7 +189,6 @@ class TestAFile:
     def test_file_is_closed_after_write_error(
         self, tmp_path: Path, system: System, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """And the one that is there stays."""
         files = OsDirectory(tmp_path)
         replace_file(files, "f", b"before")
 
@@ -213,7 +205,6 @@ class TestAFile:
     def test_short_reads_and_writes_lose_no_data(
         self, tmp_path: Path, system: System, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Both calls may do a part only."""
         pread, pwrite = os.pread, os.pwrite
         monkeypatch.setattr(os, "pread", lambda fd, size, at: pread(fd, min(size, 4), at))
         monkeypatch.setattr(os, "pwrite", lambda fd, data, at: pwrite(fd, bytes(data)[:3], at))
@@ -230,7 +221,6 @@ class TestAFile:
     def test_preallocated_space_reads_as_zeros_and_keeps_existing_data(
         self, tmp_path: Path
     ) -> None:
-        """A file that is as long already stays as it is."""
         file = OsDirectory(tmp_path).create("f")
         file.write(0, b"abc")
         for wanted, size in ((2, 3), (3, 3), (4, 4), (9, 9), (5, 9)):
@@ -243,7 +233,7 @@ class TestAFile:
     def test_failed_preallocation_leaves_file_unchanged(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """The system may have reserved a part of it."""
+        """A failed `posix_fallocate` may already have extended the file partway."""
 
         def fails(descriptor: int, offset: int, length: int) -> None:
             assert (offset, length) == (3, 7)
@@ -260,7 +250,6 @@ class TestAFile:
 
 
 def test_closed_journal_leaks_no_descriptors(tmp_path: Path, system: System) -> None:
-    """Whether it was stopped, or could not begin. Then its directory may be opened again."""
     for name in ("n1", "n1", "n2"):
         try:
             directory = DataDirectory.open(tmp_path / "data", cluster="c", node=name)
@@ -278,7 +267,6 @@ def test_closed_journal_leaks_no_descriptors(tmp_path: Path, system: System) -> 
 def test_journal_that_fails_to_open_leaks_no_descriptors(
     tmp_path: Path, system: System, name: str
 ) -> None:
-    """The node does not start, and somebody may mend the file."""
     directory = DataDirectory.open(tmp_path / "data", cluster="c", node="n1")
     Journal(directory)._destroy()
     (tmp_path / "data" / name).write_bytes(b"damaged")

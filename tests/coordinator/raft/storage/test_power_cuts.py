@@ -1,8 +1,8 @@
-"""Every state that a power cut can leave behind, at every step of everything the journal does.
+"""Tests of the journal in every disk state that a power cut can leave, at every step of every operation.
 
-After the method of ALICE (Pillai et al., "All File Systems Are Not Created Equal", OSDI 2014): stop before
-each step, keep any subset of what was not synced, with one write torn at any byte, and start again. The node
-must start, with what the last returned sync left or with what the running one was writing, and with no mixture.
+The method is that of ALICE (Pillai et al., "All File Systems Are Not Created Equal", OSDI 2014): stop before each
+step, keep any subset of the unsynced writes with one of them torn at any byte, and restart. The node must start with
+the state of either the last completed sync or the interrupted one, and never with a mixture.
 """
 
 from __future__ import annotations
@@ -101,7 +101,6 @@ EVERY_BYTE = ("append", "vote", "truncate and append at once")
 def test_log_and_vote_are_each_updated_atomically_under_a_power_cut_at_any_step(
     store, big_store, story
 ) -> None:
-    """... and what the node found when it started stays, should the power fail again at once."""
     if story in EVERY_BYTE:
         store = big_store
     tried = 0
@@ -130,7 +129,6 @@ def test_log_and_vote_are_each_updated_atomically_under_a_power_cut_at_any_step(
 
 
 def test_power_cut_during_journal_creation_is_recoverable(store) -> None:
-    """No step of creating a journal leaves a directory that cannot be started."""
     fresh = type(store)
     disk = type(store.disk)()
     starts = 0
@@ -148,7 +146,6 @@ def test_power_cut_during_journal_creation_is_recoverable(store) -> None:
 
 @pytest.mark.slow
 def test_power_cut_during_torn_tail_repair_is_recoverable(store) -> None:
-    """A power cut in the middle of a recovery from a power cut."""
     store.add(b"a")
     store.journal.sync()
     store.add(b"torn" * 10)
@@ -177,8 +174,6 @@ def test_power_cut_during_torn_tail_repair_is_recoverable(store) -> None:
 
 
 def test_startup_fsyncs_entries_left_in_page_cache_by_killed_process(store) -> None:
-    """kill -9 in the middle of a sync, a start that reads the page cache, then a power cut."""
-
     class Killed(Exception):
         pass
 
@@ -218,8 +213,9 @@ def test_startup_fsyncs_vote_left_in_page_cache_by_killed_process(store) -> None
 
 
 def test_power_cut_during_crash_recovery_never_loses_a_synced_vote(store) -> None:
-    """The new vote is in the cache in one slot; the other slot, the last good one on the platter, must
-    not be touched before the new one is on the platter as well.
+    """After a kill, one slot holds the new vote only in the page cache.
+
+    Recovery must not overwrite the other slot, the last durable vote, until the new vote is on disk too.
     """
 
     class Killed(Exception):
@@ -251,7 +247,6 @@ def test_power_cut_during_crash_recovery_never_loses_a_synced_vote(store) -> Non
 
 
 def test_recovery_erases_torn_tail_bytes(store) -> None:
-    """Whoever looks at the file later finds the log and unused space, and no second torn tail."""
     store.add(b"a")
     store.journal.sync()
     store.add(b"torn" * 10)

@@ -1,4 +1,4 @@
-"""A journal as others read it: an operator who looks at its files, and the process that takes snapshots while the node writes."""
+"""Tests of reading a journal from outside its node: by the inspect command, and by the compactor during writes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SECTOR = 512
 
 
 def write(path: Path, *commands: bytes) -> Journal:
-    """A node's first life, which is killed."""
+    """Write a journal with the given entries and a vote, and return it without closing it, as a killed node leaves it."""
     journal = Journal(DataDirectory.open(path, cluster="c", node="n1"))
     for index, command in enumerate(commands, 1):
         journal.add(command, index, 3)
@@ -45,7 +45,6 @@ class TestInspection:
     def test_inspect_reports_journal_like_startup_without_modifying_it(
         self, tmp_path: Path
     ) -> None:
-        """Also while the node runs."""
         journal = write(tmp_path / "n1", b"a", b"b", b"c")
         before = contents(tmp_path / "n1")
         found = read_verified_journal(tmp_path / "n1")
@@ -66,7 +65,6 @@ class TestInspection:
         assert (found.first_index, found.last_index, found.entries) == (0, 0, ())
 
     def test_inspect_reports_a_partly_written_batch_as_a_torn_write(self, tmp_path: Path) -> None:
-        """It says how much of it there is: nobody was promised anything about it."""
         journal = write(tmp_path / "n1", b"a")
         end = journal.files._offset
         journal.add(b"x" * 5 * SECTOR, 2, 4)
@@ -105,7 +103,6 @@ class TestInspection:
             read_verified_journal(tmp_path / "n1")
 
     def test_inspect_reports_corrupt_journal_like_startup(self, tmp_path: Path) -> None:
-        """By the same sentence, for the files where they are."""
         write(tmp_path / "n1", b"a")._destroy()
         shutil.copytree(tmp_path / "n1", tmp_path / "copy")
         (segment,) = (tmp_path / "copy").glob("*.segment")
@@ -115,7 +112,7 @@ class TestInspection:
 
 
 class TestReadingWhatIsCommitted:
-    """`store` has a handful of entries in each segment."""
+    """Tests of `read_committed_entries`, on a journal with a few entries in each segment."""
 
     def read(self, store, after: int, through: int, term: int = 1) -> list[int]:
         entries = read_committed_entries(
@@ -128,7 +125,6 @@ class TestReadingWhatIsCommitted:
         return [index for _, index, _ in entries]
 
     def test_reader_returns_any_index_range(self, store) -> None:
-        """From any entry to any other."""
         for number in range(12):
             store.add(b"%d" % number * 20)
             store.journal.sync()
@@ -138,7 +134,7 @@ class TestReadingWhatIsCommitted:
                 assert self.read(store, after, through) == list(range(after + 1, through + 1))
 
     def test_reader_opens_only_needed_segments(self, store, monkeypatch) -> None:
-        """There may be gigabytes of others, and the oldest may be gone in a moment."""
+        """A journal may have gigabytes of other segments, and the node may delete the oldest ones at any moment."""
         for number in range(12):
             store.add(b"%d" % number * 20)
             store.journal.sync()
@@ -159,7 +155,6 @@ class TestReadingWhatIsCommitted:
     def test_reader_raises_for_a_range_beyond_the_log_end_or_with_the_wrong_term(
         self, store
     ) -> None:
-        """Beyond the end, or of another term than the writer has said."""
         store.add(b"a", b"b")
         store.journal.sync()
         assert self.read(store, 1, 2) == [2]
@@ -169,7 +164,6 @@ class TestReadingWhatIsCommitted:
             self.read(store, 1, 2, term=2)
 
     def test_reader_skips_truncated_entries(self, store) -> None:
-        """Those that took their place are."""
         store.add(b"a", b"b", b"c")
         store.journal.sync()
         store.journal.deleteEntriesFrom(1)

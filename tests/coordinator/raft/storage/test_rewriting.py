@@ -1,4 +1,4 @@
-"""A journal that is written again from memory keeps every entry and the vote, whatever interrupts that."""
+"""Tests that a journal that is rewritten from memory keeps every entry and the vote, however it is interrupted."""
 
 import errno
 
@@ -16,7 +16,7 @@ def read_state(journal):
 
 @pytest.fixture
 def store(store, monkeypatch):
-    """A journal of several segments with deletions at both ends, whose copy has several groups."""
+    """Return a journal of several segments, with deletions at both ends, whose rewritten copy needs several groups."""
     monkeypatch.setattr(segments, "COPY_GROUP_BYTES", 200)
     for number in range(6):
         store.add(b"%d" % number * 100)

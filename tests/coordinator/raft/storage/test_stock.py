@@ -1,6 +1,6 @@
-"""What the journal of pysyncobj does in the same place, and what ours does instead.
+"""Tests that show the faults of pysyncobj's own journal, and how Holdfast's journal behaves instead.
 
-The numbers are those of the audit of pysyncobj 0.3.17 (D5 to D9, D24, D33).
+The deviation numbers (D5 to D9, D24, D33) are those of docs/internals/engine.md.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ pytestmark = [
 
 
 class Interrupted(Exception):
-    """The process ends here."""
+    """Raised to simulate the process being killed."""
 
 
 @pytest.fixture
 def stock(tmp_path):
-    """Opens the library's own journal, as a restart would, and closes what the test left open."""
+    """Yield a function that opens pysyncobj's own journal, as a restart would. Close all opened journals afterwards."""
     opened = []
 
     def open_journal() -> pysyncobj.journal.FileJournal:
@@ -44,7 +44,7 @@ def stock(tmp_path):
 
 @pytest.fixture
 def syncs(monkeypatch):
-    """Names every file that is synced."""
+    """Return a list that records the name of every file that is synced."""
     synced: list[str] = []
 
     def recording(call):
@@ -60,7 +60,6 @@ def syncs(monkeypatch):
 
 
 def test_d5_stock_pysyncobj_never_fsyncs_entries_or_vote(stock, syncs, tmp_path) -> None:
-    """An acknowledged entry and a vote are in the page cache only; `flush` (msync) has no caller."""
     journal = stock()
     journal.add(b"acknowledged", 1, 1)
     journal.setCurrentTerm(1, "n2")
@@ -98,7 +97,7 @@ def test_d5_holdfast_keeps_acknowledged_entries_after_power_cut(store) -> None:
 def test_d6_stock_pysyncobj_forgets_its_vote_when_its_metadata_file_is_empty(
     stock, tmp_path
 ) -> None:
-    """Rename without fsync leaves a file of length 0; the node then votes for n3 in term 7 as well."""
+    """A rename without fsync can leave an empty file after a power cut. The node could then vote twice in term 7."""
     stock().setCurrentTerm(7, "n2")
     (tmp_path / "stock.meta").write_bytes(b"")
     assert stock().getCurrentTerm() == 0
@@ -114,7 +113,7 @@ def test_d6_holdfast_refuses_to_start_without_its_vote(store) -> None:
 
 
 def test_d7_stock_pysyncobj_accepts_commit_index_beyond_its_log(stock) -> None:
-    """The meta file survived the power cut, pages of the log did not: 30 committed, 10 present."""
+    """The test simulates a power cut that keeps the metadata file but loses log pages: 30 entries committed, 10 present."""
     journal = stock()
     for index in range(1, 11):
         journal.add(b"x", index, 1)
@@ -133,7 +132,7 @@ def test_d7_holdfast_clamps_commit_index_to_log_end(big_store) -> None:
 def test_d8_stock_pysyncobj_loses_entries_when_compaction_is_interrupted(
     stock, monkeypatch
 ) -> None:
-    """The log is rewritten in place: 100 entries, killed while 60 of them are put back."""
+    """pysyncobj rewrites its log in place. The test kills it while it writes back the last 60 of 100 entries."""
     journal = stock()
     for index in range(1, 101):
         journal.add(b"x", index, 1)
@@ -172,7 +171,6 @@ def test_d8_holdfast_keeps_log_tail_when_compaction_is_interrupted(store) -> Non
 
 
 def test_d9_stock_pysyncobj_accepts_bit_flip_and_index_gap(stock, tmp_path) -> None:
-    """No checksum, no check of the index, although lookups go by position."""
     journal = stock()
     journal.add(b"pay 100", 1, 1)
     journal.add(b"pay 100", 3, 1)
@@ -194,7 +192,7 @@ def test_d9_holdfast_rejects_bit_flip_and_index_gap(store) -> None:
 
 
 def test_d24_stock_pysyncobj_maps_journal_space_without_allocating_it(tmp_path) -> None:
-    """Its file is longer than what is reserved for it. Writing to a mapped page that the disk has no room for is SIGBUS."""
+    """Writing to a memory-mapped page for which the disk has no space kills the process with SIGBUS."""
     file = pysyncobj.journal.ResizableFile(str(tmp_path / "stock"), defaultContent=b"header")
     file.write(1 << 20, b"one entry")
     found = (tmp_path / "stock").stat()
@@ -204,7 +202,7 @@ def test_d24_stock_pysyncobj_maps_journal_space_without_allocating_it(tmp_path) 
 
 
 def test_d24_holdfast_preallocates_space_before_writing(tmp_path) -> None:
-    """A full disk is an error of the call that reserves it, with nothing half done."""
+    """With preallocation, a full disk fails the reserving call instead of a partly completed write."""
     directory = DataDirectory.open(tmp_path / "n1", cluster="c", node="n1")
     journal = Journal(directory, reserve_bytes=1 << 20)
     journal.add(b"one entry", 1, 0)
@@ -217,7 +215,7 @@ def test_d24_holdfast_preallocates_space_before_writing(tmp_path) -> None:
 
 
 def test_d24_stock_pysyncobj_journal_offset_overflows_at_4_gib(stock, monkeypatch) -> None:
-    """The offset of the end has 32 bits, and is written after the entry is in memory."""
+    """pysyncobj stores the end offset in 32 bits, and writes it only after adding the entry in memory."""
     journal = stock()
     journal.add(b"x", 1, 0)
     monkeypatch.setattr(
@@ -231,7 +229,7 @@ def test_d24_stock_pysyncobj_journal_offset_overflows_at_4_gib(stock, monkeypatc
 
 
 class _Sparse:
-    """The journal's file, but what is written at its far end is not kept: nobody has 4 GiB for a test."""
+    """A file wrapper that discards writes beyond 1 MiB, so that a test can reach a 4 GiB offset without the space."""
 
     def __init__(self, file) -> None:
         self._file = file
@@ -245,7 +243,7 @@ class _Sparse:
 
 
 def test_d33_stock_pysyncobj_loses_its_commit_index_when_killed_within_a_second(stock) -> None:
-    """The first tick of a leader then walks the whole log."""
+    """Without its commit index, a pysyncobj leader has to walk its whole log in its first tick."""
     journal = stock()
     for index in range(1, 1001):
         journal.add(b"x", index, 1)

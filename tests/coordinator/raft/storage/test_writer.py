@@ -1,4 +1,4 @@
-"""The journal while a write is in flight, and the thread that runs the writes."""
+"""Tests of the journal while a write is in flight, and of the thread that runs the writes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from holdfast_coordinator.raft.storage.writer import JournalWrite, WriterThread
 
 @pytest.fixture
 def writer(store) -> HeldWriter:
-    """A writer that holds the write of entries 2 and 3. Entry 1 is durable."""
+    """Return a writer that holds back the write of entries 2 and 3. Entry 1 is already durable."""
     store.journal._writer = held = HeldWriter()
     store.add(b"a")
     store.journal.sync()

@@ -1,4 +1,4 @@
-"""A frame whose length prefix was damaged must not stall its connection."""
+"""Tests that a frame with a corrupt length prefix does not stall its connection."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PINGS_PER_TIMEOUT = round(IDLE_TIMEOUT_SECONDS / PING_SECONDS)
 
 
 async def test_corrupt_oversized_length_prefix_closes_connection(pair: Pair, time: Time) -> None:
-    """Later frames keep arriving, so the peer is not silent, but they only fill the announced length."""
+    """Later frames keep arriving, so the idle timeout never fires, but they only count toward the corrupt length."""
     pair.one.network.send_application_messages("n2", [b"x"])
     frame = pair.one.wire.written.pop()
     pair.one.wire.written.append(LENGTH_PREFIX.pack(2**20) + frame[LENGTH_BYTES:])

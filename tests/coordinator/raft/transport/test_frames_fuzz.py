@@ -1,6 +1,6 @@
-"""Whatever arrives at a node's door, and whatever a peer says: understood, or a counted end of the connection.
+"""Fuzz tests of the peer protocol: any input is either understood, or closes the connection with a counted reason.
 
-Connections are driven without sockets: the bytes are given to the protocol in pieces, as a network may.
+The tests use no sockets. They pass bytes to the protocol in arbitrary fragments, as a network might.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ fuzz = settings(max_examples=150, deadline=None, suppress_health_check=list(Heal
 
 
 class Pipe(asyncio.Transport):
-    """The end of a connection: it keeps what is written, and can be closed."""
+    """A fake asyncio transport that records written bytes and whether it was closed."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -61,7 +61,7 @@ class Pipe(asyncio.Transport):
 
 
 class Door:
-    """Node n2 of a cluster of two, one connection of it, and what came through."""
+    """One connection of a node in a two-node cluster, with a record of the events that it delivers."""
 
     def __init__(self, *, dialed: str | None = None, node: str = "n2") -> None:
         self.events: list[tuple[str, Any]] = []
@@ -107,7 +107,7 @@ class Door:
         return dict(self.network.stats.rejected)
 
     def feed(self, stream: bytes, cuts: Sequence[int] = ()) -> None:
-        """In pieces that end at `cuts`; as a network, nothing arrives after the end."""
+        """Feed `stream` to the connection in fragments that end at `cuts`, stopping once the connection closes."""
         edges = [0, *sorted(cut % (len(stream) + 1) for cut in cuts), len(stream)]
         for begin, end in itertools.pairwise(edges):
             if not self.pipe.is_open:
@@ -117,7 +117,7 @@ class Door:
             self.most_buffered = max(self.most_buffered, len(self.connection._buffer))
 
     def shake_hands(self) -> None:
-        """The rest of the stream is that of an authenticated peer."""
+        """Complete the handshake, so that further bytes are treated as coming from an authenticated peer."""
         mine = frames.encode_hello("c", "n1", "n2", bytes(32))
         self.feed(framed(mine))
         theirs = bytes(self.pipe.written[4 : -frames.PROOF_BYTES])
@@ -136,7 +136,7 @@ def framed(data: bytes) -> bytes:
 
 
 def at_a_door(scene: Callable[[Door], None], **how: Any) -> None:
-    """Run it where a connection finds its loop, and see that it costs little."""
+    """Run `scene` on a new `Door` inside an event loop, and assert that it uses little CPU time."""
 
     async def run() -> None:
         door = Door(**how)
@@ -171,8 +171,6 @@ _cuts = st.lists(st.integers(0, 2000), max_size=8)
 def test_arbitrary_unauthenticated_bytes_are_rejected_and_counted(
     stream: bytes, cuts: list[int], dials: bool
 ) -> None:
-    """To who waits for a call and to who made one: nothing comes through, little is kept, and one reason is counted."""
-
     def scene(door: Door) -> None:
         door.feed(stream, cuts)
         assert door.events == []
@@ -284,7 +282,7 @@ def on_the_wire(message: Message) -> Any:
 
 
 def lookalikes(value: Any) -> list[Any]:
-    """What Python takes for equal, and is of another type: `True == 1 == 1.0`."""
+    """Return values of other types that Python considers equal to `value`, as in `True == 1 == 1.0`."""
     if type(value) is bool:
         return [int(value), float(value)]
     if type(value) is not int:
@@ -294,7 +292,7 @@ def lookalikes(value: Any) -> list[Any]:
 
 @st.composite
 def _almost_messages(draw: st.DrawFn) -> Any:
-    """A message with one field changed, missing, too many, or almost the same."""
+    """Draw an encoded message with one field changed, dropped, added, or replaced by an equal value of another type."""
     raw = on_the_wire(draw(_messages))
     at = draw(st.integers(0, len(raw) - 1))
     match draw(st.sampled_from(["change", "drop", "add", "disguise"])):
@@ -313,7 +311,6 @@ def _almost_messages(draw: st.DrawFn) -> Any:
 
 
 def test_fuzzer_generates_every_message_type() -> None:
-    """A new one must be added to these tests."""
     kinds = set(schema.Message.__args__)
     assert len(schema.Message.__args__) == 18, kinds
     assert {type(each) for each in OF_ZEROS_AND_ONES} == kinds
@@ -328,8 +325,6 @@ def test_message_round_trips_through_wire_encoding(message: Message) -> None:
 @fuzz
 @given(_almost_messages() | _values)
 def test_decoder_accepts_a_mutated_message_only_if_it_reencodes_identically(raw: Any) -> None:
-    """The schema is closed: what is accepted has the types that the schema names, and would be written in the same way, to the
-    byte."""
     try:
         message = decode(raw, entry_bytes_max=ENTRY_BYTES_MAX)
     except MessageError:
@@ -340,7 +335,7 @@ def test_decoder_accepts_a_mutated_message_only_if_it_reencodes_identically(raw:
 
 
 def is_exactly(value: Any, hint: Any) -> bool:
-    """Of this very type; a bool is no int."""
+    """Return whether `value` has exactly the type `hint`. A bool does not count as an int."""
     inner = get_args(hint)
     if not inner:
         return type(value) is hint
@@ -374,7 +369,7 @@ OF_ZEROS_AND_ONES: list[Message] = [
 
 
 def leaves(raw: list[Any], path: tuple[int, ...] = ()) -> Iterator[tuple[int, ...]]:
-    """Where the fields are."""
+    """Yield the index path of every non-list value in a nested list."""
     for at, value in enumerate(raw):
         if type(value) is list:
             yield from leaves(value, (*path, at))
@@ -384,7 +379,6 @@ def leaves(raw: list[Any], path: tuple[int, ...] = ()) -> Iterator[tuple[int, ..
 
 @pytest.mark.parametrize("message", OF_ZEROS_AND_ONES, ids=lambda message: type(message).__name__)
 def test_message_fields_reject_equal_values_of_wrong_type(message: Message) -> None:
-    """Each number as a float and as a boolean, each boolean as a number: all are refused."""
     assert decode(on_the_wire(message), entry_bytes_max=ENTRY_BYTES_MAX) == message
     for path in leaves(on_the_wire(message)):
         raw = inside = on_the_wire(message)
@@ -418,7 +412,6 @@ _kinds = st.sampled_from([0, 1, 2, 3, False, True, 0.0, 1.0, 2.0, -0.0, None, b"
 @example(True, [b"payload"])
 @example(1.0, [b"payload"])
 def test_frame_kind_rejects_bool_and_float(kind: Any, items: list[Any]) -> None:
-    """Its kind is an int: neither false nor 0.0 is a 0."""
     body = msgpack.packb([kind, items])
     try:
         said, taken = frames.decode_body(body, ENTRY_BYTES_MAX)
@@ -441,7 +434,6 @@ def test_frame_kind_rejects_bool_and_float(kind: Any, items: list[Any]) -> None:
 def test_handshake_result_decoder_rejects_values_of_wrong_type(
     kind: Any, code: Any, admission: Any
 ) -> None:
-    """True is no index of an admission, nor is 1.0."""
     body = msgpack.packb([kind, code, admission])
     try:
         verdict = frames.decode_handshake_verdict(body)
@@ -469,8 +461,7 @@ _bodies = st.one_of(
 def test_arbitrary_peer_frames_are_delivered_in_order_until_first_bad_frame(
     bodies: list[bytes], cuts: list[int]
 ) -> None:
-    """It has the secret, and is broken or hostile all the same. What came before the first bad frame is delivered, in order;
-    nothing behind it is."""
+    """The frames come from a peer that knows the cluster secret, but is broken or hostile."""
 
     def scene(door: Door) -> None:
         door.shake_hands()
@@ -494,8 +485,6 @@ def test_arbitrary_peer_frames_are_delivered_in_order_until_first_bad_frame(
 
 
 def test_frame_split_across_reads_is_reassembled_even_if_its_tail_looks_like_a_frame() -> None:
-    """It arrives in two pieces, of which the second begins with the number of the bytes that follow."""
-
     def scene(door: Door) -> None:
         door.shake_hands()
         end = framed(bytes(50))
@@ -517,8 +506,6 @@ def test_frame_split_across_reads_is_reassembled_even_if_its_tail_looks_like_a_f
 def test_a_replayed_or_reordered_frame_closes_the_connection_and_is_counted(
     count: int, fault: str, chance: random.Random, cuts: list[int]
 ) -> None:
-    """Also one that is left out, or changed in any bit. Everything before it was delivered; nothing behind it ever is."""
-
     def scene(door: Door) -> None:
         door.shake_hands()
         payloads = [b"payload %d" % number for number in range(count + 2)]
@@ -553,8 +540,6 @@ def test_a_replayed_or_reordered_frame_closes_the_connection_and_is_counted(
 
 @pytest.mark.parametrize("is_peer", [False, True])
 def test_oversized_length_prefix_closes_connection_before_buffering(is_peer: bool) -> None:
-    """For a peer the limit is that of a frame, for a stranger that of a hello."""
-
     def scene(door: Door) -> None:
         limit = frames.HELLO_BYTES_MAX
         if is_peer:
@@ -572,7 +557,7 @@ def test_oversized_length_prefix_closes_connection_before_buffering(is_peer: boo
 
 
 def test_closed_connection_buffers_no_data() -> None:
-    """Should a loop still deliver what it has read."""
+    """An event loop may still deliver data that it read before the connection was closed."""
 
     def scene(door: Door) -> None:
         door.feed(framed(b"no hello"))
@@ -600,7 +585,6 @@ def hostile_bodies() -> Iterator[tuple[str, bytes]]:
 def test_malicious_frames_are_rejected_within_bounded_memory_and_cpu_time(
     what: str, body: bytes
 ) -> None:
-    """What they announce is not believed; what they contain is bounded by the frame."""
     begun = time.process_time()
     tracemalloc.start()
     try:

@@ -1,4 +1,4 @@
-"""One connection between two nodes, byte by byte and second by second: the wire is a list, and the test is the clock."""
+"""Tests of one peer connection, with in-memory transports and a virtual clock."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Timer:
 
 
 class Time:
-    """The clock and the timers of the running loop."""
+    """A virtual replacement for the clock and the timers of the running event loop."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -46,7 +46,7 @@ class Time:
         return self.timers[-1]
 
     def pass_by(self, seconds: float) -> None:
-        """Timers run in their order, at their time."""
+        """Advance the clock by `seconds`, running each due timer in order at its scheduled time."""
         end = self.now + seconds
         while True:
             self.timers = [each for each in self.timers if not each.is_cancelled]
@@ -68,7 +68,7 @@ async def time(monkeypatch: pytest.MonkeyPatch) -> Time:
 
 
 class Wire:
-    """One end of a connection, as asyncio gives it to a protocol."""
+    """A fake asyncio transport for one end of a connection."""
 
     def __init__(self) -> None:
         self.protocol: PeerConnection | None = None
@@ -102,7 +102,7 @@ class Wire:
 
 
 class End:
-    """A node, and its end of the connection."""
+    """A node's `PeerNetwork` together with its end of the connection."""
 
     def __init__(self, name: str, dialed: str | None, **changes: Any) -> None:
         self.network: PeerNetwork
@@ -120,7 +120,7 @@ class End:
 
 
 class Pair:
-    """n1 has dialed n2."""
+    """Both ends of a connection that n1 has dialed to n2."""
 
     def __init__(self, **changes: Any) -> None:
         self.one, self.two = End("n1", "n2"), End("n2", None, **changes)
@@ -128,7 +128,7 @@ class Pair:
         self.two.open()
 
     def carry(self, pieces: Callable[[bytes], list[bytes]] = lambda data: [data]) -> None:
-        """Everything that is on its way arrives, and what is answered to it."""
+        """Deliver all pending bytes in both directions, including the responses that they cause."""
         while self.one.wire.written or self.two.wire.written:
             for sender, receiver in ((self.one, self.two), (self.two, self.one)):
                 while sender.wire.written:
@@ -138,7 +138,7 @@ class Pair:
 
 @pytest.fixture
 async def pair(time: Time) -> Pair:
-    """Connected."""
+    """Return a connection between n1 and n2 that has completed its handshake."""
     del time
     pair = Pair()
     pair.carry()
@@ -152,7 +152,6 @@ def bytewise(data: bytes) -> list[bytes]:
 
 
 async def test_frames_are_reassembled_from_arbitrary_fragments(time: Time) -> None:
-    """A byte at a time, or several frames and a half at once."""
     del time
     pair = Pair()
     pair.carry(bytewise)
@@ -169,7 +168,6 @@ async def test_frames_are_reassembled_from_arbitrary_fragments(time: Time) -> No
 
 
 async def test_frames_and_bytes_are_counted(pair: Pair) -> None:
-    """Of frames alone: the handshake is none."""
     pair.one.network.send_application_messages("n2", [b"x" * 100])
     (frame,) = pair.one.wire.written
     pair.carry()
@@ -182,7 +180,6 @@ async def test_frames_and_bytes_are_counted(pair: Pair) -> None:
 
 class TestSilence:
     async def test_idle_connection_is_kept_alive_by_pings(self, pair: Pair, time: Time) -> None:
-        """Which nobody is told of. What is said instead saves them."""
         for _ in range(20):
             time.pass_by(PING_SECONDS)
             assert len(pair.one.wire.written) == len(pair.two.wire.written) == 1
@@ -197,7 +194,6 @@ class TestSilence:
     async def test_silent_peer_is_disconnected_after_idle_timeout(
         self, pair: Pair, time: Time
     ) -> None:
-        """Not yet at the limit, and then at the next look."""
         time.pass_by(IDLE_TIMEOUT_SECONDS)
         assert not pair.one.wire.is_aborted
         time.pass_by(PING_SECONDS)
@@ -211,7 +207,7 @@ class TestSilence:
     async def test_stalled_incomplete_frame_closes_connection(
         self, pair: Pair, time: Time, piece: int, is_closed: bool
     ) -> None:
-        """After a corrupted length, heartbeats arrive and nothing is delivered. A slow link is no such case."""
+        """After a corrupt length prefix, heartbeats trickle in but no frame completes. A merely slow link must stay open."""
         pair.one.connection.data_received((1_000_000).to_bytes(4, "little"))
         for _ in range(20):
             pair.one.connection.data_received(bytes(piece))
@@ -228,7 +224,7 @@ class TestSilence:
     async def test_local_process_stall_does_not_trigger_the_idle_timeout_at_once(
         self, pair: Pair, time: Time
     ) -> None:
-        """What the peer said meanwhile is still in the socket; a peer that is gone is noticed a little later."""
+        """After this process stalls, the peer's messages may still be unread in the socket, so silence proves nothing."""
         time.now += 10 * IDLE_TIMEOUT_SECONDS
         time.pass_by(0)
         assert not pair.one.wire.is_aborted
@@ -238,7 +234,6 @@ class TestSilence:
 
 class TestTheHandshake:
     async def test_handshake_times_out_on_silent_client(self, time: Time) -> None:
-        """A stranger that says nothing holds a socket no longer."""
         two = End("n2", None)
         two.open()
         time.pass_by(HANDSHAKE_SECONDS - JUST)
@@ -249,7 +244,7 @@ class TestTheHandshake:
         assert two.ears.events == []
 
     async def test_handshake_with_wrong_secret_is_aborted_by_dialer(self, time: Time) -> None:
-        """The dialer notices first, because the other side proves itself first."""
+        """The dialer detects the wrong secret first, because the acceptor sends its proof first."""
         del time
         pair = Pair(secret=b"another")
         pair.carry()
@@ -258,7 +253,6 @@ class TestTheHandshake:
         assert (pair.one.ears.events, pair.two.ears.events) == ([], [])
 
     async def test_lost_connection_reports_why_it_was_closed(self, pair: Pair) -> None:
-        """The first reason counts."""
         pair.one.connection.connection_lost(ConnectionResetError("reset by peer"))
         assert pair.one.connection.close_reason == "reset by peer"
         assert pair.one.connection.closed.is_set()
@@ -270,7 +264,6 @@ class TestAFullBuffer:
     async def test_connection_notifies_its_listener_when_the_send_buffer_fills_and_drains(
         self, pair: Pair
     ) -> None:
-        """Not before the peer has proved itself."""
         assert pair.one.wire.limits == {"high": SEND_BUFFER_HIGH_BYTES}
         pair.one.connection.pause_writing()
         pair.one.connection.resume_writing()
@@ -282,7 +275,6 @@ class TestAFullBuffer:
         assert early.ears.events == []
 
     async def test_peer_is_disconnected_only_above_send_buffer_limit(self, pair: Pair) -> None:
-        """Then nothing more is written for it."""
         one = pair.one
         one.connection.pause_writing()
         one.wire.unread = SEND_BUFFER_MAX_BYTES
@@ -299,7 +291,6 @@ class TestAFullBuffer:
 
 
 async def test_a_closed_connection_delivers_nothing(pair: Pair, time: Time) -> None:
-    """Whatever the loop has read already. Nor does it ping."""
     pair.one.network.send_application_messages("n2", [b"late"])
     pair.two.network.disconnect("n1")
     assert pair.two.wire.is_aborted
@@ -312,7 +303,6 @@ async def test_a_closed_connection_delivers_nothing(pair: Pair, time: Time) -> N
 async def test_connection_closed_on_connect_leaves_no_ping_timer(
     time: Time, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing of the connection is left that would ping, or miss it."""
     pair = Pair()
     network = pair.one.network
     monkeypatch.setattr(pair.one.ears, "on_connected", network.disconnect)
@@ -323,7 +313,6 @@ async def test_connection_closed_on_connect_leaves_no_ping_timer(
 
 
 async def test_empty_batches_and_messages_to_unconnected_peers_write_nothing(pair: Pair) -> None:
-    """The network may lose anything; an empty list is no frame."""
     pair.one.network.send_application_messages("n2", [])
     pair.one.network.send_application_messages("n3", [b"x"])
     pair.one.network.send_messages("n3", [TermNotice(1)])

@@ -1,4 +1,4 @@
-"""Connections that are refused: each is counted, and people are told of those that they can mend, once in a while."""
+"""Tests that rejected peer connections are counted, and that fixable causes are logged with a rate limit."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from holdfast_coordinator.raft.transport.rejections import LOG_REPEAT_SECONDS, R
 
 
 class Told:
-    """The rejections of `n1`, and what its log says."""
+    """The `RejectionLog` of node n1, together with the captured log output."""
 
     def __init__(self, caplog: pytest.LogCaptureFixture) -> None:
         self.rejections, self._log = RejectionLog("n1"), caplog
@@ -16,7 +16,7 @@ class Told:
     def record(
         self, reason: str, *, peer: str | None = "n2", detail: str = "", now: float = 0.0
     ) -> str:
-        """What is said of this one."""
+        """Record one rejection, and return the text that it logs."""
         self._log.clear()
         self.rejections.record(reason, peer=peer, at="10.0.0.9", detail=detail, now=now)
         return "\n".join(self._log.messages)
@@ -28,7 +28,6 @@ def told(caplog: pytest.LogCaptureFixture) -> Told:
 
 
 def test_rejection_log_names_peer_reason_and_remedy(told: Told) -> None:
-    """A stranger has an address only."""
     assert told.record("wrong secret") == (
         "n1 closed a connection with n2 (10.0.0.9): wrong secret; "
         "the peer has another cluster secret; configure the same secret on all nodes, or during a rotation "
@@ -46,7 +45,6 @@ def test_malformed_hello_is_counted_but_not_logged(told: Told) -> None:
 
 
 def test_repeated_rejection_is_logged_again_only_after_interval(told: Told) -> None:
-    """Not before. Another reason, and another peer, are something else."""
     assert told.record("wrong secret")
     assert not told.record("wrong secret", now=LOG_REPEAT_SECONDS - 1)
     assert told.record("another cluster", now=1)
@@ -56,7 +54,6 @@ def test_repeated_rejection_is_logged_again_only_after_interval(told: Told) -> N
 
 
 def test_successful_connection_resets_rejection_log_suppression(told: Told) -> None:
-    """Of that peer."""
     for peer in ("n2", "n3"):
         assert told.record("wrong secret", peer=peer)
     told.rejections.reset_suppression("n2")

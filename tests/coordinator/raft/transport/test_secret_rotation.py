@@ -1,4 +1,4 @@
-"""Two nodes change their secret in three steps, and are connected all the time."""
+"""Tests that two nodes stay connected while they rotate the cluster secret in three steps."""
 
 from __future__ import annotations
 
@@ -36,7 +36,6 @@ async def test_peers_reconnect_with_the_new_secret_before_the_old_secret_is_remo
 
 
 async def test_connection_stays_up_while_only_one_side_has_the_new_secret(pair):  # noqa: F811 - the fixture
-    """It catches up as soon as it is given the secret."""
     dialer, dialer_ears, acceptor, _ = pair
     acceptor.set_secrets(NEW, OLD)
     while not dialer.stats.rejected["wrong secret"]:

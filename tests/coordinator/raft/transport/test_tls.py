@@ -1,4 +1,4 @@
-"""TLS between nodes, on loopback: who gets in with which certificate, and that nothing else gets in at all."""
+"""Tests of TLS between nodes on loopback: which certificates are accepted, and that all other peers are rejected."""
 
 from __future__ import annotations
 
@@ -37,18 +37,18 @@ from kit.waiting import until
 
 @pytest.fixture
 def authority(tmp_path: Path) -> Authority:
-    """The cluster's own."""
+    """Return the cluster's own certificate authority."""
     return Authority(tmp_path / "ours")
 
 
 @pytest.fixture
 def stranger(tmp_path: Path) -> Authority:
-    """Somebody else's."""
+    """Return a certificate authority that the cluster does not trust."""
     return Authority(tmp_path / "theirs")
 
 
 class Shown(PeerCertificates):
-    """Shows a certificate that a node would not start with."""
+    """Peer certificates that skip the startup validation, so that a test can present an invalid certificate."""
 
     def __init__(self, files: CertificateFiles) -> None:
         texts = {name: getattr(files, name).read_text() for name in ("ca", "certificate", "key")}
@@ -66,7 +66,7 @@ Make = Callable[[str, PeerCertificates | None], Made]
 
 
 def cluster_of(size: int) -> Make:
-    """Makes its nodes, which are not started."""
+    """Return a factory of unstarted nodes for a cluster of `size` members."""
     members = {f"n{n}": ("127.0.0.1", port) for n, port in enumerate(find_free_ports(size), 1)}
 
     def make(node: str, shows: PeerCertificates | None) -> Made:
@@ -85,7 +85,7 @@ def cluster_of(size: int) -> Make:
 
 @pytest.fixture
 async def make() -> AsyncIterator[Make]:
-    """Nodes of a cluster of three, not started; all are stopped in the end."""
+    """Yield a factory of unstarted nodes for a three-node cluster, and stop all of them afterwards."""
     nodes = cluster_of(3)
     made: list[PeerNetwork] = []
 
@@ -100,7 +100,6 @@ async def make() -> AsyncIterator[Make]:
 
 
 async def test_three_nodes_exchange_messages_over_tls_1_3(make: Make, authority: Authority) -> None:
-    """Each with each, in both directions, more than fits into one record; and it is TLS 1.3."""
     nodes = {
         name: make(name, PeerCertificates(authority.issue(name), name))
         for name in ("n1", "n2", "n3")
@@ -131,7 +130,7 @@ def without_connections(ears: Ears) -> list[tuple[str, Any]]:
 
 
 def test_tls_works_on_uvloop(tmp_path: Path) -> None:
-    """uvloop has transports of its own."""
+    """uvloop has its own transport implementation, so TLS needs a separate test on it."""
     authority = Authority(tmp_path)
 
     async def run() -> None:
@@ -197,8 +196,10 @@ async def test_node_with_wrong_certificate_is_rejected(
     reason: str,
     wrong: str,
 ) -> None:
-    """Of who dials (n1) as of who listens (n2): the right node counts the reason, again and again, and tells it once; nothing of
-    it reaches anybody. The secret of the wrong one is right."""
+    """The node with the wrong certificate has the correct secret, and is either the dialer (n1) or the listener (n2).
+
+    The other node counts every rejection, but logs the reason only once.
+    """
     right = "n2" if wrong == "n1" else "n1"
     judge, ears = make(right, PeerCertificates(authority.issue(right), right))
     other, other_ears = make(wrong, Shown(shows(authority, stranger)))
@@ -219,7 +220,6 @@ async def test_node_with_wrong_certificate_is_rejected(
 
 
 async def test_peer_without_certificate_is_rejected(make: Make, authority: Authority) -> None:
-    """The secret alone does not open."""
     network, ears = make("n2", PeerCertificates(authority.issue("n2"), "n2"))
     await network.start()
     context = ssl.create_default_context(cafile=str(authority.ca))
@@ -237,7 +237,6 @@ async def test_peer_without_certificate_is_rejected(make: Make, authority: Autho
 async def test_listener_rejects_hello_name_not_matching_certificate(
     make: Make, authority: Authority
 ) -> None:
-    """n3 has a good certificate and the secret, says that it is n1, and is not answered."""
     network, ears = make("n2", PeerCertificates(authority.issue("n2"), "n2"))
     await network.start()
     shows = PeerCertificates(authority.issue("n3"), "n3").contexts().dialer
@@ -255,7 +254,6 @@ async def test_listener_rejects_hello_name_not_matching_certificate(
 async def test_valid_certificate_still_requires_cluster_secret(
     make: Make, authority: Authority
 ) -> None:
-    """A certificate alone does not open either."""
     network, ears = make("n2", PeerCertificates(authority.issue("n2"), "n2"))
     await network.start()
     shows = PeerCertificates(authority.issue("n1"), "n1").contexts().dialer
@@ -274,7 +272,6 @@ async def test_valid_certificate_still_requires_cluster_secret(
 async def test_plaintext_and_tls_nodes_reject_each_other(
     make: Make, authority: Authority, caplog: pytest.LogCaptureFixture, plain: str
 ) -> None:
-    """Whoever dials: both ends count it, and neither falls back."""
     secure = "n2" if plain == "n1" else "n1"
     with caplog.at_level(logging.WARNING, logger=rejections.__name__):
         one, ears_one = make(secure, PeerCertificates(authority.issue(secure), secure))
@@ -295,7 +292,6 @@ async def test_plaintext_and_tls_nodes_reject_each_other(
 async def test_stalled_tls_handshake_times_out(
     make: Make, authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Silence in TLS counts as silence, and its places at the door are as few."""
     monkeypatch.setattr(peer_connection, "HANDSHAKE_SECONDS", 0.5)
     monkeypatch.setattr(peer_network, "UNAUTHENTICATED_MAX", 2)
     network, _ = make("n2", PeerCertificates(authority.issue("n2"), "n2"))
@@ -310,7 +306,7 @@ async def test_stalled_tls_handshake_times_out(
 async def test_rejected_connection_left_open_is_closed_after_timeout(
     make: Make, authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A refused connection waits for the other side to read the reason, not longer than for a handshake, and counts once."""
+    """A rejected connection stays open so that the client can read the reason, but only for the handshake timeout."""
     monkeypatch.setattr(peer_connection, "HANDSHAKE_SECONDS", 0.5)
     network, _ = make("n2", PeerCertificates(authority.issue("n2"), "n2"))
     await network.start()
@@ -325,8 +321,6 @@ async def test_rejected_connection_left_open_is_closed_after_timeout(
 async def test_new_connections_show_the_renewed_certificate(
     make: Make, authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The files are replaced under running nodes: who connects after that sees the new one; while the files do not fit together,
-    the former one, and the log says so once."""
     files = authority.issue("n2")
     network, _ = make("n2", PeerCertificates(files, "n2"))
     await network.start()
@@ -356,7 +350,6 @@ async def test_new_connections_show_the_renewed_certificate(
 
 
 async def test_tls_rejection_is_logged_again_after_peer_reconnects(make: Make) -> None:
-    """A reason is told once an hour for each peer, and anew after it was connected."""
     told = rejections.RejectionLog("n2")
     records: list[logging.LogRecord] = []
     handler = logging.Handler()

@@ -1,4 +1,4 @@
-"""Connections on loopback: who gets in, what is refused, and which connection counts."""
+"""Tests of peer connections on loopback: authentication, rejections, and superseded connections."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from kit.waiting import until
 
 @dataclass
 class Ears:
-    """Notes everything; `news` is set by each call."""
+    """A network listener that records every callback in `events`, and sets `news` each time."""
 
     events: list[tuple[str, Any]] = field(default_factory=list)
     news: asyncio.Event = field(default_factory=asyncio.Event)
@@ -68,7 +68,7 @@ class Ears:
 
 
 def network(node: str, ports: Sequence[int], **changes: Any) -> tuple[PeerNetwork, Ears]:
-    """A node of a cluster of two."""
+    """Return an unstarted `PeerNetwork` for one node of a two-node cluster, and its listener."""
     settings: dict[str, Any] = {
         "cluster": "c",
         "node": node,
@@ -88,7 +88,7 @@ def network(node: str, ports: Sequence[int], **changes: Any) -> tuple[PeerNetwor
 
 @pytest.fixture
 async def pair() -> AsyncIterator[tuple[PeerNetwork, Ears, PeerNetwork, Ears]]:
-    """n1 and n2, connected."""
+    """Yield the connected networks of n1 and n2, each followed by its listener."""
     ports = find_free_ports(2)
     one, ears_one = network("n1", ports)
     two, ears_two = network("n2", ports)
@@ -102,7 +102,7 @@ async def pair() -> AsyncIterator[tuple[PeerNetwork, Ears, PeerNetwork, Ears]]:
 
 
 class Stranger:
-    """A plain client, which speaks the handshake as far as it is told."""
+    """A raw TCP client with which a test performs the peer handshake step by step."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
@@ -121,7 +121,7 @@ class Stranger:
             return await self.reader.readexactly(length)
 
     async def closed(self) -> None:
-        """The other side has closed it."""
+        """Wait until the server closes the connection."""
         async with asyncio.timeout(50):
             try:
                 while await self.reader.read(65536):
@@ -133,7 +133,7 @@ class Stranger:
     async def shake_hands(
         self, *, name: str = "n1", secret: bytes = b"secret"
     ) -> tuple[bytes, bytes]:
-        """Become a peer; gives the two keys (ours, theirs)."""
+        """Authenticate as the peer `name`, and return the sending and receiving frame keys."""
         mine = frames.encode_hello("c", name, "n2", os.urandom(32))
         self.write(mine)
         theirs = (await self.read())[: -frames.PROOF_BYTES]
@@ -146,7 +146,7 @@ class Stranger:
 
 
 def verdict(secret: bytes, mine: bytes, theirs: bytes) -> bytes:
-    """A dialer's first frame: it accepts the other."""
+    """Return the dialer's first frame after the handshake, which accepts the other node."""
     key = frames.compute_handshake_hmac(secret, b"dialer key", mine, theirs)
     body = msgpack.packb([frames.KIND_VERDICT, "accepted", 0])
     return frames.pack_frame(key, frames.VERDICT_SEQUENCE, body)
@@ -154,7 +154,7 @@ def verdict(secret: bytes, mine: bytes, theirs: bytes) -> bytes:
 
 @pytest.fixture
 async def two() -> AsyncIterator[tuple[PeerNetwork, Ears]]:
-    """n2 alone, waiting to be called."""
+    """Yield the listening network of n2, which has no connected peer, and its listener."""
     made, ears = network("n2", find_free_ports(2))
     await made.start()
     yield made, ears
@@ -164,7 +164,6 @@ async def two() -> AsyncIterator[tuple[PeerNetwork, Ears]]:
 async def test_messages_and_payloads_arrive_in_order(
     pair: tuple[PeerNetwork, Ears, PeerNetwork, Ears],
 ) -> None:
-    """Both kinds, in both directions, many at once."""
     one, ears_one, two, ears_two = pair
     one.send_messages("n2", [TermNotice(number) for number in range(100)])
     one.send_application_messages("n2", [b"a", b"b"])
@@ -178,7 +177,6 @@ async def test_messages_and_payloads_arrive_in_order(
 async def test_connection_closed_twice_keeps_first_reason(
     pair: tuple[PeerNetwork, Ears, PeerNetwork, Ears],
 ) -> None:
-    """People are told why it ended, and not that it did."""
     connection = pair[0]._connections["n2"]
     connection.close_reason = "it was cut"
     connection.close()
@@ -186,7 +184,6 @@ async def test_connection_closed_twice_keeps_first_reason(
 
 
 def test_hello_with_extra_or_missing_byte_is_rejected() -> None:
-    """Nothing is passed over."""
     whole = frames.encode_hello("c", "n1", "n2", bytes(frames.NONCE_BYTES))
     assert frames.parse_hello(whole)[:3] == ("c", "n1", "n2")
     for wrong in (whole + b"x", whole[:-1]):
@@ -197,7 +194,6 @@ def test_hello_with_extra_or_missing_byte_is_rejected() -> None:
 async def test_oversized_message_batch_is_split_across_frames(
     pair: tuple[PeerNetwork, Ears, PeerNetwork, Ears],
 ) -> None:
-    """All of it, in order. A frame has room for the largest append behind a full one."""
     one, _, _, ears_two = pair
     assert one.config.frame_bytes_max > FRAME_TARGET_BYTES + 3 * one.config.entry_bytes_max
     large = TransportConfig("c", "n1", b"", {}, entry_bytes_max=2**20)
@@ -214,7 +210,6 @@ async def test_oversized_message_batch_is_split_across_frames(
 async def test_lost_connection_is_redialed(
     pair: tuple[PeerNetwork, Ears, PeerNetwork, Ears],
 ) -> None:
-    """The one with the lower name dials until it is there."""
     _, ears_one, two, ears_two = pair
     two._connections["n1"].close()
     await ears_two.until(lambda: ears_two.events.count(("connected", "n1")) == 2)
@@ -229,8 +224,6 @@ async def test_lost_connection_is_redialed(
 async def test_d4_frames_from_superseded_connection_are_not_delivered(
     two: tuple[PeerNetwork, Ears],
 ) -> None:
-    """A peer connects again while its older connection still holds unread frames: they are never
-    delivered, though their codes are right."""
     network, ears = two
     older = await Stranger.connect(network)
     older_key, _ = await older.shake_hands()
@@ -261,7 +254,6 @@ async def test_d4_frames_from_superseded_connection_are_not_delivered(
 async def test_node_with_other_cluster_or_secret_is_rejected(
     change: dict[str, Any], reason: str
 ) -> None:
-    """Both sides refuse, and neither delivers anything."""
     ports = find_free_ports(2)
     one, ears_one = network("n1", ports, **change)
     two, ears_two = network("n2", ports)
@@ -296,7 +288,6 @@ async def test_node_with_other_cluster_or_secret_is_rejected(
 async def test_d18_unauthenticated_connections_are_closed_and_counted(
     two: tuple[PeerNetwork, Ears], first: bytes, reason: str
 ) -> None:
-    """Nothing of what they send is looked at beyond the hello."""
     network, ears = two
     stranger = await Stranger.connect(network)
     stranger.write(first)
@@ -308,7 +299,7 @@ async def test_d18_unauthenticated_connections_are_closed_and_counted(
 async def test_http_client_on_peer_port_gets_wrong_port_error(
     two: tuple[PeerNetwork, Ears],
 ) -> None:
-    """At once, instead of trying again until the time is over."""
+    """A client that uses the peer port by mistake should fail immediately instead of retrying until its timeout."""
     network, ears = two
     host, port = network.config.members["n2"]
     async with holdfast.connect(f"http://{host}:{port}", timeout=60.0) as client:
@@ -321,7 +312,7 @@ async def test_http_client_on_peer_port_gets_wrong_port_error(
 
 
 async def test_replayed_handshake_proof_is_rejected(two: tuple[PeerNetwork, Ears]) -> None:
-    """A recorded handshake does not work again, because the acceptor's nonce is another."""
+    """A recorded proof is invalid on a new connection, because the acceptor chooses a new nonce."""
     network, ears = two
     mine = frames.encode_hello("c", "n1", "n2", bytes(32))
     first = await Stranger.connect(network)
@@ -343,7 +334,6 @@ async def test_replayed_handshake_proof_is_rejected(two: tuple[PeerNetwork, Ears
 async def test_handshake_rejects_a_client_that_echoes_the_servers_own_hmac(
     two: tuple[PeerNetwork, Ears],
 ) -> None:
-    """Reflecting what the node itself said does not open it."""
     network, _ = two
     stranger = await Stranger.connect(network)
     stranger.write(frames.encode_hello("c", "n1", "n2", bytes(32)))
@@ -356,7 +346,6 @@ async def test_handshake_rejects_a_client_that_echoes_the_servers_own_hmac(
 async def test_a_bad_frame_of_a_peer_closes_its_connection(
     two: tuple[PeerNetwork, Ears], fault: str
 ) -> None:
-    """It is counted, and what follows it is not read."""
     network, ears = two
     peer = await Stranger.connect(network)
     key, _ = await peer.shake_hands()
@@ -383,7 +372,6 @@ async def test_a_bad_frame_of_a_peer_closes_its_connection(
 async def test_unauthenticated_connections_are_limited_in_number_and_time(
     two: tuple[PeerNetwork, Ears], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Beyond a number of them the one that has waited longest goes, and silence is not waited for long."""
     network, _ = two
     monkeypatch.setattr(peer_network, "UNAUTHENTICATED_MAX", 2)
     monkeypatch.setattr(peer_connection, "HANDSHAKE_SECONDS", 0.5)
@@ -396,7 +384,6 @@ async def test_unauthenticated_connections_are_limited_in_number_and_time(
 async def test_peer_connects_when_unauthenticated_slots_are_full(
     two: tuple[PeerNetwork, Ears],
 ) -> None:
-    """They hold every place and say nothing; a peer comes in at once all the same."""
     network, ears = two
     strangers = [await Stranger.connect(network) for _ in range(peer_network.UNAUTHENTICATED_MAX)]
     peer = await Stranger.connect(network)
@@ -411,7 +398,6 @@ async def test_peer_connects_when_unauthenticated_slots_are_full(
 async def test_peer_that_stops_reading_is_disconnected(
     two: tuple[PeerNetwork, Ears], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its buffer never grows beyond the limit."""
     network, ears = two
     monkeypatch.setattr(peer_connection, "SEND_BUFFER_MAX_BYTES", 20 * 2**20)
     peer = await Stranger.connect(network)
@@ -429,7 +415,6 @@ async def test_peer_that_stops_reading_is_disconnected(
 @settings(max_examples=50, deadline=None)
 @given(st.binary(max_size=200))
 def test_hello_parser_raises_only_connection_rejected_on_arbitrary_bytes(data: bytes) -> None:
-    """The parser of what strangers send raises nothing else."""
     for candidate in (data, frames.MAGIC + data):
         try:
             cluster, sender, receiver, nonce = frames.parse_hello(candidate)
@@ -462,7 +447,6 @@ _values = st.recursive(
     )
 )
 def test_frame_parser_raises_only_connection_rejected_on_arbitrary_bytes(body: bytes) -> None:
-    """The parser of what peers send raises nothing else."""
     try:
         kind, items = frames.decode_body(body, 1000)
     except frames.ConnectionRejected:
@@ -472,7 +456,6 @@ def test_frame_parser_raises_only_connection_rejected_on_arbitrary_bytes(body: b
 
 
 def test_frame_mac_is_keyed_and_covers_sequence_and_content() -> None:
-    """And is keyed."""
     frame = frames.pack_frame(b"k" * 32, 3, b"body")[4:]
     assert frames.verify_frame(b"k" * 32, 3, frame) == b"body"
     for key, sequence, changed in (

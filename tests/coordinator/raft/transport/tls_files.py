@@ -1,4 +1,4 @@
-"""Certificates for tests, made by a CA that lives as long as one test."""
+"""Test certificates, issued by a certificate authority that exists for one test."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FAR_AHEAD = (datetime(2090, 1, 1, tzinfo=UTC), datetime(2091, 1, 1, tzinfo=UTC))
 
 
 class Authority:
-    """A CA and the files of the nodes that it has signed, in one directory."""
+    """A test certificate authority that writes its own and its nodes' certificate files into one directory."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -33,7 +33,10 @@ class Authority:
         valid: tuple[datetime, datetime] | None = None,
         trusts: Authority | None = None,
     ) -> CertificateFiles:
-        """Files for `node`, whose certificate holds `names` (its own, if none is given), within the dates `valid`."""
+        """Write and return the certificate files of `node`.
+
+        The certificate contains `names`, or the node's name by default, and is valid between the dates in `valid`.
+        """
         begin, end = valid if valid is not None else (None, None)
         leaf = self._ca.issue_cert(*(names or (node,)), not_before=begin, not_after=end)
         files = self.files(node, trusts=trusts)
@@ -43,12 +46,12 @@ class Authority:
         return files
 
     def files(self, node: str, *, trusts: Authority | None = None) -> CertificateFiles:
-        """Where the files of `node` are."""
+        """Return the paths of the certificate files of `node`."""
         ca = self.ca if trusts is None else trusts.ca
         return CertificateFiles(ca, self.directory / f"{node}.pem", self.directory / f"{node}.key")
 
     def settings(self) -> str:
-        """For cluster.yml: these files, for every node."""
+        """Return the `raft_tls` section of cluster.yml that uses this authority's files."""
         return (
             f"raft_tls:\n  ca: {self.ca}\n"
             f"  certificate: {self.directory}/{{node}}.pem\n  key: {self.directory}/{{node}}.key"

@@ -1,1 +1,1 @@
-"""The tests of the commands and scripts that the Redis port serves."""
+"""Tests of the commands and scripts that the Redis port serves."""

@@ -1,4 +1,4 @@
-"""Everything that a request has read still holds when its writes are applied, and WATCH notices every change."""
+"""Tests that a request's reads are still valid when its writes are applied, and that WATCH notices every change."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def test_a_script_does_not_act_on_an_outdated_read(say, node, condition, c
 async def test_script_reads_ttl_at_current_cluster_time_when_node_clock_lags(
     say, node, monkeypatch
 ):
-    """An idle node's clock stands still between entries, and that of a node that is behind for longer."""
+    """A node's cluster time advances only with log entries, so it lags on an idle node or on one that is behind."""
     await say("SET", "held", "me", "PX", 900)
     apply = node.apply
     times = iter([500])

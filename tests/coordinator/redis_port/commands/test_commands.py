@@ -1,4 +1,4 @@
-"""Locks as clients of Redis see them, over the lock table that every other client uses."""
+"""Tests of locks as Redis clients see them, on the same lock table that all other clients use."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ async def test_holdfast_clients_and_redis_clients_exclude_each_other(
 async def test_conditional_write_fails_if_holder_changed_after_read(
     say: Speaker, node: OneNode
 ) -> None:
-    """The lock ends, and somebody else takes it, between the look at the table and the operation."""
+    """Another client takes over the lock between the port's read of the lock table and the resulting write."""
     await say("SET", "k", "me", "PX", 5_000)
     another = set_elsewhere("k", "you", 5_000)
     node.before = [ForceRelease("k", None, "test", "test"), another]
@@ -140,7 +140,6 @@ async def test_conditional_write_fails_if_holder_changed_after_read(
 
 
 async def test_only_one_of_two_concurrent_releases_succeeds(say: Speaker, node: OneNode) -> None:
-    """The same lock is released at another node, which this one does not know yet."""
     await say("SET", "k", "me", "PX", 5_000)
     node.before = [set_elsewhere("k", None)]
     assert await say("DELEX", "k", "IFEQ", "me") == 0
@@ -264,7 +263,7 @@ async def test_connection_handshake_commands_are_supported(say: Speaker) -> None
 async def test_blpop_waiter_is_woken_when_lock_is_freed(
     say: Speaker, connect: Callable[..., Speaker], node: OneNode
 ) -> None:
-    """As python-redis-lock waits: whatever ends the lock, the first who waits is told, and the next one if it stays free."""
+    """python-redis-lock waits with BLPOP. The first waiter is woken on release, and the next one if the lock stays free."""
     await say("SET", "lock:k", "me", "NX", "EX", 5)
     first = asyncio.create_task(connect()("BLPOP", "lock-signal:k", 0))
     second = asyncio.create_task(connect()("BLPOP", "lock-signal:k", 60))
@@ -307,7 +306,6 @@ async def test_redisson_reentry_count_is_tracked(say: Speaker) -> None:
 
 
 async def test_subscriber_is_notified_when_lock_is_freed(say: Speaker) -> None:
-    """Between the answers to other requests, as long as somebody subscribes."""
     channel = b"redisson_lock__channel:{k}"
     await say("SET", "k", "me", "NX")
     assert encode_reply(await say("SUBSCRIBE", channel), 3) == (

@@ -1,4 +1,4 @@
-"""Lock clients of Java, Go, PHP and .NET, by the commands that they send, against a real cluster."""
+"""Tests that replay the commands of Java, Go, PHP and .NET lock clients against a real cluster."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ANOTHER = "Another"
 
 
 class Worker:
-    """One client of a dialect."""
+    """A lock client that sends the commands of one `Dialect`."""
 
     def __init__(self, dialect: Dialect, port: int, value: str) -> None:
         self._dialect = dialect
@@ -57,7 +57,7 @@ def two_of(dialect: Dialect, ports: list[int]) -> tuple[Worker, Worker]:
 
 @pytest.fixture
 def pairs(cluster: Cluster) -> Iterator[list[tuple[Worker, Worker]]]:
-    """Two clients of each dialect, at two nodes that do not lead."""
+    """Yield two clients of each dialect, connected to the two followers."""
     made = [two_of(dialect, cluster.following) for dialect in DIALECTS]
     yield made
     for pair in made:
@@ -92,7 +92,6 @@ def test_lock_expires_after_its_ttl(pairs: list[tuple[Worker, Worker]]) -> None:
 
 
 def test_lock_survives_leader_kill(pairs: list[tuple[Worker, Worker]], cluster: Cluster) -> None:
-    """Killed while all of them are held."""
     assert all(mine.takes(60_000) for mine, _ in pairs)
     with cluster.without_leader():
         for mine, yours in pairs:

@@ -1,4 +1,4 @@
-"""Values of up to 256 KiB pass every bound between the socket and the snapshot, from format level 8 on."""
+"""Tests that values of up to 256 KiB pass every size limit from the socket to the snapshot, from format level 8 on."""
 
 from __future__ import annotations
 

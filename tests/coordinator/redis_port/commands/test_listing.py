@@ -1,4 +1,4 @@
-"""KEYS and SCAN are complete, bounded, and limited to what the caller may read."""
+"""Tests that KEYS and SCAN are complete, bounded, and limited to what the caller may read."""
 
 from __future__ import annotations
 

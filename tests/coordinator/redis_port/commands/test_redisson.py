@@ -1,4 +1,4 @@
-"""Redisson's locks: resent unlocks, derived names with and without braces, and signals that no waiter would get."""
+"""Tests of Redisson's locks: resent unlocks, derived names with and without braces, and signals that reach no waiter."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def build_unlock(name, request):
 
 
 async def log_in(connect, prefix):
-    """Return a connection that may acquire only the names with this prefix."""
+    """Return a connection that may acquire only keys that start with `prefix`."""
     digest, may = hashlib.sha256(b"shop").hexdigest(), [PermissionSettings(["acquire"], [prefix])]
     settings = AccessSettings([IdentitySettings("shop", [digest], [], may)])
     say = connect(parse_access(settings, by_certificate=False))
@@ -80,7 +80,7 @@ async def test_fenced_lock_gets_rising_tokens_with_only_the_right_for_the_lock(c
 
 
 async def wait_for_check(say):
-    """Return after the port has looked at the locks of all waiters."""
+    """Wait until the port has checked the locks of all its waiters."""
     assert await say("BLPOP", "lock-signal:free", 0) == [b"lock-signal:free", b"1"]
 
 

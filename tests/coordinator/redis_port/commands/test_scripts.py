@@ -1,4 +1,4 @@
-"""Scripts are evaluated, with a bound on what they take, and take effect in one moment."""
+"""Tests that Lua scripts run with bounded resources and take effect atomically."""
 
 from __future__ import annotations
 
@@ -156,7 +156,7 @@ MISTAKES = [
 async def test_forbidden_or_runaway_script_is_refused_with_reason(
     say: Speaker, script: str, reason: str
 ) -> None:
-    """The bound on CPU time is wide enough for a busy machine; `bench/redis_keys.py` measures the real one."""
+    """The CPU time bound is generous, for busy machines. `bench/redis_keys.py` measures the actual time."""
     began = time.thread_time()
     assert reason in said(await say("EVAL", script, 1, "k"))
     assert time.thread_time() - began < 1

@@ -1,4 +1,4 @@
-"""celery-singleton's Redis backend, which clears its locks with SCAN. Arguments: the ports of two nodes."""
+"""Test program for celery-singleton's Redis backend, which clears its locks with SCAN. Arguments: two nodes' ports."""
 
 from __future__ import annotations
 

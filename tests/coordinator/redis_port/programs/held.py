@@ -1,4 +1,7 @@
-"""A lock that is held while the node that leads is killed. Whoever started this program does that between two lines."""
+"""A helper with which a test program holds its lock while the parent test kills the leader.
+
+The program writes a line to stdout, and the parent answers on stdin once the leader is dead.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import sys
 
 
 def leader_dies() -> None:
-    """Say that the lock is held, and wait until the leader is dead."""
+    """Tell the parent test that the lock is held, and wait until it has killed the leader."""
     sys.stdout.write("held\n")
     sys.stdout.flush()
     sys.stdin.readline()

@@ -1,4 +1,4 @@
-"""A plugin of pytest for the tests of redis-py, which empty the server after each test: all that they leave there is one lock."""
+"""A pytest plugin for redis-py's own tests that replaces FLUSHDB and FLUSHALL with deleting their one lock key."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""pottery's Redlock, with one address. Arguments: the ports of two nodes."""
+"""Test program for pottery's Redlock with a single address. Arguments: the ports of two nodes."""
 
 from __future__ import annotations
 

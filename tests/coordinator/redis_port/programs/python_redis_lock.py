@@ -1,4 +1,4 @@
-"""python-redis-lock: waits with BLPOP. Arguments: the ports of two nodes."""
+"""Test program for python-redis-lock, which waits with BLPOP. Arguments: the ports of two nodes."""
 
 from __future__ import annotations
 

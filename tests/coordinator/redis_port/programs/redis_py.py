@@ -1,4 +1,4 @@
-"""redis-py's own lock, of any version: what its users do with it, against two nodes. Arguments: their ports."""
+"""Test program for typical uses of redis-py's own lock, in any version. Arguments: the ports of two nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""redlock-py, with one address. Arguments: the ports of two nodes."""
+"""Test program for redlock-py with a single address. Arguments: the ports of two nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Everything here runs on both kinds of event loop: nodes run on uvloop where there is one, and the transports are not alike."""
+"""Fixtures that run the connection tests on both the asyncio event loop and uvloop.
+
+Nodes use uvloop where it is available, and the transports of the two loops behave differently.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connections are counted, and none is kept by doing nothing or by doing it slowly; what others ask meanwhile is answered."""
+"""Tests of connection limits, and of timeouts that close idle or slow connections while other clients are served."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ async def connect(port: int, *, peer: str = HERE) -> Ends:
 
 
 async def ended(reader: asyncio.StreamReader) -> bytes:
-    """What came before the end, which is waited for."""
+    """Read until the connection closes, and return the data, or no data if the connection was reset."""
     with contextlib.suppress(ConnectionError):
         return await reader.read()
     return b""
 
 
 async def ends_of(caller: Caller) -> dict[str, float]:
-    """How many connections the node ended, by reason."""
+    """Return the number of connections that the node has closed, by reason, from its metrics."""
     lines = (await caller.get("/metrics")).raw.decode().splitlines()
     found = {}
     for line in lines:
@@ -58,7 +58,7 @@ async def ends_of(caller: Caller) -> dict[str, float]:
 
 
 async def bound_passes(port: int) -> None:
-    """The end of a connection that sends nothing says that more time has passed than a head may take."""
+    """Wait until the header timeout has elapsed, by opening a silent connection and waiting for the server to close it."""
     reader, writer = await connect(port)
     await ended(reader)
     writer.close()
@@ -66,7 +66,7 @@ async def bound_passes(port: int) -> None:
 
 @pytest.fixture
 def left(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
-    """Set when a connection has left its place."""
+    """Return an event that is set when a connection releases its slot in the `ConnectionLimiter`."""
     event, leave = asyncio.Event(), ConnectionLimiter.release_slot
 
     def tell(connection_limiter: ConnectionLimiter, peer: str) -> None:
@@ -80,7 +80,6 @@ def left(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
 async def test_missing_or_partial_request_headers_time_out_connection(
     serve: Callable[..., Any], node: Any
 ) -> None:
-    """Nothing at all, a part of it, and a part of the second one on the same connection."""
     caller: Caller = await serve(node, http_limits=HttpLimits(head_read_ms_max=100))
     head = b"GET /healthz HTTP/1.1\r\nHost: n\r\n\r\n"
     for first in (b"", b"GET /heal", head[:-1]):
@@ -100,7 +99,6 @@ async def test_missing_or_partial_request_headers_time_out_connection(
 async def test_headers_trickled_byte_by_byte_time_out_connection(
     serve: Callable[..., Any], node: Any
 ) -> None:
-    """Each byte is in time for itself; the head is not."""
     caller: Caller = await serve(node, http_limits=HttpLimits(head_read_ms_max=200))
     reader, writer = await connect(caller.port)
     writer.write(b"GET /healthz HTTP/1.1\r\n")
@@ -117,7 +115,7 @@ async def test_headers_trickled_byte_by_byte_time_out_connection(
 async def test_header_timeout_does_not_close_idle_connections_or_waiting_acquires(
     serve: Callable[..., Any], node: Any
 ) -> None:
-    """The bound is of a head, not of a connection: a wait, and a pause between two renewals, are longer."""
+    """The timeout covers only reading headers. A lock wait, or the pause between two renewals, may last longer."""
     caller: Caller = await serve(node, http_limits=HttpLimits(head_read_ms_max=300))
     await caller.acquire("k")
     waiting = asyncio.ensure_future(caller.acquire("k", wait_ms=30_000))
@@ -131,7 +129,7 @@ async def test_header_timeout_does_not_close_idle_connections_or_waiting_acquire
 async def test_header_timeout_does_not_close_connection_whose_requests_were_all_refused(
     serve: Callable[..., Any], node: Any
 ) -> None:
-    """Its heads came in time: all that an overloaded node owes it is to ask again."""
+    """An overloaded node refuses acquires early, but their headers arrived in time, so the connection must stay open."""
     caller: Caller = await serve(node, http_limits=HttpLimits(head_read_ms_max=300))
     body = b'{"key":"k","ttl_ms":10000}'
     head = b"POST /v1/locks/acquire HTTP/1.1\r\nHost: n\r\nContent-Length: %d\r\n\r\n" % len(body)
@@ -151,7 +149,7 @@ async def test_header_timeout_does_not_close_connection_whose_requests_were_all_
 async def test_body_arriving_after_response_does_not_start_header_timeout(
     serve: Callable[..., Any], node: Any
 ) -> None:
-    """Many clients send head and body apart, and a refusal may come in between. Their connections stay as long as others."""
+    """Many clients send headers and body separately, so a refusal can be sent before the body arrives."""
     caller: Caller = await serve(node, http_limits=HttpLimits(head_read_ms_max=100))
     reader, writer = await connect(caller.port)
     writer.write(b"POST /no/such/path HTTP/1.1\r\nHost: n\r\nContent-Length: 2\r\n\r\n")
@@ -167,7 +165,6 @@ async def test_body_arriving_after_response_does_not_start_header_timeout(
 async def test_connections_beyond_per_peer_limit_are_reset(
     serve: Callable[..., Any], node: Any
 ) -> None:
-    """The next connection of it is reset; another peer comes in; a place that becomes free can be taken again."""
     limits = HttpLimits(connections_max=6, connections_per_peer_max=3)
     caller: Caller = await serve(node, http_limits=limits)
     held = [await connect(caller.port, peer=THERE) for _ in range(3)]
@@ -191,7 +188,6 @@ async def test_connections_beyond_per_peer_limit_are_reset(
 async def test_connections_beyond_connections_max_are_refused(
     serve: Callable[..., Any], node: Any
 ) -> None:
-    """Whoever is in stays in, and is answered."""
     limits = HttpLimits(connections_max=3, connections_per_peer_max=3)
     caller: Caller = await serve(node, http_limits=limits)
     assert (await caller.get("/healthz")).status == 200  # this connection stays open
@@ -213,8 +209,10 @@ async def test_connections_beyond_connections_max_are_refused(
 async def test_renewals_succeed_during_flood_of_slow_connections(
     serve: Callable[..., Any], node: Any
 ) -> None:
-    """Three hundred connections that begin a head and do not end it, made again whenever they are ended, from one address up to its
-    share: a session of another is renewed all the while, over one connection and over new ones."""
+    """One peer address uses up its 300 connections with unfinished headers, and reconnects whenever one is closed.
+
+    Meanwhile another peer renews its session, over both a kept-alive connection and new connections.
+    """
     limits = HttpLimits(head_read_ms_max=1_000, connections_max=400, connections_per_peer_max=300)
     caller: Caller = await serve(node, http_limits=limits)
     session = "session-of-another"
@@ -259,7 +257,6 @@ async def test_renewals_succeed_during_flood_of_slow_connections(
 async def test_too_many_or_too_long_header_lines_are_refused(
     serve: Callable[..., Any], node: Any
 ) -> None:
-    """With a problem that names the limit as cluster.yml does, whatever else is in it; the bounds can be set."""
     caller: Caller = await serve(
         node, http_limits=HttpLimits(header_bytes_max=1_000, headers_max=20)
     )
@@ -284,7 +281,6 @@ async def test_too_many_or_too_long_header_lines_are_refused(
 async def test_connection_times_out_when_the_client_does_not_read_its_responses(
     serve: Callable[..., Any], node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What is on its way to a caller that reads nothing does not stay in the memory of the node."""
     monkeypatch.setattr(connections, "RESPONSE_WRITE_TIMEOUT_SECONDS", 0.1)
     caller: Caller = await serve(node)
     for number in range(500):
@@ -308,7 +304,7 @@ async def test_closing_connection_is_aborted_if_client_never_reads_the_rest_of_t
     left: asyncio.Event,
     ends: str,
 ) -> None:
-    """Whether it was closed after this answer or because it was idle. A small rest makes nobody wait, so nothing else finds it."""
+    """A small unsent remainder never pauses the writer, so only the timeout on closing can detect the stuck client."""
     monkeypatch.setattr(connections, "RESPONSE_WRITE_TIMEOUT_SECONDS", 0.05)
     monkeypatch.setattr(app, "KEEPALIVE_SECONDS", 0.05)
     connection_made = connections.HttpConnection.connection_made
@@ -354,7 +350,6 @@ async def secure(node: Any, tmp_path: Path) -> AsyncIterator[tuple[HttpServer, s
 async def test_incomplete_tls_handshake_counts_toward_limit_and_times_out(
     secure: tuple[HttpServer, ssl.SSLContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It takes a place of its peer, for as long as a handshake may take, and none of anybody else."""
     monkeypatch.setattr(connections, "TLS_HANDSHAKE_TIMEOUT_SECONDS", 0.5)
     server, context = secure
     silent = [await connect(server.port, peer=THERE) for _ in range(3)]
@@ -377,7 +372,6 @@ async def test_incomplete_tls_handshake_counts_toward_limit_and_times_out(
 async def test_closed_tls_connection_frees_its_slot(
     secure: tuple[HttpServer, ssl.SSLContext], left: asyncio.Event
 ) -> None:
-    """Whichever end closes it first."""
     server, context = secure
     for ends in ("", "Connection: close\r\n"):
         reader, writer = await asyncio.open_connection(HERE, server.port, ssl=context)
@@ -393,7 +387,7 @@ async def test_closed_tls_connection_frees_its_slot(
 async def test_plain_http_on_tls_port_gets_400_advising_https(
     secure: tuple[HttpServer, ssl.SSLContext],
 ) -> None:
-    """As by any other refusal. Otherwise a mistyped address looks like a node that is down."""
+    """Without a helpful response, a URL with `http://` instead of `https://` would look like a node that is down."""
     server, _ = secure
     url = f"http://{HERE}:{server.port}/v1/locks/acquire"
     async with aiohttp.ClientSession() as http, http.post(url, json={"key": "k"}) as response:
@@ -405,7 +399,6 @@ async def test_plain_http_on_tls_port_gets_400_advising_https(
 async def test_non_tls_connection_frees_its_slot(
     secure: tuple[HttpServer, ssl.SSLContext],
 ) -> None:
-    """Again and again: the places do not run out."""
     server, context = secure
     for said in (b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\xff\xff" + b"x" * 70_000, b"\0") * 4:
         reader, writer = await connect(server.port, peer=THERE)
@@ -428,7 +421,6 @@ async def test_non_tls_connection_frees_its_slot(
 
 
 def test_connection_limits_are_never_exceeded_under_random_opens_and_closes() -> None:
-    """Whatever comes and goes, in whatever order: never more than the bounds, and nothing is remembered of who has left."""
     chance = random.Random(1)  # noqa: S311
     refused: list[str] = []
     connection_limiter = ConnectionLimiter(20, 8, refused.append)
@@ -451,7 +443,7 @@ def test_connection_limits_are_never_exceeded_under_random_opens_and_closes() ->
 
 
 def test_ipv6_network_counts_as_one_peer() -> None:
-    """Whoever has one address of it has them all."""
+    """A client that has one address of an IPv6 /64 network can usually use all of them."""
     assert normalize_peer_address(("2001:db8:1:2::1", 1, 0, 0)) == normalize_peer_address(
         ("2001:db8:1:2:ffff::9", 2, 0, 0)
     )
@@ -468,7 +460,6 @@ def test_ipv6_network_counts_as_one_peer() -> None:
 
 
 def test_connection_limits_are_capped_by_file_descriptor_limit() -> None:
-    """With few of them there are fewer connections, and one address gets half of those."""
     limits = HttpLimits()
     assert descriptors.cap_connection_limits(limits, 100_000) == limits
     few = descriptors.cap_connection_limits(limits, 1_024)

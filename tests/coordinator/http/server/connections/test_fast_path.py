@@ -1,5 +1,8 @@
-"""The usual calls are answered without a request object: in the same words as the others, in order, and each once. An overloaded
-node refuses plain acquires before it reads them, and nobody who would be let in."""
+"""Tests of the HTTP fast path, which answers common calls without creating an aiohttp request object.
+
+The fast path must give the same responses as the general path, in order and exactly once. An overloaded node refuses
+plain acquires before decoding them, but never refuses a request that it would admit.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ def request(path: str, body: Any, *headers: str) -> bytes:
 
 
 class Wire:
-    """One kept-alive connection, byte by byte."""
+    """A keep-alive HTTP connection on which a test sends and reads raw bytes."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -62,7 +65,7 @@ class Wire:
 
 
 async def opened(port: int, *headers: str) -> Wire:
-    """A connection that has had its first response."""
+    """Open a connection and complete one request on it."""
     wire = Wire(*await asyncio.open_connection("127.0.0.1", port))
     assert (await wire.post(ACQUIRE, {"key": "first", "ttl_ms": 10_000}, *headers))[0] == 200
     return wire
@@ -113,7 +116,6 @@ async def test_retry_after_never_exceeds_requests_wait(wire, node, wait_ms, kind
 
 
 async def test_pipelined_requests_are_answered_in_their_order(wire, node):
-    """Of those that arrive together none overtakes another."""
     node.is_full = True
     read = request("/v1/locks/read", {"key": "k"})
     wire.writer.write(read + request(ACQUIRE, BODY) + read)
@@ -123,7 +125,7 @@ async def test_pipelined_requests_are_answered_in_their_order(wire, node):
 
 
 async def test_request_body_resembling_acquire_is_not_parsed_as_request(caller, wire, node):
-    """A body in a packet of its own may look like a request; the parser knows better."""
+    """A body that arrives in its own packet can look like a new request, and the fast path must not treat it as one."""
     inner = request(ACQUIRE, BODY)
     node.is_full = True
     whole = request("/v1/locks/read", inner)
@@ -191,7 +193,6 @@ CALLS = (
 async def test_fast_and_general_path_give_same_responses_and_metrics(
     serve, make_node, monkeypatch, kind, with_access
 ):
-    """Status, headers, body and metrics are the same, whatever is asked, and however it ends."""
     access = access_of(identity("worker", grant("acquire", "k", "a", "b"))) if with_access else None
     told = []
     for is_direct in (True, False):
@@ -220,8 +221,6 @@ def _is_count_of_calls(line: str) -> bool:
 
 
 async def test_fast_path_requests_bypass_the_aiohttp_request_handler(wire, node, monkeypatch):
-    """Or all of this would be for nothing."""
-
     async def ordinary(*_: Any) -> None:
         pytest.fail("a request object was made")
 
@@ -235,7 +234,6 @@ async def test_fast_path_requests_bypass_the_aiohttp_request_handler(wire, node,
 async def test_request_that_sets_a_newly_added_body_field_bypasses_the_fast_path(
     serve, node, monkeypatch
 ):
-    """The guard follows the body type: the fast path serves a request only while the new field has its default."""
     path = "/v1/sessions"
     definition = calls.CALLS[path]
     extended = msgspec.defstruct("Extended", [("priority", int, 0)], bases=(definition.body,))
@@ -277,7 +275,7 @@ async def test_details_of_an_attempt_take_the_general_path(
 
 
 class _Pensive:
-    """A node that decides when the test says so. Everything else is that of the usual fake."""
+    """A wrapper around the fake node that holds back each outcome until the test calls `decide`."""
 
     def __init__(self, node: Any) -> None:
         self._node = node
@@ -317,7 +315,6 @@ async def test_request_sent_before_pending_response_is_answered_after_it(serve, 
 
 
 async def test_disconnected_callers_request_is_abandoned(serve, node):
-    """The node is told so; it then gives back what it may still grant."""
     pensive = _Pensive(node)
     caller = await serve(pensive)
     _, writer = await asyncio.open_connection("127.0.0.1", caller.port)
@@ -332,7 +329,12 @@ async def test_disconnected_callers_request_is_abandoned(serve, node):
 
 
 async def test_grant_for_closing_connection_is_abandoned(serve, node, monkeypatch):
-    """Time 0: the node cuts the connection off. Time 1: the grant comes. Time 2: the loop says that the connection is lost."""
+    """A grant that arrives while its connection is closing must be abandoned.
+
+    time 0: the node aborts the connection.
+    time 1: the grant arrives.
+    time 2: the event loop reports that the connection is lost.
+    """
     pensive = _Pensive(node)
     caller = await serve(pensive)
     made = []
@@ -380,13 +382,11 @@ class _Parser:
     ],
 )
 def test_fast_path_is_disabled_on_unknown_aiohttp_version(handler, parser, version):
-    """One that lacks a part that this needs, or that was never tried."""
     assert connections.can_use_fast_path(web.RequestHandler, _Parser, "3.14.5")
     assert not connections.can_use_fast_path(handler, parser, version)
 
 
 async def test_overload_is_still_refused_without_fast_path(serve, node, monkeypatch):
-    """On such an aiohttp every request is answered, in the same words."""
     monkeypatch.setattr(connections, "can_use_fast_path", lambda: False)
     caller = await serve(node)
     wire = await opened(caller.port)
@@ -401,7 +401,6 @@ async def test_overload_is_still_refused_without_fast_path(serve, node, monkeypa
 async def test_overload_refuses_only_the_busy_identity_and_bad_credential_still_gets_401(
     serve, node
 ):
-    """The crowd of one identity fills the node; another one is let in, and a wrong credential is not told about the load."""
     access = access_of(*(identity(name, grant("acquire")) for name in ("crowd", "other")))
     caller = await serve(node, access=access)
     shown = {name: f"Authorization: Bearer {credential(name)}" for name in ("crowd", "other", "x")}

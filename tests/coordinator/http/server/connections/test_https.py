@@ -1,4 +1,4 @@
-"""HTTPS: what is shown to callers, who they are by their certificate, and new files without a restart."""
+"""Tests of HTTPS: the server certificate, client certificate authentication, and reloading without a restart."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def ca() -> trustme.CA:
 
 @pytest.fixture
 def callers_ca() -> trustme.CA:
-    """Another one than the node's own."""
+    """Return a CA for client certificates that is separate from the node's own CA."""
     return trustme.CA()
 
 
@@ -100,7 +100,7 @@ def trusting(ca: trustme.CA, shows: trustme.LeafCert | None = None) -> ssl.SSLCo
 
 
 async def get(url: str, context: ssl.SSLContext, **more: Any) -> int:
-    """The status, over a connection of its own."""
+    """Send a GET request over a new connection, and return the response status."""
     async with (
         aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=context)) as http,
         http.get(url, **more) as response,
@@ -112,7 +112,6 @@ async def get(url: str, context: ssl.SSLContext, **more: Any) -> int:
 async def test_a_caller_verifies_the_node_by_its_host_name(
     secure: Callable[..., Any], ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
-    """A certificate of another CA, or for another name, is refused by the caller. Without TLS nothing is served."""
     url = await secure(files)
     assert await get(f"{url}/v1/cluster", trusting(ca)) == 200
     with pytest.raises(aiohttp.ClientConnectorCertificateError):
@@ -128,7 +127,6 @@ async def test_a_caller_verifies_the_node_by_its_host_name(
 async def test_valid_certificate_files_are_reloaded_and_invalid_ones_ignored(
     secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
-    """To new connections; what is open goes on. A file that is half there leaves the former certificate in its place."""
     url = await secure(files)
     other = trustme.CA()
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=trusting(ca))) as http:
@@ -145,7 +143,6 @@ async def test_valid_certificate_files_are_reloaded_and_invalid_ones_ignored(
 async def test_client_ca_is_reloaded_without_restart(
     secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
-    """The former one does not count any more."""
     access = access_of(identity("worker", certificate_names=[WORKER], bearer_sha256=[]))
     url = await secure(files, access=access)
     old, new = callers_ca.issue_cert(WORKER), (newer := trustme.CA()).issue_cert(WORKER)
@@ -162,8 +159,11 @@ async def test_client_ca_is_reloaded_without_restart(
 async def test_client_certificate_authenticates_identity(
     secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
-    """By a DNS name or a URI in it. One that is nobody's, or of two, is a 401; one by another CA is not even heard; a bearer token
-    goes before it."""
+    """A client certificate identifies its caller by a DNS name or URI.
+
+    A certificate that matches no identity, or two, gets a 401. One from an unknown CA fails the TLS handshake. A bearer
+    token takes precedence over the certificate.
+    """
     access = access_of(
         identity("worker", grant("read"), certificate_names=[WORKER, SPIFFE], bearer_sha256=[]),
         identity("other", certificate_names=["other.example"]),
@@ -190,7 +190,7 @@ def _leaf(ca: trustme.CA, *names: str) -> trustme.LeafCert:
 
 
 def _with_uri(ca: trustme.CA, uri: str) -> trustme.LeafCert:
-    """trustme makes certificates for hosts and people only."""
+    """Issue a certificate with a URI as its subject alternative name, which trustme cannot do."""
     key, signer = (
         ec.generate_private_key(ec.SECP256R1()),
         x509.load_pem_x509_certificate(ca.cert_pem.bytes()),
@@ -213,7 +213,6 @@ def _with_uri(ca: trustme.CA, uri: str) -> trustme.LeafCert:
 async def test_required_client_certificate_is_enforced_on_every_route(
     secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
-    """Not even for /healthz."""
     required = HttpsCertificateFiles(
         files.certificate, files.key, files.ca, requires_client_certificate=True
     )
@@ -236,7 +235,6 @@ async def test_tls_older_than_1_3_is_refused(
 async def test_server_shutdown_closes_connections_with_unfinished_tls_handshakes(
     node: Any, files: HttpsCertificateFiles
 ) -> None:
-    """Whoever never says a word of TLS does not hold up the node."""
     server = await start_http(
         node, "127.0.0.1", 0, certificate=ReloadingServerTlsContext(files, "n1")
     )
@@ -276,7 +274,7 @@ def test_unusable_server_certificate_is_refused_at_startup(
 def test_server_certificate_for_another_hostname_produces_a_warning(
     ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
-    """A load balancer's name may be the one that callers use. A key that everybody can read is one too."""
+    """A host name mismatch is only a warning, because callers may connect through a load balancer's name."""
     assert find_certificate_warnings(files, "127.0.0.1") == []
     assert find_certificate_warnings(files, "LocalHost".lower()) == []
     (warning,) = find_certificate_warnings(files, "n1.example")

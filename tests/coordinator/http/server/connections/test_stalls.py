@@ -1,6 +1,6 @@
-"""While a call blocks the event loop, the watchdog's thread refuses clients; afterwards the node serves again.
+"""Tests that the watchdog thread refuses clients while a call blocks the event loop, and that the node then recovers.
 
-The test's own loop is the blocked one, so its clients use blocking sockets from inside the hung call.
+The blocked loop is the test's own, so the test's clients use blocking sockets from inside the hung call.
 """
 
 from __future__ import annotations
@@ -90,7 +90,10 @@ def acquire(port: int, tls: ssl.SSLContext | None = None):
 
 
 async def acquire_after_stall(port: int) -> int:
-    """Return the first status other than 503; the watchdog refuses until the loop has answered its ping."""
+    """Retry an acquire until its status is not 503, and return that status.
+
+    The watchdog keeps refusing requests until the event loop has answered its ping.
+    """
     status, _ = await until(lambda: asyncio.to_thread(acquire, port), lambda got: got[0] != 503)
     return status
 
