@@ -163,7 +163,7 @@ async def test_expired_holder_loses_lock_and_successor_sees_expiry(
     assert late.status >= 400
 
 
-async def test_crashed_waiter_blocks_queue_at_most_for_its_lease(
+async def test_waiter_behind_a_crashed_waiter_gets_the_lock(
     clients: Clients, raw: Raw, key: str
 ) -> None:
     """A waiter whose process has died must not block the waiters behind it forever.
@@ -281,6 +281,7 @@ async def test_blocking_clients_exclude_each_other_across_threads(address: str, 
         for _ in range(ROUNDS):
             with client.lock(key, wait=60.0):
                 inside[0] += 1
+                client.read_lock(key)  # lets the other threads run
                 if inside[0] != 1:
                     errors.append(inside[0])
                 inside[0] -= 1

@@ -189,7 +189,7 @@ def test_stale_tokens_are_rejected_and_newer_ones_accepted_in_psycopg_pipeline_m
             guard.raise_floor(connection, "k", 5)
 
 
-def test_writer_with_a_higher_fence_waits_for_the_open_transaction_and_then_fences_it_out(
+def test_writer_with_a_higher_fence_sees_the_previous_write_and_then_fences_its_writer_out(
     guarded: OnDatabase,
 ) -> None:
     """A writer with a higher token sees everything that the previous writer committed.

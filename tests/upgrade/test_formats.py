@@ -258,12 +258,11 @@ def test_first_snapshot_after_an_upgrade_moves_records_to_the_disk_store(
             assert lock == before.lock(key)
 
 
-def test_hash_of_the_default_limits_is_unchanged_since_the_first_release(level: int) -> None:
+def test_hash_of_the_default_limits_is_unchanged_since_the_first_release() -> None:
     """If the hash of the default limits changed, nodes of different versions would refuse each other.
 
     Add a new limit to `LIMITS_ADDED_LATER`, and a changed default to `FORMER_DEFAULTS`.
     """
-    del level
     assert hash_limits(with_former_defaults(Limits())).hex() == DIGEST_OF_THE_DEFAULTS
     assert hash_limits(Limits(waiters_max=7)) != hash_limits(Limits())
     assert all(name in Limits.__dataclass_fields__ for name in LIMITS_ADDED_LATER)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 STUBBORN = """
 trap '' TERM
-echo up > "$SAID"
+echo $$ > "$SAID"
 read nothing < "$NEVER"
 """
 """Ignores SIGTERM and stands still for ever, without using any processor time."""
@@ -116,10 +116,12 @@ async def test_cancellation_sends_sigterm_and_allows_cleanup(line: Any) -> None:
 async def test_cancellation_kills_child_that_ignores_sigterm(line: Any) -> None:
     """After the grace period another process may hold the lock, so the command must no longer run."""
     task = asyncio.ensure_future(run(STUBBORN, line, grace=0.05))
-    assert await line.said() == "up"
+    pid = int(await line.said())
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
+    with pytest.raises(ProcessLookupError):
+        os.kill(pid, 0)
 
 
 @needs_pidfd

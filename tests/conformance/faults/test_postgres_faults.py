@@ -151,6 +151,7 @@ async def test_mutual_exclusion_holds_behind_pgbouncer(pooled: str, connect: Con
         for _ in range(8):
             async with client.lock("k", wait=PATIENCE_SECONDS) as grant:
                 inside += 1
+                await client.read_lock("k")  # lets the other tasks run
                 assert inside == 1
                 tokens.append(grant.token)
                 inside -= 1

@@ -443,7 +443,9 @@ class TestSeams:
             kernel("n1", ("n2",), clock=VirtualClock())
 
 
-async def test_leader_transfers_leadership_before_its_removal(three: Nodes) -> None:
+async def test_leader_that_is_asked_to_remove_itself_hands_over_its_leadership(
+    three: Nodes,
+) -> None:
     leader = await three.leader()
     with contextlib.suppress(AdminRefused):
         await three.engines[leader].admin.remove_member(leader)

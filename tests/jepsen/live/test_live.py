@@ -88,8 +88,7 @@ def test_nemesis_name_must_be_known_group_or_kind() -> None:
 async def test_namespace_link_is_cut_one_way_and_healed() -> None:
     """Network namespaces need root. Without them, the test returns early and checks nothing."""
     if (reason := namespaces.unavailable_reason()) is not None:
-        assert reason  # then `auto` takes proxies, and says why: see the smoke
-        return
+        pytest.skip(reason)
     async with NamespaceNetwork(NAMES) as network:
         assert await network.probe_link(("n1", "n2"))
         await network.cut([("n1", "n2")])

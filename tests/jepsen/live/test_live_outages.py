@@ -42,7 +42,7 @@ async def test_hung_disk_fault_blocks_fdatasync_until_the_fault_is_lifted(tmp_pa
     """If the kernel cannot delay syncs, the test checks instead that the disk outages are reported as unsupported."""
     if (reason := slow_disk.unavailable_reason()) is not None:
         assert outages.unsupported_faults() == dict.fromkeys(live_schedule.DISK_OUTAGES, reason)
-        return
+        pytest.skip(reason)
     disk = slow_disk.SlowDisk(tmp_path / "control")
     disk.set_delay(slow_disk.HUNG)
     program = (

@@ -36,11 +36,11 @@ STOCK_FAILURE_TESTS: Final = {
     "D16": f"{_SNAPSHOTS}::test_d16_stock_pysyncobj_starts_with_an_empty_state_when_its_snapshot_is_corrupt",
     "D17": f"{_DEVIATIONS}::TestD17VotesAreCountedNotVoters"
     "::test_stock_pysyncobj_counts_a_vote_twice_and_elects_a_leader_with_two_of_five_voters",
-    "D19": f"{_ELECTIONS}::test_d19_stock_pysyncobj_rejoining_node_deposes_healthy_leader",
+    "D19": f"{_ELECTIONS}::test_d19_stock_pysyncobj_node_cut_off_from_the_leader_raises_the_term_of_its_peer",
     "D20": f"{_ELECTIONS}::test_d20_stock_pysyncobj_resumed_leader_counts_stale_acks_as_quorum",
     "D21": f"{_APPLICATION}::TestD21CallbacksThatAreNeverCalled::test_stock_pysyncobj_never_answers_command_lost_with_connection",
     "D22": f"{_DEVIATIONS}::TestD22BacktrackingOneIndexAProbe::test_stock_pysyncobj_backtracks_one_index_per_round_trip",
-    "D23": f"{_SNAPSHOTS}::test_d23_stock_pysyncobj_forks_multithreaded_process_for_snapshot",
+    "D23": f"{_SNAPSHOTS}::test_d23_stock_pysyncobj_is_configured_to_fork_for_snapshots_by_default",
     "D24": f"{_JOURNAL}::test_d24_stock_pysyncobj_journal_offset_overflows_at_4_gib",
     "D25": f"{_ELECTIONS}::test_d25_stock_pysyncobj_starts_election_with_unread_heartbeat",
     "D26": "tests/coordinator/raft/test_engine_page.py"

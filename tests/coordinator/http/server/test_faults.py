@@ -41,8 +41,9 @@ async def test_waiter_is_withdrawn_when_its_client_half_closes_the_connection(ca
     _, writer = await asyncio.open_connection("127.0.0.1", caller.port)
     writer.write(_post("/v1/locks/acquire", {"key": "k", "ttl_ms": 10_000, "wait_ms": 30_000}))
     await node.queued.wait()
-    writer.close()
+    writer.write_eof()
     await asyncio.wait_for(node.withdrew.wait(), 50)
+    writer.close()
     await writer.wait_closed()
 
 

@@ -129,7 +129,7 @@ class TestD21CallbacksThatAreNeverCalled:
         assert outcomes == []
         assert "lost" not in three.node(leader).applied
 
-    def test_stock_pysyncobj_executes_command_after_caller_timed_out(
+    def test_stock_pysyncobj_appends_a_command_that_waited_an_hour_for_a_leader(
         self, clock: VirtualClock
     ) -> None:
         """pysyncobj keeps a command queued while there is no leader, and appends it even an hour later."""

@@ -45,7 +45,7 @@ class Three:
         return self.leaders()[0]
 
 
-def test_d19_stock_pysyncobj_rejoining_node_deposes_healthy_leader() -> None:
+def test_d19_stock_pysyncobj_node_cut_off_from_the_leader_raises_the_term_of_its_peer() -> None:
     """A node that cannot reach the leader keeps starting elections, and its rising term spreads to the other nodes."""
     three = Three()
     leader = three.elect()

@@ -41,7 +41,7 @@ class Locks:
         self.granted: dict[str, int] = {}
         self.number = 0
 
-    async def receive_chunk(self, node: str) -> None:
+    async def take(self, node: str) -> None:
         """Try to acquire locks at `node` until one is granted, using a new key after an unknown outcome."""
         await until(lambda: self.try_to_take(node))
 
@@ -96,7 +96,7 @@ class Locks:
         async def write_or_find_snapshot() -> bool:
             if any(each > index for each in self.snapshots(node)):
                 return True
-            await self.receive_chunk(through)
+            await self.take(through)
             return False
 
         await until(write_or_find_snapshot)
@@ -160,7 +160,7 @@ def assert_nothing_is_lost(locks: Locks) -> None:
 
 
 async def test_lagging_node_installs_snapshot_and_serves_requests(locks: Locks) -> None:
-    await locks.receive_chunk("n1")
+    await locks.take("n1")
     await locks.cluster.kill("n3")
     for name in ("n1", "n2"):
         await locks.until_snapshot_after(name, 100, "n1")
@@ -168,9 +168,9 @@ async def test_lagging_node_installs_snapshot_and_serves_requests(locks: Locks) 
     await locks.cluster.start("n3")
     assert locks.snapshots("n3")[-1] > 100
     await locks.cluster.kill("n1")
-    await locks.receive_chunk("n3")
+    await locks.take("n3")
     await locks.cluster.start("n1")
-    await locks.receive_chunk("n1")
+    await locks.take("n1")
     await locks.stop()
     assert_nothing_is_lost(locks)
 

@@ -229,6 +229,6 @@ def test_d32_stock_pysyncobj_replaces_a_good_snapshot_with_a_stale_temporary_fil
     assert path.read_bytes() == b"stale"
 
 
-def test_d23_stock_pysyncobj_forks_multithreaded_process_for_snapshot() -> None:
+def test_d23_stock_pysyncobj_is_configured_to_fork_for_snapshots_by_default() -> None:
     """A lock that another thread holds during a fork stays locked in the child. Holdfast starts a new program instead."""
     assert SyncObjConf().useFork is True

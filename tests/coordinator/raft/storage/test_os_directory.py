@@ -129,7 +129,7 @@ class TestADirectory:
             OsDirectory(tmp_path).lock("lock", "me")
         assert system.opened == {}
 
-    def test_file_removal_is_fast_and_leaks_no_descriptor(
+    def test_file_removal_leaks_no_descriptor_and_starts_at_most_a_daemon_thread(
         self, tmp_path: Path, system: System
     ) -> None:
         files = OsDirectory(tmp_path)

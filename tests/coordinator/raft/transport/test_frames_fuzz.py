@@ -310,7 +310,7 @@ def _almost_messages(draw: st.DrawFn) -> Any:
     return raw
 
 
-def test_fuzzer_generates_every_message_type() -> None:
+def test_sample_messages_cover_every_message_type() -> None:
     kinds = set(schema.Message.__args__)
     assert len(schema.Message.__args__) == 18, kinds
     assert {type(each) for each in OF_ZEROS_AND_ONES} == kinds
