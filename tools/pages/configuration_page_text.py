@@ -28,7 +28,7 @@ An even number of nodes tolerates no more losses than the odd number below it, a
 | `HOLDFAST_SECRET_FILE` | `secret` and `secret_file`: a file with the cluster secret, such as a systemd credential |
 | `HOLDFAST_SECRET` | the same, with the secret itself. Set only one of the two; the other may be empty |
 | `HOLDFAST_SECONDARY_SECRET_FILE`, `HOLDFAST_SECONDARY_SECRET` | `secondary_secret` and `secondary_secret_file`, in the same way |
-| `HOLDFAST_CONFIG` | `--config` of `up`, `serve` and `config check` |
+| `HOLDFAST_CONFIG` | `--config` of every command that has it |
 | `HOLDFAST_LOG_FORMAT` | `log.format` |
 
 With `HOLDFAST_LISTEN_ON_LOOPBACK=1`, a node also opens its HTTP and Redis ports on 127.0.0.1, with the same TLS and access rules.
@@ -42,9 +42,9 @@ Only harmless settings, such as `quotas` or `timing`, may be left empty.
 
 ## Placeholders and warnings
 
-Variables and templates are not expanded. A new cluster, or a reload, refuses a secret such as `${SECRET}` or `CHANGE_ME`.
-An existing cluster only warns; [rotate its secret](../operations/security.md#rotate-the-cluster-secret). Among the digests of
-tokens, a node recognizes only common placeholders.
+Variables and templates are not expanded. A new cluster refuses a secret such as `${SECRET}` or `CHANGE_ME`, and no reload can add
+one. An existing cluster only warns; [rotate its secret](../operations/security.md#rotate-the-cluster-secret). Among the digests
+of tokens, a node recognizes only common placeholders.
 
 Prefixes and the owners of quotas are compared literally: write `payments/`, not `payments/*`.
 
