@@ -1,4 +1,4 @@
-"""Payment handlers that charge and refund once, and finish every payment without an operator. This is the code to copy.
+"""The demo's payment handlers, which charge and refund once, and finish every payment without an operator.
 
 Each handler has three parts: `find_*` asks the provider, the decorated function sends the request, and `book_*` records the
 outcome. An interrupted or still processing payment is continued by the next delivery, a webhook or `reconcile`.

@@ -128,7 +128,7 @@ class HttpLimits:
     connections_per_peer_max: int = 5_000
     """Maximum connections from one IPv4 address or IPv6 /64 network.
 
-    A client opens up to 1,136. Clients behind a proxy share its address.
+    A client opens up to about 1,200. Clients behind a proxy share its address.
     """
     watchers_max: int = 1_000
     """Maximum watches per node. A thousand use a tenth of the node's CPU time and receive events within a second."""
