@@ -1,6 +1,7 @@
 """Generate the Grafana dashboard: `python deploy/monitoring/make_dashboard.py > deploy/monitoring/dashboard.json`.
 
-dashboard.yml defines the panels, and this script converts them to Grafana's format. A test checks that dashboard.json is up to date.
+dashboard.yml defines the panels, and this script converts them to Grafana's format.
+A test checks that dashboard.json is up to date.
 """
 
 from __future__ import annotations

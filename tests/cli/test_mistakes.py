@@ -86,6 +86,7 @@ def test_advice_for_guesses_names_only_existing_commands():
     assert commands.isdisjoint(app._ADVICE_BY_GUESS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "count"),
     [("--ttl=30000", 1), ("--retain=60000", 1), ("--retain=50m", 0), ("--ttl=3600", 0)],

@@ -43,6 +43,7 @@ def test_config_init_prints_the_file_for_a_dash(tmp_path):
     assert run("config", "init", "-").stdout == (tmp_path / "c.yml").read_text()
 
 
+@pytest.mark.slow
 def test_output_whose_reader_has_exited_fails():
     read_end, write_end = os.pipe()
     os.close(read_end)

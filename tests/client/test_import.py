@@ -30,6 +30,7 @@ def loaded(statement: str) -> set[str]:
     return set(run.stdout.split())
 
 
+@pytest.mark.slow
 def test_creating_clients_imports_no_server_modules() -> None:
     """Both clients must work with the base install, which has only aiohttp, msgpack, msgspec and websockets."""
     modules = loaded(
@@ -87,6 +88,7 @@ def test_first_lock_in_a_store_imports_only_what_that_store_needs(
     assert loaded(FIRST_LOCK.format(address)) & NOT_FOR_A_LOCK == needed
 
 
+@pytest.mark.slow
 def test_blocking_client_of_a_cluster_imports_its_transport_before_the_first_call() -> None:
     modules = loaded("import holdfast\nholdfast.connect_sync('127.0.0.1:7601')")
     assert modules & NOT_FOR_A_LOCK == {"aiohttp"}
@@ -104,6 +106,7 @@ def test_client_of_a_cluster_decodes_responses_without_loading_the_lock_table() 
     assert "holdfast.table" not in loaded("import holdfast\nholdfast.connect('127.0.0.1:7601')")
 
 
+@pytest.mark.slow
 def test_the_help_of_the_command_loads_no_network_library() -> None:
     """Network libraries take half of the CLI's startup time, and shell completion starts the CLI on every Tab."""
     modules = loaded("from holdfast.cli.app import command; list(command.commands.values())")

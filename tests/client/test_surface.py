@@ -16,6 +16,7 @@ tool = runpy.run_path(str(ROOT / "tools" / "public_surface.py"))
 surface, broken = tool["surface"], tool["broken"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", KEPT, ids=lambda path: path.stem)
 def test_public_api_of_earlier_releases_is_still_present(path: Path) -> None:
     """If this test fails, fix the product; never edit the file that records the earlier release's API."""

@@ -105,6 +105,7 @@ async def test_spans_started_in_an_async_run_once_function_are_children_of_the_c
     assert spans("charge")[0].parent == spans("once")[0].context
 
 
+@pytest.mark.slow
 def test_opentelemetry_is_not_imported_unless_tracing_is_on():
     program = "import sys, holdfast; holdfast.connect_sync('memory://').once('k')(lambda: 1)()"
     program += "; print('opentelemetry' in sys.modules)"

@@ -24,6 +24,7 @@ def choose_key(key, number):
     return f"{key}/{number if number % 4 else 'hot'}"
 
 
+@pytest.mark.slow
 async def test_tasks_beyond_the_capacity_all_get_their_locks(clients, key):
     hf = clients()
 
@@ -36,6 +37,7 @@ async def test_tasks_beyond_the_capacity_all_get_their_locks(clients, key):
     assert room.lines == room.short_lines == {}
 
 
+@pytest.mark.slow
 def test_threads_beyond_the_capacity_all_get_their_locks(address, store, key):
     with holdfast.connect_sync(address, stream=store != "plain") as hf:
 

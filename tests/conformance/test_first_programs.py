@@ -36,6 +36,7 @@ def in_the_executor(method, *arguments):
 ROUTES = (on_the_loop, asyncio.to_thread, in_the_executor)
 
 
+@pytest.mark.slow
 async def test_lock_of_acquire_lock_keeps_its_client_until_the_release(
     connect_sync, address, hf, key, caplog
 ):

@@ -29,6 +29,7 @@ TASKS = 3
 ROUNDS = 4
 
 
+@pytest.mark.slow
 async def test_exclusive_lock_has_one_holder_under_contention(clients: Clients, key: str) -> None:
     inside = 0
     tokens: list[int] = []
@@ -91,6 +92,7 @@ async def test_a_waiter_is_granted_when_the_holder_releases(
     assert second.previous == holdfast.Previous(first.token, "released")
 
 
+@pytest.mark.slow
 async def test_waiters_are_granted_in_the_order_of_their_arrival(
     clients: Clients, key: str, queue_is: QueueIs, promised: Capabilities
 ) -> None:
@@ -123,6 +125,7 @@ async def test_non_waiting_acquire_does_not_overtake_waiters(
     assert await waiting
 
 
+@pytest.mark.slow
 async def test_wait_timeout_removes_waiter_from_queue(
     clients: Clients, key: str, is_free: IsFree
 ) -> None:
@@ -140,6 +143,7 @@ async def test_wait_timeout_removes_waiter_from_queue(
     await is_free(key)
 
 
+@pytest.mark.slow
 async def test_a_renewed_lock_outlives_its_ttl(clients: Clients, key: str) -> None:
     holder, other = clients(ttl=2.0), clients()
     async with holder.lock(key) as grant:
@@ -148,6 +152,7 @@ async def test_a_renewed_lock_outlives_its_ttl(clients: Clients, key: str) -> No
         assert grant.remaining() > 0.0
 
 
+@pytest.mark.slow
 async def test_expired_holder_loses_lock_and_successor_sees_expiry(
     clients: Clients, raw: Raw, key: str
 ) -> None:
@@ -163,6 +168,7 @@ async def test_expired_holder_loses_lock_and_successor_sees_expiry(
     assert late.status >= 400
 
 
+@pytest.mark.slow
 async def test_waiter_behind_a_crashed_waiter_gets_the_lock(
     clients: Clients, raw: Raw, key: str
 ) -> None:
@@ -274,6 +280,7 @@ async def test_status_reports_leader_on_every_store(clients: Clients) -> None:
     assert (await clients().status()).leader
 
 
+@pytest.mark.slow
 async def test_blocking_clients_exclude_each_other_across_threads(address: str, key: str) -> None:
     inside, errors = [0], []
 

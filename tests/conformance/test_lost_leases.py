@@ -25,6 +25,7 @@ def drop_tables(address, *names):
             connection.exec_driver_sql(f"DROP TABLE holdfast_{name}")
 
 
+@pytest.mark.slow
 async def test_lock_that_the_store_has_lost_is_granted_only_after_its_holder_has_lost_it(
     address, clients, key
 ):
@@ -37,6 +38,7 @@ async def test_lock_that_the_store_has_lost_is_granted_only_after_its_holder_has
     assert len(lost) == 1
 
 
+@pytest.mark.slow
 async def test_call_during_the_pause_raises_instead_of_reporting_a_holder_until_an_operator_ends_it(
     address, clients, key
 ):
@@ -52,6 +54,7 @@ async def test_call_during_the_pause_raises_instead_of_reporting_a_holder_until_
     assert await client.acquire_lock(key)
 
 
+@pytest.mark.slow
 async def test_long_lease_of_another_session_does_not_lengthen_the_pause(address, clients, key):
     """The acquire's `wait` is long enough for the store's pause after a data loss, although the client's `timeout` is not."""
     assert await clients(ttl=3600.0).acquire_lock(f"{key}/nightly")

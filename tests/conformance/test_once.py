@@ -61,6 +61,7 @@ class ReceiptProvider:
         return self.charges[-1] if self.charges else holdfast.NOT_DONE
 
 
+@pytest.mark.slow
 async def test_once_holds_its_locks_while_the_function_runs_and_then_stores_the_result(
     site: Site, style: str, key: str
 ) -> None:
@@ -98,6 +99,7 @@ async def test_final_error_that_is_written_with_spaces_declines_the_key(
     assert (closed.by, closed.result) == ("declined", '{"$holdfast":["$error","Declined", {}]}')
 
 
+@pytest.mark.slow
 async def test_duplicate_call_returns_the_stored_result_with_the_same_value_and_type(
     site: Site, style: str, key: str
 ) -> None:
@@ -115,6 +117,7 @@ async def test_duplicate_call_returns_the_stored_result_with_the_same_value_and_
             assert (result, type(result)) == (value, type(value))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [None, Declined, ConnectionError])
 async def test_concurrent_duplicate_calls_wait_and_get_the_result_of_a_single_charge(
     site: Site, style: str, key: str, error: type[Exception] | None
@@ -174,6 +177,7 @@ async def test_exception_declared_as_no_effect_lets_the_next_call_run_the_functi
     assert [await collect(key, 6)] == provider.charges == [Receipt(1, 6)]
 
 
+@pytest.mark.slow
 async def test_retry_of_a_failed_call_raises_in_doubt_until_an_operator_resolves_the_key(
     site: Site, style: str, key: str
 ) -> None:
@@ -246,6 +250,7 @@ async def test_next_call_recovers_the_result_of_a_cancelled_call_without_chargin
     assert [await collect(key, 5)] == provider.charges
 
 
+@pytest.mark.slow
 async def test_results_and_leases_expire_but_in_doubt_state_persists(site: Site, key: str) -> None:
     """A stalled worker loses its lease and must not overwrite the recovered result.
 

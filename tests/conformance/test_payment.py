@@ -45,6 +45,7 @@ def outcomes(report):
     return [each.outcome for each in report.keys]
 
 
+@pytest.mark.slow
 async def test_outcomes_advance_through_settle_and_never_go_back(site, define, shop, key):
     collect = define()
     shop.responses = [Processing(check_after=60)]
@@ -63,6 +64,7 @@ async def test_outcomes_advance_through_settle_and_never_go_back(site, define, s
     assert (shop.booked, len(shop.sent)) == (steps, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("recorded", "news", "returned", "state"),
     [
@@ -114,6 +116,7 @@ async def test_unknown_repeats_only_a_recorded_request(site, define, shop, key):
     assert (len(shop.sent), len(set(shop.sent)), shop.booked) == (2, 1, [PAID])
 
 
+@pytest.mark.slow
 async def test_outcome_whose_booking_failed_is_open_and_booked_without_the_provider(
     site, define, shop, key
 ):
@@ -132,6 +135,7 @@ async def test_outcome_whose_booking_failed_is_open_and_booked_without_the_provi
     assert (shop.booked, len(shop.sent)) == ([Declined("no_funds")], 1)
 
 
+@pytest.mark.slow
 async def test_unknown_outcome_is_sent_again_under_the_same_key_only_if_it_is_not_found(
     define, shop
 ):
@@ -191,6 +195,7 @@ async def test_second_reference_stays_open_for_a_person_and_is_not_booked(
     assert shop.booked == [PAID]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("result", "outcome", "state"),
     [
@@ -216,6 +221,7 @@ async def test_outcome_from_an_operator_is_booked_before_the_key_is_finished(
     assert (shop.booked, (await site.closure(name)).by) == ([outcome], state)
 
 
+@pytest.mark.slow
 async def test_operator_closes_a_key_whose_recorded_outcome_cannot_be_booked(
     site, define, shop, key
 ):

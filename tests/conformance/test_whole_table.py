@@ -103,6 +103,7 @@ async def _result_of(client: holdfast.AsyncClient, key: str) -> str:
     return done.value.result
 
 
+@pytest.mark.slow
 async def test_completed_key_can_be_locked_again_after_its_stored_result_expires(
     clients: Clients, key: str
 ) -> None:
@@ -133,6 +134,7 @@ async def test_progress_saved_by_a_holder_reaches_the_next_after_a_forced_but_no
         assert grant.previous_checkpoint is None
 
 
+@pytest.mark.slow
 async def test_refuse_policy_rejects_acquires_after_a_lease_expires_until_an_operator_resolves_it(
     clients: Clients, raw: Raw, key: str
 ) -> None:
@@ -149,6 +151,7 @@ async def test_refuse_policy_rejects_acquires_after_a_lease_expires_until_an_ope
         assert grant.previous == holdfast.Previous(token, "expired", resolved=True)
 
 
+@pytest.mark.slow
 async def test_delay_policy_postpones_the_next_grant_after_the_holders_lease_expires(
     clients: Clients, raw: Raw, key: str
 ) -> None:
@@ -165,6 +168,7 @@ async def test_delay_policy_postpones_the_next_grant_after_the_holders_lease_exp
     assert await waiting
 
 
+@pytest.mark.slow
 async def test_acquire_with_require_clean_is_refused_if_the_previous_holders_lease_expired(
     clients: Clients, raw: Raw, key: str, is_free: IsFree
 ) -> None:
@@ -181,6 +185,7 @@ async def test_acquire_with_require_clean_is_refused_if_the_previous_holders_lea
 # -- an operator
 
 
+@pytest.mark.slow
 async def test_force_release_cancels_the_holder_and_returns_a_token_that_fences_it_out(
     clients: Clients, key: str
 ) -> None:

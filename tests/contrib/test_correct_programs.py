@@ -545,6 +545,7 @@ async def send_traffic(shop, handler, duplicates, count, has_queue):
     return results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("build", "duplicates", "key_kind"), PROGRAMS)
 async def test_correct_program_excludes_duplicates_and_hears_nothing(
     address, build, duplicates, key_kind, caplog, recwarn

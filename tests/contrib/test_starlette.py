@@ -82,6 +82,7 @@ def test_lock_owner_defaults_to_the_worker_process_when_the_app_was_created_befo
         assert [each.owner for each in client.read_lock(KEY).holders] == ["host:worker"]
 
 
+@pytest.mark.slow
 def test_app_that_loses_leadership_cancels_its_work_and_campaigns_again(
     locks: Locks, signals: Signals
 ) -> None:
@@ -185,6 +186,7 @@ async def test_leader_whose_task_raises_releases_the_lock_and_retries_after_a_pa
     assert repr(leadership) == "<Leadership not leading>"
 
 
+@pytest.mark.slow
 async def test_campaign_retries_while_cluster_is_unreachable(unreachable: str) -> None:
     paused = asyncio.Event()
 

@@ -245,6 +245,7 @@ def test_keys_are_sorted_bytewise_and_deduplicated() -> None:
         checked_keys([])
 
 
+@pytest.mark.slow
 @settings(
     max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )

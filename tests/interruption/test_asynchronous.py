@@ -12,6 +12,7 @@ transports = pytest.mark.parametrize("stream", [True, False], ids=["stream", "ht
 acquires = pytest.mark.parametrize("waits", [False, True], ids=["immediate", "waiting"])
 
 
+@pytest.mark.slow
 @transports
 @acquires
 @pytest.mark.parametrize("call", [sweeps.lock, sweeps.acquire_lock, sweeps.once])

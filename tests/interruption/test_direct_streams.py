@@ -115,6 +115,7 @@ def test_uncontended_acquire_and_release_bypass_the_event_loop(hf, loop_calls):
     assert loop_calls == ["_request"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lost_exchange", "on_event_loop"),
     [(None, []), (1, ["_request"]), (2, ["mark"]), (3, ["complete"])],
@@ -235,6 +236,7 @@ def test_signal_handler_exception_is_not_mistaken_for_socket_error(cluster, hf, 
     assert_is_free_or_done(other, "k")
 
 
+@pytest.mark.slow
 def test_a_signal_handler_can_lock_at_any_step(cluster, hf):
     for _ in at_every_step(lambda step: cycle(hf, f"k{step}"), lambda _: cycle(hf, "handler")):
         assert cluster.keys_in_use() == set()
@@ -381,6 +383,7 @@ def test_per_thread_connections_are_limited_in_number_and_close_when_threads_exi
     assert not any(each.alive for each in closers.values())
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_never_uses_the_stream_of_its_parent(hf, loop_calls):
     with hf.lock("parent") as grant:

@@ -45,6 +45,7 @@ def test_cancellation_test_catches_injected_bug_that_never_withdraws_the_acquire
     )
 
 
+@pytest.mark.slow
 @blocking_sweeps.IGNORE_ABANDONED_OBJECTS
 def test_interrupt_test_catches_lock_leak_from_an_injected_call_after_the_grant(
     monkeypatch: pytest.MonkeyPatch,
@@ -79,6 +80,7 @@ def test_disconnect_test_catches_injected_bug_that_leaks_a_grant_unread_by_http_
     assert run_stepped(async_sweeps.sweep_plain_caller(node=FOLLOWER, waits=False, version="1.0"))
 
 
+@pytest.mark.slow
 def test_disconnect_test_catches_injected_bug_that_keeps_the_waiter_of_a_closed_stream(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -74,6 +74,7 @@ def test_explicit_schedule_replaces_random_fault_plan() -> None:
     assert outcome.fired == {"kill-leader": 1}
 
 
+@pytest.mark.slow
 def test_power_loss_schedule_detects_missing_fsync() -> None:
     """This control shows that an explicit fault schedule can expose a bug, here a disk whose sync does nothing."""
     plan = (Fault(3 * SECOND, "power-all", 200 * MILLISECOND, 1),)

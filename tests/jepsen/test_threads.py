@@ -38,6 +38,7 @@ def test_no_interleaving_breaks_an_invariant():
     assert [each for each in expected if not reached[each]] == []
 
 
+@pytest.mark.slow
 def test_thread_interleaving_is_deterministic_per_seed():
     assert [run_seed(seed) for seed in range(8)] == [run_seed(seed) for seed in range(8)]
 

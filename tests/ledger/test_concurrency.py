@@ -90,6 +90,7 @@ def check(ledger: Ledger, results: list[Result]) -> None:
     assert set(per_currency.values()) == {0}
 
 
+@pytest.mark.slow
 def test_concurrent_threads_capture_each_payment_once(target: str) -> None:
     with Ledger(target) as ledger, ThreadPoolExecutor(WRITERS) as pool:
         results = list(pool.map(lambda seed: write_all(ledger, seed), range(WRITERS)))

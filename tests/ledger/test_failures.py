@@ -182,6 +182,7 @@ def until_somebody_waits(url: str) -> None:
     watcher.dispose()
 
 
+@pytest.mark.slow
 def test_wait_for_row_locked_by_frozen_worker_times_out(target: str) -> None:
     with Ledger(target) as frozen, Ledger(target, lock_wait_ms=WAIT_MS) as next_holder:
         with frozen._database.engine.begin() as connection:

@@ -28,10 +28,12 @@ def test_forked_children_open_new_postgres_connections_without_breaking_the_pare
     run_program(PROGRAM, "own_connections", postgres_url)
 
 
+@pytest.mark.slow
 def test_sqlite_ledger_loses_no_write_whether_parent_or_child_closes_first(tmp_path: Path) -> None:
     run_on_sqlite(tmp_path, "own_connections", "parent_closes_first", "late_child", "in_memory")
 
 
+@pytest.mark.slow
 def test_forked_child_gets_unsafe_file_error_only_after_mid_transaction_fork_or_file_removal(
     tmp_path: Path,
 ) -> None:

@@ -106,6 +106,7 @@ def insert_old_booking(
     return bool(connection.execute(statement, values).all())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old", RELEASES, indirect=True)
 def test_migration_keeps_all_rows_and_allows_further_refunds(old: Engine, target: str) -> None:
     before = contents(old)
@@ -124,6 +125,7 @@ def test_migration_keeps_all_rows_and_allows_further_refunds(old: Engine, target
     assert structure(old) == migrated
 
 
+@pytest.mark.slow
 @BOTH_SCHEMAS
 def test_migrated_bookings_adopt_references_and_can_be_reversed(old: Engine, target: str) -> None:
     with Ledger(target) as ledger:
@@ -134,6 +136,7 @@ def test_migrated_bookings_adopt_references_and_can_be_reversed(old: Engine, tar
         assert (ledger.refundable("p-1"), ledger.check_balanced().reversals) == (1999, 2)
 
 
+@pytest.mark.slow
 @BOTH_SCHEMAS
 def test_failed_migration_leaves_old_ledger_intact(old: Engine, target: str) -> None:
     """Each attempt to open the ledger is interrupted one write later than the last, until the migration succeeds.
@@ -163,6 +166,7 @@ def test_failed_migration_leaves_old_ledger_intact(old: Engine, target: str) -> 
     assert contents(old) == after_migration(before)
 
 
+@pytest.mark.slow
 @BOTH_SCHEMAS
 def test_concurrent_workers_can_open_and_use_the_ledger_after_a_migration_was_killed(
     old: Engine, target: str
@@ -184,6 +188,7 @@ def test_concurrent_workers_can_open_and_use_the_ledger_after_a_migration_was_ki
         assert (ledger.refundable("p-1"), ledger.check_balanced().refunds) == (0, 5)
 
 
+@pytest.mark.slow
 @BOTH_SCHEMAS
 def test_worker_of_an_older_version_cannot_refund_more_than_the_captured_amount(
     old: Engine, target: str
@@ -207,6 +212,7 @@ def test_worker_of_an_older_version_cannot_refund_more_than_the_captured_amount(
         assert ledger.refundable("p-2") == 0
 
 
+@pytest.mark.slow
 @BOTH_SCHEMAS
 def test_older_worker_cannot_refund_a_reversed_capture_or_repeat_a_capture_that_has_an_id(
     old: Engine, target: str
@@ -261,6 +267,7 @@ def test_append_only_role_can_book_and_reverse_after_the_owner_migrated(
         execute(old, f'DROP OWNED BY "{role}"; DROP ROLE "{role}"')
 
 
+@pytest.mark.slow
 @BOTH_SCHEMAS
 def test_migration_preserves_application_columns_indexes_and_triggers(
     old: Engine, target: str

@@ -43,6 +43,7 @@ def test_equal_refunds_with_different_ids_are_all_booked_up_to_the_captured_amou
     assert ledger.check_balanced() == Books(1, 4, 10, {"EUR": 200})
 
 
+@pytest.mark.slow
 def test_concurrent_refunds_under_different_lock_keys_never_exceed_the_captured_amount(
     ledger: Ledger,
 ) -> None:

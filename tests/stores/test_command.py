@@ -5,11 +5,13 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner
 
 from holdfast.cli.app import command
 
 
+@pytest.mark.slow
 def test_cli_commands_lock_ls_and_show_work_on_a_sqlite_store(tmp_path: Path) -> None:
     address = f"sqlite:///{tmp_path / 'locks.db'}"
     seen = tmp_path / "seen"

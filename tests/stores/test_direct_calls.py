@@ -18,7 +18,8 @@ import redis
 import holdfast
 from holdfast.blocking import driver
 from holdfast.blocking.loop_thread import LoopThread
-from holdfast.stores import direct_calls, threads
+from holdfast.runtime import threads
+from holdfast.stores import direct_calls
 from holdfast.stores.base import StoreAcquireRequest
 from holdfast.stores.memory import store as memory_store
 from holdfast.stores.redis import direct_connections

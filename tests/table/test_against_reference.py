@@ -329,6 +329,7 @@ def walk_with_missing_records(seed: int, limits: Limits) -> Counter[str]:
     return pair.met + Counter(pair.model.totals)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_reports_of_other_clusters_match_the_reference_model(seed, monkeypatch):
     monkeypatch.setattr(verification, "PERIODS_MAX", (1, 100)[seed % 2])
@@ -351,6 +352,7 @@ def test_reports_of_other_clusters_match_the_reference_model(seed, monkeypatch):
         pair.agree()
 
 
+@pytest.mark.slow
 def test_stray_clients_match_the_reference_model():
     refusals = 0
     for seed in range(6):

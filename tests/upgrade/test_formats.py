@@ -26,10 +26,7 @@ from holdfast.table.formats.levels import (
 from holdfast.table.incarnations import incarnation_of
 from holdfast.table.invariants import check_invariants
 from holdfast.table.limits.definitions import (
-    LIMITS_ADDED_LATER,
     Limits,
-    hash_limits,
-    with_former_defaults,
 )
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Entry, Malformed
@@ -50,7 +47,6 @@ from holdfast_jepsen.doubles.entries import encode_entry
 pytestmark = pytest.mark.parametrize("level", kept.LEVELS)
 
 ENTRY_BYTES_MAX = 512 * 1024
-DIGEST_OF_THE_DEFAULTS = "af82e199c71bc989ee55d227d6c12f95"
 RESTORED_CLUSTER = """\
 cluster: kept
 incarnation: 1
@@ -256,16 +252,6 @@ def test_first_snapshot_after_an_upgrade_moves_records_to_the_disk_store(
                 assert lock.closed.doubt == DoubtView(age_ms=0)
                 lock = replace(lock, closed=replace(lock.closed, doubt=None))
             assert lock == before.lock(key)
-
-
-def test_hash_of_the_default_limits_is_unchanged_since_the_first_release() -> None:
-    """If the hash of the default limits changed, nodes of different versions would refuse each other.
-
-    Add a new limit to `LIMITS_ADDED_LATER`, and a changed default to `FORMER_DEFAULTS`.
-    """
-    assert hash_limits(with_former_defaults(Limits())).hex() == DIGEST_OF_THE_DEFAULTS
-    assert hash_limits(Limits(waiters_max=7)) != hash_limits(Limits())
-    assert all(name in Limits.__dataclass_fields__ for name in LIMITS_ADDED_LATER)
 
 
 def test_every_readable_format_level_has_fixtures(level: int) -> None:

@@ -122,6 +122,7 @@ class Upgrade:
         assert [v.why for v in linearizability.check(history) if v.answer == "illegal"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "workload"), [(1, "hot-key"), (2, "queue"), (3, "several-keys")])
 def test_rolling_upgrade_under_load_loses_no_lock_and_raises_the_format_version_at_the_end(
     seed: int, workload: str

@@ -119,6 +119,7 @@ async def test_held_locks_survive_sql_schema_migration(
             assert grant.previous == holdfast.Previous(tokens["often"], "released")
 
 
+@pytest.mark.slow
 async def test_sql_schema_migration_succeeds_when_clients_connect_concurrently(
     kept: Callable[[str], str],
 ) -> None:
@@ -136,6 +137,7 @@ async def test_sql_schema_migration_succeeds_when_clients_connect_concurrently(
     assert set(execute(url, "SELECT ended FROM holdfast_locks")) == {(None,), ("released",)}
 
 
+@pytest.mark.slow
 async def test_run_once_results_survive_when_an_older_client_overwrites_or_deletes_lock_rows(
     kept: Callable[[str], str],
 ) -> None:

@@ -17,6 +17,12 @@ from version_record import VersionError, Versions, read_present_surface
 import holdfast
 from holdfast.cli.app import command
 from holdfast.table.formats import levels
+from holdfast.table.limits.definitions import (
+    LIMITS_ADDED_LATER,
+    Limits,
+    hash_limits,
+    with_former_defaults,
+)
 from holdfast_coordinator.redis.commands.command_table import COMMANDS
 
 ROOT = Path(__file__).parents[2]
@@ -150,7 +156,8 @@ def test_chart_and_pages_name_the_current_version() -> None:
 
 
 def test_upgrading_page_lists_every_format_level() -> None:
-    listed = re.findall(r"^\| (\d+) \| \d+\.\d+\.\d+", upgrade_steps.PAGE.read_text(), re.MULTILINE)
+    section = upgrade_steps.PAGE.read_text().partition("## Format levels")[2].partition("\n## ")[0]
+    listed = re.findall(r"^\| (\d+) \| ", section, re.MULTILINE)
     assert list(map(int, listed)) == list(range(levels.LOWEST_LEVEL, levels.HIGHEST_LEVEL + 1))
 
 
@@ -163,3 +170,13 @@ def test_upgrading_page_has_the_blocks_that_its_tool_follows_and_only_existing_c
     used = {" ".join(word for word in call if word.isalpha()) for call in calls if call}
     assert {"config check", "doctor"} <= used
     assert {f"holdfast {each}" for each in used} <= present["command"].keys()
+
+
+def test_hash_of_the_default_limits_is_unchanged_since_the_first_release() -> None:
+    """If the hash of the default limits changed, nodes of different versions would refuse each other.
+
+    Add a new limit to `LIMITS_ADDED_LATER`, and a changed default to `FORMER_DEFAULTS`.
+    """
+    assert hash_limits(with_former_defaults(Limits())).hex() == "af82e199c71bc989ee55d227d6c12f95"
+    assert hash_limits(Limits(waiters_max=7)) != hash_limits(Limits())
+    assert all(name in Limits.__dataclass_fields__ for name in LIMITS_ADDED_LATER)

@@ -304,6 +304,7 @@ def test_declined_request_is_retried_on_next_node(
     assert node.paths == second.paths == ["/v1/cluster/step-down"]
 
 
+@pytest.mark.slow
 def test_admin_request_is_not_sent_to_a_node_that_ignores_the_health_check(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:

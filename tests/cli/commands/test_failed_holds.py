@@ -43,6 +43,7 @@ def resolve(key: str, token: int, *more: str) -> Any:
     return run("resolve", key, f"--token={token}", "--reason=checked", "--operator=ops", *more)
 
 
+@pytest.mark.slow
 def test_lock_tells_a_command_via_the_environment_whether_the_previous_holder_failed(
     key, tmp_path, monkeypatch, line
 ):
@@ -88,6 +89,7 @@ def test_lock_can_block_a_key_after_a_failed_command_until_an_operator_resolves_
         assert run(*strict, "true").exit_code == exit_code
 
 
+@pytest.mark.slow
 def test_run_once_function_returns_an_operator_set_result_until_the_key_is_reopened(endpoints, key):
     with holdfast.connect_sync(endpoints) as hf:
 

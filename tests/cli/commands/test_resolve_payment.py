@@ -90,6 +90,7 @@ def at_terminal(monkeypatch):
     return answer_with
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_from_file", [False, True])
 def test_outcome_that_is_recorded_while_the_question_is_open_is_not_discarded(
     site, at_terminal, tmp_path, is_from_file

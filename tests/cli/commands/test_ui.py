@@ -56,6 +56,7 @@ def invoke(*words: str) -> Result:
     return CliRunner().invoke(command, ["ui", *words])
 
 
+@pytest.mark.slow
 def test_ui_command_opens_the_web_page_of_a_lock_on_a_node_that_is_ready(opened: list[str]) -> None:
     """The lock's key goes into the URL fragment, which browsers do not send to servers."""
     with node(ready=503) as alone, node() as good:
@@ -66,6 +67,7 @@ def test_ui_command_opens_the_web_page_of_a_lock_on_a_node_that_is_ready(opened:
         assert len(opened) == 1
 
 
+@pytest.mark.slow
 def test_ui_command_fails_with_a_specific_message_when_no_node_serves_the_web_ui(
     opened: list[str],
 ) -> None:

@@ -37,6 +37,7 @@ def test_sqlite_store_works_under_gevent(tmp_path: Path) -> None:
     assert run_python(PROGRAM, "first", address, "several_clients") == "done\n"
 
 
+@pytest.mark.slow
 def test_client_does_not_import_gevent_by_itself() -> None:
     program = (
         "import sys, holdfast\n"

@@ -356,6 +356,7 @@ with holdfast.connect_sync(sys.argv[1].split(",")) as hf:
 """
 
 
+@pytest.mark.slow
 def test_a_forked_child_gets_a_fresh_client(threaded_cluster: Any) -> None:
     urls = ",".join(threaded_cluster.urls)
     run = subprocess.run(  # noqa: S603 - our own script
@@ -391,6 +392,7 @@ assert hf.acquire_lock("k")
 """
 
 
+@pytest.mark.slow
 def test_process_exit_without_close_releases_locks(threaded_cluster: Any) -> None:
     run = subprocess.run(  # noqa: S603 - our own script
         [sys.executable, "-c", LEAVING, threaded_cluster.urls[0]],

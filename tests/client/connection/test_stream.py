@@ -465,6 +465,7 @@ async def test_close_fails_in_flight_requests(serve, transport):
         await transport.send_once(node.url, renewal(), seconds=50)
 
 
+@pytest.mark.slow
 async def test_watch_without_heartbeats_raises_no_response(serve, transport):
     """A watch that times out ends alone if its connection has other traffic; a silent connection is dropped as well."""
     node = await serve(Node(hello=GREETING, answer=begin_watch))
@@ -541,6 +542,7 @@ async def test_lost_response_is_retried_with_same_request_id(serve):
     assert entries[2] == entries[3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"on_unclean": "refuse"}], ids=["quick", "long"])
 @pytest.mark.parametrize("ends", ["silence", "the session", "the connection"])
 async def test_unanswered_waiting_acquire_is_retried_with_same_id_while_session_lives(
@@ -636,6 +638,7 @@ async def test_client_switches_to_leader_and_drains_old_stream(serve, transport,
     assert not leader.sockets[0].closed
 
 
+@pytest.mark.slow
 async def test_client_renews_session_immediately_after_switching_to_leader(serve, monkeypatch):
     """A node reports lost locks only on connections that have used the session, and the next renewal is 20 minutes away."""
     monkeypatch.setattr(leader_endpoint, "SWITCH_JITTER_SECONDS", 0.0)

@@ -144,6 +144,7 @@ async def take_turns(*clients: holdfast.AsyncClient) -> None:
             pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", [warm, losing])
 async def test_cancelled_aclose_still_releases_locks(setting: Setting) -> None:
     for turn in range(TURNS_MAX):
@@ -188,6 +189,7 @@ async def test_caller_timeout_at_any_moment_leaves_no_lock_or_waiter(after: floa
         await left_nothing(cluster, hf, other, turn=0)
 
 
+@pytest.mark.slow
 async def test_release_completes_despite_second_cancellation() -> None:
     for turn in range(1, 60):
         async with Cluster() as cluster:

@@ -142,6 +142,7 @@ finally:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [SIGTERM_BLOCKING, SIGTERM_ASYNC, SIGTERM_WAITING])
 def test_sigterm_releases_locks_and_exits_143(threaded_cluster: Any, script: str) -> None:
     threaded_cluster.take("taken")
@@ -287,6 +288,7 @@ print(json.dumps({"status": status}))
 """
 
 
+@pytest.mark.slow
 def test_connections_of_idle_parent_loop_survive_forked_child(threaded_cluster: Any) -> None:
     """The child must never garbage-collect inherited connections, which would remove them from the parent's selector."""
     ran = run(CHILD_OF_AN_IDLE_LOOP, ",".join(threaded_cluster.urls))
@@ -332,6 +334,7 @@ asyncio.run(parent())
 """
 
 
+@pytest.mark.slow
 def test_async_client_in_forked_child_has_new_session_and_no_locks(threaded_cluster: Any) -> None:
     ran = run(ASYNC_FORK, ",".join(threaded_cluster.urls))
     assert (ran.returncode, ran.stderr) == (0, "")
@@ -380,6 +383,7 @@ for address in ("memory://", "memory://" + sys.argv[1]):
 """
 
 
+@pytest.mark.slow
 def test_forked_child_does_not_share_the_parents_in_memory_locks(tmp_path: Path) -> None:
     """A forked child gets its own empty `memory://` table, and cannot use a table whose file the parent has open."""
     ran = run(MEMORY_FORK, str(tmp_path / "locks"))
@@ -406,6 +410,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 def test_prefork_workers_using_the_parents_client_each_open_their_own_session(
     threaded_cluster: Any,
 ) -> None:
@@ -425,6 +430,7 @@ sys.stdin.readline()
 """
 
 
+@pytest.mark.slow
 def test_process_exit_closes_all_clients_within_one_timeout_when_cluster_is_down(
     threaded_cluster: Any,
 ) -> None:

@@ -73,6 +73,7 @@ class TestLosing:
         assert hf._core.sessions._shared is not None
         assert hf._core.sessions._shared.lease.deadline < sent_at + 10.0
 
+    @pytest.mark.slow
     async def test_partitioned_holder_loses_lock_before_next_grant(self, cluster: Cluster) -> None:
         """In other systems, two holders have been active at once after a partition (Consul, etcd, Curator).
 
@@ -127,6 +128,7 @@ class TestLosing:
                 await cluster.advance(60.0)
         assert ended.value.code is holdfast.LossCode.SESSION_ENDED
 
+    @pytest.mark.slow
     async def test_renewals_resume_after_outage(self, cluster: Cluster) -> None:
         """Other clients have silently stopped renewing, for example after a reconnect (Redisson, dynamolock, node-consul)."""
         hf = cluster.connect(ttl=6.0)
@@ -185,6 +187,7 @@ class TestLosing:
         assert await asyncio.create_task(acquire()) is False
         assert ("'k1234' has been held for over ten minutes" in caplog.text) is has_ended
 
+    @pytest.mark.slow
     def test_forgotten_lock_of_an_ended_thread_is_logged_once(
         self, cluster: Cluster, caplog: pytest.LogCaptureFixture
     ) -> None:
@@ -360,6 +363,7 @@ class TestTokens:
 class TestLongWork:
     """Tests of work that takes longer than the lease."""
 
+    @pytest.mark.slow
     async def test_lock_is_renewed_beyond_its_ttl_while_the_with_block_runs(
         self, cluster: Cluster
     ) -> None:
@@ -473,6 +477,7 @@ class TestCost:
         assert await waiting
         assert cluster.now() == before
 
+    @pytest.mark.slow
     async def test_released_lock_leaves_no_client_state(self, cluster: Cluster) -> None:
         """Other clients have leaked state for each lock (Redisson, Hazelcast), which is fatal with one lock per payment."""
         hf = cluster.connect()

@@ -276,6 +276,7 @@ with holdfast.connect_sync(sys.argv[1].split(",")) as hf:
 """
 
 
+@pytest.mark.slow
 def test_forked_child_does_not_disturb_parents_watch(threaded_cluster: Any, step: Any) -> None:
     """A forked child must neither wait for the parent's thread nor close the parent's watch, which keeps reading."""
     cluster = threaded_cluster

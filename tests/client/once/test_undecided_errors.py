@@ -129,6 +129,7 @@ WITH_STATUS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["final", "no_effect"])
 def test_status_decides_whether_a_listed_class_applies(judge, option):
     for listed, build in WITH_STATUS:

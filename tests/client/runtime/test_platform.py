@@ -47,6 +47,7 @@ def run_without_posix(
     )
 
 
+@pytest.mark.slow
 def test_memory_store_and_ctrl_c_during_a_wait_work_without_posix_calls():
     run = run_without_posix("use_memory")
     assert (run.returncode, run.stderr) == (0, "")

@@ -85,6 +85,7 @@ async def test_holder_loses_its_lock_and_tokens_keep_rising_after_the_database_i
     assert await token_of(holder, "another") > first
 
 
+@pytest.mark.slow
 async def test_deleted_wal_file_leaves_at_most_one_holder(file: Path, connect: Connect) -> None:
     """Deleting `locks.db-wal` removes the newest changes, and two outcomes are valid.
 

@@ -96,6 +96,7 @@ def new_app(locks: Locks, **settings: Any) -> Celery:
     return app
 
 
+@pytest.mark.slow
 def test_tasks_with_same_key_run_sequentially(celery: Running, signals: Signals) -> None:
     """A task whose key is held is requeued, while a task with another key runs without waiting.
 
@@ -129,6 +130,7 @@ def test_tasks_with_same_key_run_sequentially(celery: Running, signals: Signals)
     assert signals.said == ["first begins", "first ends", "second"]
 
 
+@pytest.mark.slow
 def test_requeue_on_held_key_does_not_consume_task_retries(celery: Running) -> None:
     """`max_retries` is only for the task's own errors. A requeued task keeps its id, so its result still reaches the caller."""
     seen: list[tuple[int, int]] = []
@@ -155,6 +157,7 @@ def test_requeue_on_held_key_does_not_consume_task_retries(celery: Running) -> N
     assert attempts >= 1
 
 
+@pytest.mark.slow
 def test_task_fails_with_not_acquired_after_last_requeue(celery: Running) -> None:
     with celery.locks.client() as client:
         assert client.acquire_lock("k")
@@ -162,6 +165,7 @@ def test_task_fails_with_not_acquired_after_last_requeue(celery: Running) -> Non
             celery.send(celery.once, "k", never).get(RESULT_WITHIN_SECONDS)
 
 
+@pytest.mark.slow
 def test_task_in_ignore_mode_is_marked_revoked_when_its_lock_is_already_held(
     celery: Running,
 ) -> None:
@@ -173,6 +177,7 @@ def test_task_in_ignore_mode_is_marked_revoked_when_its_lock_is_already_held(
         assert celery.send(celery.ignoring, "b", lambda _: "b").get(RESULT_WITHIN_SECONDS) == "b"
 
 
+@pytest.mark.slow
 def test_task_is_not_requeued_when_its_own_code_raises_not_acquired_for_another_lock(
     celery: Running,
 ) -> None:
@@ -184,6 +189,7 @@ def test_task_is_not_requeued_when_its_own_code_raises_not_acquired_for_another_
             celery.send(celery.collect, "k", wants_another).get(RESULT_WITHIN_SECONDS)
 
 
+@pytest.mark.slow
 def test_lost_lock_fails_task(celery: Running) -> None:
     """A task that lost its lock must fail even if its body finished, because another task may have run concurrently."""
 
@@ -223,6 +229,7 @@ def as_a_worker(task: Any) -> Iterator[None]:
     task.pop_request()
 
 
+@pytest.mark.slow
 def test_task_called_outside_a_worker_takes_the_lock_and_raises_if_it_is_already_held(
     app: Celery, locks: Locks
 ) -> None:

@@ -50,6 +50,7 @@ def shake_hands(bundle, host, authority):
     caller.do_handshake()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("node", "host"), [("n1", "a.example"), ("n2", "192.0.2.2"), ("n3", "2001:db8::3")]
 )

@@ -325,6 +325,7 @@ def test_loading_arbitrary_yaml_raises_no_exception_other_than_config_error(
         _one_sentence(path)
 
 
+@pytest.mark.slow
 @few
 @given(data=st.one_of(st.binary(max_size=200), st.text(max_size=200).map(str.encode)))
 def test_loading_arbitrary_bytes_raises_no_exception_other_than_config_error(

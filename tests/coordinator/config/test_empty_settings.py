@@ -56,6 +56,7 @@ def load_text(folder, text, environ=None):
     return load(folder / "cluster.yml", environ or {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "values",
     [(None,), pytest.param((None, *OTHER_EMPTY_VALUES), marks=pytest.mark.slow)],

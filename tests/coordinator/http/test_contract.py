@@ -35,6 +35,7 @@ EXAMPLES_MAX = 6
 """For each call and way of generating. The edges of every bound come first, so that few are needed."""
 
 
+@pytest.mark.slow
 def test_openapi_document_is_valid_3_1():
     OpenAPIV31SpecValidator(DOCUMENT).validate()
 

@@ -161,6 +161,7 @@ GOOD = {
 }
 
 
+@pytest.mark.slow
 @fuzz
 @given(
     msgpack=st.booleans(),
@@ -267,6 +268,7 @@ BEGINNINGS = [
 STREAMS = 150
 
 
+@pytest.mark.slow
 async def test_random_bytes_on_connection_never_cause_5xx(
     serve: Callable[..., Any], node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -151,6 +151,7 @@ async def test_limits_apply_sets_the_cluster_limits_to_those_in_the_config_file(
     assert "already have these values" in (await run(caller.url, *words, file)).stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answers", "exit_code", "outcome"),
     [
@@ -183,6 +184,7 @@ async def test_limits_command_skips_outdated_node_and_fails_if_there_is_no_other
         assert (await run(f"{old_node},{caller.url}", *words)).exit_code == 0
 
 
+@pytest.mark.slow
 async def test_reload_fails_unless_every_member_confirms(serve: Any, make_node: Any) -> None:
     nodes = [make_node() for _ in range(3)]
     for number, node in enumerate(nodes, 1):

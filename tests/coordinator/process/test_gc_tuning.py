@@ -27,6 +27,7 @@ def collector() -> Iterator[GcTuner]:
     gc.freeze()  # as tests/conftest.py had, or each full collection in a later test takes a second
 
 
+@pytest.mark.slow
 def test_objects_that_survive_a_full_gc_are_moved_to_the_permanent_generation(
     collector: GcTuner,
 ) -> None:

@@ -29,6 +29,7 @@ from holdfast_jepsen.doubles.memory_cluster import VirtualClock
 from kit.waiting import until
 
 
+@pytest.mark.slow
 async def test_replication_pauses_on_full_connection_and_resumes(three: Nodes) -> None:  # noqa: F811
     leader = await three.leader()
     slow, quick = (name for name in three.members if name != leader)

@@ -35,6 +35,7 @@ def test_a_reader_sees_writes_and_deletions_in_order(path):
     reader.close()
 
 
+@pytest.mark.slow
 def test_bit_flip_in_an_sst_file_never_makes_a_read_return_wrong_data(path, tmp_path):
     (table,) = path.glob("*.sst")
     data, rng, reports = table.read_bytes(), random.Random(1), 0  # noqa: S311 - seeded test data

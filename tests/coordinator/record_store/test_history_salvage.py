@@ -357,6 +357,7 @@ def test_store_file_that_cannot_be_opened_for_lack_of_descriptors_is_not_damage(
         attachments.find_damage(node.store_path, node.snapshots.manifest, thoroughly=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pattern", "gaps"), [("*.sst", ALL_ON_DISK), ("MANIFEST-*", []), ("CATALOG", [])]
 )

@@ -80,6 +80,7 @@ def test_database_records_the_last_applied_raft_index_when_a_snapshot_is_taken(n
     assert node.machine.state.records.store.applied_index == len(node.journal)
 
 
+@pytest.mark.slow
 def test_the_space_of_expired_records_is_reused(node):
     rng, sizes = random.Random(1), []  # noqa: S311 - seeded test data
     for _ in range(9):

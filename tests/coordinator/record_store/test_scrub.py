@@ -85,6 +85,7 @@ async def test_passes_begin_soon_after_the_start_at_each_interval_and_on_suspici
     assert scrubbed.scrubber.stats.damaged_files == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "harm",
     [flip_last_bit, os.unlink, lambda path: os.truncate(path, 10), lambda p: os.truncate(p, 10**7)],
@@ -143,6 +144,7 @@ def flip_bit_at(offset):
     return flip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "harm"),
     [

@@ -63,12 +63,14 @@ def already_done(called: int, returned: int, token: int) -> Operation:
     return Operation("d", "acquire", (KEY,), "d", called, returned, "done", done=token)
 
 
+@pytest.mark.slow
 def test_checker_accepts_histories_of_correct_lock() -> None:
     for seed in range(300):
         history = honest(Rng(seed, "honest"), 40)
         assert answer(history) == "ok", seed
 
 
+@pytest.mark.slow
 def test_checker_agrees_with_brute_force() -> None:
     seen = {"ok": 0, "illegal": 0}
     for seed in range(1500):

@@ -116,17 +116,20 @@ def test_durability_check_counts_copies_on_a_lost_disk_until_the_leader_accepts_
     assert seen.violations == ["entry 6 of term 2 was committed with 1 copies on disk"]
 
 
+@pytest.mark.slow
 def test_durability_check_reads_disk_instead_of_trusting_journal() -> None:
     """The checker must detect a journal that reports unsynced data as durable, even in a run without a power failure."""
     outcome = run_with(MemoryFile, "sync", lambda file: None)
     assert outcome.reasons[0].endswith("for synced, and its disk has something else")
 
 
+@pytest.mark.slow
 def test_unmodified_journal_passes_durability_check() -> None:
     """This is the control for the test with a disabled `sync`: a patch that changes nothing gives a valid run."""
     assert run_with(Journal, "is_failed_or_closed", Journal.is_failed_or_closed).verdict == "valid"
 
 
+@pytest.mark.slow
 def test_simulator_does_not_mask_a_missing_fsync_after_log_compaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -187,7 +187,8 @@ def test_read_missing_committed_entries_is_violation(applied: int) -> None:
         blocked_ns=0,
         http_adapter=SimpleNamespace(read_barrier=barrier),
         node=SimpleNamespace(
-            engine=SimpleNamespace(applied_index=applied), session_ref=lambda session: session
+            engine=SimpleNamespace(status=SimpleNamespace(applied_index=applied)),
+            session_ref=lambda session: session,
         ),
     )
     reader = Reader("r1", seen, Rng(1))

@@ -42,6 +42,7 @@ def read_generations(path, generations):
     return found
 
 
+@pytest.mark.slow
 @settings(max_examples=5, derandomize=True, deadline=None)
 @given(generations=st.lists(st.tuples(WRITES, st.tuples(KEYS, KEYS)), min_size=5, max_size=5))
 def test_simulated_database_answers_like_rocksdb(tmp_path_factory, generations):
@@ -89,6 +90,7 @@ def find_reasons(options, fault_seconds):
 _save_evidence = EvidenceFile.save
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "owner", "name", "value", "message"),
     [

@@ -100,6 +100,7 @@ async def test_namespace_link_is_cut_one_way_and_healed() -> None:
     assert list(namespaces.RUN_NETNS.glob(f"{namespaces.PREFIX}{os.getpid()}-*")) == []
 
 
+@pytest.mark.slow
 async def test_partitioned_proxy_buffers_data_until_healed() -> None:
     async with ProxyNetwork(NAMES) as network:
         got: asyncio.Queue[bytes] = asyncio.Queue(maxsize=100)

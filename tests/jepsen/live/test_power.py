@@ -70,6 +70,7 @@ def take(directory: Directory, step: tuple[object, ...]) -> None:
             file.close()
 
 
+@pytest.mark.slow
 @given(STEPS)
 def test_power_loss_drops_the_same_data_on_the_file_backed_and_in_memory_test_disks(
     tmp_path_factory: pytest.TempPathFactory, steps: list[tuple[object, ...]]

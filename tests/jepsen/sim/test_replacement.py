@@ -10,16 +10,19 @@ from holdfast_jepsen.sim.replacement import check_replacements
 MUTANTS = [each for each in CLIENT_MUTANTS if "cluster" in each.name]
 
 
+@pytest.mark.slow
 def test_clients_whose_address_leads_to_two_clusters_charge_everybody_once():
     assert check_replacements(0) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda each: each.name)
 def test_mistake_in_the_comparison_of_clusters_charges_somebody_twice(mutant, monkeypatch):
     monkeypatch.setattr(mutant.owner, mutant.attribute, mutant.value)
     assert "charged 2 times" in check_replacements(0)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "attribute", "value", "failure"),
     [

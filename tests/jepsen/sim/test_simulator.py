@@ -65,6 +65,7 @@ def test_same_seed_gives_same_trace_across_processes_and_interpreters() -> None:
     assert hashes == {run(11, fault_seconds=SECONDS).trace_hash}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", CORPUS)
 def test_regression_seeds_cause_no_violation(seed: int) -> None:
     outcome = run(seed, run_options=RunOptions(scenario=""), fault_seconds=SECONDS)
@@ -132,6 +133,7 @@ def test_time_spent_in_loop_turn_delays_later_timers() -> None:
     assert seen == [("end of the turn", 60), ("next turn", 60), ("timer", 161)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0, 1])
 def test_livelock_aborts_simulation(delay: int) -> None:
     world = World()

@@ -19,6 +19,7 @@ POWER_FAILS = (Fault(4 * SECOND, "power-all", SECOND // 2, 1),)
 SEED = 2
 
 
+@pytest.mark.slow
 def test_unmodified_pysyncobj_shows_no_violation_without_faults() -> None:
     """This control shows that violations under faults come from pysyncobj, not from how the simulator drives it."""
     outcome = run(SEED, run_options=stock_engine.stock_run_options(plan=()), fault_seconds=3.0)
@@ -82,6 +83,7 @@ def test_comparison_table_shows_the_first_failing_seed_and_the_command_to_replay
     )
 
 
+@pytest.mark.slow
 def test_replay_command_reproduces_a_failing_run_of_unmodified_pysyncobj(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

@@ -15,11 +15,13 @@ EMPTY = Observation(0, 0, 0, 9, {})
 WRITTEN = Observation(0, 0, 1, 9, {"k": Key("x", "string", None, 1)}, is_transaction=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("focus", walk.WEIGHTS)
 def test_random_operation_sequences_find_no_violation_in_the_unmodified_lock_table(focus):
     assert walk.check_walks(focus, 1, walks=4) == []
 
 
+@pytest.mark.slow
 def test_simulation_of_the_redis_protocol_finds_no_violation_in_unmodified_code():
     assert redis_port.check_runs(1, runs=4) == []
 
@@ -28,6 +30,7 @@ def test_simulation_of_raising_old_default_limits_finds_no_violation_in_unmodifi
     assert limit_lift.check_runs(1) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", TABLE_MUTANTS, ids=lambda each: each.name)
 def test_each_lock_table_simulation_reports_a_mismatch_for_the_mutant_it_targets(
     mutant, monkeypatch

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 from holdfast_coordinator.local_cluster import find_free_ports
 
 DRAWN = 300
@@ -12,6 +14,7 @@ DRAWN = 300
 DRAW = f"from holdfast_coordinator.local_cluster import find_free_ports; print(*find_free_ports({DRAWN})); input()"
 
 
+@pytest.mark.slow
 def test_concurrent_processes_get_disjoint_free_ports() -> None:
     """Two processes must get different ports even before either has started a server on them."""
     mine = find_free_ports(DRAWN)

@@ -43,6 +43,7 @@ def run_suite(directory, *options, conftest=""):
     ).stdout.splitlines()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "expected"), [(["--tier=fast"], FAST), (["--tier=full"], FULL), ([], FAST + FULL)]
 )
@@ -54,6 +55,7 @@ def test_tier_option_selects_fast_or_slow_tests_by_their_fixtures_and_marks(
     assert sorted(passed) == sorted(expected)
 
 
+@pytest.mark.slow
 def test_summary_lists_only_tests_that_exceed_the_time_limit_of_their_speed_tier(tmp_path):
     lines = run_suite(tmp_path, conftest="from kit import tiers\ntiers.BUDGET_SECONDS['fast'] = 0")
     assert sorted(line.partition("::")[2] for line in lines if " allows " in line) == FAST

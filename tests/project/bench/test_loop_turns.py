@@ -6,12 +6,15 @@ import gc
 import runpy
 from pathlib import Path
 
+import pytest
+
 MEASURE = runpy.run_path(str(Path(__file__).parents[3] / "bench" / "in_process" / "loop_turns.py"))[
     "measure"
 ]
 HEARTBEAT_MS = 100
 
 
+@pytest.mark.slow
 async def test_largest_requests_block_event_loop_for_less_than_heartbeat_interval() -> None:
     """The test measures the event loop's CPU time, so that other load on the machine does not affect the result."""
     gc.collect()

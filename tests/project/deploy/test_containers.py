@@ -122,6 +122,7 @@ def healthcheck(url: str) -> int:
     return done.returncode
 
 
+@pytest.mark.slow
 def test_container_health_check_reflects_node_health(
     node: HTTPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

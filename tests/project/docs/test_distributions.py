@@ -37,6 +37,7 @@ def metadata(wheel: zipfile.ZipFile) -> Message:
     return message_from_string(wheel.read(name).decode())
 
 
+@pytest.mark.slow
 def test_wheel_contains_product_and_no_test_code(wheel: zipfile.ZipFile) -> None:
     names = wheel.namelist()
     folders = {name.partition("/")[0] for name in names if ".dist-info/" not in name}
@@ -53,6 +54,7 @@ def test_wheel_contains_product_and_no_test_code(wheel: zipfile.ZipFile) -> None
         assert f"holdfast_coordinator/{read}" in names
 
 
+@pytest.mark.slow
 def test_package_description_has_only_absolute_links(wheel: zipfile.ZipFile) -> None:
     """A package index shows the README without the files around it, so relative links would break."""
     told = metadata(wheel)

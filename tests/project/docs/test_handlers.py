@@ -276,6 +276,7 @@ def test_payment_example_without_the_once_decorator_charges_twice_after_a_failur
         check(handler, failure)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("right", "wrong", "finding"),
     [

@@ -24,6 +24,7 @@ def joined(language: str) -> str:
     )
 
 
+@pytest.mark.slow
 def test_ledger_guide_code_prints_documented_output_twice_in_one_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

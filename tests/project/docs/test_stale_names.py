@@ -36,12 +36,14 @@ def assert_none(stale):
     assert not stale, f"correct these names, or add those of other software to ALLOWED:{listing}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source_root", SOURCE_ROOTS)
 def test_docstrings_and_comments_mention_only_existing_names(stale_names, source_root):
     in_source = [each for each in stale_names if not each.file.endswith(".md")]
     assert_none([each for each in in_source if each.file.startswith(source_root)])
 
 
+@pytest.mark.slow
 def test_pages_mention_only_existing_names(stale_names):
     assert_none([each for each in stale_names if each.file.endswith(".md")])
 

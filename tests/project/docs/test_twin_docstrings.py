@@ -17,6 +17,7 @@ import holdfast
 ROOT = Path(__file__).parents[3]
 
 
+@pytest.mark.slow
 def test_client_classes_can_be_imported_when_python_strips_docstrings() -> None:
     program = (
         "import holdfast; print(holdfast.Client.lock.__doc__, holdfast.AsyncClient.lock.__doc__)"

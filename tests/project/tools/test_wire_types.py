@@ -3,11 +3,14 @@
 import runpy
 from pathlib import Path
 
+import pytest
+
 from holdfast.wire import AttemptDetails
 
 GENERATOR = runpy.run_path(str(Path(__file__).parents[3] / "tools" / "wire_types.py"))
 
 
+@pytest.mark.slow
 def test_checked_in_schemas_and_typescript_types_match_the_msgspec_types():
     files = GENERATOR["render_files"]()
     stale = [path.name for path, text in files.items() if path.read_text() != text]

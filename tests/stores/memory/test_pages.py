@@ -29,6 +29,7 @@ async def dead_client(
         yield
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES)
 async def test_documentation_examples_run_on_memory_store(page: str) -> None:
     await run_page(page, "memory://pages", dead_client)

@@ -193,6 +193,7 @@ def test_waiter_on_another_event_loop_gets_the_lock_after_release() -> None:
     assert tokens == [1, 2]
 
 
+@pytest.mark.slow
 async def test_grant_reports_that_lock_history_from_earlier_processes_is_unknown(
     tmp_path: Path,
 ) -> None:

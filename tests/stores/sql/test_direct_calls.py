@@ -12,8 +12,9 @@ import sqlalchemy as sa
 import holdfast
 from holdfast.connection.hedging import HedgePolicy
 from holdfast.connection.requester import ACKNOWLEDGED
+from holdfast.runtime import threads
 from holdfast.runtime.threads import DaemonThreadPool
-from holdfast.stores import direct_calls, threads
+from holdfast.stores import direct_calls
 from holdfast.stores.sql.calls import acquires
 from kit.waiting import block_until
 

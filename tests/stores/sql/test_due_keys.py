@@ -61,6 +61,7 @@ def has_index(engine):
         return get_dialect(connection).has_due_index(connection)
 
 
+@pytest.mark.slow
 def test_listings_are_the_same_with_any_marks_and_without_the_index(engine, monkeypatch):
     monkeypatch.setattr(listings, "FURTHER_READS", (2,))
     monkeypatch.setattr(listings, "RIPE_ROWS_MIN", 1)

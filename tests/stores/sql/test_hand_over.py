@@ -11,7 +11,8 @@ import pytest
 import sqlalchemy as sa
 
 import holdfast
-from holdfast.stores import direct_calls, threads, waiting
+from holdfast.runtime import threads
+from holdfast.stores import direct_calls, waiting
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.calls import acquires

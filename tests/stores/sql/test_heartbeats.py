@@ -66,6 +66,7 @@ def test_live_reconciler_does_not_hide_a_stopped_one(url, hf, registry):
     assert 7_200 <= stopped["age_seconds"] <= registry.get_sample_value(AGE) < 7_800
 
 
+@pytest.mark.slow
 def test_retired_reconciler_is_forgotten_after_a_day_unless_keys_wait_for_it(url, hf, registry):
     collect = declare(hf, "pay/{item}")
     hf.reconcile(collect)
@@ -118,6 +119,7 @@ def test_backlog_report_reaches_doctor_and_expires(url, hf, monkeypatch):
     assert "warning reconcilers" not in run_doctor(url)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("template", "pages_max", "count"),
     [

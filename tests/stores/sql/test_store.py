@@ -231,6 +231,7 @@ def test_row_count_stays_bounded_after_many_locks(
     engine.dispose()
 
 
+@pytest.mark.slow
 def test_number_of_responses_stored_for_retries_stays_bounded_per_session(tmp_path: Path) -> None:
     engine = create_engine(f"sqlite:///{tmp_path / 'locks.db'}")
     with engine.begin() as connection:

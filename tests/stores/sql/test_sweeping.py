@@ -85,6 +85,7 @@ def test_backlog_of_every_table_drains_in_bounded_batches_of_different_clients(c
     assert count_rows(connection, queue) == count_rows(connection, records) == 0
 
 
+@pytest.mark.slow
 @only_sqlite
 @pytest.mark.parametrize(
     ("tokens", "kept"),

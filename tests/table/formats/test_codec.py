@@ -147,6 +147,7 @@ def _starts_with_an_operation_tag(raw: object) -> bool:
     return isinstance(raw, list) and bool(raw) and type(raw[0]) is int and raw[0] in tags
 
 
+@pytest.mark.slow
 @given(primitives.filter(lambda raw: not _starts_with_an_operation_tag(raw)))
 @example([Release.__struct_config__.tag])
 @example([Release.__struct_config__.tag, "session", "not a token"])
@@ -159,6 +160,7 @@ def test_non_operation_values_decode_as_malformed(raw: object) -> None:
     assert isinstance(operation, Malformed)
 
 
+@pytest.mark.slow
 @given(primitives)
 def test_any_msgpack_value_in_an_entry_is_decoded_and_applied_without_error(raw: object) -> None:
     """Decoding any msgpack value gives an operation, and any entry made of such values an entry."""

@@ -146,6 +146,7 @@ def test_corrupt_snapshot_is_refused(data: st.DataObject) -> None:
         Machine.restore(b"\x93" + data.draw(st.binary(max_size=20)))
 
 
+@pytest.mark.slow
 def test_state_is_independent_of_python_hash_seed() -> None:
     """Replicas are separate processes with different hash seeds, and the same log must give each the same state."""
     told = set()

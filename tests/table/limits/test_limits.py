@@ -351,6 +351,7 @@ def test_keys_blocked_after_their_holder_expired_count_toward_the_held_keys_limi
     assert isinstance(desk.ask(Acquire(("n",), "b")), Granted)
 
 
+@pytest.mark.slow
 def test_renewal_reports_a_bounded_number_of_force_released_tokens() -> None:
     desk = Desk(Limits())
     desk.open("a")

@@ -60,6 +60,7 @@ def fingerprint(directory: Path) -> dict[Path, tuple[int, int]]:
     return {path: (stat.st_mtime_ns, stat.st_ctime_ns) for path, stat in stats.items()}
 
 
+@pytest.mark.slow
 def test_offline_backup_includes_uncommitted_entries_and_does_not_modify_the_data_directory(
     source: Path,
     tmp_path: Path,

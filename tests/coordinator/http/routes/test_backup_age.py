@@ -5,6 +5,8 @@ import math
 import re
 from dataclasses import replace
 
+import pytest
+
 from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.http.server import backup_monitor
 from kit.command import run
@@ -42,6 +44,7 @@ async def test_only_a_verified_and_delivered_backup_counts(caller, node, tmp_pat
     assert await scrape(caller) is None
 
 
+@pytest.mark.slow
 async def test_age_grows_beyond_the_longest_lease(serve, monkeypatch):
     monkeypatch.setattr(backup_monitor, "RENEWAL_SECONDS_MAX", 0.01)
     node = FakeNode(Limits(ttl_ms_max=14 * 3_600_000))

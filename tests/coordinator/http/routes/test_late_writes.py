@@ -72,6 +72,7 @@ async def test_stale_write_report_reaches_live_nodes_although_one_node_is_unreac
     assert await fences_seen(nodes[0]) == [("k", 41, 42)]
 
 
+@pytest.mark.slow
 async def test_node_returns_only_the_most_recent_reports_of_stale_token_writes(caller):
     for fence in range(1, STORED_REPORTS_MAX + 2):
         body = {"key": f"k{fence % 2}", "fence": fence, "highest": STORED_REPORTS_MAX + 2}

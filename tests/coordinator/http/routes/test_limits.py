@@ -94,6 +94,7 @@ async def test_lowering_the_lock_limit_keeps_held_locks_and_refuses_new_acquires
     assert (await caller.acquire("d")).body["limit"] == "keys_held_max"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "words"),
     [

@@ -105,6 +105,7 @@ async def test_stopping_node_withdraws_waiters(node):
     await server.close()
 
 
+@pytest.mark.slow
 async def test_documented_metrics_match_exported_metrics(serve, node):
     caller = await serve(node, metrics=Metrics())
     text = (await caller.get("/metrics")).raw.decode()

@@ -107,6 +107,7 @@ async def test_slow_watch_reader_misses_no_events_and_does_not_block_lock_reques
     assert revisions == list(range(1, count + 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["closed", "cancelled", "forgotten"])
 async def test_abandoned_watch_is_ended_at_the_node(node, serve, how):
     """Leaving an `async for` loop does not close a watch, so a garbage-collected watch must also end at the node."""

@@ -349,6 +349,7 @@ def _shielded_run(seed: int, *, seconds: int = 30) -> tuple[int, int]:
     return len(applied), len(leaders)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_applied_entries_survive_random_partitions_delays_and_power_losses(seed: int) -> None:
     """Under random faults, all nodes apply the same entry at each index, and each term has at most one leader.

@@ -161,6 +161,7 @@ class TestD22Backtracking:
         )
         assert three.clock.now - began < 0.25
 
+    @pytest.mark.slow
     def test_follower_100000_entries_behind_catches_up_in_large_batches(self) -> None:
         three = Shielded(max_uncommitted_entries=5000)
         leader = three.elect()

@@ -21,6 +21,7 @@ from holdfast_coordinator.raft.core.slow_leader import COMMIT_PERIOD_SECONDS, HO
 
 
 class TestSlowLeader:
+    @pytest.mark.slow
     @pytest.mark.parametrize("seconds", [0.05, 0.35])
     @pytest.mark.parametrize("interval", [0.01, 0.25, 2.0])
     def test_slow_disk_leader_logs_cause_and_transfers_leadership_once(
@@ -39,6 +40,7 @@ class TestSlowLeader:
         ]
         assert slow.kernel.timing.slow_disk_transfers == 1
 
+    @pytest.mark.slow
     @pytest.mark.parametrize(
         ("seconds", "count", "transfers"), [(0.3, 3, 0), (0.3, 6, 1), (0.401, 1, 0)]
     )
@@ -106,6 +108,7 @@ class TestSlowLeader:
         assert cluster.leader not in (nodes[0], nodes[unfit], None)
         assert cluster.term == term + 1
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("first", [0.002, 0.05, 0.33])
     @pytest.mark.parametrize("factor", [1.2, 2, 4, 30])
     @pytest.mark.parametrize("interval", [0.01, 0.25])

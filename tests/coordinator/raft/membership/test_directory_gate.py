@@ -65,6 +65,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Engines]:
         await engines.stop(name)
 
 
+@pytest.mark.slow
 async def test_node_with_a_wiped_disk_rejoins_only_after_replace_node(
     cluster: Engines,
 ) -> None:
@@ -95,6 +96,7 @@ async def test_node_with_a_wiped_disk_rejoins_only_after_replace_node(
     await until(lambda: leader.status.match_index["n3"] == leader.status.last_index)
 
 
+@pytest.mark.slow
 async def test_leadership_transfer_can_be_requested_at_any_node(cluster: Engines) -> None:
     first = cluster.leader()
     assert first is not None

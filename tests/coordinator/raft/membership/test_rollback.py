@@ -106,6 +106,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         await engines.stop(name)
 
 
+@pytest.mark.slow
 async def test_node_with_a_rolled_back_data_directory_is_refused_until_replaced(
     cluster: Copies, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -147,6 +148,7 @@ async def test_node_with_a_rolled_back_data_directory_is_refused_until_replaced(
     assert [cluster.refused(name) for name in NAMES] == [{}, {}, {}]
 
 
+@pytest.mark.slow
 async def test_stale_copy_of_running_node_is_refused_after_cluster_restart(
     cluster: Copies, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -168,6 +170,7 @@ async def test_stale_copy_of_running_node_is_refused_after_cluster_restart(
     await until(lambda: rejected[f"refused by peer: {DIRECTORY_MISMATCH}"] > 0)
 
 
+@pytest.mark.slow
 async def test_downgrade_then_upgrade_is_not_detected_as_rollback(cluster: Copies) -> None:
     for is_older in (True, False):
         await cluster.stop("n2")

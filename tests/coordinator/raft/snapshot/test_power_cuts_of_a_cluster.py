@@ -167,6 +167,7 @@ def test_power_cut_simulation_is_deterministic_for_a_given_seed() -> None:
     )
 
 
+@pytest.mark.slow
 def test_simulation_exercises_torn_writes_power_cuts_and_snapshot_recovery() -> None:
     runs = [run(seed, rounds=60) for seed in range(100, 108)]
     assert sum(nodes.torn for nodes in runs) > 3

@@ -268,6 +268,7 @@ def interrupted(steps: int) -> MemoryDisk | None:
     return None
 
 
+@pytest.mark.slow
 def test_interrupted_restore_leaves_no_startable_partial_state() -> None:
     found = []
     while (disk := interrupted(len(found) + 1)) is not None:

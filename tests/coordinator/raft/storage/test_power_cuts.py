@@ -128,6 +128,7 @@ def test_log_and_vote_are_each_updated_atomically_under_a_power_cut_at_any_step(
     assert tried > 100
 
 
+@pytest.mark.slow
 def test_power_cut_during_journal_creation_is_recoverable(store) -> None:
     fresh = type(store)
     disk = type(store.disk)()

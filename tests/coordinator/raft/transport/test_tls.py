@@ -289,6 +289,7 @@ async def test_plaintext_and_tls_nodes_reject_each_other(
     assert all("raft_tls" in record.getMessage() for record in caplog.records)
 
 
+@pytest.mark.slow
 async def test_stalled_tls_handshake_times_out(
     make: Make, authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -303,6 +304,7 @@ async def test_stalled_tls_handshake_times_out(
     assert network.stats.rejected == {"too many strangers": 1, "handshake timeout": 2}
 
 
+@pytest.mark.slow
 async def test_rejected_connection_left_open_is_closed_after_timeout(
     make: Make, authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:

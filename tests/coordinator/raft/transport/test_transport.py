@@ -369,6 +369,7 @@ async def test_a_bad_frame_of_a_peer_closes_its_connection(
     assert [event for event in ears.events if event[0] == "payload"] == [("payload", ("n1", b"x"))]
 
 
+@pytest.mark.slow
 async def test_unauthenticated_connections_are_limited_in_number_and_time(
     two: tuple[PeerNetwork, Ears], monkeypatch: pytest.MonkeyPatch
 ) -> None:

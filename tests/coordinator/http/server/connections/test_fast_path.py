@@ -188,6 +188,7 @@ CALLS = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["json", "msgpack"])
 @pytest.mark.parametrize("with_access", [False, True])
 async def test_fast_and_general_path_give_same_responses_and_metrics(

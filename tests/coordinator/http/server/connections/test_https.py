@@ -109,6 +109,7 @@ async def get(url: str, context: ssl.SSLContext, **more: Any) -> int:
         return response.status
 
 
+@pytest.mark.slow
 async def test_a_caller_verifies_the_node_by_its_host_name(
     secure: Callable[..., Any], ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
@@ -124,6 +125,7 @@ async def test_a_caller_verifies_the_node_by_its_host_name(
         assert response.status == 400
 
 
+@pytest.mark.slow
 async def test_valid_certificate_files_are_reloaded_and_invalid_ones_ignored(
     secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
@@ -140,6 +142,7 @@ async def test_valid_certificate_files_are_reloaded_and_invalid_ones_ignored(
     assert await get(f"{url}/healthz", trusting(other)) == 200
 
 
+@pytest.mark.slow
 async def test_client_ca_is_reloaded_without_restart(
     secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
@@ -210,6 +213,7 @@ def _with_uri(ca: trustme.CA, uri: str) -> trustme.LeafCert:
     return trustme.LeafCert(private, made.public_bytes(Encoding.PEM), [])
 
 
+@pytest.mark.slow
 async def test_required_client_certificate_is_enforced_on_every_route(
     secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
