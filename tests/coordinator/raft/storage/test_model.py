@@ -80,6 +80,8 @@ class Against(RuleBasedStateMachine):
 
     @rule(more=st.integers(0, 2), vote=st.sampled_from([None, "n1", "n2"]))
     def elect(self, more: int, vote: str | None) -> None:
+        if more == 0 and self.vote[1] is not None:
+            vote = self.vote[1]  # Raft never changes or withdraws a vote within its term
         self.vote = (self.vote[0] + more, vote)
         self.journal.setCurrentTerm(*self.vote)
 
