@@ -50,7 +50,9 @@ programs: $(VENV)/.ready-with-servers ## install the other programs of the full 
 demo: $(VENV)/.ready-to-run ## run payments through `payment` under faults; compare provider and ledger (MESSAGES=file)
 	$(BIN)/holdfast demo $(if $(MESSAGES),--messages "$(MESSAGES)") $(ARGS)
 
-test: $(VENV)/.ready-to-develop ## run the fast tier: about two minutes on two cores, and only Python (ARGS="-k name" selects tests)
+# The fast tier rarely waits, so a third worker would only add the time that it needs to collect the tests.
+test: WORKERS = 2
+test: $(VENV)/.ready-to-develop ## run the fast tier: under two minutes on two cores, and only Python (ARGS="-k name" selects tests)
 	$(PYTEST) --tier fast $(ARGS)
 
 test-full: $(VENV)/.ready-with-servers ## run the full tier: clusters, database servers, brokers, a browser, proxies and long sweeps
@@ -164,7 +166,7 @@ $(VENV)/.ready-to-run: pyproject.toml constraints.txt client/holdfast/_version.p
 $(VENV)/.ready-to-develop: $(VENV)/.ready-to-run pyproject.toml constraints.txt jepsen_like/pyproject.toml
 	@echo "Installing the tools for tests and checks into $(VENV)"
 	@$(PIP_INSTALL) 'pip>=25.1' uv
-	@$(BIN)/uv pip install --quiet --python $(BIN)/python --constraint constraints.txt $(DEVELOPMENT_PACKAGES) \
+	@$(BIN)/uv pip install --quiet --compile-bytecode --python $(BIN)/python --constraint constraints.txt $(DEVELOPMENT_PACKAGES) \
 	  || $(PIP_INSTALL) $(DEVELOPMENT_PACKAGES)
 	@touch $@
 

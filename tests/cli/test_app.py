@@ -19,6 +19,8 @@ from holdfast.cli.app import command
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.slow
+
 CLUSTER = """\
 cluster: test
 data_dir: ./data

@@ -10,6 +10,8 @@ import pytest
 
 import holdfast
 
+pytestmark = pytest.mark.slow
+
 FOREIGN = (
     "holdfast_coordinator",
     "holdfast_ledger",
@@ -30,7 +32,6 @@ def loaded(statement: str) -> set[str]:
     return set(run.stdout.split())
 
 
-@pytest.mark.slow
 def test_creating_clients_imports_no_server_modules() -> None:
     """Both clients must work with the base install, which has only aiohttp, msgpack, msgspec and websockets."""
     modules = loaded(
@@ -80,7 +81,6 @@ assert set(sys.modules) == before, "a release may run in a signal handler, where
         ),
     ],
 )
-@pytest.mark.slow
 def test_first_lock_in_a_store_imports_only_what_that_store_needs(
     request: pytest.FixtureRequest, tmp_path: Path, address: str, needed: set[str]
 ) -> None:
@@ -88,7 +88,6 @@ def test_first_lock_in_a_store_imports_only_what_that_store_needs(
     assert loaded(FIRST_LOCK.format(address)) & NOT_FOR_A_LOCK == needed
 
 
-@pytest.mark.slow
 def test_blocking_client_of_a_cluster_imports_its_transport_before_the_first_call() -> None:
     modules = loaded("import holdfast\nholdfast.connect_sync('127.0.0.1:7601')")
     assert modules & NOT_FOR_A_LOCK == {"aiohttp"}
@@ -106,7 +105,6 @@ def test_client_of_a_cluster_decodes_responses_without_loading_the_lock_table() 
     assert "holdfast.table" not in loaded("import holdfast\nholdfast.connect('127.0.0.1:7601')")
 
 
-@pytest.mark.slow
 def test_the_help_of_the_command_loads_no_network_library() -> None:
     """Network libraries take half of the CLI's startup time, and shell completion starts the CLI on every Tab."""
     modules = loaded("from holdfast.cli.app import command; list(command.commands.values())")
@@ -121,7 +119,6 @@ def test_every_name_in_dunder_all_is_importable() -> None:
         _ = holdfast.no_such_name
 
 
-@pytest.mark.slow
 def test_no_message_type_is_analyzed_after_its_import():
     """msgspec crashes if one thread decodes a type while another analyzes it, so all types must be analyzed at import.
 

@@ -27,7 +27,7 @@ LOOKUP = {**RECOVER, "lookup": True}
 KEPT = '{"card":"4242 größe"}'
 HOUR_MS = 3_600_000
 
-pytestmark = pytest.mark.timeout(90)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(90)]
 
 
 async def begin(
@@ -126,7 +126,6 @@ async def test_repeated_acquire_and_complete_requests_of_a_once_call_are_idempot
     assert (await raw.call("/locks/read", key=key)).body["closed"]["result"] == "a\0ä"
 
 
-@pytest.mark.slow
 async def test_holder_whose_lease_expired_cannot_complete_or_reopen_its_in_doubt_key(
     raw: Raw, key: str
 ) -> None:
@@ -226,7 +225,6 @@ async def test_lookup_of_an_unused_key_leaves_nothing_and_claims_no_digest(
     assert (grant["previous"], grant.get("recovering")) == (None, None)
 
 
-@pytest.mark.slow
 async def test_expired_lease_begins_a_doubt_only_if_the_body_may_have_run(
     raw: Raw, key: str, is_free: Callable[[str], Awaitable[None]]
 ) -> None:
@@ -445,7 +443,6 @@ async def random_history(raw: Raw, key: str, seed: int, steps: int) -> list[Any]
     return log
 
 
-@pytest.mark.slow
 async def test_store_answers_random_requests_exactly_like_the_in_memory_lock_table(
     raw: Raw, clients: Clients, key: str
 ) -> None:

@@ -26,7 +26,7 @@ STORES = ("memory", "testing", "sqlite", "postgres", "mysql", "mariadb", "cluste
 OPERATOR: dict[str, Any] = {"operator": "on-call", "reason": "checked with the provider"}
 NOW = {"older_than": 0}
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
 
 class Declined(Exception):
@@ -145,7 +145,6 @@ async def test_function_that_does_not_list_the_final_error_never_reads_it_as_a_r
     assert "was declined" in str(error)
 
 
-@pytest.mark.slow
 async def test_operator_can_mark_a_key_in_doubt_as_declined(site: Site, handler, key: str) -> None:
     collect = handler()
     await fail(collect("p", AMOUNT))
@@ -171,7 +170,6 @@ async def test_no_effect_of_a_later_attempt_keeps_the_earlier_doubt(
     assert await collect("p", AMOUNT) == PAID
 
 
-@pytest.mark.slow
 async def test_failed_lookups_keep_the_first_attempt_and_its_token(
     site: Site, handler, provider: Provider, style: str, key: str
 ) -> None:
@@ -195,7 +193,6 @@ async def test_failed_lookups_keep_the_first_attempt_and_its_token(
     assert await later("p", AMOUNT) == {"charge": 7}
 
 
-@pytest.mark.slow
 async def test_token_changes_when_the_body_runs_again(site: Site, handler, key: str) -> None:
     collect = handler()
     await fail(collect("p", AMOUNT))
@@ -207,7 +204,6 @@ async def test_token_changes_when_the_body_runs_again(site: Site, handler, key: 
     assert not await site.hf.resolve(first.key, token=first.token, **OPERATOR)
 
 
-@pytest.mark.slow
 async def test_key_stays_listed_while_recover_runs(
     site: Site, handler, provider: Provider, key: str
 ) -> None:
@@ -225,7 +221,6 @@ async def test_key_stays_listed_while_recover_runs(
 # -- kept arguments
 
 
-@pytest.mark.slow
 async def test_arguments_are_kept_only_on_request_and_until_the_key_is_settled(
     site: Site, handler, provider: Provider, key: str
 ) -> None:
@@ -243,7 +238,6 @@ async def test_arguments_are_kept_only_on_request_and_until_the_key_is_settled(
     assert "19.90" not in str((await site.hf.closures(key)).raw)
 
 
-@pytest.mark.slow
 async def test_failed_settle_does_not_replace_the_kept_arguments(
     site: Site, handler, provider: Provider, key: str
 ) -> None:
@@ -254,7 +248,6 @@ async def test_failed_settle_does_not_replace_the_kept_arguments(
     assert "19.90" in (await site.closure(f"{key}/p")).doubt.arguments
 
 
-@pytest.mark.slow
 async def test_oversized_arguments_are_refused_before_the_attempt(
     site: Site, style: str, key: str
 ) -> None:
@@ -272,7 +265,6 @@ async def test_oversized_arguments_are_refused_before_the_attempt(
 # -- pending work
 
 
-@pytest.mark.slow
 async def test_duplicates_of_pending_work_run_recover_and_never_the_body(
     site: Site, handler, provider: Provider, key: str
 ) -> None:
@@ -295,7 +287,6 @@ async def test_duplicates_of_pending_work_run_recover_and_never_the_body(
     assert (len(provider.charges), len(provider.searches)) == (1, 3)
 
 
-@pytest.mark.slow
 async def test_overdue_work_is_in_doubt_and_looked_up_but_never_reopened(
     site: Site, handler, provider: Provider, key: str
 ) -> None:
@@ -312,7 +303,6 @@ async def test_overdue_work_is_in_doubt_and_looked_up_but_never_reopened(
     assert len(provider.charges) == 1
 
 
-@pytest.mark.slow
 async def test_recover_can_turn_a_doubt_into_pending_work(
     site: Site, handler, provider: Provider, key: str
 ) -> None:
@@ -327,7 +317,6 @@ async def test_recover_can_turn_a_doubt_into_pending_work(
 # -- settle
 
 
-@pytest.mark.slow
 async def test_settle_changes_nothing_unless_recover_finds_the_work(
     site: Site, handler, provider: Provider, key: str
 ) -> None:
@@ -347,7 +336,6 @@ async def test_settle_changes_nothing_unless_recover_finds_the_work(
     assert (len(provider.charges), len(provider.searches)) == (1, 5)
 
 
-@pytest.mark.slow
 async def test_settle_records_pending_work_that_holdfast_has_not_seen(
     site: Site, handler, provider: Provider, key: str
 ) -> None:
@@ -373,7 +361,6 @@ async def test_settle_waits_for_a_running_body_and_returns_its_result(
     assert provider.searches == []
 
 
-@pytest.mark.slow
 async def test_call_that_waited_for_a_settle_that_found_nothing_runs_the_body_without_recover(
     site: Site, handler, provider: Provider, key: str
 ) -> None:
@@ -395,7 +382,6 @@ async def test_settle_refuses_other_arguments(handler, provider: Provider) -> No
 # -- reconcile
 
 
-@pytest.mark.slow
 async def test_reconcile_reopens_or_reruns_only_when_late_requests_are_implausible(
     site: Site, handler, provider: Provider, key: str
 ) -> None:
@@ -429,7 +415,6 @@ async def test_reconcile_takes_the_further_locks(
     assert outcomes(await collect.reconcile(**NOW)) == ["settled"]
 
 
-@pytest.mark.slow
 async def test_concurrent_passes_settle_each_key_once(
     handler, provider: Provider, key: str
 ) -> None:

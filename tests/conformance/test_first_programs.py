@@ -13,6 +13,8 @@ import holdfast
 from holdfast.stores.capabilities import Fairness
 from kit.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def connect_sync(address, store):
@@ -36,7 +38,6 @@ def in_the_executor(method, *arguments):
 ROUTES = (on_the_loop, asyncio.to_thread, in_the_executor)
 
 
-@pytest.mark.slow
 async def test_lock_of_acquire_lock_keeps_its_client_until_the_release(
     connect_sync, address, hf, key, caplog
 ):

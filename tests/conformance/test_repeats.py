@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     QueueIs = Callable[[str, int], Awaitable[None]]
     IsFree = Callable[[str], Awaitable[None]]
 
-pytestmark = pytest.mark.timeout(90)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(90)]
 
 
 async def test_repeated_request_id_returns_same_grant(raw: Raw, key: str) -> None:

@@ -20,7 +20,7 @@ OPERATOR = {"operator": "on-call", "reason": "checked"}
 HOUR_MS = 3_600_000
 DOUBT = PortableDoubt("expired")
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
 
 class Declined(Exception):

@@ -17,7 +17,7 @@ from kit.waiting import until
 STORES = ("memory", "sqlite", "postgres", "mysql", "mariadb", "cluster")
 OPERATOR = {"operator": "on-call", "reason": "restored größe"}
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
 
 @pytest.fixture
@@ -121,7 +121,6 @@ async def test_longest_prefix_decides_and_a_period_ends_by_itself(site, hf, key)
     assert provider.searches == [f"{key}/eu/1"]
 
 
-@pytest.mark.slow
 async def test_concurrent_periods_are_all_kept_up_to_their_limit(hf, key):
     prefixes = [f"{key}/{number:03}" for number in range(PERIODS_MAX)]
     for start in range(0, PERIODS_MAX, 10):

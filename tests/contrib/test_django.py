@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
     from conftest import Locks
 
+pytestmark = pytest.mark.slow
+
 KEY = "reports/nightly"
 
 

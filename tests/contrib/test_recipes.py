@@ -26,6 +26,8 @@ from kit.waiting import block_until
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "guide" / "frameworks.md"
 (HANDLER,) = re.findall(r"```python\n([^`]*@hf\.payment[^`]*)```", (ROOT / "README.md").read_text())

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
     from conftest import Locks, Signals
 
+pytestmark = pytest.mark.slow
+
 PAGE = Path(__file__).parents[2] / "docs" / "guide" / "frameworks.md"
 KEY, PATH = "reports/a", "/reports/a"
 

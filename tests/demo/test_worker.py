@@ -20,6 +20,8 @@ from holdfast_demo.messages.message_store import Message
 from holdfast_demo.provider import provider_rules, provider_server
 from holdfast_demo.worker import Worker
 
+pytestmark = pytest.mark.slow
+
 COLLECT = Message("p-1", "1234", "collect", 500, "EUR")
 REFUND = Message("p-1", "1234", "refund", 200, "EUR", "r1")
 EQUAL_REFUND = replace(REFUND, refund_id="r2")
@@ -73,7 +75,6 @@ async def shop(request, tmp_path, monkeypatch):
             yield Shop(client, books, simulated, url)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", [Fault.EXCEPTION, Fault.CANCELLATION])
 @pytest.mark.parametrize("step", BODY_STEPS + RECOVERY_STEPS, ids=lambda step: step.name)
 async def test_each_order_moves_money_exactly_once_after_a_fault_at_any_step(shop, step, fault):
@@ -192,7 +193,6 @@ async def test_webhook_about_an_unknown_charge_moves_no_money(shop):
     assert (shop.agreed(), await shop.in_doubt()) == ([], [])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_webhook", [True, False])
 @pytest.mark.parametrize("crash", [None, Step.AFTER_WRITE])
 async def test_bounce_is_reversed_once_even_if_its_webhook_is_lost(shop, crash, has_webhook):

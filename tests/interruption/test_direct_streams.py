@@ -24,7 +24,10 @@ from interruption.driver_steps import at_every_step
 from interruption.local_nodes import LEADER, TTL_SECONDS
 
 # An interrupt may come after a coroutine was created and before it was handed over.
-pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning"),
+]
 
 PATIENCE_SECONDS = 20.0
 
@@ -115,7 +118,6 @@ def test_uncontended_acquire_and_release_bypass_the_event_loop(hf, loop_calls):
     assert loop_calls == ["_request"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lost_exchange", "on_event_loop"),
     [(None, []), (1, ["_request"]), (2, ["mark"]), (3, ["complete"])],
@@ -184,7 +186,6 @@ def test_calls_give_the_same_results_on_a_per_thread_connection_and_via_the_even
     assert run(hf, "direct") == run(other, "plain")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("call", [cycle, manual_cycle, completing_cycle])
 def test_keyboard_interrupt_at_any_step_leaks_no_lock_or_client_state(hf, other, call):
     def interrupt(_):
@@ -236,14 +237,12 @@ def test_signal_handler_exception_is_not_mistaken_for_socket_error(cluster, hf, 
     assert_is_free_or_done(other, "k")
 
 
-@pytest.mark.slow
 def test_a_signal_handler_can_lock_at_any_step(cluster, hf):
     for _ in at_every_step(lambda step: cycle(hf, f"k{step}"), lambda _: cycle(hf, "handler")):
         assert cluster.keys_in_use() == set()
     assert not hf._thread.core.sessions._shared.ids.unsettled
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("change", ["end", "retire"])
 def test_session_ending_at_any_step_never_leaves_a_valid_grant_without_its_lock(
     cluster, hf, change
@@ -271,7 +270,6 @@ def test_session_ending_at_any_step_never_leaves_a_valid_grant_without_its_lock(
     assert len(sessions) == 1
 
 
-@pytest.mark.slow
 def test_run_once_function_never_runs_twice_if_the_session_ends_at_any_step(hf, other):
     bodies = []
 
@@ -383,7 +381,6 @@ def test_per_thread_connections_are_limited_in_number_and_close_when_threads_exi
     assert not any(each.alive for each in closers.values())
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_never_uses_the_stream_of_its_parent(hf, loop_calls):
     with hf.lock("parent") as grant:

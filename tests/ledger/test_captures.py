@@ -20,6 +20,8 @@ from holdfast_ledger import (
     RefundRefused,
 )
 
+pytestmark = pytest.mark.slow
+
 ORDER: dict[str, Any] = {
     "payment": "p",
     "customer": "c",
@@ -135,7 +137,6 @@ def test_capture_with_an_id_warns_beside_an_equal_one_without_id_or_reference(
     assert "capture 'b' of payment 'p' was booked beside an equal capture" in caplog.text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "varied",
     [("reference",), ("capture_id",), ("payment",), ("capture_id", "reference", "customer")],

@@ -23,6 +23,8 @@ from holdfast_ledger import (
     Unbalanced,
 )
 
+pytestmark = pytest.mark.slow
+
 PAYMENT: dict[str, Any] = {"payment": "p", "fence": 1}
 ORDER: dict[str, Any] = PAYMENT | {"customer": "c", "currency": "EUR"}
 
@@ -170,7 +172,6 @@ async def test_async_ledger_passes_ids_and_references_to_bookings_and_reversals(
         assert await books.bookings(after=bounced) == (failed,)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_shuffled_and_repeated_messages_leave_the_books_equal_to_a_model(
     ledger: Ledger, seed: int

@@ -33,6 +33,8 @@ from holdfast.table.operations import (
     Terms,
 )
 
+pytestmark = pytest.mark.slow
+
 KEYS = ("a", "b", "key-with-a-longer-name", "é")
 
 

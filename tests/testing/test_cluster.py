@@ -16,6 +16,8 @@ import holdfast
 from holdfast.testing import Cluster
 from kit.waiting import block_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def cluster(holdfast_cluster: Cluster) -> Cluster:
@@ -236,7 +238,6 @@ async def test_run_advances_time_until_call_finishes(cluster: Cluster) -> None:
 class TestBlocking:
     """Tests of the simulated cluster with blocking clients from `connect_sync`."""
 
-    @pytest.mark.slow
     def test_advancing_time_renews_blocking_clients_lock(self, cluster: Cluster) -> None:
         hf, other = cluster.connect_sync(ttl=5.0), cluster.connect_sync()
         with hf.lock("k") as grant:

@@ -44,7 +44,7 @@ from holdfast_coordinator.raft.transport import frames
 from holdfast_coordinator.record_store.generation import StoreGeneration
 from holdfast_jepsen.doubles.entries import encode_entry
 
-pytestmark = pytest.mark.parametrize("level", kept.LEVELS)
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("level", kept.LEVELS)]
 
 ENTRY_BYTES_MAX = 512 * 1024
 RESTORED_CLUSTER = """\
@@ -173,7 +173,6 @@ def check_kept_state(machine: Machine, level: int, prefixes: tuple[str, ...]) ->
         assert machine.state.history.has_unresolved_unclean_end(f"{prefix}/unclean")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("node", ["n1", "n2", "n3"])
 def test_data_directory_of_each_format_level_is_readable_offline(
     level: int, node: str, tmp_path: Path
@@ -192,7 +191,6 @@ def test_data_directory_of_each_format_level_is_readable_offline(
         check_kept_state(machine, level, ("stored", "journal"))
 
 
-@pytest.mark.slow
 def test_restore_from_a_data_directory_includes_entries_after_its_snapshot(
     level: int, tmp_path: Path
 ) -> None:

@@ -24,6 +24,8 @@ from kit.waiting import until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+pytestmark = pytest.mark.slow
+
 TABLES: Final = Path(__file__).parents[1] / "fixtures" / "sql"
 ON_POSTGRES: Final = pytest.mark.parametrize(
     "kept", [pytest.param("postgresql", marks=pytest.mark.needs("postgres_server"))], indirect=True
@@ -119,7 +121,6 @@ async def test_held_locks_survive_sql_schema_migration(
             assert grant.previous == holdfast.Previous(tokens["often"], "released")
 
 
-@pytest.mark.slow
 async def test_sql_schema_migration_succeeds_when_clients_connect_concurrently(
     kept: Callable[[str], str],
 ) -> None:
@@ -137,7 +138,6 @@ async def test_sql_schema_migration_succeeds_when_clients_connect_concurrently(
     assert set(execute(url, "SELECT ended FROM holdfast_locks")) == {(None,), ("released",)}
 
 
-@pytest.mark.slow
 async def test_run_once_results_survive_when_an_older_client_overwrites_or_deletes_lock_rows(
     kept: Callable[[str], str],
 ) -> None:

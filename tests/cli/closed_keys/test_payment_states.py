@@ -20,6 +20,8 @@ from holdfast.payments.description import add_payment, describe_payment
 from holdfast.protocol.views import ClosedKeyView
 from kit.payments import STATES, Payment, leave_every_state
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
@@ -40,7 +42,6 @@ def summarize(name):
     return ": ".join(filter(None, STATES[name][:2]))
 
 
-@pytest.mark.slow
 def test_every_format_of_closed_describes_each_payment(run, tmp_path):
     lines = {each.split()[0]: each for each in run("closed").splitlines()}
     objects = {each["key"]: each for each in json.loads(run("closed", "--json"))["closed"]}
@@ -64,7 +65,6 @@ def test_every_format_of_closed_describes_each_payment(run, tmp_path):
     assert "declined" not in lines["pay/finished-bounce"] + str(rows["pay/finished-bounce"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["unbooked-paid", "twice", "finished-bounce", "no-outcome"])
 def test_show_describes_the_payment(run, name):
     label, _, booked, step = STATES[name]

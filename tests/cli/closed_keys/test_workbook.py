@@ -17,6 +17,8 @@ from holdfast.cli.closed_keys.decisions import ReadOptions, read_decisions
 from holdfast.cli.closed_keys.spreadsheet import UnreadableTable
 from kit.command import run
 
+pytestmark = pytest.mark.slow
+
 SIGNED = ("--reason", "outage", "--operator", "olga")
 HEADER = ["key", "token", "decision", "result", "note"]
 ROW = ["payments/1", "t7", "done", "ch_1", None]

@@ -21,6 +21,8 @@ from holdfast.cli.run import lock_runner
 from holdfast.stores.memory import store
 from kit.command import run, run_for_json
 
+pytestmark = pytest.mark.slow
+
 SIGNED = ("--reason", "outage", "--operator", "olga")
 on_every_store = pytest.mark.parametrize("shop", ["memory", "sqlite"], indirect=True)
 

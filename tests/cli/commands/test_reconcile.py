@@ -22,6 +22,8 @@ from holdfast.cli.records import pass_report
 from holdfast.locking.cluster_calls import ClusterCalls
 from holdfast.once import scheduler
 
+pytestmark = pytest.mark.slow
+
 SHOP = """
 import contextlib, functools, signal
 import holdfast
@@ -337,7 +339,6 @@ def test_unusable_target_exits_2_with_the_reason(project, source, suffix, messag
     assert message in result.stderr
 
 
-@pytest.mark.slow
 def test_django_is_set_up_and_expired_connections_are_closed_before_a_pass(project):
     (project.folder / "settings.py").write_text(
         "INSTALLED_APPS = ['django.contrib.contenttypes']\n"

@@ -15,6 +15,8 @@ from holdfast.cli.formatting import format_closed_key_reason
 from holdfast.payments.description import describe_payment
 from kit.payments import PAID, Payment, Shop
 
+pytestmark = pytest.mark.slow
+
 KEY = "payments/p"
 
 
@@ -90,7 +92,6 @@ def at_terminal(monkeypatch):
     return answer_with
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_from_file", [False, True])
 def test_outcome_that_is_recorded_while_the_question_is_open_is_not_discarded(
     site, at_terminal, tmp_path, is_from_file

@@ -18,6 +18,8 @@ from kit.waiting import until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+pytestmark = pytest.mark.slow
+
 STUBBORN = """
 trap '' TERM
 echo $$ > "$SAID"

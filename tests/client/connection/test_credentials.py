@@ -31,6 +31,8 @@ from holdfast.connection.transport import NotSent
 from holdfast.protocol.requests import StatusBody
 from holdfast.runtime.clock import BootClock
 
+pytestmark = pytest.mark.slow
+
 TOKEN = "holdfast_the-token-of-a-test"  # noqa: S105
 
 

@@ -17,6 +17,8 @@ from holdfast.protocol import bodies
 from holdfast.protocol.requests import RenewBody, StatusBody
 from holdfast.testing.clock import VirtualClock, VirtualTime
 
+pytestmark = pytest.mark.slow
+
 RENEWAL = RenewBody("a-session-of-the-test")
 SILENT = math.inf
 
@@ -286,7 +288,6 @@ async def test_slow_cluster_gets_only_the_hedges_of_the_budget():
     assert 400 < len(network.sent) <= 400 + REPEATS_BURST + 2.0 * REPEATS_PER_SECOND
 
 
-@pytest.mark.slow
 async def test_overloaded_cluster_gets_only_the_retries_of_the_budget_but_all_renewals():
     network = Network(a=0.01, b=0.01, c=0.01)
     network.codes = dict.fromkeys("abc", "overloaded")

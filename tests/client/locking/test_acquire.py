@@ -10,6 +10,8 @@ import pytest
 import holdfast
 from kit.waiting import until
 
+pytestmark = pytest.mark.slow
+
 ACQUIRE = "locks/acquire"
 
 

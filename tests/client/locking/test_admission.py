@@ -15,6 +15,8 @@ from holdfast.protocol import bodies
 from holdfast.protocol.requests import RenewBody
 from holdfast.testing import Cluster
 
+pytestmark = pytest.mark.slow
+
 CAPACITY = Capacity(places=4, seats=12, holders_per_key=10)
 TIMEOUT = 15.0
 
@@ -85,7 +87,6 @@ def errors(endings):
     return Counter(type(error).__name__ for error, _ in endings if error is not None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("wait", [0, 1])
 async def test_batch_that_outlasts_timeout_and_wait_is_granted_in_order_without_a_lost_lock(
     shop, wait
@@ -101,7 +102,6 @@ async def test_batch_that_outlasts_timeout_and_wait_is_granted_in_order_without_
     assert await shop.cluster.run(shop.hf.release_lock("month-end"))
 
 
-@pytest.mark.slow
 async def test_payments_of_one_customer_far_apart_in_a_batch_all_succeed(shop):
     booked = []
 
@@ -122,7 +122,6 @@ async def test_payments_of_one_customer_far_apart_in_a_batch_all_succeed(shop):
     assert sorted(booked) == list(range(300))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("customers", [1, 3, 16])
 async def test_default_wait_of_once_outlasts_a_moving_line_but_a_chosen_wait_does_not(
     shop, customers
@@ -190,7 +189,6 @@ async def test_releases_that_fall_due_together_go_before_new_acquires_and_none_f
     assert shop.cluster.held() == {}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("in_child_task", [False, True])
 async def test_nested_acquire_overtakes_the_rest_of_a_batch_under_one_outer_lock(
     shop, in_child_task
@@ -298,7 +296,6 @@ async def test_waiters_for_many_keys_take_no_place_and_one_without_a_seat_gets_i
     assert errors(await shop.run(waiters)) == {}
 
 
-@pytest.mark.slow
 async def test_holder_without_a_seat_gets_its_key_ahead_of_a_batch(shop):
     async def hold_and_wait():
         async with shop.hf.lock("outer"):
@@ -317,7 +314,6 @@ async def test_holder_without_a_seat_gets_its_key_ahead_of_a_batch(shop):
     shop.admission.holders_room.seats.free += CAPACITY.seats
 
 
-@pytest.mark.slow
 async def test_deadlock_is_detected_although_other_waiters_fill_both_lines(shop):
     async def cross(first, second):
         async with shop.hf.lock(first):
@@ -331,13 +327,11 @@ async def test_deadlock_is_detected_although_other_waiters_fill_both_lines(shop)
     assert errors(await shop.run(crowd)) == {}
 
 
-@pytest.mark.slow
 async def test_waiters_for_overlapping_keys_in_any_order_all_finish(shop):
     orders = list(itertools.permutations("abc", 2)) * 15
     assert errors(await shop.run(shop.cycle(list(keys), wait=None) for keys in orders)) == {}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("wait", [0, 30])
 async def test_queued_calls_fail_as_not_sent_in_about_one_timeout_when_the_store_is_down(
     shop, wait
@@ -370,7 +364,6 @@ async def test_waiters_in_a_line_fail_as_not_sent_when_the_store_is_down(shop):
     shop.cluster.heal()
 
 
-@pytest.mark.slow
 async def test_queued_calls_outlast_an_outage_that_is_shorter_than_the_timeout():
     async with Cluster() as cluster:
         shop = Shop(cluster, ttl=60)
@@ -410,7 +403,6 @@ async def test_warning_that_a_whole_batch_causes_is_summarized(shop, caplog):
     assert "(100 such warnings in" in lines[-1]
 
 
-@pytest.mark.slow
 async def test_virtual_time_stands_still_while_a_large_batch_leaves_the_queue():
     async with Cluster() as cluster:
         hf, began = cluster.connect(), cluster.now()

@@ -21,6 +21,8 @@ from kit.waiting import block_until, until
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.slow
+
 
 def run(script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run `script` in a new Python process with a timeout, and return the completed process."""
@@ -142,7 +144,6 @@ finally:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("script", [SIGTERM_BLOCKING, SIGTERM_ASYNC, SIGTERM_WAITING])
 def test_sigterm_releases_locks_and_exits_143(threaded_cluster: Any, script: str) -> None:
     threaded_cluster.take("taken")
@@ -214,7 +215,6 @@ print(json.dumps(told))
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("child", ["uses", "idle"])
 def test_normal_exit_of_forked_child_does_not_break_the_parents_connections(
     threaded_cluster: Any, child: str
@@ -288,7 +288,6 @@ print(json.dumps({"status": status}))
 """
 
 
-@pytest.mark.slow
 def test_connections_of_idle_parent_loop_survive_forked_child(threaded_cluster: Any) -> None:
     """The child must never garbage-collect inherited connections, which would remove them from the parent's selector."""
     ran = run(CHILD_OF_AN_IDLE_LOOP, ",".join(threaded_cluster.urls))
@@ -334,7 +333,6 @@ asyncio.run(parent())
 """
 
 
-@pytest.mark.slow
 def test_async_client_in_forked_child_has_new_session_and_no_locks(threaded_cluster: Any) -> None:
     ran = run(ASYNC_FORK, ",".join(threaded_cluster.urls))
     assert (ran.returncode, ran.stderr) == (0, "")
@@ -383,7 +381,6 @@ for address in ("memory://", "memory://" + sys.argv[1]):
 """
 
 
-@pytest.mark.slow
 def test_forked_child_does_not_share_the_parents_in_memory_locks(tmp_path: Path) -> None:
     """A forked child gets its own empty `memory://` table, and cannot use a table whose file the parent has open."""
     ran = run(MEMORY_FORK, str(tmp_path / "locks"))
@@ -410,7 +407,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.slow
 def test_prefork_workers_using_the_parents_client_each_open_their_own_session(
     threaded_cluster: Any,
 ) -> None:
@@ -430,7 +426,6 @@ sys.stdin.readline()
 """
 
 
-@pytest.mark.slow
 def test_process_exit_closes_all_clients_within_one_timeout_when_cluster_is_down(
     threaded_cluster: Any,
 ) -> None:

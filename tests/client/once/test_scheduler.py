@@ -17,6 +17,8 @@ from holdfast.once.reconcile import ReconcileOptions, bind_functions
 from holdfast.once.scheduler import HANGING_MAX, Scheduler
 from holdfast.testing import Cluster
 
+pytestmark = pytest.mark.slow
+
 HOUR = 3600
 SLOWLY = {"rate": 1}
 """A pass also ends its pauses by real time, so short ones would race with the virtual clock."""
@@ -241,7 +243,6 @@ async def test_pass_does_not_restore_the_arguments_of_a_key_that_is_not_due(shop
 # -- a running reconciler
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("small_pages")
 @pytest.mark.parametrize("trouble", ["fails", "hangs"])
 @pytest.mark.parametrize("has_own_client", [False, True])
@@ -281,7 +282,6 @@ async def test_backlog_of_doubts_starves_neither_new_doubts_nor_checks_and_is_he
     )
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("small_pages")
 async def test_keys_that_cannot_progress_starve_no_others_and_are_read_once_in_an_interval(
     shop, monkeypatch
@@ -305,7 +305,6 @@ async def test_keys_that_cannot_progress_starve_no_others_and_are_read_once_in_a
     assert (foreign.asked, shop.backlogs) == ([], [None])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["fails", "hangs"])
 async def test_failing_handler_rests_and_resumes_within_a_minute(shop, trouble):
     provider = shop.add()
@@ -321,7 +320,6 @@ async def test_failing_handler_rests_and_resumes_within_a_minute(shop, trouble):
     assert shop.backlogs == [None]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("period", [1, 2], ids=["all hang", "every other hangs"])
 async def test_lookups_that_never_end_are_bounded_and_reported(shop, monkeypatch, period):
     monkeypatch.setattr(passes, "RECOVER_SECONDS_MAX", 10 * HOUR)
@@ -345,7 +343,6 @@ async def test_hanging_lookup_delays_the_next_key_of_its_handler_by_ten_seconds(
     assert sum("has not ended after 10 s" in each for each in caplog.messages) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("poisoned", "delay_max"), [(5, 10.1), (10, 50)])
 async def test_poisoned_keys_do_not_keep_a_new_doubt_waiting(shop, poisoned, delay_max):
     provider = shop.add()
@@ -375,7 +372,6 @@ async def test_unreachable_store_pauses_its_handlers_with_backoff_and_no_others(
 # -- the backlog report
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seconds", "options", "advice"),
     [(9, {}, (2, 0)), (0, {"rate": 0.1}, (0, 1)), (9, {"concurrency": 2}, None), (5, {}, None)],
@@ -402,7 +398,6 @@ async def test_burst_at_the_end_of_a_window_is_no_backlog(shop):
     assert (0 < len(provider.booked) < 5, shop.backlogs) == (True, [None])
 
 
-@pytest.mark.slow
 async def test_lasting_overload_is_reported_before_the_backlog_is_large(shop):
     provider = shop.add()
     provider.seconds = 9

@@ -12,6 +12,8 @@ import holdfast
 from holdfast.sessions import ownership
 from kit.waiting import until
 
+pytestmark = pytest.mark.slow
+
 KEY = "payments/1"
 
 
@@ -79,7 +81,6 @@ class TestRepeatedAcquire:
 
         assert await (await asyncio.create_task(holder())) == (False, False)
 
-    @pytest.mark.slow
     def test_thread_releases_a_large_batch_with_every_key_twice(self, hf, make_key, caplog):
         keys = [f"{make_key()}/{number // 2}" for number in range(6 * ownership.RECENT_CALLS_MAX)]
         assert [hf.acquire_lock(key) for key in keys] == [True, False] * (len(keys) // 2)
@@ -87,7 +88,6 @@ class TestRepeatedAcquire:
         assert caplog.text == ""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_gathered", [False, True])
 async def test_child_tasks_release_what_a_large_batch_was_granted_and_nothing_else(
     holdfast_cluster, is_gathered

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     Connect = Callable[..., holdfast.AsyncClient]
 
-pytestmark = pytest.mark.timeout(90)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(90)]
 
 PATIENCE_SECONDS = 20.0
 TTL_SECONDS = 1.0
@@ -63,7 +63,6 @@ def replace_by_an_empty_one(file: Path) -> None:
     new.rename(file)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("harm", [remove_all, replace_by_an_empty_one])
 @pytest.mark.usefixtures("without_lease_pause")
 async def test_holder_loses_its_lock_and_tokens_keep_rising_after_the_database_is_deleted(
@@ -85,7 +84,6 @@ async def test_holder_loses_its_lock_and_tokens_keep_rising_after_the_database_i
     assert await token_of(holder, "another") > first
 
 
-@pytest.mark.slow
 async def test_deleted_wal_file_leaves_at_most_one_holder(file: Path, connect: Connect) -> None:
     """Deleting `locks.db-wal` removes the newest changes, and two outcomes are valid.
 

@@ -22,6 +22,8 @@ from holdfast_coordinator.bundles.authority import Authority
 from holdfast_coordinator.process import server_certificates
 from kit.command import run, run_for_json
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 
 
@@ -50,7 +52,6 @@ def shake_hands(bundle, host, authority):
     caller.do_handshake()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("node", "host"), [("n1", "a.example"), ("n2", "192.0.2.2"), ("n3", "2001:db8::3")]
 )

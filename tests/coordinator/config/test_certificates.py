@@ -31,6 +31,8 @@ from holdfast_coordinator.config.certificates import (
     load_peer_tls_contexts,
 )
 
+pytestmark = pytest.mark.slow
+
 LONG_AGO = {
     "not_before": datetime(2019, 1, 1, tzinfo=UTC),
     "not_after": datetime(2020, 1, 1, tzinfo=UTC),

@@ -26,6 +26,8 @@ from holdfast_coordinator.process.logs import ENV_FORMAT
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+pytestmark = pytest.mark.slow
+
 PAGE = Path(__file__).parents[3] / "docs" / "reference" / "configuration.md"
 
 COMPANIONS: dict[str, dict[str, Any]] = {

@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
     from .conftest import Caller
 
+pytestmark = pytest.mark.slow
+
 fuzz = settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
 
 LIMITS = Limits()
@@ -120,7 +122,6 @@ def machine_takes(operation: Any) -> None:
     assert decode_operation(encode_operation(operation)) == operation
 
 
-@pytest.mark.slow
 @fuzz
 @given(name=st.sampled_from(sorted(TO_REQUESTS)), value=structured)
 @example("attempt", {"digest": "d", "recover": True})
@@ -161,7 +162,6 @@ GOOD = {
 }
 
 
-@pytest.mark.slow
 @fuzz
 @given(
     msgpack=st.booleans(),
@@ -268,7 +268,6 @@ BEGINNINGS = [
 STREAMS = 150
 
 
-@pytest.mark.slow
 async def test_random_bytes_on_connection_never_cause_5xx(
     serve: Callable[..., Any], node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,8 @@ from holdfast_coordinator.process.reloading import ConfigReloader
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.slow
+
 OLD, NEW = "0123456789abcdef0123", "fedcba9876543210fedc"
 ACCESS = f"access: {{identities: [{{name: a, bearer_sha256: ['{'0' * 64}']}}]}}\n"
 GUARDED = f"secret: {OLD}\n{ACCESS}"

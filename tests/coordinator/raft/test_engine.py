@@ -31,6 +31,8 @@ from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 from holdfast_jepsen.doubles.memory_cluster import VirtualClock
 from kit.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 class NoisyHost(RecordingHost):
     """A host that sets an event when it applies an entry or receives a message, so that tests need not poll."""
@@ -119,7 +121,6 @@ async def three(tmp_path: Path) -> AsyncIterator[Nodes]:
     await nodes.stop_all()
 
 
-@pytest.mark.slow
 async def test_three_engines_replicate_and_report_consistent_status(three: Nodes) -> None:
     leader = await three.leader()
     engine = three.engines[leader]
@@ -181,7 +182,6 @@ async def test_send_buffer_accepts_messages_up_to_exact_limit(
     assert [one.send_to_peer("n2", bytes(size)) for size in (11, 10)] == [False, True]
 
 
-@pytest.mark.slow
 async def test_restarted_node_has_new_boot_number_and_replays_journal(three: Nodes) -> None:
     leader = await three.leader()
     three.hosts[leader].queue.append(b"x")
@@ -198,7 +198,6 @@ async def test_restarted_node_has_new_boot_number_and_replays_journal(three: Nod
     await host.until(lambda: host.payloads == [b"x", b"y"])
 
 
-@pytest.mark.slow
 async def test_a_cluster_of_one_starts_serves_and_restarts(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path, 1)
     for number in range(2):
@@ -212,7 +211,6 @@ async def test_a_cluster_of_one_starts_serves_and_restarts(tmp_path: Path) -> No
     assert host.payloads == [b"0", b"1"]
 
 
-@pytest.mark.slow
 async def test_d12_engine_stops_when_the_state_machine_raises_while_applying_an_entry(
     tmp_path: Path,
 ) -> None:
@@ -274,7 +272,6 @@ async def test_sole_voter_commits_through_the_writer_thread_and_stops_when_it_fa
     assert [thread.is_alive() for thread in threads] == [False]
 
 
-@pytest.mark.slow
 async def test_disk_error_stops_engine(three: Nodes) -> None:
     nodes = three
     leader = await nodes.leader()
@@ -291,7 +288,6 @@ async def test_disk_error_stops_engine(three: Nodes) -> None:
     assert await nodes.leader() != leader
 
 
-@pytest.mark.slow
 async def test_disk_error_during_add_member_stops_the_engine_and_reports_unknown_outcome(
     three: Nodes,
 ) -> None:
@@ -310,7 +306,6 @@ async def test_disk_error_during_add_member_stops_the_engine_and_reports_unknown
     assert await nodes.leader() != leader
 
 
-@pytest.mark.slow
 async def test_port_in_use_fails_startup_and_unlocks_directory(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path, 1)
     with socket.socket() as taken:
@@ -354,7 +349,6 @@ async def test_invalid_engine_configuration_fails_startup_before_any_file_is_cre
     assert list(tmp_path.iterdir()) == []  # noqa: ASYNC240 - a test may block
 
 
-@pytest.mark.slow
 async def test_d25_stalled_follower_reads_sockets_before_starting_election(three: Nodes) -> None:
     """A follower's event loop stalls for far longer than an election timeout, while heartbeats wait in its socket."""
     leader = await three.leader()
@@ -451,7 +445,6 @@ class TestSeams:
             kernel("n1", ("n2",), clock=VirtualClock())
 
 
-@pytest.mark.slow
 async def test_leader_that_is_asked_to_remove_itself_hands_over_its_leadership(
     three: Nodes,
 ) -> None:

@@ -23,6 +23,8 @@ from holdfast_coordinator.raft.storage.disk import OsDirectory
 from holdfast_coordinator.record_store import database
 from holdfast_coordinator.record_store.database import StoreDamaged
 
+pytestmark = pytest.mark.slow
+
 KEYS = [f"pay/{number}" for number in range(40)]
 
 
@@ -84,7 +86,6 @@ def test_new_snapshot_hard_links_existing_sst_files_without_modifying_them(node)
     assert {path: path.read_bytes() for path in before} == before
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("chunk_bytes", [19, 4_096, 1 << 20])
 def test_snapshot_transfer_delivers_the_database_files_to_the_peer(node, tmp_path, chunk_bytes):
     received = receive(tmp_path, node.snapshots.newest, read_stream(node), chunk_bytes)
@@ -92,7 +93,6 @@ def test_snapshot_transfer_delivers_the_database_files_to_the_peer(node, tmp_pat
     assert received.attached_bytes == node.snapshots.attached_bytes > 40_000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("offset", [0, 9, 17, 30, 3_000, -30_000, -1])
 def test_peer_rejects_a_snapshot_transfer_with_a_flipped_bit(node, tmp_path, offset):
     stream = bytearray(read_stream(node))
@@ -122,7 +122,6 @@ def test_a_backup_is_verified_to_its_last_byte(node, tmp_path):
         snapshots.read_verified_snapshot(backup)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("renames", [0, 1, 2])
 def test_snapshot_and_store_are_committed_atomically_under_a_crash(node, monkeypatch, renames):
     states = [node.twin.snapshot()]
@@ -167,7 +166,6 @@ def test_every_file_and_directory_is_synced_before_the_commit(node, tmp_path, mo
         assert synced.get(path.stat().st_ino) == path.stat().st_size, path
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     [
@@ -197,7 +195,6 @@ def test_new_generation_lists_no_file_without_data_but_the_pointers(node):
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "harm",
     [
@@ -301,7 +298,6 @@ def test_store_older_than_snapshot_is_refused(node):
         node.store.switch(node.machine, older)
 
 
-@pytest.mark.slow
 def test_failed_write_loses_no_data_and_is_not_reported_as_damage(node):
     def limit_file_size():
         signal.signal(signal.SIGXFSZ, signal.SIG_IGN)

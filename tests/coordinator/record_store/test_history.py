@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
+pytestmark = pytest.mark.slow
+
 BLOCK = 4
 DAY_MS = 86_400_000
 AFTER_RESTORE = (1 << 40) + 1
@@ -99,7 +101,6 @@ def whole(key: str, **more: Any) -> EventQuery:
     return EventQuery(key, 1, INTEGER_MAX, **more)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("collide", [False, True])
 def test_history_search_returns_the_same_events_as_a_full_scan(node, monkeypatch, collide):
     """The test covers both orders, wall times that go backwards, a restore, and keys whose hashes all collide."""

@@ -15,6 +15,8 @@ from holdfast_coordinator.raft.snapshot.scrub import FIRST_PASS_SECONDS, Rewrita
 from holdfast_coordinator.raft.storage.verification import read_verified_journal
 from kit.waiting import until
 
+pytestmark = pytest.mark.slow
+
 INTERVAL_SECONDS = 3_600
 
 
@@ -85,7 +87,6 @@ async def test_passes_begin_soon_after_the_start_at_each_interval_and_on_suspici
     assert scrubbed.scrubber.stats.damaged_files == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "harm",
     [flip_last_bit, os.unlink, lambda path: os.truncate(path, 10), lambda p: os.truncate(p, 10**7)],
@@ -144,7 +145,6 @@ def flip_bit_at(offset):
     return flip
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "harm"),
     [

@@ -19,6 +19,8 @@ from holdfast.runtime.extras import DISTRIBUTION
 if TYPE_CHECKING:
     from email.message import Message
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 
 
@@ -37,7 +39,6 @@ def metadata(wheel: zipfile.ZipFile) -> Message:
     return message_from_string(wheel.read(name).decode())
 
 
-@pytest.mark.slow
 def test_wheel_contains_product_and_no_test_code(wheel: zipfile.ZipFile) -> None:
     names = wheel.namelist()
     folders = {name.partition("/")[0] for name in names if ".dist-info/" not in name}
@@ -54,7 +55,6 @@ def test_wheel_contains_product_and_no_test_code(wheel: zipfile.ZipFile) -> None
         assert f"holdfast_coordinator/{read}" in names
 
 
-@pytest.mark.slow
 def test_package_description_has_only_absolute_links(wheel: zipfile.ZipFile) -> None:
     """A package index shows the README without the files around it, so relative links would break."""
     told = metadata(wheel)

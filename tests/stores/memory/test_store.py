@@ -15,6 +15,8 @@ import holdfast
 from holdfast.stores.memory.store import get_memory_node
 from kit.waiting import until
 
+pytestmark = pytest.mark.slow
+
 ONE_GRANT = """
 import asyncio, sys, holdfast
 async def main():
@@ -31,7 +33,6 @@ def in_a_process(address: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.slow
 def test_lock_table_is_imported_only_for_memory_store() -> None:
     script = "import sys, holdfast; holdfast.connect({!r}); print('holdfast.table' in sys.modules)"
     told = [
@@ -46,7 +47,6 @@ def test_lock_table_is_imported_only_for_memory_store() -> None:
     assert told == ["False", "True"]
 
 
-@pytest.mark.slow
 def test_counter_file_keeps_tokens_rising_across_processes(tmp_path: Path) -> None:
     path = tmp_path / "counter"
     address = f"memory://{path}"
@@ -103,7 +103,6 @@ def test_unrelated_file_given_as_token_counter_is_refused_and_not_overwritten(
         holdfast.connect(f"memory://{tmp_path / 'missing' / 'file'}")
 
 
-@pytest.mark.slow
 async def test_deleted_counter_file_is_recreated(tmp_path: Path) -> None:
     """A cleanup job that deletes the counter file must neither admit a second process nor make the tokens decrease."""
     path = tmp_path / "counter"
@@ -193,7 +192,6 @@ def test_waiter_on_another_event_loop_gets_the_lock_after_release() -> None:
     assert tokens == [1, 2]
 
 
-@pytest.mark.slow
 async def test_grant_reports_that_lock_history_from_earlier_processes_is_unknown(
     tmp_path: Path,
 ) -> None:

@@ -18,6 +18,8 @@ from holdfast.stores import direct_calls
 from holdfast.stores.sql.calls import acquires
 from kit.waiting import block_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def responses(monkeypatch):

@@ -20,6 +20,8 @@ from holdfast.table.entities import Closure, DoubtDetails
 from kit.waiting import until
 from stores.sql.sweeps import run_round
 
+pytestmark = pytest.mark.slow
+
 RIPE_MS, LATER_MS = 1_000, 2**50
 on_postgres = pytest.mark.parametrize(
     "url", [pytest.param("postgres", marks=pytest.mark.needs("postgres_server"))], indirect=True
@@ -61,7 +63,6 @@ def has_index(engine):
         return get_dialect(connection).has_due_index(connection)
 
 
-@pytest.mark.slow
 def test_listings_are_the_same_with_any_marks_and_without_the_index(engine, monkeypatch):
     monkeypatch.setattr(listings, "FURTHER_READS", (2,))
     monkeypatch.setattr(listings, "RIPE_ROWS_MIN", 1)

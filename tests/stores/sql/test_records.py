@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection, Select, TextClause
 
+pytestmark = pytest.mark.slow
+
 SESSION = "the-holder-session"
 
 

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Engine
 
+pytestmark = pytest.mark.slow
+
 HOLDER, OTHER = "the-holder-session", "the-other-session"
 
 
@@ -231,7 +233,6 @@ def test_row_count_stays_bounded_after_many_locks(
     engine.dispose()
 
 
-@pytest.mark.slow
 def test_number_of_responses_stored_for_retries_stays_bounded_per_session(tmp_path: Path) -> None:
     engine = create_engine(f"sqlite:///{tmp_path / 'locks.db'}")
     with engine.begin() as connection:

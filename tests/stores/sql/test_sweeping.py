@@ -21,6 +21,8 @@ from holdfast.testing.clock import VirtualClock, VirtualTime
 from kit.waiting import until
 from stores.sql.sweeps import create_sweeper, make_due, run_batch, run_round
 
+pytestmark = pytest.mark.slow
+
 RETAINED, ROWS = 10, 8
 LIVE = "the-live-session"
 only_sqlite = pytest.mark.parametrize("url", ["sqlite"], indirect=True)
@@ -85,7 +87,6 @@ def test_backlog_of_every_table_drains_in_bounded_batches_of_different_clients(c
     assert count_rows(connection, queue) == count_rows(connection, records) == 0
 
 
-@pytest.mark.slow
 @only_sqlite
 @pytest.mark.parametrize(
     ("tokens", "kept"),

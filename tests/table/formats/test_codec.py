@@ -51,6 +51,8 @@ from holdfast.table.operations import (
 from holdfast.table.outcomes import Refused
 from holdfast_jepsen.doubles.entries import decode_operation, encode_entry
 
+pytestmark = pytest.mark.slow
+
 texts = st.text(st.characters(), max_size=8)
 integers = st.integers(-(2**53), 2**53)
 names = st.one_of(texts, integers)
@@ -147,7 +149,6 @@ def _starts_with_an_operation_tag(raw: object) -> bool:
     return isinstance(raw, list) and bool(raw) and type(raw[0]) is int and raw[0] in tags
 
 
-@pytest.mark.slow
 @given(primitives.filter(lambda raw: not _starts_with_an_operation_tag(raw)))
 @example([Release.__struct_config__.tag])
 @example([Release.__struct_config__.tag, "session", "not a token"])
@@ -160,7 +161,6 @@ def test_non_operation_values_decode_as_malformed(raw: object) -> None:
     assert isinstance(operation, Malformed)
 
 
-@pytest.mark.slow
 @given(primitives)
 def test_any_msgpack_value_in_an_entry_is_decoded_and_applied_without_error(raw: object) -> None:
     """Decoding any msgpack value gives an operation, and any entry made of such values an entry."""

@@ -19,6 +19,8 @@ from holdfast_coordinator.raft.snapshot.snapshots import write_snapshot
 from holdfast_coordinator.raft.storage.disk import OsDirectory
 from kit.command import run
 
+pytestmark = pytest.mark.slow
+
 REFUSAL = {"code": "no_leader", "detail": "this node's store is damaged"}
 
 

@@ -32,6 +32,8 @@ from kit.command import run, run_for_json
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+pytestmark = pytest.mark.slow
+
 
 def state() -> bytes:
     machine = Machine(Limits())
@@ -111,7 +113,6 @@ def test_a_damaged_backup_is_refused(file: Path, config: Callable[..., Path], wh
     assert not (file.parent / "data").exists()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3, 5])
 def test_restoring_nodes_one_by_one_gives_the_same_state_hash_as_restoring_all_at_once(
     file: Path, config: Callable[..., Path], nodes: int, tmp_path: Path

@@ -20,6 +20,8 @@ from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_jepsen.doubles.entries import encode_entry
 from kit.command import run, run_for_json
 
+pytestmark = pytest.mark.slow
+
 SESSION = "s" * 32
 LIMITS = Limits(sessions_max=1)
 
@@ -60,7 +62,6 @@ def fingerprint(directory: Path) -> dict[Path, tuple[int, int]]:
     return {path: (stat.st_mtime_ns, stat.st_ctime_ns) for path, stat in stats.items()}
 
 
-@pytest.mark.slow
 def test_offline_backup_includes_uncommitted_entries_and_does_not_modify_the_data_directory(
     source: Path,
     tmp_path: Path,

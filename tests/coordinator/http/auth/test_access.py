@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
     from .conftest import Caller, Reply
 
+pytestmark = pytest.mark.slow
+
 SESSION = "session-of-the-worker"
 ACCESS = access_of(
     identity("worker", grant("acquire", "mine/")),

@@ -21,6 +21,8 @@ from ..access import EVERYTHING, access_of, bearer, grant, identity
 from ..openapi import validator
 from ..stream.test_stream import connected
 
+pytestmark = pytest.mark.slow
+
 SESSION = "the-session-of-a-worker"
 ACCESS = access_of(
     identity("worker", grant("acquire", "pay", "customer"), grant("read")),

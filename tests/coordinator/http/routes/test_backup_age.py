@@ -15,6 +15,8 @@ from kit.waiting import until
 from ..conftest import FakeNode
 from .test_doubts import pass_seconds
 
+pytestmark = pytest.mark.slow
+
 
 async def scrape(caller):
     text = (await caller.get("/metrics")).raw.decode()
@@ -44,7 +46,6 @@ async def test_only_a_verified_and_delivered_backup_counts(caller, node, tmp_pat
     assert await scrape(caller) is None
 
 
-@pytest.mark.slow
 async def test_age_grows_beyond_the_longest_lease(serve, monkeypatch):
     monkeypatch.setattr(backup_monitor, "RENEWAL_SECONDS_MAX", 0.01)
     node = FakeNode(Limits(ttl_ms_max=14 * 3_600_000))

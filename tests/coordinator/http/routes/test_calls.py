@@ -13,6 +13,8 @@ from holdfast.table.outcomes import Detached, Passed, Refused, Withdrawn
 from holdfast_coordinator.http import HttpListenError, new_session_id, start_http
 from holdfast_coordinator.node.types import Unknown
 
+pytestmark = pytest.mark.slow
+
 ALICE = "alice-0123456789abcdef"
 BOB = "bob-0123456789abcdef"
 

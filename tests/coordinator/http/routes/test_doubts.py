@@ -32,6 +32,8 @@ from kit.waiting import until
 from ..access import access_of, bearer, credential, grant, identity
 from ..openapi import validator
 
+pytestmark = pytest.mark.slow
+
 SESSION = "the-session-of-a-worker"
 AGE = "holdfast_oldest_doubt_age_seconds"
 ACCESS = access_of(
@@ -147,7 +149,6 @@ async def test_listing_has_every_key_in_doubt_at_any_page_size(caller, node, by,
     assert [each["key"] for each in first["closed"] + rest["closed"]] == keys
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("character", "is_whole"), [("a", True), ("\x01", False)])
 async def test_page_of_1000_keys_with_the_largest_arguments_fits_the_client(
     caller, node, character, is_whole
@@ -179,7 +180,6 @@ async def test_history_with_large_results_is_paged_without_gaps(caller, node, cu
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("stream", "count"), [(True, 16), (False, 1)])
 async def test_watches_deliver_a_backlog_of_events_with_two_large_results(
     caller, node, stream, count

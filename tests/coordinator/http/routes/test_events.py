@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
     from .conftest import Caller, FakeNode
 
+pytestmark = pytest.mark.slow
+
 ALICE = "alice-0123456789abcdef"
 WAIT_SECONDS = 50.0
 """For what happens at once; nothing waits so long unless it fails."""
@@ -186,7 +188,6 @@ async def test_watcher_resumes_on_any_node_without_gap_or_duplicate(caller, node
         assert [event.id for event in rest] == ["4", "5", "6"]
 
 
-@pytest.mark.slow
 async def test_watcher_receives_a_burst_of_3000_events_completely_and_in_order(caller, node):
     async with watching(caller, after=0) as watch:
         await watch.next()
@@ -289,7 +290,6 @@ async def test_lagging_node_catches_up_before_serving_a_watch_from_a_newer_revis
         assert at.data["revision"] == 2
 
 
-@pytest.mark.slow
 async def test_watcher_limit_refuses_with_429_until_a_watcher_leaves(serve, node):
     metrics = Observed()
     caller = await serve(node, http_limits=HttpLimits(watchers_max=1), metrics=metrics)
@@ -306,7 +306,6 @@ async def test_watcher_limit_refuses_with_429_until_a_watcher_leaves(serve, node
         assert (await watch.next()).kind == "at"
 
 
-@pytest.mark.slow
 async def test_every_watcher_gets_every_event_when_watchers_are_woken_in_batches(
     serve, node, monkeypatch
 ):
@@ -321,7 +320,6 @@ async def test_every_watcher_gets_every_event_when_watchers_are_woken_in_batches
     assert ids == [["1", "2"]] * len(watches)
 
 
-@pytest.mark.slow
 async def test_lagging_watchers_are_served_one_per_loop_iteration(caller, node, monkeypatch):
     """Unpacking a block of old events takes time, so the server reads at most one per event loop iteration."""
     await _cycles(node, 2 * EVENT_BLOCK_RECORDS)
@@ -426,7 +424,6 @@ async def _fill(node: FakeNode, metrics: Observed) -> None:
     assert metrics.ended == ["slow_reader"]
 
 
-@pytest.mark.slow
 async def test_slow_reader_receives_buffered_events_before_stream_ends_with_an_error(serve, node):
     metrics = Observed()
     timeouts = StreamTimeouts(slow_reader_seconds=1.5)
@@ -443,7 +440,6 @@ async def test_slow_reader_receives_buffered_events_before_stream_ends_with_an_e
     assert metrics.watchers == 0
 
 
-@pytest.mark.slow
 async def test_reader_that_never_reads_is_disconnected(serve, node):
     metrics = Observed()
     # After three times as long the kernel ends the connection, also if this process has stood still: then nobody is told why.

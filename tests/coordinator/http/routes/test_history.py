@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
     from .conftest import Caller, FakeNode
 
+pytestmark = pytest.mark.slow
+
 ALICE = "alice-0123456789abcdef"
 BY_OPS = {"reason": "its machine burned", "operator": "ops@example.org"}
 
@@ -302,7 +304,6 @@ async def _many(caller: Caller, node: FakeNode) -> None:
         await _cycle(caller, f"k/{token}", token)
 
 
-@pytest.mark.slow
 async def test_exported_history_has_a_hash_chain_that_reveals_tampering_offline(worker, node):
     await _many(worker, node)
     reply = await worker.get("/v1/history/export")
@@ -324,7 +325,6 @@ async def test_exported_history_has_a_hash_chain_that_reveals_tampering_offline(
         _check(lines)
 
 
-@pytest.mark.slow
 async def test_export_continues_hash_chain_of_previous_export(worker, node):
     await _cycle(worker, "k", 1)
     first = _lines((await worker.get("/v1/history/export")).raw)
@@ -341,7 +341,6 @@ async def test_export_continues_hash_chain_of_previous_export(worker, node):
     assert _check(nothing) == 0
 
 
-@pytest.mark.slow
 async def test_export_includes_events_compacted_while_it_is_read(worker, node):
     await _many(worker, node)
     pieces = export_event_log(node.machine.event_log, "test", 0)

@@ -14,6 +14,8 @@ from holdfast.table.operations import Acquire, Terms
 if TYPE_CHECKING:
     from .conftest import Caller, FakeNode, Reply
 
+pytestmark = pytest.mark.slow
+
 ALICE = "alice-0123456789abcdef"
 BOB = "bob-0123456789abcdef"
 CAROL = "carol-0123456789abcdef"

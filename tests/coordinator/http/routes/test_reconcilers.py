@@ -21,6 +21,8 @@ from ..conftest import FakeNode
 from ..openapi import validator
 from .test_doubts import SESSION, fail, pass_seconds, run
 
+pytestmark = pytest.mark.slow
+
 PAYMENTS, EMAILS = "pay/{item}/collect", "mail/{item}"
 DAY_SECONDS = 86_400
 
@@ -55,7 +57,6 @@ async def scrape(caller):
     return found.get("holdfast_reconciler_age_seconds"), found["holdfast_keys_without_reconciler"]
 
 
-@pytest.mark.slow
 async def test_live_reconciler_does_not_hide_a_stopped_one(caller, node):
     await make_pass(caller, PAYMENTS, EMAILS)
     pass_seconds(node, 600)
@@ -77,7 +78,6 @@ async def test_live_reconciler_does_not_hide_a_stopped_one(caller, node):
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("figures", "advice"),
     [
@@ -107,7 +107,6 @@ async def test_doctor_advises_on_the_newest_backlog_report_until_it_expires(
     assert await read_warnings(caller) == []
 
 
-@pytest.mark.slow
 async def test_retired_reconciler_is_forgotten_after_a_day_unless_keys_wait_for_it(caller, node):
     await make_pass(caller, PAYMENTS)
     pass_seconds(node, DAY_SECONDS + 1)
@@ -131,7 +130,6 @@ async def test_doubt_of_a_plain_lock_needs_no_reconciler(caller, node):
     assert await read_summary(caller) == ({}, 0)
 
 
-@pytest.mark.slow
 async def test_passes_of_many_clients_share_a_session_and_write_no_event(caller, node):
     await asyncio.gather(*(make_pass(caller, PAYMENTS) for _ in range(5)))
     assert (node.machine.counts().sessions, node.machine.event_log.last_revision) == (1, 0)

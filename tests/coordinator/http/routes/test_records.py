@@ -24,6 +24,8 @@ from kit.waiting import until
 from ..access import EVERYTHING, access_of, bearer, grant, identity
 from ..openapi import validator
 
+pytestmark = pytest.mark.slow
+
 PERIODS, READ, IMPORT = "/v1/verification", "/v1/records/read", "/v1/records/import"
 START = {"action": "start", "reason": "restored", "operator": "Ada"}
 END = START | {"action": "end"}
@@ -216,7 +218,6 @@ records = st.fixed_dictionaries(
 )
 
 
-@pytest.mark.slow
 @settings(
     max_examples=100, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck)
 )

@@ -26,6 +26,8 @@ from kit.waiting import until
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+pytestmark = pytest.mark.slow
+
 SESSION = "a-session-of-the-stream"
 OTHER = "another-session-of-it"
 
@@ -170,7 +172,6 @@ BAD = [
 ]  # fmt: skip
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("path", "body"), BAD)
 async def test_websocket_error_has_the_same_status_and_body_as_the_http_error(
     caller, peer, path, body
@@ -207,7 +208,6 @@ async def test_malformed_request_is_refused_while_others_in_the_same_frame_succe
     assert answers[5][3]["code"] == "bad_request"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "data",
     [b"", b"\xc1", msgpack.packb("no array"), msgpack.packb([[4]]), msgpack.packb([7]),
@@ -534,7 +534,6 @@ async def test_stopping_node_closes_stream_with_1001(caller, node, serve):
         assert await peer.ended() == numbers.CLOSE_GOING_AWAY
 
 
-@pytest.mark.slow
 async def test_client_that_reads_no_responses_is_disconnected(node, serve):
     caller = await serve(node, timeouts=StreamTimeouts(slow_reader_seconds=0.05))
     _reader, writer = await asyncio.open_connection("127.0.0.1", caller.port, limit=1024)

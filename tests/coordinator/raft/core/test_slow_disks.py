@@ -19,9 +19,10 @@ from holdfast_coordinator.raft.core.messages import (
 )
 from holdfast_coordinator.raft.core.slow_leader import COMMIT_PERIOD_SECONDS, HOLD_DOWN_SECONDS
 
+pytestmark = pytest.mark.slow
+
 
 class TestSlowLeader:
-    @pytest.mark.slow
     @pytest.mark.parametrize("seconds", [0.05, 0.35])
     @pytest.mark.parametrize("interval", [0.01, 0.25, 2.0])
     def test_slow_disk_leader_logs_cause_and_transfers_leadership_once(
@@ -40,7 +41,6 @@ class TestSlowLeader:
         ]
         assert slow.kernel.timing.slow_disk_transfers == 1
 
-    @pytest.mark.slow
     @pytest.mark.parametrize(
         ("seconds", "count", "transfers"), [(0.3, 3, 0), (0.3, 6, 1), (0.401, 1, 0)]
     )
@@ -108,7 +108,6 @@ class TestSlowLeader:
         assert cluster.leader not in (nodes[0], nodes[unfit], None)
         assert cluster.term == term + 1
 
-    @pytest.mark.slow
     @pytest.mark.parametrize("first", [0.002, 0.05, 0.33])
     @pytest.mark.parametrize("factor", [1.2, 2, 4, 30])
     @pytest.mark.parametrize("interval", [0.01, 0.25])

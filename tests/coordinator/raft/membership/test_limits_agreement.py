@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
     from pathlib import Path
 
+pytestmark = pytest.mark.slow
+
 TWO = Limits(quotas=(Quota(owner="a", holds=2),))
 THREE = Limits(quotas=(Quota(owner="a", holds=3),))
 
@@ -134,7 +136,6 @@ async def test_restarted_node_prefers_its_stored_state_machine_limits_to_its_con
     assert stored == hash_limits(THREE).hex() + "\n", "an older version compares exactly this"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "copy", [None, b"\xff{", encode_limits(TWO)], ids=["absent", "bad", "other"]
 )
@@ -168,7 +169,6 @@ async def test_initial_members_refuse_each_other_until_their_state_machine_limit
     assert host.limits == THREE
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bootstrap", [False, True])
 async def test_node_with_a_replaced_disk_adopts_and_persists_the_clusters_state_machine_limits(
     three, bootstrap
@@ -181,7 +181,6 @@ async def test_node_with_a_replaced_disk_adopts_and_persists_the_clusters_state_
     assert (await three.start("n3", TWO)).limits == THREE
 
 
-@pytest.mark.slow
 async def test_replacement_node_adopts_the_clusters_state_machine_limits_despite_an_early_restart(
     three,
 ):
@@ -200,7 +199,6 @@ async def test_replacement_node_adopts_the_clusters_state_machine_limits_despite
     assert host.limits == THREE
 
 
-@pytest.mark.slow
 async def test_replacement_node_with_other_state_machine_limits_cannot_join_older_version_peers(
     three, caplog
 ):

@@ -16,6 +16,8 @@ from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.membership.peers import PEERS_FILE_NAME, HandshakeVerdict
 from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, VirtualClock
 
+pytestmark = pytest.mark.slow
+
 
 def place_of(name: str) -> Member:
     return Member(name, (name, 7701), f"http://{name}:7601")

@@ -53,6 +53,8 @@ from holdfast_jepsen.doubles.memory_cluster import VirtualClock
 from holdfast_jepsen.doubles.memory_disk import DiskOperation
 from kit.waiting import until
 
+pytestmark = pytest.mark.slow
+
 OWN = b"\x10"
 
 
@@ -307,7 +309,6 @@ def words(count: int, start: int = 0) -> list[bytes]:
     return [b"%d" % number for number in range(start, start + count)]
 
 
-@pytest.mark.slow
 async def test_node_runs_compactor_adopts_snapshot_and_trims_journal(
     real: Any, list_process: tuple[str, ...]
 ) -> None:
@@ -357,7 +358,6 @@ async def test_compactor_failure_is_logged_and_not_retried_immediately(
     assert (life.failures, life.names, life.journal[0][1]) == ([], [], 1)
 
 
-@pytest.mark.slow
 async def test_killed_compactor_is_retried_with_backoff_until_success(
     real: Any, list_process: tuple[str, ...], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -461,7 +461,6 @@ async def test_snapshot_installed_from_leader_supersedes_running_compaction(
     assert life.names == [f"snapshot-{90:020d}"]
 
 
-@pytest.mark.slow
 def test_d23_compactor_exits_when_parent_dies(real: Any, list_process: tuple[str, ...]) -> None:
     """The test closes the compactor's stdin, which is what happens when its parent is killed."""
     life = real()
@@ -482,7 +481,6 @@ def test_d23_compactor_exits_when_parent_dies(real: Any, list_process: tuple[str
     assert life.names == []
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux signals the death of a parent")
 def test_compactor_dies_with_its_parent_without_having_to_notice(real, list_process):
     """The compactor's stdin stays open, which simulates a compactor whose stdin-watching thread gets no CPU time."""

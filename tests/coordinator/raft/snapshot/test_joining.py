@@ -28,6 +28,8 @@ from holdfast_coordinator.raft.storage import disk, journal, journal_files
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_jepsen.doubles.memory_cluster import VirtualClock
 
+pytestmark = pytest.mark.slow
+
 CHUNK = 1_000
 FILE = 20 * CHUNK
 SPARE = 6 * CHUNK

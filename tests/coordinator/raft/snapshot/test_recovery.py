@@ -28,6 +28,8 @@ from holdfast_coordinator.raft.snapshot.snapshots import (
 )
 from holdfast_jepsen.doubles.memory_disk import DiskOperation, MemoryDisk
 
+pytestmark = pytest.mark.slow
+
 WORDS = [b"%d" % number * 20 for number in range(12)]
 
 

@@ -15,6 +15,8 @@ from holdfast_coordinator.raft.snapshot.repair import WAITING_AFTER_SECONDS
 from holdfast_coordinator.raft.snapshot.snapshots import HEADER_BYTES, file_name
 from holdfast_coordinator.raft.storage.disk import replace_file
 
+pytestmark = pytest.mark.slow
+
 
 class RepairableListHost(ListHost):
     understands_repairs = True

@@ -22,6 +22,8 @@ from holdfast_coordinator.raft.storage.seeding import InitialState, seed_data_di
 from holdfast_jepsen.doubles.memory_cluster import Cluster, VirtualClock
 from holdfast_jepsen.doubles.memory_disk import DiskOperation, MemoryDisk
 
+pytestmark = pytest.mark.slow
+
 NEW = "c#1"
 STATE = [[7, 3, "old"]]
 SEED = InitialState(NEW, 9, 4, json.dumps(STATE).encode())
@@ -268,7 +270,6 @@ def interrupted(steps: int) -> MemoryDisk | None:
     return None
 
 
-@pytest.mark.slow
 def test_interrupted_restore_leaves_no_startable_partial_state() -> None:
     found = []
     while (disk := interrupted(len(found) + 1)) is not None:

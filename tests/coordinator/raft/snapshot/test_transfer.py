@@ -22,6 +22,8 @@ from holdfast_coordinator.raft.snapshot import compaction, snapshot_transfer
 from holdfast_coordinator.raft.snapshot.snapshots import compute_snapshot_info
 from holdfast_jepsen.doubles.memory_disk import MemoryDisk
 
+pytestmark = pytest.mark.slow
+
 PIECE = 64
 
 

@@ -7,6 +7,8 @@ import pytest
 from holdfast_coordinator.raft.errors import JournalError
 from holdfast_coordinator.raft.storage import segments
 
+pytestmark = pytest.mark.slow
+
 SEGMENT = "journal-00000001.segment"
 
 

@@ -16,6 +16,8 @@ from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_jepsen.doubles.memory_disk import MemoryDisk, Write
 
+pytestmark = pytest.mark.slow
+
 PATH = Path("/data/n1")
 
 

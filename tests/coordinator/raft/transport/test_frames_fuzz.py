@@ -26,6 +26,8 @@ from holdfast_coordinator.raft.membership.configuration import Configuration, Me
 from holdfast_coordinator.raft.membership.peers import VERDICTS
 from holdfast_coordinator.raft.transport import frames, peer_connection, peer_network
 
+pytestmark = pytest.mark.slow
+
 ENTRY_BYTES_MAX = 1000
 CPU_SECONDS_MAX = 1.0
 """For one hostile stream of a few kilobytes; it takes about a millisecond."""
@@ -392,7 +394,6 @@ def test_message_fields_reject_equal_values_of_wrong_type(message: Message) -> N
                     decode(raw, entry_bytes_max=ENTRY_BYTES_MAX)
 
 
-@pytest.mark.slow
 @fuzz
 @given(st.lists(_acks | _appends().filter(lambda each: not each.entries), max_size=3))
 def test_a_frame_of_heartbeats_and_acks_is_decoded(said: list[Any]) -> None:
@@ -403,7 +404,6 @@ def test_a_frame_of_heartbeats_and_acks_is_decoded(said: list[Any]) -> None:
 _kinds = st.sampled_from([0, 1, 2, 3, False, True, 0.0, 1.0, 2.0, -0.0, None, b"", ""])
 
 
-@pytest.mark.slow
 @fuzz
 @given(
     _kinds,
@@ -423,7 +423,6 @@ def test_frame_kind_rejects_bool_and_float(kind: Any, items: list[Any]) -> None:
     assert msgpack.packb([said, again]) == body
 
 
-@pytest.mark.slow
 @fuzz
 @given(
     _kinds,
@@ -456,7 +455,6 @@ _bodies = st.one_of(
 )
 
 
-@pytest.mark.slow
 @fuzz
 @given(st.lists(_bodies, max_size=5), _cuts)
 @example([b"\x91" * 5000], [])

@@ -8,6 +8,8 @@ from holdfast_coordinator.raft.transport import peer_connection
 
 from .test_transport import pair  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.slow
+
 OLD, NEW = b"secret", b"another secret"
 
 

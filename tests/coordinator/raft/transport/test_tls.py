@@ -34,6 +34,8 @@ from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 from kit.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def authority(tmp_path: Path) -> Authority:
@@ -183,7 +185,6 @@ WRONG: list[tuple[str, Shows, str]] = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("what", "shows", "reason"), WRONG, ids=[each[0] for each in WRONG])
 @pytest.mark.parametrize("wrong", ["n1", "n2"])
 async def test_node_with_wrong_certificate_is_rejected(
@@ -289,7 +290,6 @@ async def test_plaintext_and_tls_nodes_reject_each_other(
     assert all("raft_tls" in record.getMessage() for record in caplog.records)
 
 
-@pytest.mark.slow
 async def test_stalled_tls_handshake_times_out(
     make: Make, authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -304,7 +304,6 @@ async def test_stalled_tls_handshake_times_out(
     assert network.stats.rejected == {"too many strangers": 1, "handshake timeout": 2}
 
 
-@pytest.mark.slow
 async def test_rejected_connection_left_open_is_closed_after_timeout(
     make: Make, authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:

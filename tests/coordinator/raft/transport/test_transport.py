@@ -28,6 +28,8 @@ from holdfast_coordinator.raft.transport.peer_connection import FRAME_TARGET_BYT
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 from kit.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Ears:
@@ -369,7 +371,6 @@ async def test_a_bad_frame_of_a_peer_closes_its_connection(
     assert [event for event in ears.events if event[0] == "payload"] == [("payload", ("n1", b"x"))]
 
 
-@pytest.mark.slow
 async def test_unauthenticated_connections_are_limited_in_number_and_time(
     two: tuple[PeerNetwork, Ears], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -438,7 +439,6 @@ _values = st.recursive(
 )
 
 
-@pytest.mark.slow
 @settings(max_examples=50, deadline=None)
 @given(
     st.binary(max_size=200)

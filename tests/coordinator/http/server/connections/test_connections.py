@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
     from ..conftest import Caller
 
+pytestmark = pytest.mark.slow
+
 HERE, THERE = "127.0.0.1", "127.0.0.2"
 """Two addresses of loopback: two peers."""
 
@@ -77,7 +79,6 @@ def left(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     return event
 
 
-@pytest.mark.slow
 async def test_missing_or_partial_request_headers_time_out_connection(
     serve: Callable[..., Any], node: Any
 ) -> None:
@@ -97,7 +98,6 @@ async def test_missing_or_partial_request_headers_time_out_connection(
     assert await ends_of(caller) == {"head_read_ms_max": 4.0}
 
 
-@pytest.mark.slow
 async def test_headers_trickled_byte_by_byte_time_out_connection(
     serve: Callable[..., Any], node: Any
 ) -> None:
@@ -114,7 +114,6 @@ async def test_headers_trickled_byte_by_byte_time_out_connection(
     writer.close()
 
 
-@pytest.mark.slow
 async def test_header_timeout_does_not_close_idle_connections_or_waiting_acquires(
     serve: Callable[..., Any], node: Any
 ) -> None:
@@ -129,7 +128,6 @@ async def test_header_timeout_does_not_close_idle_connections_or_waiting_acquire
     assert (await caller.get("/healthz")).status == 200
 
 
-@pytest.mark.slow
 async def test_header_timeout_does_not_close_connection_whose_requests_were_all_refused(
     serve: Callable[..., Any], node: Any
 ) -> None:
@@ -209,7 +207,6 @@ async def test_connections_beyond_connections_max_are_refused(
         each.close()
 
 
-@pytest.mark.slow
 async def test_renewals_succeed_during_flood_of_slow_connections(
     serve: Callable[..., Any], node: Any
 ) -> None:
@@ -282,7 +279,6 @@ async def test_too_many_or_too_long_header_lines_are_refused(
     assert (await caller.send("GET", "/healthz", headers=fine)).status == 200
 
 
-@pytest.mark.slow
 async def test_connection_times_out_when_the_client_does_not_read_its_responses(
     serve: Callable[..., Any], node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -301,7 +297,6 @@ async def test_connection_times_out_when_the_client_does_not_read_its_responses(
         assert (await ends_of(caller))["answer_not_taken"] == 1.0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ends", ["", "Connection: close\r\n"])
 async def test_closing_connection_is_aborted_if_client_never_reads_the_rest_of_the_response(
     serve: Callable[..., Any],
@@ -353,7 +348,6 @@ async def secure(node: Any, tmp_path: Path) -> AsyncIterator[tuple[HttpServer, s
     await server.close()
 
 
-@pytest.mark.slow
 async def test_incomplete_tls_handshake_counts_toward_limit_and_times_out(
     secure: tuple[HttpServer, ssl.SSLContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -38,6 +38,8 @@ from .test_https import issue
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+pytestmark = pytest.mark.slow
+
 PATIENCE_SECONDS = 60
 ACQUIRE = json.dumps({"key": "k", "ttl_ms": 10_000})
 
@@ -192,7 +194,6 @@ async def test_stalled_node_still_sends_503_while_other_connections_send_nothing
         assert hang_disk(crowd) == 503
 
 
-@pytest.mark.slow
 async def test_node_with_hung_disk_returns_503_over_tls(serve, node, hang_disk, tmp_path):
     ca, tls = trustme.CA(), ssl.create_default_context()
     files = HttpsCertificateFiles(tmp_path / "node.pem", tmp_path / "node.key", None, False)
@@ -220,7 +221,6 @@ async def test_node_with_hung_disk_answers_redis_clients_with_a_loading_error(
         await redis.close()
 
 
-@pytest.mark.slow
 async def test_node_refuses_requests_while_a_write_to_its_logger_hangs(caller, monkeypatch):
     responses = []
 
