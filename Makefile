@@ -21,7 +21,7 @@ PYTEST = $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal
 NEWEST_TESTS := tests/client tests/interruption tests/testing -k "not mariadb_url" \
   --ignore tests/client/test_types.py --ignore tests/client/test_import_cycles.py \
   --ignore tests/testing/test_checker_verdicts.py --ignore tests/testing/test_checker_providers.py
-# It also runs the framework integration tests, except those that start brokers, clusters, MySQL or web servers.
+# `make newest` also runs the framework integration tests, except those that start brokers, clusters, MySQL or web servers.
 NEWEST_CONTRIB_TESTS := tests/contrib -k "not mysql and not mariadb" \
   $(foreach name,celery_tasks/test_celery_brokers celery_tasks/test_celery_prefork test_examples test_forking_servers,--ignore tests/contrib/$(name).py)
 NEWEST_PYTEST := $(VENV)/newest/bin/pytest --numprocesses 2 --dist worksteal --quiet $(ARGS)

@@ -1,6 +1,6 @@
 """A pytest plugin that divides the tests into two tiers, and names the tests that exceed their tier's budget.
 
-A test is in the tier `full` if it needs a fixture of `kit.requirements`, or if it is a long computation, marked `slow`. All other
+A test is in the tier `full` if it needs a fixture of `kit.requirements`, or if it is marked `slow`. All other
 tests are `fast`. `--tier` selects one of them; without it every test runs, so that any printed id can be passed to pytest.
 """
 

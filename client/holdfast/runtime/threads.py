@@ -95,9 +95,9 @@ class DaemonThreadPool:
 
     def enqueue(self, work: Callable[[], T], done: asyncio.Future[T] | Future[T]) -> None:
         """Queue `work`, whose outcome resolves `done`."""
-        if not self._is_on_demand or len(self._unfinished) >= self.started:
+        self._unfinished.add(done)  # first, so that two callers cannot count on one idle thread
+        if not self._is_on_demand or len(self._unfinished) > self.started:
             self.add_thread()
-        self._unfinished.add(done)
         self.queue.put((work, done))
 
     def add_thread(self) -> None:

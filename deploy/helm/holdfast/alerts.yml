@@ -161,7 +161,7 @@ groups:
   - name: holdfast-capacity
     rules:
       - alert: HoldfastLimitNearlyReached
-        # The alert's value is a suggested new limit: twice the present limit, or twice the usage if that is higher. Caches are excluded by `kind`.
+        # The alert's value is a suggested new limit: twice the present limit, or twice the usage if that is higher.
         expr: >-
           2 * (
             max by (cluster, limit) (holdfast_limit_used{kind="replicated"} > holdfast_limit_max)

@@ -13,7 +13,7 @@ repair: false
 
 # The credentials of the Jobs that add nodes, check an upgrade and make backups, and of the shell function `hf` in the release's notes.
 members:
-  # The key in secret.existingSecret of a bearer token with the rights `admin` and `read`, and `force` for `hf`. Not needed with settings.insecure.
+  # The entry of secret.existingSecret that holds a bearer token with the rights `admin` and `read`, and `force` for `hf`. Not needed with settings.insecure.
   tokenKey: ""
   # Further environment variables, in a container's format. With TLS: HOLDFAST_CA_FILE for your own authority, and HOLDFAST_CERTIFICATE_FILE and
   # HOLDFAST_KEY_FILE for a client certificate, all from `files`.
@@ -104,8 +104,8 @@ priorityClassName: ""
 # Resources for the Prometheus Operator: a PodMonitor, and the alerts of deploy/monitoring/alerts.yml.
 monitoring:
   podMonitor: false
-  # The key in secret.existingSecret of the bearer token with which Prometheus scrapes; its identity needs no rights. Empty: metrics-token,
-  # or no token with settings.insecure, settings.access.metrics_open or a client certificate in tlsConfig.
+  # The entry of secret.existingSecret that holds Prometheus's bearer token, which needs no rights. The default is `metrics-token`. By default
+  # no token is sent if settings.insecure, settings.access.metrics_open or a client certificate in tlsConfig is set.
   tokenKey: ""
   # The PodMonitor's tlsConfig: {ca: {secret: {name: holdfast-tls, key: ca.crt}}}, with `cert` and `keySecret` for a client certificate.
   tlsConfig: {}

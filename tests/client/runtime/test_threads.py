@@ -1,4 +1,4 @@
-"""Tests of `StoreThreadPool`, the small pool of daemon threads with a bounded queue for blocking store calls."""
+"""Tests of `DaemonThreadPool`, the pool of daemon threads for blocking calls."""
 
 from __future__ import annotations
 

@@ -13,7 +13,8 @@ spec:
   serviceName: {{ include "holdfast.fullname" . }}-nodes
   # Start all pods at once. A node is ready only with a majority, so an ordered start would wait for the first pod forever.
   podManagementPolicy: Parallel
-  # Without the explicit partition, Kubernetes may recreate a deleted pod from the previous template, which undoes a repair.
+  # Without the explicit partition, Kubernetes may recreate a deleted pod from the previous template, with the fault that the
+  # upgrade was meant to fix.
   updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
   minReadySeconds: 5
   selector:
