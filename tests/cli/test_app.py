@@ -180,7 +180,6 @@ def test_status_shows_unpolled_members_and_non_member_nodes(
 def test_status_exits_69_when_cluster_cannot_grant(
     monkeypatch: pytest.MonkeyPatch, view: Any
 ) -> None:
-    """Scripts can wait for a cluster by polling `holdfast status` until it exits with 0."""
     with_client(monkeypatch, statuses={NODE_1: view})
     assert invoke("status").exit_code == 69
     assert invoke("status", "--json").exit_code == 69

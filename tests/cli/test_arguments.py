@@ -35,7 +35,6 @@ LATIN_1 = os.fsdecode("Köln".encode("latin-1"))
     ids=lambda words: words[0],
 )
 def test_non_utf8_argument_exits_2_with_message(words: list[str]) -> None:
-    """The exit code must be 2, because `holdfast lock` uses 1 to mean that the key is held."""
     result = CliRunner().invoke(command, words)
     assert result.exit_code == 2
     assert r"K\xf6ln" in result.stderr
@@ -67,14 +66,16 @@ def test_command_run_under_a_lock_accepts_non_utf8_arguments(tmp_path: os.PathLi
     ids=" ".join,
 )
 def test_invalid_duration_is_rejected_with_example(words: list[str]) -> None:
-    """The exit code must be 2, because `holdfast lock` uses 1 to mean that the key is held."""
     result = CliRunner().invoke(command, words)
     assert result.exit_code == 2
     assert "is not a number of seconds, such as 30 or 0.5" in result.stderr
 
 
 def test_oversized_grace_period_is_rejected() -> None:
-    """The watchdog's shell script would fail on a huge grace period and kill the command immediately."""
+    """`holdfast lock` must reject a huge `--grace`, the time that its command gets between SIGTERM and SIGKILL.
+
+    A helper shell script waits for that time. It would fail on such a number and kill the command immediately.
+    """
     result = CliRunner().invoke(command, ["lock", "--grace", "1e300", "k", "--", "true"])
     assert result.exit_code == 2
     assert "--grace" in result.stderr
@@ -89,7 +90,10 @@ def test_option_before_subcommand_gets_placement_hint(typed: list[str]) -> None:
 
 @pytest.mark.parametrize("words", [["lock", "--wiat", "5"], ["lock", "-x"], ["elect", "-n"]])
 def test_unknown_option_is_not_parsed_as_lock_key(words: list[str], tmp_path: Path) -> None:
-    """If a mistyped option became the key, the command would run under a lock that no other process takes."""
+    """`holdfast lock` must reject a mistyped option instead of taking it for the lock's key.
+
+    Otherwise the user's command would run under a lock that no other process takes.
+    """
     store = f"sqlite:///{tmp_path}/locks.db"
     result = CliRunner().invoke(command, [*words, "true"], env={"HOLDFAST_ENDPOINTS": store})
     assert result.exit_code == 2

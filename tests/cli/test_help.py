@@ -72,7 +72,10 @@ def test_full_disk_on_output_prints_error_without_traceback(
 
 
 def test_printing_does_not_raise_when_stdout_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With `holdfast ls >&-`, Python sets `sys.stdout` to None."""
+    """The CLI must not crash if it is started with its standard output closed, as in `holdfast ls >&-`.
+
+    Python then sets `sys.stdout` to None.
+    """
     with monkeypatch.context() as patched:
         for name in ("stdout", "__stdout__"):
             patched.setattr(sys, name, None)

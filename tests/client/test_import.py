@@ -33,7 +33,10 @@ def loaded(statement: str) -> set[str]:
 
 
 def test_creating_clients_imports_no_server_modules() -> None:
-    """Both clients must work with the base install, which has only aiohttp, msgpack, msgspec and websockets."""
+    """The async and the blocking client must work in an installation without extras or the server's dependencies.
+
+    Such an installation has only aiohttp, msgpack, msgspec and websockets.
+    """
     modules = loaded(
         "import holdfast\nfrom holdfast import connect, connect_sync\n"
         "connect('127.0.0.1:7601'); connect('memory://'); connect_sync('127.0.0.1:7601').close()"
@@ -106,7 +109,10 @@ def test_client_of_a_cluster_decodes_responses_without_loading_the_lock_table() 
 
 
 def test_the_help_of_the_command_loads_no_network_library() -> None:
-    """Network libraries take half of the CLI's startup time, and shell completion starts the CLI on every Tab."""
+    """Loading the CLI's commands must not import network libraries, which would double its startup time.
+
+    Shell completion starts the CLI on every press of Tab.
+    """
     modules = loaded("from holdfast.cli.app import command; list(command.commands.values())")
     assert not modules & {"aiohttp", "yaml", "pysyncobj", "sqlalchemy"}
 
@@ -120,9 +126,10 @@ def test_every_name_in_dunder_all_is_importable() -> None:
 
 
 def test_no_message_type_is_analyzed_after_its_import():
-    """msgspec crashes if one thread decodes a type while another analyzes it, so all types must be analyzed at import.
+    """The msgspec library must inspect all of Holdfast's message types at import, and not on their first use.
 
-    The test detects a late analysis by the Python code that it runs.
+    msgspec can crash if one thread decodes a type while another thread is still inspecting it. The test detects a late
+    inspection by watching for calls to msgspec's Python helper functions.
     """
     program = """
 import contextlib, importlib, pkgutil, sys, msgspec, holdfast.protocol as protocol

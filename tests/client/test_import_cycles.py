@@ -30,7 +30,6 @@ def test_cycle_detector_finds_indirect_cycle() -> None:
 
 
 def test_modules_have_no_import_cycles() -> None:
-    """Imports under `TYPE_CHECKING` also count as part of a cycle."""
     graph = grimp.build_graph(
         "holdfast", "holdfast_coordinator", "holdfast_ledger", "holdfast_jepsen", cache_dir=None
     )

@@ -16,7 +16,10 @@ CLIENTS = (holdfast.AsyncClient, holdfast.Client)
 
 
 def test_lock_keywords_match_lock_options_fields() -> None:
-    """Type checkers read `LockKeywords`, while the client validates and sends `LockOptions`, so the two must agree."""
+    """The options of a lock are declared twice, and both declarations must list the same names.
+
+    Type checkers read `LockKeywords`, while the client validates and sends `LockOptions`.
+    """
     assert {each.name for each in fields(LockOptions)} == set(LockKeywords.__annotations__)
 
 

@@ -116,7 +116,10 @@ def errors() -> list[Exception]:
 
 
 def test_exceptions_survive_pickling() -> None:
-    """A process pool hangs forever if a worker's exception cannot be unpickled."""
+    """Every Holdfast exception must survive pickling, so that a worker in a process pool can raise it.
+
+    A pool can hang forever if it cannot unpickle a worker's exception.
+    """
     found = errors()
     assert len(found) > 20
     for error in found:

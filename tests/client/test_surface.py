@@ -19,7 +19,10 @@ surface, broken = tool["surface"], tool["broken"]
 @pytest.mark.slow
 @pytest.mark.parametrize("path", KEPT, ids=lambda path: path.stem)
 def test_public_api_of_earlier_releases_is_still_present(path: Path) -> None:
-    """If this test fails, fix the product; never edit the file that records the earlier release's API."""
+    """Code that was written for an earlier release must keep working, so no part of its public API may disappear.
+
+    A JSON file records each release's API. If this test fails, restore the API instead of editing that file.
+    """
     kept = json.loads(path.read_text())
     assert broken(kept, surface(kept["import"])) == []
 

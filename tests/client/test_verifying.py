@@ -87,7 +87,10 @@ def test_changed_dropped_or_duplicated_line_fails_verification(lines: list[bytes
 def test_export_resaved_by_editor_still_verifies(
     lines: list[bytes], tmp_path: Path, saved: Callable[[str], bytes]
 ) -> None:
-    """The hashes cover the records, not the file's encoding or line endings."""
+    """An exported lock history must still pass its tamper check after an editor changes its encoding or line endings.
+
+    The hashes in the export cover the content of its records, not the bytes of the file.
+    """
     path = tmp_path / "trail.jsonl"
     path.write_bytes(saved(b"".join(lines).decode()))
     with open_text_file(path) as read:
@@ -97,7 +100,10 @@ def test_export_resaved_by_editor_still_verifies(
 
 
 def test_duplicate_json_field_fails_verification(lines: list[bytes]) -> None:
-    """If a field appears twice, the hash covers one value while a JSON reader may show the other."""
+    """The tamper check of an exported lock history must fail if a JSON field appears twice in one record.
+
+    The record's hash would cover one of the two values, while another JSON reader might show the other.
+    """
     lines[2] = lines[2].replace(b'"owner":', b'"owner":"x","owner":')
     with pytest.raises(Tampered, match="line 3, block 1: the field 'owner' appears twice"):
         verify(lines)
@@ -151,7 +157,10 @@ def test_truncated_extended_or_foreign_file_fails_verification(
 
 
 def test_rehashed_forgery_has_different_head_hash(lines: list[bytes]) -> None:
-    """A forger who recomputes all hashes gets a consistent file, which only a separately recorded head hash exposes."""
+    """A forger who edits an exported lock history and recomputes its chain of hashes gets a file that verifies.
+
+    The last hash of the chain must then differ, so that an operator who kept the original one can detect the forgery.
+    """
     from holdfast.verifying import _block_hash
 
     forged = [json.loads(line) for line in lines]

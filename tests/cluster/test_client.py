@@ -19,7 +19,7 @@ KEY = "1234collectPayment"
 async def test_held_lock_survives_a_leader_kill_and_the_next_holder_gets_a_higher_token(
     new_cluster: ClusterFactory,
 ) -> None:
-    """Both clients must notice nothing but a delay when the leader dies.
+    """When the cluster's leader dies, a lock's holder and a client that waits for it must notice nothing but a delay.
 
     time 0: one client holds the lock, and another waits for it
     time 1: the leader is killed

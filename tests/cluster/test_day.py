@@ -24,7 +24,11 @@ STEPS = 12
 def test_simulated_day_of_cluster_maintenance_loses_no_lock_and_duplicates_no_payment(
     tmp_path: Path,
 ) -> None:
-    """The cluster uses HTTPS, mutual TLS between nodes and access control, with each node in its own namespace."""
+    """A cluster that goes through a scripted day of maintenance must lose no lock and duplicate no payment.
+
+    It is secured as in production, with HTTPS, mutual TLS between nodes and access control. Each node runs in its own
+    Linux namespace.
+    """
     if (reason := unavailable_reason()) is not None:
         cannot_run("namespaces", reason)
     command = [sys.executable, str(DAY), "--keep", str(tmp_path / "day")]

@@ -65,9 +65,10 @@ def gets_a_stream_of_its_own(endpoints: str, tls: object) -> bool:
 async def test_https_clients_survive_failover_and_certificate_rotation(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
-    """A worker with a client certificate keeps its lock across a leader kill, until an operator with a token forces it out.
+    """On an HTTPS cluster, a worker with a client certificate must keep its lock when the leader is killed.
 
-    Then all nodes switch to certificates of another CA without a restart. Unauthenticated callers are refused.
+    An operator with an access token must be able to release a lock by force, and callers without credentials must be
+    refused. All nodes must then switch to certificates of another authority without a restart.
     """
     ca, callers, newer = trustme.CA(), trustme.CA(), trustme.CA()
     (tmp_path / "tls").mkdir()

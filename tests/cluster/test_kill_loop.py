@@ -106,10 +106,10 @@ def run(*options: str) -> str:
 
 @marked
 def test_killing_nodes_during_log_compaction_loses_no_acknowledged_write() -> None:
-    """Random nodes get SIGKILL under load while they write snapshots continuously.
+    """Nothing that the cluster has confirmed may be lost when random nodes are killed while they write snapshots.
 
-    After each restart, all acknowledged grants, releases, done records and unclean ends must be present, tokens must have
-    risen, and the three nodes must have the same state hash.
+    After each restart, all confirmed grants, releases, stored results and records of failed holders must be present.
+    Fencing tokens must have risen, and the three nodes must have the same state.
     """
     verdict = run("--kills", "8", "--compaction")
     assert verdict.startswith("nothing was lost. 8 kills")
@@ -121,6 +121,9 @@ def test_killing_nodes_during_log_compaction_loses_no_acknowledged_write() -> No
 
 @marked
 def test_simultaneous_power_loss_on_all_nodes_loses_no_acknowledged_write() -> None:
-    """After a power loss on all nodes, only the synced parts of the journals, snapshots and record stores remain."""
+    """Nothing that the cluster has confirmed to a client may be lost if all nodes lose power at once.
+
+    The test simulates the power loss by discarding everything that the nodes had written but not yet synced to disk.
+    """
     verdict = run("--kills", "3", "--all", "--power", "--compaction")
     assert verdict.startswith("nothing was lost. 3 kills")

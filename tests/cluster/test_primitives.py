@@ -64,7 +64,10 @@ def test_sync_client_supports_shared_locks_semaphores_elections_watches_and_hist
 
 
 def test_deadlock_between_two_threads_is_detected(cluster: LocalCluster) -> None:
-    """Both threads share one client and one session, so the cluster must tell them apart by their context names."""
+    """If two threads each hold one lock and wait for the other's, one of them must get a `Deadlock` error.
+
+    The threads share one client, so the cluster can tell them apart only by the caller name in each acquire.
+    """
     both = threading.Barrier(2)
     with holdfast.connect_sync(cluster.endpoints) as hf, ThreadPoolExecutor(2) as threads:
 
@@ -87,10 +90,12 @@ def test_deadlock_between_two_threads_is_detected(cluster: LocalCluster) -> None
 def test_two_tasks_with_the_same_context_string_are_not_reported_as_deadlocked(
     cluster: LocalCluster, runner: asyncio.Runner
 ) -> None:
-    """Two tasks that both pass `context="collect"` must remain separate callers for deadlock detection.
+    """Two asyncio tasks that label themselves with the same `context` string must not be mistaken for one caller.
 
-    time 0: task A holds k, and task B holds j
-    time 1: A waits for j, which is not a cycle
+    The cluster would otherwise report a deadlock here:
+
+    time 0: task A holds lock k, and task B holds lock j
+    time 1: A waits for j, which is no deadlock, because B waits for nothing
     time 2: B releases j, and A gets it
     """
 

@@ -85,7 +85,11 @@ async def rotate_the_secret(cluster: LocalCluster) -> None:
 async def test_changing_settings_of_a_running_cluster_loses_no_lock_and_causes_no_election(
     new_cluster: ClusterFactory,
 ) -> None:
-    """At the end, a node joins that has only the new secret, and limits under which it would replay the log differently."""
+    """Revoking a credential and changing the nodes' shared secret must cost a running cluster no lock and no election.
+
+    At the end, a node joins that knows only the new secret, and whose config file allows only one held lock. It must
+    adopt the cluster's limits, or it would compute different lock holders from the Raft log than the other nodes.
+    """
     timing = "timing: {heartbeat_ms: 200, election_ms_min: 1000, election_ms_max: 1300}\n"
     settings = f"{timing}secret: {OLD}\n{access('ann', 'bob')}limits: {{sessions_max: 500}}"
     async with (

@@ -55,10 +55,11 @@ async def vain_wait_seconds(client: holdfast.AsyncClient, key: str) -> float:
 async def test_tenant_flooding_acquires_does_not_starve_other_tenant(
     new_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Tenant `many` sends 2,000 acquires to a node that cannot commit, until the node is full and refuses some.
+    """One tenant (a client identity) that floods a node with acquires must not lock out another tenant.
 
-    The node must still accept an acquire of tenant `few`, and grant it as soon as there is a majority. A wait of 0.2 s
-    must end before the five seconds for which a full node tells callers to back off.
+    While two of three nodes are frozen, tenant `many` sends 2,000 acquires to the third, until that node refuses some as
+    overloaded. The node must still accept an acquire of tenant `few`, and grant it once the others resume. An acquire
+    that waits 0.2 s must then end before the five seconds for which an overloaded node tells callers to back off.
     """
     # The crowd stands for many clients, or for one without admission.
     monkeypatch.setattr(admission, "TABLE_CAPACITY", admission.Capacity(4 * CROWD, 4 * CROWD))

@@ -34,7 +34,6 @@ async def acquire(http: aiohttp.ClientSession, url: str, key: str) -> int:
 async def test_tls_cluster_survives_a_leader_kill_and_node_with_expired_certificate_cannot_start(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
-    """The killed leader restarts once it has a valid certificate again, and no node ever rejects a Raft frame."""
     ca = trustme.CA()
     (tmp_path / "tls").mkdir()
     ca.cert_pem.write_to_path(tmp_path / "ca.pem")

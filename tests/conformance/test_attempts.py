@@ -179,7 +179,11 @@ async def test_completed_keys_are_listed_by_prefix_with_pagination(
 
 
 async def test_doubt_keeps_its_first_attempt_and_counts_the_later_ones(raw: Raw, key: str) -> None:
-    """A doubt gets a new token only from a later attempt that may have run the function's body, not from a lookup."""
+    """The store must keep the details of the first attempt with an unknown outcome, even if later attempts fail too.
+
+    Later attempts are counted separately. The stored token changes only for an attempt that may have run the work again,
+    and not for one that only asked the payment provider what happened.
+    """
     token = await fail(raw, key, {**FIRST, "arguments": KEPT}, owner="first", context="task")
     first = await read_closed(raw, key)
     assert (first["owner"], first["context"], first["token"]) == ("first", "task", token)
@@ -228,7 +232,15 @@ async def test_lookup_of_an_unused_key_leaves_nothing_and_claims_no_digest(
 async def test_expired_lease_begins_a_doubt_only_if_the_body_may_have_run(
     raw: Raw, key: str, is_free: Callable[[str], Awaitable[None]]
 ) -> None:
-    """Four leases expire: in a lookup of an unused key, in `recover`, in the body after `recover`, and after `Pending`."""
+    """An expired lease must be recorded as a new unknown outcome only if its holder may have been doing the work.
+
+    Four holders let their leases expire:
+
+    1. One only asks the payment provider about a key that was never tried. Nothing must be recorded.
+    2. One only asks about an earlier failed attempt. That attempt must stay the recorded one.
+    3. One asks, and then runs the work again. It must become the recorded attempt.
+    4. One has reported that the provider will decide later. Its key must stay pending.
+    """
     unused, recover, body, pending = keys = [f"{key}/{number}" for number in range(4)]
     tokens = {each: await fail(raw, each) for each in (recover, body)}
     marks = {unused: [], recover: ["lookup"], body: ["lookup", "body", "lookup"], pending: []}
@@ -446,7 +458,10 @@ async def random_history(raw: Raw, key: str, seed: int, steps: int) -> list[Any]
 async def test_store_answers_random_requests_exactly_like_the_in_memory_lock_table(
     raw: Raw, clients: Clients, key: str
 ) -> None:
-    """The SQL stores reimplement the rules of the lock table, so the in-memory table serves as their reference."""
+    """A store must answer a random sequence of requests exactly as the `memory://` store does.
+
+    The SQL stores have their own implementation of the locking rules, and `memory://` serves as the reference for it.
+    """
     reference = type(raw)(clients(f"memory://{key.replace('/', '-')}"))
     for seed in range(3):
         expected = await random_history(reference, f"{key}/{seed}", seed, 100)

@@ -17,7 +17,11 @@ def second(request: pytest.FixtureRequest) -> str:
 
 @pytest.mark.slow
 def test_pytest_id_printed_by_a_full_run_can_select_that_test_alone(request, store, second):
-    """A full run loads this folder's conftest.py during collection; a run by id loads it at startup."""
+    """A test id that pytest prints in a full run must also select that test when it is given on the command line.
+
+    The order of the parameters in an id could differ, because pytest loads this folder's conftest.py at a different time
+    in the two cases.
+    """
     command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", request.node.nodeid]
     result = subprocess.run(  # noqa: S603 - our own interpreter
         command,

@@ -172,9 +172,9 @@ async def test_expired_holder_loses_lock_and_successor_sees_expiry(
 async def test_waiter_behind_a_crashed_waiter_gets_the_lock(
     clients: Clients, raw: Raw, key: str
 ) -> None:
-    """A waiter whose process has died must not block the waiters behind it forever.
+    """A client that dies while it waits for a lock must not block the clients behind it in the queue forever.
 
-    time 0: the process of the first waiter dies, so its session is no longer renewed
+    time 0: the process of the first waiter dies, so its lease is no longer renewed
     time 1: the holder releases the lock
     time 2: the second waiter gets the lock
     """
@@ -253,7 +253,6 @@ async def test_reentrant_acquire_is_refused(clients: Clients, raw: Raw, key: str
 
 
 async def test_closing_client_releases_its_locks(clients: Clients, key: str) -> None:
-    """The holder's TTL is one hour, so the waiter can get the lock only if `aclose` releases it."""
     first = clients(ttl=3600.0)
     assert await first.acquire_lock(key)
     waiting = asyncio.create_task(clients().acquire_lock(key, wait=30.0))

@@ -312,7 +312,11 @@ def stop_cleanly(server):
 
 @pytest.mark.parametrize("verify", [True, False], ids=["verify", "control"])
 def test_failover_to_a_lagging_replica_charges_twice_only_without_verify(shop, primary, verify):
-    """The worker's URL lists both servers. The worker keeps running across the failover and receives every order again."""
+    """A PostgreSQL failover loses the stored results of three payments, and then every order is delivered again.
+
+    With the `verify` option, the handler asks the payment provider first and must charge nobody twice. Without it, those
+    three are charged again. The worker keeps running throughout, with a URL that lists both servers.
+    """
     orders = [f"orders/{number}" for number in range(6)]
     url = as_worker(primary.new_database())
     with Standby(primary, FAST) as standby:
@@ -345,7 +349,11 @@ def test_database_that_is_replaced_by_its_copy_starts_one_period(shop, primary, 
 
 
 def test_lost_connection_starts_a_period_only_if_the_store_has_stepped_back(postgres_url, shop):
-    """A database server that is resumed from a VM snapshot keeps its start time and marker; only its sequence is older."""
+    """After a reconnect, a client must suspect lost data only if PostgreSQL's fencing token counter has gone backwards.
+
+    That is the only sign of a server that was resumed from a VM snapshot. The client must then start a verification
+    period, in which handlers ask the payment provider before they charge.
+    """
     cut = (
         "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
         " WHERE datname = current_database() AND pid <> pg_backend_pid()"
@@ -411,7 +419,11 @@ def test_logical_replica_starts_one_period_although_it_lacks_the_sequence(shop, 
 
 
 def test_clean_restart_starts_no_period_but_an_older_data_folder_does(shop, primary):
-    """Only a client that was connected before can detect the older data, even after a new client has advanced the sequence."""
+    """A running client must notice if PostgreSQL restarts with an older copy of its data, but ignore a clean restart.
+
+    It must notice even after a new client, which cannot detect the change, has taken a lock with a higher fencing token.
+    It then starts a verification period, in which handlers ask the payment provider before they charge.
+    """
     url, data = as_worker(primary.new_database()), primary._directory / "data"
     shop.assert_no_period(client := shop.connect(url))
     stop_cleanly(primary)
@@ -429,7 +441,11 @@ def test_clean_restart_starts_no_period_but_an_older_data_folder_does(shop, prim
 
 @pytest.mark.parametrize("has_lost_commits", [False, True], ids=["crash", "disk_snapshot"])
 def test_recovery_at_the_same_address_starts_one_period(shop, primary, has_lost_commits):
-    """A new client cannot tell a plain crash recovery from a restored disk snapshot, so both start a verification period."""
+    """After PostgreSQL recovers from a crash, a new client must assume that stored payment results may be lost.
+
+    It cannot tell a plain crash from a restored disk snapshot. Both must start a verification period, in which handlers
+    ask the payment provider before they charge.
+    """
     url, data = as_worker(primary.new_database()), primary._directory / "data"
 
     def back_up():
@@ -539,7 +555,11 @@ def test_pg_upgrade_starts_a_period_without_a_pause(external_programs):
 
 
 def test_standby_that_is_restarted_as_a_primary_starts_one_period(shop, primary):
-    """A standby that becomes a primary without `pg_promote` keeps its PostgreSQL timeline, so the timeline reveals nothing."""
+    """A client must notice when a lagging PostgreSQL standby is restarted as a primary, since results may be lost.
+
+    Unlike `pg_promote`, such a restart does not change PostgreSQL's timeline id. The client must still start a
+    verification period, in which handlers ask the payment provider before they charge.
+    """
     shop.pay(client := shop.connect(url := as_worker(primary.new_database())), "first")
     with Standby(primary, FAST) as standby:
         shop.pay(client, "replicated")

@@ -29,7 +29,11 @@ def drop_tables(address, *names):
 async def test_lock_that_the_store_has_lost_is_granted_only_after_its_holder_has_lost_it(
     address, clients, key
 ):
-    """The new client's TTL ends before the old holder's next renewal, so a pause of only that TTL would be too short."""
+    """After a SQL store has lost its table of locks, it must pause new grants until the old holders have noticed.
+
+    A holder notices at its next renewal. Here the new client's lease is shorter than the time until that renewal, so a
+    pause as long as the new client's lease would not be enough.
+    """
     lost = []
     holder = clients(ttl=4.5, on_lost=lost.append)
     assert await holder.acquire_lock(key)
@@ -56,7 +60,11 @@ async def test_call_during_the_pause_raises_instead_of_reporting_a_holder_until_
 
 @pytest.mark.slow
 async def test_long_lease_of_another_session_does_not_lengthen_the_pause(address, clients, key):
-    """The acquire's `wait` is long enough for the store's pause after a data loss, although the client's `timeout` is not."""
+    """After a SQL store has lost data, it pauses new grants for one lease, so that the old holders can notice.
+
+    Another client's one-hour lease must not make that pause last an hour. An acquire must sit out the pause if its `wait`
+    is long enough, even though the client's `timeout` is shorter.
+    """
     assert await clients(ttl=3600.0).acquire_lock(f"{key}/nightly")
     drop_tables(address, "queue")
     async with clients(ttl=2.5, timeout=2.0).lock(key, wait=30.0) as grant:

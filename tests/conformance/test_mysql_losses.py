@@ -112,7 +112,11 @@ def test_doctor_prints_the_statement_that_drops_the_procedure_which_is_no_loss(
 
 
 def test_pause_after_maintenance_and_after_losses(server, store):
-    """All cases are in one test, so that they share the wait for the database server's clock."""
+    """A MySQL store must pause new grants after its tables are restored or emptied, but not after mere maintenance.
+
+    The pause lets holders notice that their locks are gone. It counts from the loss if the time of the loss is known,
+    and otherwise from its detection. All cases share one test, so that they share the waits for the server's clock.
+    """
     optimize = f"OPTIMIZE TABLE {', '.join(NAMES)};"
     dated = "the loss" if store == "mariadb" else "the detection"  # MySQL cannot date a RENAME
     cases = {
@@ -151,7 +155,10 @@ def test_pause_after_maintenance_and_after_losses(server, store):
 def test_loss_is_noticed_although_the_client_that_made_the_tables_again_has_died(
     server, address, shop, dropped
 ):
-    """The SQL script recreates the tables as a client would, but omits the client's check for lost data."""
+    """The loss of MySQL tables must be noticed even if a client recreates them and dies before it checks for lost data.
+
+    The test imitates that client with an SQL script that drops the tables and creates them again.
+    """
     harm = f"DROP TABLE {dropped};{mysql_tables.build_mysql_script([])}".encode()
     client = lose(
         shop, address, lambda: None, lambda: server.run_script(address, harm), is_live=False
@@ -179,7 +186,10 @@ def test_table_that_is_replaced_by_an_exact_older_copy_starts_one_period(
 def test_slow_restore_beside_a_running_client_ends_and_repeats_nothing(
     server, address, shop, monkeypatch
 ):
-    """A running client must not recreate a table between the DROP and CREATE statements of the dump being restored."""
+    """While a MySQL dump is being restored, a running client must not recreate a table that the dump has just dropped.
+
+    The dump's own CREATE TABLE statement would then fail, and abort the restore.
+    """
     monkeypatch.setattr(mysql_tables, "POLLS_BEFORE_REPAIR", 200)
     shop.pay(client := shop.connect(address), "first")
     dump = server.dump(address).replace(

@@ -90,7 +90,6 @@ async def test_once_holds_its_locks_while_the_function_runs_and_then_stores_the_
 async def test_final_error_that_is_written_with_spaces_declines_the_key(
     site: Site, style: str, key: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The blocking and the async client complete an attempt through different code, so both are tested."""
     spaced = ' { "$holdfast": [ "$error", "Declined", {}]}'
     monkeypatch.setattr(FinalErrorCodec, "encode", lambda *_: spaced)
     with pytest.raises(Declined):
@@ -103,7 +102,10 @@ async def test_final_error_that_is_written_with_spaces_declines_the_key(
 async def test_duplicate_call_returns_the_stored_result_with_the_same_value_and_type(
     site: Site, style: str, key: str
 ) -> None:
-    """Falsy values must count as results, and blocking and async clients must read each other's results."""
+    """A duplicate call of a `once` function must return the first call's result, even if that is None, 0 or False.
+
+    The blocking and the async client must also be able to read each other's stored results.
+    """
     values: list[Any] = [None, 0, False, "", 1.0, {"größe": [1, None, "\0"]}, Receipt(1, 5)]
     pending = values.copy()
 
@@ -252,9 +254,10 @@ async def test_next_call_recovers_the_result_of_a_cancelled_call_without_chargin
 
 @pytest.mark.slow
 async def test_results_and_leases_expire_but_in_doubt_state_persists(site: Site, key: str) -> None:
-    """A stalled worker loses its lease and must not overwrite the recovered result.
+    """A worker that stalls in a `once` function and loses its lock must not overwrite the next worker's result.
 
-    Meanwhile the `retain` time passes for two other keys: the done key is forgotten, and the key in doubt is not.
+    The test also lets the retention time of two other keys pass. A stored result must then be forgotten, but the record
+    of an attempt whose outcome is unknown must remain.
     """
     provider = ReceiptProvider([ConnectionError()])
     brief = site.once("async", provider.charge, retain=1.0)
@@ -308,7 +311,10 @@ def limit_pages(connection: Any) -> None:
 async def test_decorated_function_does_not_run_when_result_storage_is_full(
     store: str, address: str, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
-    """Storage is full when the lock table reaches `done_max` or the database's disk is full. Old results must stay readable."""
+    """If a store has no room for another result, a `once` function must not run, and older results must stay readable.
+
+    A cluster or `memory://` is full at its `done_max` limit of stored results, and a database when it runs out of space.
+    """
     monkeypatch.setattr(memory_node, "Limits", lambda: Limits(done_max=2))
     provider = ReceiptProvider()
     async with contextlib.AsyncExitStack() as stack:

@@ -97,7 +97,10 @@ async def test_result_of_a_worker_killed_after_charging_is_recovered_without_a_s
 async def test_racing_processes_charge_each_order_once(
     start: Start, clients: Clients, books: Path, key: str
 ) -> None:
-    """Three workers each receive every order. A third of the charges time out, and one charge kills its worker."""
+    """Three worker processes each receive every order, and each order must be charged exactly once.
+
+    A third of the charges time out, and one charge kills its worker.
+    """
     orders = [f"{key}/{number}/{'ok' if number % 3 else 'timeout'}" for number in range(24)]
     orders.insert(18, f"{key}/kill")
     styles = ("blocking", "async", "blocking")

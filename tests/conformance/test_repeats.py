@@ -70,7 +70,10 @@ async def test_reusing_a_request_id_for_a_different_key_returns_conflict(
 async def test_late_duplicate_of_a_request_the_client_has_acknowledged_is_not_executed(
     raw: Raw, key: str
 ) -> None:
-    """Once a client has marked a request id as settled, any request with that id can only be a delayed duplicate."""
+    """A delayed duplicate of an old acquire request must not take the lock again.
+
+    A client tells the store which request ids it is done with. Any later request with such an id must be refused.
+    """
     session = await raw.session()
     token = (await raw.acquire(session, key, request_id=1)).body["token"]
     assert (await raw.release(session, token)).status == 200
@@ -164,7 +167,6 @@ async def test_acquire_arriving_after_its_cancel_has_no_effect(raw: Raw, key: st
 
 
 async def test_cancelling_an_already_granted_acquire_releases_the_lock(raw: Raw, key: str) -> None:
-    """A client cancels a granted acquire when the response with the grant never reached it."""
     session = await raw.session()
     token = (await raw.acquire(session, key, request_id=1)).body["token"]
     assert (await raw.cancel(session, 1)).body["released"] == token

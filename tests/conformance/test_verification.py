@@ -79,7 +79,11 @@ async def test_failed_lookup_leaves_no_doubt_but_a_failed_body_after_it_does(sit
 async def test_repeated_grant_keeps_its_period_and_an_abandoned_lookup_leaves_no_doubt(
     hf, raw, key
 ):
-    """The session closes with two unfinished attempts. Only the one granted outside the verification period may have run."""
+    """A client disconnects with two unfinished `once` attempts, and only one of them may be recorded as possibly done.
+
+    The other was granted in a verification period (a time after a possible data loss), in which a handler first only asks
+    the payment provider. A retried acquire must report the period of its original grant, even if that has since changed.
+    """
     session, attempt = await raw.session(), {"digest": "d", "recover": True, "verify": True}
 
     async def read_period(name, request_id):

@@ -306,7 +306,6 @@ async def test_explain_call_lists_each_waiter_with_the_holders_that_block_it(
 
 
 async def test_acquire_without_session_creates_implicit_session(raw: Raw, key: str) -> None:
-    """An implicit session lets a shell script take a lock with a single request."""
     granted = await raw.call("/locks/acquire", key=key, ttl_ms=60_000)
     assert granted.status == 200
     release = {"session": granted.body["session"], "token": granted.body["token"]}

@@ -126,7 +126,11 @@ def test_hung_command_is_interrupted_after_its_maximum_lock_hold_time() -> None:
 def test_lost_lock_interrupts_command_that_ignores_sigint(
     locks: Locks,
 ) -> None:
-    """A shell starts `manage.py report &` with SIGINT ignored, and SIGINT from other senders must stay ignored."""
+    """A Django management command that loses its lock must be interrupted, even if its process ignores SIGINT.
+
+    A shell script starts `manage.py report &` with SIGINT ignored. Holdfast uses that signal for the interruption, but
+    a SIGINT from anyone else must stay ignored.
+    """
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
 
     def handle(_self: LockedCommand, *_args: object, **_options: object) -> None:
@@ -178,7 +182,6 @@ def test_a_cluster_that_cannot_be_reached_fails_the_command(unreachable: str) ->
 
 
 def test_invalid_lock_key_exits_with_the_usage_error_code() -> None:
-    """An invalid key must not get the exit code of an outage, because retrying later cannot help."""
     with pytest.raises(CommandError) as caught:
         call_command(command(never, lock=" k"))
     assert caught.value.returncode == exit_codes.USAGE
@@ -284,6 +287,9 @@ def test_command_in_a_django_test_case_logs_nothing(caplog: pytest.LogCaptureFix
 
 
 def test_generator_handle_method_is_rejected() -> None:
-    """The body of a generator would run only after the lock is released."""
+    """A Django management command that runs under a lock must be rejected if its `handle` method is a generator.
+
+    A generator's code would run only after the lock has been released.
+    """
     with pytest.raises(TypeError, match="outside the lock"):
         call_command(command(lambda *_, **__: (yield)))

@@ -80,7 +80,10 @@ def test_celery_prefork_workers_sharing_a_module_level_ledger_record_each_charge
 def test_uwsgi_workers_without_fork_hooks_record_each_charge_once_in_the_ledger(
     tmp_path: Path, postgres_url: str
 ) -> None:
-    """Each uWSGI worker has two threads, which may detect the fork at the same time."""
+    """uWSGI forks its workers without running Python's fork hooks, and each payment must still be charged only once.
+
+    Each worker has two threads here, which may both notice the fork at the same time.
+    """
     urls = {"LEDGER_URL": postgres_url, "LOCKS_URL": f"sqlite:///{tmp_path}/locks.db"}
     with socket.create_server(("127.0.0.1", 0)) as listener:
         host, port = listener.getsockname()

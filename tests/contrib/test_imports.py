@@ -28,7 +28,10 @@ FRAMEWORKS = {"celery", "django", "starlette", "fastapi", "prometheus_client"}
 def test_each_framework_is_imported_only_by_its_own_integration_module(
     module: str, brings: set[str]
 ) -> None:
-    """A user who installs one extra has only that framework. Click and rich may be imported only by the CLI."""
+    """Importing Holdfast's integration for one framework must not import another, which the user may not have installed.
+
+    Likewise, only the command-line tool may import the click and rich libraries.
+    """
     code = f"import sys, {module}; print(*{{name.partition('.')[0] for name in sys.modules}})"
     run = subprocess.run(  # noqa: S603 - our own interpreter
         [sys.executable, "-c", code], capture_output=True, text=True, check=True

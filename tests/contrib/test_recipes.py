@@ -283,7 +283,10 @@ def test_each_tick_runs_once_although_clocks_differ_and_schedulers_are_late(flee
 
 
 def test_job_under_a_plain_lock_runs_twice_for_one_tick(fleet: Fleet) -> None:
-    """This control shows why the APScheduler recipe uses `once` instead of `locked`."""
+    """With a plain lock, two schedulers that fire one after the other both run the same scheduled job.
+
+    This control shows why the documented APScheduler example uses `once` instead of `locked`.
+    """
     plain = ('once("jobs/report/{tick}", lock="jobs/report",', 'locked("jobs/report",')
     assert [each.run_at(TEN) for each in fleet.start_replicas(2, plain)] == ["ok", "ok"]
     assert fleet.written == [TEN, TEN]

@@ -133,7 +133,10 @@ def test_invalid_lifespan_argument_raises_at_construction(locks: Locks) -> None:
 
 
 async def test_leader_keeps_the_lock_after_its_leader_task_returns(locks: Locks) -> None:
-    """If the leader released the lock when its work returned, each process in turn would repeat that work."""
+    """One process of a web application is elected by a lock to run a job, and must keep the lock after the job returns.
+
+    Otherwise each of the other processes in turn would get the lock and repeat the job.
+    """
     runs: list[str] = []
     done = asyncio.Event()
 
@@ -268,7 +271,10 @@ async def test_next_leader_sees_the_failure_and_saved_progress_of_the_previous_l
 async def test_leader_election_stops_without_running_the_work_if_the_key_is_already_completed(
     locks: Locks,
 ) -> None:
-    """If the election kept retrying, it would repeat the work once the done record expires."""
+    """Processes compete for a lock to run a job, and must stop competing if the lock's key already has a stored result.
+
+    If they kept trying, one of them would repeat the job as soon as that result expires.
+    """
     await asyncio.to_thread(locks.complete, KEY, "migrated")
     work, pause = AsyncMock(), AsyncMock(side_effect=AssertionError("it campaigns again"))
     async with holdfast.connect(locks.address) as client:
@@ -311,7 +317,11 @@ async def test_election_blocked_by_an_unresolved_failure_logs_once_and_resumes_w
 async def test_lock_stays_held_after_shutdown_until_the_leader_task_finishes_its_cleanup(
     locks: Locks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No other process may lead during a slow cleanup, and an error in that cleanup must not restart the campaign."""
+    """When a web application shuts down, a job that it runs under a lock must keep the lock until its cleanup ends.
+
+    Otherwise another process could start the job too early. An error in the cleanup must not make the stopping process
+    compete for the lock again.
+    """
     monkeypatch.setattr("holdfast.contrib.starlette.stop", partial(stop, seconds=0.0))
     tasks: asyncio.Queue[Any] = asyncio.Queue(1)
     finish = asyncio.Event()

@@ -99,7 +99,6 @@ def kill_running_workers(demo: asyncio.subprocess.Process, folder: Path) -> None
 
 @pytest.mark.usefixtures("node_processes")
 async def test_provider_and_ledger_agree_under_every_fault(tmp_path: Path) -> None:
-    """Run the sample as `make demo` does, and also SIGKILL its workers."""
     demo = await start(tmp_path)
     assert demo.stdout is not None
     story = ""
@@ -140,9 +139,10 @@ async def test_provider_and_ledger_agree_under_every_fault(tmp_path: Path) -> No
 async def test_demo_reports_duplicate_payments_when_deduplication_or_fencing_is_disabled(
     tmp_path: Path,
 ) -> None:
-    """Without `payment`, the provider charges twice while the ledger looks correct.
+    """The demo must report duplicate payments when either of its two protections is switched off.
 
-    Without fencing, the ledger books twice.
+    Without the `payment` decorator, the provider charges twice although the ledger shows one charge. Without fencing
+    tokens, the ledger books one charge twice.
     """
     write_messages(tmp_path / "m.jsonl", 4)
     demos = [
@@ -170,7 +170,10 @@ async def test_demo_reports_duplicate_payments_when_deduplication_or_fencing_is_
 
 @pytest.mark.usefixtures("node_processes")
 async def test_demo_fails_without_the_reconciler_because_lost_messages_stay_in_doubt(tmp_path):
-    """Of five collect orders, one loses its message after the charge and one before it."""
+    """Without `holdfast reconcile`, the demo must fail, because payments whose messages were lost are never finished.
+
+    Of five payments, one loses its message after the customer was charged, and another before.
+    """
     write_messages(tmp_path / "m.jsonl", 5)
     demo = await start(tmp_path, *SMALL, "--json", "--without-reconciler")
     printed, _ = await demo.communicate()
@@ -242,7 +245,7 @@ def test_invalid_arguments_print_the_reason_and_exit_with_code_2(
 
 @pytest.mark.usefixtures("node_processes")
 async def test_ctrl_c_in_ui_mode_still_returns_report(monkeypatch, tmp_path):
-    """With `--ui`, the cluster keeps running for the web console until Ctrl-C, which is therefore a normal end."""
+    """`holdfast demo --ui` keeps its cluster running until Ctrl-C, so Ctrl-C must not discard the demo's report."""
 
     async def play(*_):
         asyncio.get_running_loop().call_soon(os.kill, os.getpid(), signal.SIGINT)
@@ -256,7 +259,6 @@ async def test_ctrl_c_in_ui_mode_still_returns_report(monkeypatch, tmp_path):
 
 @pytest.mark.usefixtures("node_processes")
 async def test_closed_stdout_interrupts_demo_like_ctrl_c(monkeypatch, tmp_path):
-    """The test simulates `holdfast demo | head`."""
     read_end, write_end = os.pipe()
     os.close(read_end)
     with os.fdopen(write_end, "w") as unread, monkeypatch.context() as patched:

@@ -126,7 +126,10 @@ def test_file_format_and_encoding_are_detected_from_content(
 
 
 def test_unused_csv_columns_may_use_any_encoding(tmp_path: Path) -> None:
-    """Spreadsheet programs on Windows save CSV files in the local code page, not in UTF-8."""
+    """The demo must accept a CSV file of payments that has non-UTF-8 text in columns that the demo does not use.
+
+    Spreadsheet programs on Windows save CSV files in the local code page.
+    """
     path = tmp_path / "m.csv"
     path.write_bytes(f"{HEADER},Größe\np2,Ben,collect,500,EUR,groß\n".encode("cp1252"))
     assert tuple(read_messages(path).messages) == IN_TABLE[1:]
@@ -233,7 +236,10 @@ def rows(*lines: str) -> bytes:
 def test_ambiguous_message_file_is_rejected_with_line_and_value(
     tmp_path: Path, data: bytes, words: str
 ) -> None:
-    """Guessing what an ambiguous file means could charge the wrong amount or skip a payment as a duplicate."""
+    """The demo must reject a file of payment messages that can be read in more than one way.
+
+    Guessing the meaning could charge a wrong amount or skip a payment as a duplicate.
+    """
     path = tmp_path / "m.csv"
     path.write_bytes(data)
     with pytest.raises(MessageFileError, match=words):
@@ -329,7 +335,6 @@ def test_too_many_messages_are_refused(tmp_path: Path, monkeypatch: pytest.Monke
 def test_oversized_message_file_is_rejected_before_parsing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The reader counts lines first, so that the user does not wait for the validation of a file that is too large."""
     monkeypatch.setattr(module, "MESSAGES_MAX", 2)
     monkeypatch.setattr(module, "_MessageValidator", None)
     with pytest.raises(MessageFileError, match="more than 2 messages"):

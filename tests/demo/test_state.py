@@ -45,7 +45,10 @@ def test_demo_event_log_fits_small_terminal() -> None:
 
 
 def test_longest_gap_between_lock_grants_excludes_the_time_before_the_first_grant() -> None:
-    """The workers are still starting before the first grant, so that time is not an outage."""
+    """The demo reports the longest time without a lock grant, to show how long the cluster was unavailable.
+
+    The time before the first grant must not count, because the workers are still starting then.
+    """
     gaps = GrantGapTracker()
     gaps.set_work_pending(True, 0.0)
     gaps.record_grant(10.0)
@@ -56,7 +59,6 @@ def test_longest_gap_between_lock_grants_excludes_the_time_before_the_first_gran
 
 
 def test_time_without_pending_work_does_not_count_as_a_gap_between_lock_grants() -> None:
-    """No grant is expected while all remaining work waits for a key that a frozen worker holds."""
     gaps = GrantGapTracker()
     gaps.record_grant(0.0)
     gaps.set_work_pending(False, 1.0)
@@ -103,7 +105,7 @@ def test_progress_display_draws_tables_on_a_terminal() -> None:
 
 
 def test_progress_display_writes_nothing_in_quiet_mode() -> None:
-    """With `--json`, standard output must contain only the JSON result."""
+    """`holdfast demo --json` must show no progress, so that its standard output contains only the JSON result."""
     out = io.StringIO()
     with ProgressDisplay(Console(file=out), quiet=True) as view:
         view.print_line("x")

@@ -78,9 +78,10 @@ async def shop(request, tmp_path, monkeypatch):
 @pytest.mark.parametrize("fault", [Fault.EXCEPTION, Fault.CANCELLATION])
 @pytest.mark.parametrize("step", BODY_STEPS + RECOVERY_STEPS, ids=lambda step: step.name)
 async def test_each_order_moves_money_exactly_once_after_a_fault_at_any_step(shop, step, fault):
-    """The simulated provider does not deduplicate by idempotency key, so a repeated request would move money twice.
+    """A demo worker must move money exactly once for each order, at whichever step it fails.
 
-    SIGTERM needs a separate process, so `test_demo` covers that fault.
+    The simulated payment provider ignores idempotency keys here, so any repeated request would move money twice.
+    Stopping a worker with SIGTERM needs a separate process, so `test_demo` covers that case.
     """
     for message in ORDERS:
         if step in RECOVERY_STEPS:

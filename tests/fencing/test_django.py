@@ -72,7 +72,10 @@ def project(
 
 
 def test_fencing_check_raises_outside_an_atomic_block(project: tuple[Any, DbapiGuard]) -> None:
-    """Django autocommits outside `atomic()`, but a connection that has not been used yet does not report that mode."""
+    """A fencing token check on a Django connection must raise an error outside `atomic()`, where it protects nothing.
+
+    Django autocommits there, but a connection that has not been used yet does not report that mode, so both are tested.
+    """
     connection, guard = project
     with pytest.raises(RuntimeError, match=UNPROTECTED):
         guard.raise_floor(connection, "k", 5)
@@ -99,7 +102,10 @@ def test_recorded_fencing_token_commits_and_rolls_back_with_the_atomic_block(
 
 
 def test_guard_is_recorded_as_open_until_atomic_ends(project: tuple[Any, DbapiGuard]) -> None:
-    """The ledger checks `raised_floors` for an open guarded transaction before it waits for a lock."""
+    """A fencing token check inside Django's `atomic()` must be listed in `raised_floors` as open until the block ends.
+
+    The ledger reads that list to recognize when it would wait for a database lock that its own caller holds.
+    """
     connection, guard = project
     guard.create(connection)
     with transaction.atomic():

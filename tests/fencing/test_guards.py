@@ -45,7 +45,6 @@ def test_lower_token_raises_a_stale_error_that_names_it_and_the_highest_token_se
 
 
 def test_token_equal_to_the_highest_seen_is_accepted(guard: Guard) -> None:
-    """An equal token belongs to the same lock holder, which may write more than once."""
     guard.raise_floor("k", 5)
     guard.raise_floor("k", 5)
     assert guard.highest("k") == 5
@@ -125,7 +124,10 @@ def test_recorded_tokens_roll_back_with_the_callers_transaction(
 
 
 def test_autocommit_connection_is_refused(guarded: OnDatabase) -> None:
-    """In autocommit mode, the guard's row lock would be released before the write that it must protect."""
+    """A fencing token check must refuse a database connection that is in autocommit mode.
+
+    The check locks a row to keep other writers out, and autocommit would release that row before the caller's write.
+    """
     with guarded.autocommitting() as connection, pytest.raises(RuntimeError, match="begin a tran"):
         guarded.raise_on(connection, "k", 5)
     assert guarded.highest("k") is None
@@ -148,11 +150,11 @@ def test_explicit_begin_on_autocommit_connection_is_accepted() -> None:
 def test_stale_token_is_rejected_even_in_a_transaction_with_an_outdated_snapshot(
     postgres_url: str, level: str, floor_before: int | None, keys: str | list[str]
 ) -> None:
-    """PostgreSQL must abort a transaction with an outdated snapshot rather than compare its token with an old value.
+    """A stale fencing token must not be accepted by a PostgreSQL transaction that still sees an older state.
 
-    time 0: a transaction takes its snapshot
+    time 0: a transaction takes its snapshot of the database
     time 1: another transaction records token 9 and commits
-    time 2: the first transaction presents token 7 and gets a serialization failure
+    time 2: the first transaction presents token 7, and PostgreSQL aborts it with a serialization failure
     """
     guard = DbapiGuard(psycopg)
     address = postgres_url.replace("+psycopg", "", 1)
@@ -175,7 +177,10 @@ def test_stale_token_is_rejected_even_in_a_transaction_with_an_outdated_snapshot
 def test_stale_tokens_are_rejected_and_newer_ones_accepted_in_psycopg_pipeline_mode(
     postgres_url: str,
 ) -> None:
-    """In pipeline mode, `execute` returns before the result arrives. The guard must wait for the result to decide."""
+    """A fencing token check must wait for the result of its SQL statement before it accepts or rejects a token.
+
+    In psycopg's pipeline mode, `execute` returns before that result has arrived.
+    """
     guard = DbapiGuard(psycopg)
     address = postgres_url.replace("+psycopg", "", 1)
     with psycopg.connect(address) as connection, connection.pipeline():
@@ -192,10 +197,10 @@ def test_stale_tokens_are_rejected_and_newer_ones_accepted_in_psycopg_pipeline_m
 def test_writer_with_a_higher_fence_sees_the_previous_write_and_then_fences_its_writer_out(
     guarded: OnDatabase,
 ) -> None:
-    """A writer with a higher token sees everything that the previous writer committed.
+    """A writer with a higher fencing token must wait for the previous writer's transaction and then see its writes.
 
-    time 0: the writer with token 7 passes the guard and writes, without committing
-    time 1: the writer with token 9 calls the guard and waits
+    time 0: a writer passes the token check with token 7 and writes, without committing
+    time 1: a second writer starts the token check with token 9 and waits
     time 2: the first writer commits, and the second continues
     time 3: the first writer tries again and is rejected as stale
     """
@@ -221,7 +226,10 @@ def test_writer_with_a_higher_fence_sees_the_previous_write_and_then_fences_its_
 
 @pytest.mark.parametrize("fence", [None, True, "7", 7.0])
 def test_non_integer_fence_raises_type_error(guard: Guard, fence: object) -> None:
-    """A grant without a fencing token has `fence=None`, which must never be accepted or treated as zero."""
+    """A fencing token check must raise `TypeError` for a token that is not an integer.
+
+    In particular, a grant without a fencing token has `fence=None`, which must never be accepted or treated as zero.
+    """
     with pytest.raises(TypeError, match="a fence must be an integer"):
         guard.raise_floor("k", fence)  # type: ignore[arg-type]
 
@@ -239,7 +247,10 @@ def test_invalid_key_raises_value_error(guard: Guard, key: str) -> None:
 
 
 def test_keys_are_sorted_bytewise_and_deduplicated() -> None:
-    """All writers lock rows in the same order, so writers with overlapping keys cannot deadlock."""
+    """A fencing token check locks one database row per key, and must lock those rows in sorted order.
+
+    Otherwise two writers with overlapping keys could deadlock.
+    """
     assert checked_keys(["b", "a", "\U0001f600", "ﬀ", "a"]) == ("a", "b", "ﬀ", "\U0001f600")
     with pytest.raises(ValueError, match="keys are needed"):
         checked_keys([])
@@ -302,7 +313,7 @@ def test_memory_guard_keeps_the_highest_fence_under_concurrent_threads() -> None
 
 
 def test_stale_error_survives_pickling() -> None:
-    """A `Stale` error that is raised in a process pool is pickled on its way to the caller."""
+    """The `Stale` error for an outdated fencing token must survive pickling, so that it can leave a process pool."""
     copy = pickle.loads(pickle.dumps(Stale("k", 1, 2)))  # noqa: S301 - our own bytes
     assert (copy.key, copy.fence, copy.highest) == ("k", 1, 2)
 
@@ -347,7 +358,10 @@ def test_unsupported_dbapi_driver_or_table_name_is_rejected() -> None:
 def test_statements_render_in_every_pep_249_paramstyle(
     paramstyle: str, statement: str, parameters: object
 ) -> None:
-    """A percent sign must be doubled only for the parameter styles in which the driver unescapes it."""
+    """The SQL for fencing token checks must be valid in every placeholder style that Python database drivers use.
+
+    A literal percent sign must be doubled only in the styles whose placeholders begin with a percent sign.
+    """
     values = {"fence": 7, "key": "k"}
     template = "IN {table} {key} = {fence} 5%"
     assert render_statement(template, values, table='"a %"', paramstyle=paramstyle) == (
@@ -375,7 +389,10 @@ def test_on_refused_callback_feeds_prometheus_counter() -> None:
 def test_stale_token_error_is_still_raised_when_the_on_refused_callback_fails(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """A caller that saw the callback's error instead of `Stale` might retry the rejected write."""
+    """A write with an outdated fencing token must raise `Stale` even if the user's `on_refused` callback fails.
+
+    A caller that got the callback's error instead might retry the rejected write.
+    """
 
     def fails(_stale: Stale) -> None:
         raise OSError("the registry is gone")

@@ -19,7 +19,10 @@ SECRET = b"kept as long as the payments"
 
 
 def test_idempotency_key_matches_pinned_values() -> None:
-    """If a release changed the idempotency keys, every open payment could be captured a second time."""
+    """The idempotency key that is derived from a payment id must never change between versions of Holdfast.
+
+    Otherwise the provider would not recognize a retry after an upgrade, and could charge an unfinished payment again.
+    """
     assert idempotency_key("p-1", "capture") == "holdfast-375be3ef9a0a811326ef191e9e8aba46b141f777"
     assert idempotency_uuid("p-1", "capture") == "3ab24574-898b-5fb5-8752-609139251a6c"
     assert (
@@ -58,13 +61,13 @@ def test_fencing_token_as_payment_id_raises_type_error(payment: object) -> None:
 
 @pytest.mark.parametrize(("payment", "action"), [("", "capture"), ("p-1", "")])
 def test_empty_payment_or_action_is_rejected(payment: str, action: str) -> None:
-    """With an empty payment id, different payments would share one idempotency key."""
+    """Deriving an idempotency key from an empty payment id must fail, or different payments could share one key."""
     with pytest.raises(ValueError, match="needs the payment and the action"):
         idempotency_key(payment, action)
 
 
 def test_uuid_and_its_string_give_same_idempotency_key() -> None:
-    """One worker may have parsed the payment id into a UUID while another keeps it as a string."""
+    """A payment id must give the same idempotency key as a `UUID` and as a string, since workers may use either form."""
     payment = uuid.UUID(int=0xABC)
     for make in (idempotency_key, idempotency_uuid):
         assert make(payment, "capture") == make(str(payment), "capture")

@@ -41,7 +41,10 @@ def as_python_312(path: Path) -> sqlite3.Connection:
 
 
 def test_sqlite_autocommit_connection_is_refused_and_no_token_is_recorded(tmp_path: Path) -> None:
-    """Since Python 3.12, `autocommit=True` overrides a connection's `isolation_level`."""
+    """A fencing token check must refuse a sqlite3 connection with `autocommit=True` outside a transaction.
+
+    Since Python 3.12, that option overrides `isolation_level`, so looking at `isolation_level` alone would miss it.
+    """
     connection = as_python_312(tmp_path / "db")
     guard = DbapiGuard(sqlite3)
     guard.create(connection)
@@ -56,7 +59,10 @@ def test_sqlite_autocommit_connection_is_refused_and_no_token_is_recorded(tmp_pa
 
 
 def test_sqlite_implicit_transaction_is_accepted(tmp_path: Path) -> None:
-    """sqlite3 begins a transaction implicitly: with `autocommit=False` since Python 3.12, and before that at an INSERT."""
+    """A fencing token check needs a transaction, and must accept one that sqlite3 begins implicitly.
+
+    sqlite3 does so with `autocommit=False` since Python 3.12, and at the first INSERT in earlier versions.
+    """
     how: dict[str, Any] = {"autocommit": False} if sys.version_info >= (3, 12) else {}
     connection = sqlite3.connect(tmp_path / "db", **how)
     guard = DbapiGuard(sqlite3)
@@ -71,7 +77,10 @@ def test_sqlite_implicit_transaction_is_accepted(tmp_path: Path) -> None:
 def test_guard_raises_runtime_error_on_a_connection_that_hides_its_autocommit_mode(
     tmp_path: Path,
 ) -> None:
-    """The guard detects hidden autocommit only after its token is committed, but still prevents the unprotected write."""
+    """A fencing token check needs a transaction, so it must fail on a connection that autocommits without saying so.
+
+    The check can detect this only after it has stored the token, but its error still stops the caller's unprotected write.
+    """
     connection = sqlite3.connect(tmp_path / "db", isolation_level=None, factory=Unseen)
     guard = DbapiGuard(sqlite3)
     guard.create(connection)
@@ -82,7 +91,10 @@ def test_guard_raises_runtime_error_on_a_connection_that_hides_its_autocommit_mo
 
 
 def test_psycopg_autocommit_is_accepted_inside_transaction_block(postgres_url: str) -> None:
-    """psycopg's manual recommends autocommit connections with explicit `transaction()` blocks."""
+    """A fencing token check must accept a psycopg autocommit connection while a `transaction()` block is open on it.
+
+    psycopg's manual recommends this way of using transactions.
+    """
     guard = DbapiGuard(psycopg)
     address = postgres_url.replace("+psycopg", "", 1)
     with psycopg.connect(address, autocommit=True) as connection:
@@ -97,7 +109,10 @@ def test_psycopg_autocommit_is_accepted_inside_transaction_block(postgres_url: s
 
 
 async def test_an_asynchronous_connection_is_refused(postgres_url: str) -> None:
-    """The guard's statement would never be awaited, and the returned coroutine could be mistaken for success."""
+    """The synchronous fencing token check must refuse an asynchronous database connection.
+
+    Its SQL statement would never be awaited, so a stale token could appear to have been accepted.
+    """
     guard = DbapiGuard(psycopg)
     address = postgres_url.replace("+psycopg", "", 1)
     async with await psycopg.AsyncConnection.connect(address) as connection:
@@ -108,7 +123,6 @@ async def test_an_asynchronous_connection_is_refused(postgres_url: str) -> None:
 
 
 def test_sqlalchemy_orm_session_is_accepted(tmp_path: Path) -> None:
-    """The guard must also accept a `scoped_session`, such as Flask-SQLAlchemy's `db.session`."""
     metadata = MetaData()
     guard = SqlGuard(fences_table(metadata))
     engine = create_engine(f"sqlite:///{tmp_path / 'db'}")

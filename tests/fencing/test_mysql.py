@@ -81,7 +81,10 @@ def test_stale_fence_is_refused_in_a_transaction_with_an_older_snapshot(
 def test_guard_takes_no_snapshot_before_it_has_locked_its_row(
     server: MysqlServer, url: str
 ) -> None:
-    """With an earlier snapshot, a holder that had to wait for the row would not see the previous holder's writes."""
+    """On MySQL, a fencing token check must lock its key's row before any read fixes the transaction's snapshot.
+
+    Otherwise a lock holder that had to wait for that row would not see what the previous holder wrote in the meantime.
+    """
     server.query("CREATE TABLE writes (fence BIGINT)", url)
 
     class WriteBeforeTheUpsert(pymysql.cursors.Cursor):

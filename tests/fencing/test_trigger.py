@@ -65,11 +65,11 @@ WRITES = pytest.mark.parametrize("statement", [INSERT, UPDATE, DELETE, MERGE, CO
 def test_trigger_rejects_stale_write_that_bypassed_guard(
     connection: Connection, statement: str
 ) -> None:
-    """The trigger stops a stalled lock holder that writes without any check of its own.
+    """Holdfast's PostgreSQL trigger must reject a write with a stale fencing token, even if the writer checks nothing.
 
-    time 0: the holder of token 33 stalls
-    time 1: the next holder records token 34
-    time 2: the first holder resumes and writes without calling a guard
+    time 0: the lock holder with token 33 stalls
+    time 1: the next holder records token 34 in the database
+    time 2: the first holder resumes and writes with token 33, and the trigger rejects the write
     """
     with connection.transaction():
         DbapiGuard(psycopg).raise_floor(connection, KEY, 34)
@@ -97,7 +97,10 @@ def test_a_write_without_a_fence_is_refused(connection: Connection, statement: s
 def test_write_with_an_equal_or_higher_token_succeeds_and_records_that_token(
     connection: Connection, statement: str
 ) -> None:
-    """An equal token is valid because it comes from the same holder or from another holder of the same shared lock."""
+    """Holdfast's PostgreSQL fencing trigger must accept a token that equals the highest one it has seen for the key.
+
+    Such a token comes from the same lock holder, or from another holder of the same shared lock.
+    """
     write(connection, 34, statement)
     write(connection, 34, INSERT)
     assert floor(connection) == 34
@@ -109,7 +112,10 @@ def test_write_with_an_equal_or_higher_token_succeeds_and_records_that_token(
 def test_token_set_in_one_transaction_does_not_authorize_writes_in_the_next(
     connection: Connection,
 ) -> None:
-    """A connection pooler would pass a session-level token on to the next worker that uses the connection."""
+    """A fencing token that a worker sets for Holdfast's PostgreSQL trigger must be valid for one transaction only.
+
+    Otherwise a connection pooler could pass the token on to the next worker that uses the same connection.
+    """
     write(connection, 34, INSERT)
     with pytest.raises(psycopg.DatabaseError, match="has not set its fence"):
         write(connection, None, INSERT)
@@ -164,13 +170,19 @@ def test_presenting_none_as_fence_raises_type_error(connection: Connection) -> N
     ["INSERT INTO captures VALUES (NULL, 1)", "UPDATE captures SET customer = ''"],
 )
 def test_a_row_without_a_key_is_refused(connection: Connection, statement: str) -> None:
-    """Otherwise, all rows with a missing key column would share one lock key."""
+    """Holdfast's PostgreSQL fencing trigger builds a lock key from a row's columns, and must refuse NULL or empty ones.
+
+    Otherwise all rows with such a value would share one lock key.
+    """
     with pytest.raises(psycopg.DatabaseError, match="names no key"):
         write(connection, 34, statement)
 
 
 def test_truncate_is_rejected(connection: Connection) -> None:
-    """TRUNCATE fires no row-level triggers, so it would bypass fencing unless it is rejected separately."""
+    """A PostgreSQL table that is protected by Holdfast's fencing trigger must reject TRUNCATE.
+
+    TRUNCATE fires no row-level triggers, so it would otherwise delete rows without a check of the fencing token.
+    """
     with pytest.raises(psycopg.DatabaseError, match="cannot be truncated"):
         write(connection, 99, "TRUNCATE captures")
 
@@ -179,11 +191,11 @@ def test_truncate_is_rejected(connection: Connection) -> None:
 def test_next_holders_fencing_check_waits_for_the_old_holders_uncommitted_write(
     connection: Connection, address: str, floor_is_raised: bool
 ) -> None:
-    """Once the new holder's `raise_floor` returns, the old holder can commit no further writes.
+    """Once a new lock holder has recorded its fencing token in PostgreSQL, the old holder must commit no more writes.
 
     time 0: the holder of token 33 has written, but not committed
-    time 1: the holder of token 34 calls `raise_floor` and waits
-    time 2: the first holder commits, and the second sees its write
+    time 1: the holder of token 34 calls `raise_floor` to record its token, and the call waits
+    time 2: the first holder commits, and the second continues and sees that write
     """
     seen: list[Any] = []
     if floor_is_raised:
@@ -259,7 +271,10 @@ def test_trigger_ddl_quotes_special_identifiers(address: str) -> None:
 def test_stale_write_is_rejected_even_if_a_temporary_table_shadows_the_token_table(
     connection: Connection,
 ) -> None:
-    """The trigger uses schema-qualified names, so that a temporary table cannot replace the table of fencing tokens."""
+    """A temporary table with the same name must not hide the table in which PostgreSQL keeps the fencing tokens.
+
+    Holdfast's trigger prevents this by naming that table together with its schema.
+    """
     write(connection, 34, INSERT)
     connection.execute("CREATE TEMPORARY TABLE fences (key text PRIMARY KEY, fence bigint)")
     with pytest.raises(psycopg.DatabaseError) as caught:

@@ -29,7 +29,11 @@ def test_cancellation_at_any_step_leaks_no_lock(
 def test_disconnect_at_any_step_leaks_no_lock(
     fault: sweeps.Fault, waits: bool, stream: bool
 ) -> None:
-    """A disconnected caller still gets its grant. If it is also cancelled, its request is withdrawn over a new connection."""
+    """No lock may be left behind when a client's connection breaks at any step of an acquire.
+
+    The caller must still get the lock. If the caller is also cancelled, the client must withdraw its request over a new
+    connection.
+    """
     call = sweeps.once if waits else sweeps.lock
     assert not run_stepped(sweeps.sweep_client(call, fault, stream=stream, waits=waits))
 

@@ -55,7 +55,6 @@ def test_mutator_skips_strings_logging_and_assertions(line: str) -> None:
 
 
 def test_mutator_does_not_swap_side_effect_free_assignments() -> None:
-    """Two assignments are swapped only if their order can matter, for example through a call, a property or a dependency."""
     source = """
 class C:
     def f(self, a):
@@ -77,7 +76,10 @@ class C:
 
 
 def test_mutator_changes_a_returned_minus_one_only_to_zero_but_shifts_an_index_both_ways() -> None:
-    """A returned -2 would mean the same as -1, whereas each index selects a different element."""
+    """The mutation testing tool must not change `return -1` to `return -2`, which callers would treat the same.
+
+    It must change an index of -1 in both directions, because each index selects a different element.
+    """
     assert texts("def f():\n    return -1\n") == {"return (0)"}
     assert texts("def f(a):\n    return a[-1]\n") == {"return a[-(2)]", "return a[-(0)]"}
 
@@ -120,7 +122,11 @@ def f_with(switches: Switches, *wanted: str) -> tuple[Any, dict[str, int]]:
 
 
 def test_mutant_counts_as_reached_only_once_execution_could_differ_from_the_original() -> None:
-    """A mutated comparison is reached when its result differs, a statement when it runs, and a constant when it is used."""
+    """In mutation testing, a code change counts as reached only once it could have altered the program's behaviour.
+
+    A changed comparison is reached when its result differs, a changed statement when it runs, and a changed constant when
+    it is used.
+    """
     switches, met = Switches(), []
     switches.on_reached = lambda number: met.append(number) is not None
     f, numbers = f_with(switches, "if (a <= b):", "pass", "into.sort() into.append(a)")
@@ -188,7 +194,10 @@ def test_mutant_is_isolated_in_child_process() -> None:
 @pytest.mark.slow
 @FORKS
 def test_unit_tests_in_the_child_process_import_the_mutated_module_and_fail() -> None:
-    """Pytest rewrites the whole package of a plugin, so by default it would import Holdfast from the unmutated files."""
+    """During mutation testing, unit tests must import the mutated code, not Holdfast's original files.
+
+    Holdfast contains a pytest plugin, so by default pytest would load the whole package from disk with its own importer.
+    """
     path, test = (
         "client/holdfast/table/containers/swept_heap.py",
         "tests/table/containers/test_swept_heap.py",
@@ -210,7 +219,6 @@ def test_unit_tests_in_the_child_process_import_the_mutated_module_and_fail() ->
 
 @FORKS
 def test_crashing_mutant_reports_its_exception() -> None:
-    """A mutant that crashes must count as detected, not as a survivor."""
     assert list(child_process.run_in_child(breaks)) == ["it breaks: OSError('no')"]
 
 
@@ -232,7 +240,6 @@ def test_fork_that_ends_without_a_result_reports_how_it_ended() -> None:
 def test_simulation_detects_a_harmful_mutant_and_passes_an_equivalent_mutant(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The harmful mutant grants a lock that another client holds. The equivalent mutant does not change behaviour."""
     monkeypatch.setattr(detectors, "sort_seeds_by_cost", lambda _: [1])  # a short run
     wanted = {
         "if occupant is not None and (can_share_or_recover_key(occupant, terms)):": "client/holdfast/table/table.py",
@@ -260,7 +267,6 @@ def result(path: str, **found: str) -> MutantResult:
 def test_mutation_report_sorts_survivors_by_risk_and_omits_equivalent_mutants_from_the_score() -> (
     None
 ):
-    """An equivalent mutant cannot be detected by any test, so it must not lower the score."""
     views, table, same = (f"client/holdfast/table/{name}.py" for name in ("views", "table", "same"))
     results = [result(views), result(table), result(same), result("found", tests="a test")]
     lines = command.format_score(results, {(same, "1"): {"*": "why"}})
@@ -271,7 +277,10 @@ def test_mutation_report_sorts_survivors_by_risk_and_omits_equivalent_mutants_fr
 
 
 def test_listed_equivalent_mutants_match_source_and_have_reasons() -> None:
-    """When a source line changes, its listed equivalent mutants must be reviewed again."""
+    """Each code mutation that is listed as harmless must give a reason and refer to source text that still exists.
+
+    This forces a new review of the mutation whenever that source text changes.
+    """
     sources = targets.read_sources()
     for (path, before), reasons in command._load_equivalents(command.EQUIVALENTS).items():
         lines = " ".join(sources[path].split())

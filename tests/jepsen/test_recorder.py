@@ -77,7 +77,10 @@ NOT_HELD = (409, {"code": "not_held", "detail": ""})
 async def test_excessive_retries_are_reported_only_if_the_retries_received_responses(
     later: Any, reports: int
 ) -> None:
-    """A stalled client can miss its response and then legitimately try many dead nodes."""
+    """The test harness must report a client that keeps retrying an answered request, but only if nodes answer again.
+
+    A stalled client can miss the first response, and may then legitimately try many nodes that are down.
+    """
     history = History()
     recorder = made(history, Script(HELD, *[later] * 6))
     for _ in range(7):
@@ -107,7 +110,10 @@ async def test_operation_stays_pending_in_the_history_after_an_inconclusive_resp
 async def test_refusal_after_a_timeout_is_recorded_as_unknown_unless_it_says_the_lock_is_held() -> (
     None
 ):
-    """A `held` refusal is the outcome of the request itself, but a limit error may hide an earlier attempt's grant."""
+    """If an acquire times out and its retry fails on a limit, the test harness must record the outcome as unknown.
+
+    The attempt that timed out may have been granted. A retry that is refused with `held` proves that it was not.
+    """
     held = await recorded(ACQUIRE, ACQUIRING, SILENCE, HELD)
     assert (held.result, held.holders) == ("held", (ObservedHolder(5, "s"),))
     assert (await recorded(ACQUIRE, ACQUIRING, SILENCE, LIMIT)).result == "unknown"
@@ -118,7 +124,10 @@ async def test_refusal_after_a_timeout_is_recorded_as_unknown_unless_it_says_the
 async def test_release_is_recorded_as_unknown_if_it_times_out_and_its_retry_returns_not_held() -> (
     None
 ):
-    """The attempt that timed out may have released the lock, so `not_held` does not prove that the hold ended earlier."""
+    """If a release times out and its retry returns `not_held`, the test harness must record the outcome as unknown.
+
+    The first attempt may have released the lock, so `not_held` does not prove that the lock had been lost before.
+    """
     assert (await recorded(RELEASE, RELEASING, NOT_HELD)).result == "not_held"
     assert (await recorded(RELEASE, RELEASING, SILENCE, NOT_HELD)).result == "unknown"
     assert (await recorded(RELEASE, RELEASING, SILENCE, (200, {"released": True}))).result == "ok"
@@ -131,7 +140,10 @@ async def test_two_tokens_for_one_request_raise_assertion() -> None:
 
 
 async def test_lease_is_recorded_from_send_time_with_server_reported_duration() -> None:
-    """Only an acknowledged open or renewal starts a lease. Reopening an existing session gets only its remaining time."""
+    """The test harness must record a lease only when a node acknowledges the opening or renewal of a client session.
+
+    The lease must have the duration that the node reports, because reopening a session yields only its remaining time.
+    """
     history, script = (
         History(),
         Script((201, {"remaining_ms": 700}), SILENCE, (200, {"remaining_ms": 1_000})),
@@ -158,7 +170,10 @@ async def test_refused_renewal_is_recorded_as_the_end_of_any_session_but_a_heart
 
 
 async def test_killed_client_sends_and_records_nothing() -> None:
-    """A killed simulated client may still run its cleanup code, but a real killed process would release nothing."""
+    """A simulated client that was killed must send no more requests, although its cleanup code may still run.
+
+    A real process that is killed would not release its locks.
+    """
     history, script = History(), Script()
     recorder = made(history, script)
     recorder.is_dead = True
@@ -180,11 +195,12 @@ def grant(token: int, called: int, session: str, request: int) -> Operation:
 
 
 def test_checker_does_not_treat_a_cancelled_acquire_as_releasing_the_sessions_other_locks() -> None:
-    """A cancel affects only the request that it names, so this history is a double grant.
+    """Cancelling one acquire must not count as releasing a lock that the same client session got by another request.
 
+    The linearizability checker must therefore report this history as a double grant:
     time 1: request 1 of session a is cancelled
     time 10: request 2 of session a is granted
-    time 20: session b is granted the same key, although the lease of a lasts a minute
+    time 20: session b is granted the same key, although the lease of session a lasts a minute
     """
     history = History(leases=[Lease("a", 0, 60 * SECOND)])
     history.operations += [
@@ -198,11 +214,11 @@ def test_checker_does_not_treat_a_cancelled_acquire_as_releasing_the_sessions_ot
 
 
 def test_release_acknowledged_after_session_close_is_legal() -> None:
-    """A release also succeeds for a lock that closing its session has already released.
+    """The linearizability checker must accept a successful release of a lock that closing its session already freed.
 
-    time 10: session a is granted the key
+    time 10: client session a is granted a key
     time 20: session a is closed; without this step, the history is illegal
-    time 25: session b is granted the key
+    time 25: session b is granted the same key
     time 30: the release by session a is acknowledged
     """
     history = History(leases=[Lease("a", 0, 60 * SECOND), Lease("b", 0, 60 * SECOND)])
@@ -214,7 +230,10 @@ def test_release_acknowledged_after_session_close_is_legal() -> None:
 
 
 def test_logged_grant_without_matching_acquire_is_detected() -> None:
-    """An acquire with an unknown outcome explains one extra grant of its key in the log. A refused acquire explains none."""
+    """The checker must report a grant in the cluster's log that no acquire recorded by a client can explain.
+
+    An acquire with an unknown outcome can explain one grant of its key. A refused acquire explains none.
+    """
     unknown = grant(0, 10, "a", 2)
     unknown.result, unknown.returned = "unknown", None
     refused = grant(0, 20, "a", 3)
@@ -231,7 +250,10 @@ def test_logged_grant_without_matching_acquire_is_detected() -> None:
 
 
 async def test_premature_session_expiry_is_detected() -> None:
-    """A session that expires early needs its own check, because the client would see only an ordinary lost lock."""
+    """The test harness must report a client session that the cluster expires before its lease has run out.
+
+    This needs its own check, because to the client it looks like an ordinary lost lock.
+    """
     history, script = (
         History(),
         Script((201, {"remaining_ms": 60_000}), (410, {"code": "session_expired"})),

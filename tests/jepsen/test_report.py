@@ -65,12 +65,13 @@ def test_report_shows_shortest_non_linearizable_prefix() -> None:
 
 
 def test_report_groups_keys_of_multi_key_violation() -> None:
-    """Client c is granted x and y, although the two keys were never free at the same time.
+    """When a violation involves a lock on two keys, the HTML report must show both keys in one section.
 
-    time 0: a acquires y
-    time 2: c requests x and y
-    time 10: b is granted x, with a higher token than c's
-    time 20: a releases y
+    Here client c is granted keys x and y together, although no valid order of the operations has both free:
+    time 0: client a acquires y
+    time 2: client c requests x and y
+    time 10: client b is granted x, with a higher fencing token than c gets
+    time 20: client a releases y
     """
     history = History(
         [

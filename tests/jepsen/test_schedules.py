@@ -43,7 +43,10 @@ def test_saved_regression_schedules_cause_no_violation(path: Path) -> None:
 @settings(max_examples=12, deadline=None, suppress_health_check=list(HealthCheck))
 @given(seed=st.integers(0, 63), schedule=SCHEDULES)
 def test_generated_fault_schedules_cause_no_violation(seed: int, schedule: list[Fault]) -> None:
-    """If a schedule causes a violation, its shrunk form is saved to the corpus of regression schedules."""
+    """No sequence of faults that Hypothesis generates may make the simulated cluster violate a guarantee.
+
+    If one does, its shortest failing form is saved as a regression case.
+    """
     kept = CorpusEntry(seed, SECONDS, plan=tuple(schedule), why="found by Hypothesis")
     outcome = kept.run()
     if outcome.verdict == "invalid":
@@ -76,7 +79,10 @@ def test_explicit_schedule_replaces_random_fault_plan() -> None:
 
 @pytest.mark.slow
 def test_power_loss_schedule_detects_missing_fsync() -> None:
-    """This control shows that an explicit fault schedule can expose a bug, here a disk whose sync does nothing."""
+    """A simulated power loss on all nodes must expose a planted bug in which syncing to disk does nothing.
+
+    This shows that simulations with an explicitly given list of faults are able to fail.
+    """
     plan = (Fault(3 * SECOND, "power-all", 200 * MILLISECOND, 1),)
     around = BY_NAME["sync-does-nothing"].run_options().around
     outcome = run(1, run_options=RunOptions(plan=plan, around=around), fault_seconds=3.0)

@@ -38,7 +38,10 @@ def test_simulator_detects_mutant_within_seed_budget(name: str) -> None:
 
 
 def test_every_simulated_mutant_replaces_something_that_exists() -> None:
-    """A rename in the product must not leave the scoreboard broken until its next full run."""
+    """Every bug that the simulator plants on purpose must patch code that still exists in Holdfast.
+
+    Otherwise a rename would go unnoticed until the next full run of all planted bugs.
+    """
     for mutant in MUTANTS:
         try:
             with mutant.run_options().around():
@@ -48,7 +51,10 @@ def test_every_simulated_mutant_replaces_something_that_exists() -> None:
 
 
 def test_each_audit_finding_except_d18_and_each_guarantee_has_a_mutant() -> None:
-    """Audit finding D18 is exempt because it concerns unauthorized peers, not faults."""
+    """Each of Holdfast's guarantees, and each defect found in its Raft library, must have a planted bug that tests it.
+
+    Defect D18 in docs/internals/engine.md is exempt, because it concerns unauthorized connections, not faults.
+    """
     weakened = ",".join(each.weakens for each in (*MUTANTS, *UNIT_TESTED_MUTANTS))
     found = set(re.findall(r"[DG]\d+", weakened))
     expected = {f"D{number}" for number in range(1, 38)} | {f"G{number}" for number in range(1, 12)}
@@ -59,7 +65,10 @@ def test_each_audit_finding_except_d18_and_each_guarantee_has_a_mutant() -> None
     "test", sorted({each.test for each in UNIT_TESTED_MUTANTS} | set(STOCK_FAILURE_TESTS.values()))
 )
 def test_every_test_referenced_by_the_mutant_scoreboard_exists(test: str) -> None:
-    """A renamed test would fail to run, which must not be mistaken for detecting its mutant."""
+    """Every unit test that is listed as detecting a deliberately planted bug must exist.
+
+    A renamed test would fail to run, and that failure could be mistaken for a detection of the bug.
+    """
     path, *names = test.partition("[")[0].split("::")
     text = (ROOT / path).read_text(encoding="utf-8")
     for name in names:
@@ -78,7 +87,10 @@ def test_mutant_patch_is_applied_and_reverted() -> None:
 
 
 def test_test_error_does_not_count_as_killed_mutant(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An error such as `TypeError` means that the mutant's patch is outdated, not that the test detected the bug."""
+    """A deliberately planted bug counts as detected only if a test fails an assertion or raises an expected error.
+
+    Another error, such as `TypeError`, means that the patch which plants the bug no longer fits the code.
+    """
     assert is_kill(AssertionError())
     assert is_kill(pytest.fail.Exception("DID NOT RAISE"))
     assert is_kill(IndexError(), ("IndexError",))

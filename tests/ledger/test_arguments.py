@@ -33,7 +33,6 @@ def test_repeated_capture_with_exist_ok_returns_the_original_record_to_a_later_h
 async def test_write_raises_type_error_unless_exactly_one_fence_is_given(
     holdfast_cluster: Cluster,
 ) -> None:
-    """A bare key and a semaphore grant supply no fencing token, and a lock grant plus an explicit `fence` supplies two."""
     hf = holdfast_cluster.connect()
     with Ledger("sqlite://") as ledger:
         async with hf.lock("k") as grant, hf.semaphore("s", 2) as slot:
@@ -66,7 +65,10 @@ def test_an_invalid_refund_id_is_refused(refund_id: Any) -> None:
 
 
 def test_looking_up_capture_by_refund_id_raises_value_error() -> None:
-    """Such a lookup would always return None, which a caller could mistake for "not refunded yet"."""
+    """Asking the ledger for a charge by a refund id must raise an error instead of returning None.
+
+    Such a lookup could never match, and a caller could mistake None for "not refunded yet".
+    """
     with Ledger("sqlite://") as ledger, pytest.raises(ValueError, match="action='refund'"):
         ledger.payment("p", refund_id="r")
 

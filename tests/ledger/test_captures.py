@@ -114,7 +114,10 @@ def test_refund_may_have_the_id_and_reference_of_its_capture(ledger: Ledger) -> 
 def test_repeat_under_another_key_warns_unless_an_id_or_reference_identifies_it(
     ledger: Ledger, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The ledger cannot tell whether an equal capture under another lock key is a repeated webhook or a second charge."""
+    """The ledger must warn if a charge without an id or provider reference is booked again under another lock key.
+
+    It treats the second booking as a repeat, but cannot tell a duplicate webhook from a real second charge.
+    """
     for keys in (["k", "shared"], "k", ["other", "shared"]):
         first = ledger.capture(keys, **ORDER)
     for key in ("k", "other"):
@@ -128,7 +131,10 @@ def test_repeat_under_another_key_warns_unless_an_id_or_reference_identifies_it(
 def test_capture_with_an_id_warns_beside_an_equal_one_without_id_or_reference(
     ledger: Ledger, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The second capture may be an old message that was redelivered after a deployment introduced capture ids."""
+    """The ledger must warn when it books a charge with an id beside an equal charge that has no id or reference.
+
+    Both may be the same charge, if its message was redelivered after the application began to pass ids.
+    """
     ledger.capture("k", **ORDER)
     ledger.capture("k", **order(amount=5), capture_id="a")
     ledger.refund("k", **ORDER)
@@ -144,7 +150,6 @@ def test_capture_with_an_id_warns_beside_an_equal_one_without_id_or_reference(
 def test_only_one_of_concurrent_conflicting_captures_is_booked(
     ledger: Ledger, varied: tuple[str, ...]
 ) -> None:
-    """The four writers use different lock keys, so fencing does not serialize them."""
     start = threading.Barrier(4, timeout=60)
 
     def capture(name: str, worker: str) -> bool:

@@ -73,7 +73,10 @@ def test_lost_commit_on_mariadb_is_unknown_while_an_earlier_disconnect_is_retrie
 def test_lost_commit_request_raises_unknown_outcome_and_the_retry_captures_once(
     behind: Ledger, line: LossyLine
 ) -> None:
-    """The client cannot distinguish a lost COMMIT request from a lost COMMIT response."""
+    """If the database connection breaks during COMMIT, the ledger must report that the outcome is unknown.
+
+    It cannot tell whether the request or only the response was lost. A retry must book the payment exactly once.
+    """
     line.break_once(COMMIT, "before")
     with pytest.raises(CommitUnknown):
         behind.capture(KEY, **ORDER, fence=7)

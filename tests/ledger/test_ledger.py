@@ -53,7 +53,10 @@ def test_ledger_accepts_file_path_as_string(
 
 
 def test_ledger_refuses_to_open_a_database_with_an_unrelated_payments_table(target: str) -> None:
-    """With an incompatible `payments` table, the first capture would fail only after the provider had been called."""
+    """The ledger must refuse to open a database that already has an unrelated table named `payments`.
+
+    Otherwise the first booking would fail only after the customer had been charged.
+    """
     engine = create_engine(to_sqlalchemy_url(normalize_sql_url(target)))
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE payments (id integer, amount integer)"))
@@ -98,11 +101,11 @@ def test_a_capture_posts_balanced_entries(ledger: Ledger) -> None:
 def test_write_by_a_superseded_lock_holder_raises_stale_rather_than_duplicate(
     ledger: Ledger,
 ) -> None:
-    """The ledger checks the fencing token before it checks for a duplicate.
+    """A worker that lost its lock must get `Stale` from the ledger, not `Duplicate`, if the payment is already booked.
 
-    time 0: the holder of token 7 records its token and stalls
-    time 1: the holder of token 9 captures the payment
-    time 2: the first holder resumes and tries to capture the same payment
+    time 0: a lock holder records fencing token 7 and stalls
+    time 1: the next holder books the payment with token 9
+    time 2: the first holder resumes and tries to book the same payment
     """
     ledger.raise_floor(KEY, 7)
     ledger.raise_floor(KEY, 9)
@@ -137,7 +140,10 @@ def test_second_capture_is_refused_even_for_current_holder(ledger: Ledger) -> No
 
 
 def test_duplicate_capture_reports_differing_fields(ledger: Ledger) -> None:
-    """A repeated payment id with a different amount is a bug in the sender, which the error must make visible."""
+    """If a payment is booked again with another amount or currency, the ledger's error must name those fields.
+
+    Such a repeat points to a bug in the calling application, and must not look like a harmless duplicate.
+    """
     ledger.capture(KEY, **order(), fence=7)
     with pytest.raises(Duplicate, match="differs in amount, currency") as caught:
         ledger.capture(KEY, **order(amount=5, currency="USD"), fence=8)
@@ -236,7 +242,10 @@ def test_path_argument_creates_sqlite_database(tmp_path: Path) -> None:
 
 
 def test_sqlite_uses_wal_with_full_sync(tmp_path: Path) -> None:
-    """`synchronous=FULL` (2), with `fullfsync` on macOS, makes an acknowledged commit survive a power loss."""
+    """The ledger must configure SQLite so that an acknowledged commit survives a power loss.
+
+    That takes `synchronous=FULL`, which SQLite reports as 2, and on macOS also `fullfsync`.
+    """
     with (
         Ledger(tmp_path / "ledger.db") as ledger,
         ledger._database.engine.connect() as connection,

@@ -37,5 +37,8 @@ def test_sqlite_ledger_loses_no_write_whether_parent_or_child_closes_first(tmp_p
 def test_forked_child_gets_unsafe_file_error_only_after_mid_transaction_fork_or_file_removal(
     tmp_path: Path,
 ) -> None:
-    """`os.fork` waits for an open ledger transaction to end, but a fork made in C cannot."""
+    """A child process that was forked in the middle of a SQLite ledger transaction must refuse to use that ledger.
+
+    `os.fork` avoids this by waiting for the transaction to end, but a fork made by C code does not wait.
+    """
     run_on_sqlite(tmp_path, "during_transaction", "removed_file")

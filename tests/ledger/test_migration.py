@@ -139,9 +139,10 @@ def test_migrated_bookings_adopt_references_and_can_be_reversed(old: Engine, tar
 @pytest.mark.slow
 @BOTH_SCHEMAS
 def test_failed_migration_leaves_old_ledger_intact(old: Engine, target: str) -> None:
-    """Each attempt to open the ledger is interrupted one write later than the last, until the migration succeeds.
+    """A migration of the ledger's tables that is interrupted at any write must leave the old tables unchanged.
 
-    Statements for `booked_at` are not interrupted, because they run after the migration's commit.
+    Each attempt is interrupted one write later than the last, until the migration succeeds. Statements that add the
+    `booked_at` column are not interrupted, because they run after the migration has committed.
     """
     before = contents(old)
     failed: set[str] = set()
@@ -193,7 +194,10 @@ def test_concurrent_workers_can_open_and_use_the_ledger_after_a_migration_was_ki
 def test_worker_of_an_older_version_cannot_refund_more_than_the_captured_amount(
     old: Engine, target: str
 ) -> None:
-    """An older worker connected before the migration and does not sum refunds, so the database must enforce the limit."""
+    """A worker with an older ledger version may stay connected while a newer one migrates the tables.
+
+    The older code does not add up a payment's refunds, so the database itself must reject refunds that exceed the charge.
+    """
     with (
         old.connect() as worker,
         Ledger(target) as ledger,
@@ -217,7 +221,10 @@ def test_worker_of_an_older_version_cannot_refund_more_than_the_captured_amount(
 def test_older_worker_cannot_refund_a_reversed_capture_or_repeat_a_capture_that_has_an_id(
     old: Engine, target: str
 ) -> None:
-    """An older worker knows neither reversals nor capture ids, so the database must reject its conflicting inserts."""
+    """A worker with an older ledger version knows neither reversed charges nor charges that have their own ids.
+
+    The database itself must therefore stop it from refunding a reversed charge or booking a charge with an id again.
+    """
     with (
         old.connect() as worker,
         Ledger(target) as ledger,
@@ -248,7 +255,10 @@ def test_older_worker_cannot_refund_a_reversed_capture_or_repeat_a_capture_that_
 def test_append_only_role_can_book_and_reverse_after_the_owner_migrated(
     old: Engine, target: str
 ) -> None:
-    """New tables must get the privileges and schema of `payments`, even if the owner's search path starts elsewhere."""
+    """A PostgreSQL role with limited rights must still be able to use the ledger after its owner has migrated it.
+
+    New tables must therefore get the privileges and schema of the `payments` table, whatever the owner's search path is.
+    """
     role = f"Worker-{secrets.token_hex(4)}"
     execute(
         old,
@@ -295,7 +305,10 @@ def test_migration_preserves_application_columns_indexes_and_triggers(
 
 
 def test_a_foreign_key_of_the_application_stops_the_migration(old: Engine, target: str) -> None:
-    """Dropping the old table would delete the application's rows by cascade."""
+    """The ledger must refuse to rebuild its `payments` table if an application's table has a foreign key to it.
+
+    The rebuild drops the old table, which could delete the application's rows by cascade.
+    """
     execute(
         old,
         "CREATE TABLE notes (p TEXT, a TEXT, FOREIGN KEY (p, a) REFERENCES payments (payment, action) ON DELETE CASCADE)",
@@ -311,7 +324,10 @@ def test_a_foreign_key_of_the_application_stops_the_migration(old: Engine, targe
 def test_ledger_with_refund_ids_migrates_despite_a_foreign_key_of_the_application(
     old: Engine, target: str
 ) -> None:
-    """A ledger that already has refund ids keeps the primary key of `payments`, so foreign keys to it stay valid."""
+    """An application's foreign key to the ledger's `payments` table must not block a migration that keeps that table.
+
+    This is the case if the table already has refund ids, because its primary key then does not change.
+    """
     execute(
         old,
         "CREATE TABLE notes (p TEXT, a TEXT, r TEXT, "

@@ -125,7 +125,11 @@ def test_server_that_does_not_flush_gets_one_warning(
 def test_writers_that_wait_for_a_row_that_is_rolled_back_get_their_refusal_and_no_deadlock(
     url: str,
 ) -> None:
-    """Each refused refund rolls back a new row that other writers wait for, which leaves each of them with a gap lock."""
+    """Concurrent refunds of a payment that was never charged must all get `NotCaptured` on MySQL, not a deadlock error.
+
+    Each refused refund rolls back a new row that the other writers wait for. MySQL then leaves each of them with a gap
+    lock, so they can block each other.
+    """
     start = threading.Barrier(WORKERS, timeout=60)
 
     def refund_too_early(number: int) -> None:

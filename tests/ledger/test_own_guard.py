@@ -114,7 +114,11 @@ async def test_async_write_names_the_open_guard_of_its_task(postgres_url: str) -
 def test_guard_that_has_committed_or_uses_another_table_does_not_shorten_the_wait_for_another_worker(
     target: str, engine: Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The other worker commits only when the ledger begins its normal write transaction, so a shortened wait would fail."""
+    """The ledger shortens its wait for a database lock if its caller's own fencing transaction seems to hold that lock.
+
+    It must not do so if that transaction has committed or uses another table. Here another worker holds the database lock
+    until the ledger begins a normal write, so a shortened wait would fail.
+    """
     elsewhere = (
         create_engine(f"sqlite:///{tmp_path / 'shop.db'}") if engine.name == "sqlite" else engine
     )
@@ -163,7 +167,10 @@ def test_lock_timeout_names_the_guard_as_a_possible_cause_if_the_guard_ran_in_an
 def test_connection_that_was_dropped_after_a_guard_releases_its_lock(
     ledger: Ledger, tmp_path: Path
 ) -> None:
-    """The guard's record of its call must not keep the connection alive, or its database lock would never be released."""
+    """A fencing token check remembers which connection it ran on, but must not keep that connection alive.
+
+    Otherwise a connection that the application dropped without closing would never release its database lock.
+    """
     with warnings.catch_warnings(action="ignore", category=ResourceWarning):
         DbapiGuard(sqlite3).raise_floor(sqlite3.connect(tmp_path / "ledger.db"), "k", 5)
         gc.collect()

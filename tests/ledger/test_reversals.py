@@ -109,7 +109,10 @@ def test_reversal_with_a_reference_undoes_only_that_transfer(ledger: Ledger) -> 
 def test_unknown_reference_without_an_id_reverses_none_of_several_bookings(
     ledger: Ledger,
 ) -> None:
-    """An unknown reference could belong to any booking that has no reference yet, so the ledger must not guess."""
+    """If a reversal names only an unknown provider reference, the ledger must not guess which refund is meant.
+
+    The reference could belong to any refund that was booked without one.
+    """
     ledger.capture("k", **ORDER, amount=100)
     for refund_id in (None, "a"):
         ledger.refund("k", **ORDER, amount=10, refund_id=refund_id)
@@ -176,7 +179,6 @@ async def test_async_ledger_passes_ids_and_references_to_bookings_and_reversals(
 def test_shuffled_and_repeated_messages_leave_the_books_equal_to_a_model(
     ledger: Ledger, seed: int
 ) -> None:
-    """The reference model stores the signed amount of each booking, and a reversal sets that amount to zero."""
     generator = random.Random(seed)  # noqa: S311 - a seeded schedule
     messages = [
         (action, name, amount, is_reversal)

@@ -52,7 +52,10 @@ def test_connection_to_read_only_server_is_discarded(
 
 
 def test_sql_ascii_database_stores_unicode_text(postgres_server: PostgresServer) -> None:
-    """A PostgreSQL database that was created under `LC_ALL=C` has the encoding SQL_ASCII."""
+    """The ledger must store non-ASCII text in a PostgreSQL database with the encoding SQL_ASCII.
+
+    A database gets that encoding if it is created under `LC_ALL=C`.
+    """
     with psycopg.connect(postgres_server.url().replace("+psycopg", ""), autocommit=True) as made:
         made.execute("CREATE DATABASE books ENCODING 'SQL_ASCII' TEMPLATE template0 LOCALE 'C'")
     with Ledger(postgres_server.url("books")) as ledger:

@@ -114,9 +114,10 @@ def is_recent(time: datetime | None, start: datetime) -> bool:
 
 
 async def test_since_lists_each_booking_once_that_was_made_or_reversed_since(site: Site) -> None:
-    """The database sessions use a time zone far from UTC.
+    """Listing the ledger's bookings since a given time must return each booking made or reversed since then once.
 
-    The bookings `a` to `d` share one timestamp, and `b` is reversed between two pages of the listing.
+    This must hold if the database's time zone is far from UTC, if bookings share a timestamp, and if a booking is
+    reversed between two pages of the listing.
     """
     if site.kind == "postgres":
         name = site.engine.url.database
@@ -223,7 +224,6 @@ def measure(site: Site, ledger: Ledger, read: Callable[[], object]) -> int:
 
 @pytest.mark.slow
 def test_page_of_a_migrated_ledger_reads_no_more_at_ten_times_the_rows(site: Site) -> None:
-    """The larger ledger is measured with both outdated and fresh query planner statistics."""
     site.restore_old_ledger()
     analyze = (
         "ANALYZE"
@@ -285,7 +285,6 @@ def test_running_and_restarted_workers_of_0_3_get_times_after_the_migration(
 def test_concurrent_openers_complete_a_migration_that_was_interrupted_and_rewrite_no_table(
     site: Site,
 ) -> None:
-    """Each attempt to open the ledger is interrupted one migration statement later than the last."""
     site.restore_old_ledger()
     storage = {
         "sqlite": "SELECT rootpage FROM sqlite_master WHERE name = 'payments'",
@@ -354,7 +353,10 @@ def test_role_that_cannot_migrate_books_and_gets_since_without_a_restart_after_t
 def test_migration_gives_way_to_a_long_transaction_and_is_continued_by_since(
     site: Site, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """If the migration waited for the ledger's full lock timeout, every worker would queue behind it for an hour."""
+    """A migration of the ledger's tables must be postponed if a long-running transaction is using them.
+
+    If it waited for the full lock timeout, which is an hour here, all workers' queries would queue behind it.
+    """
     site.restore_old_ledger()
     with site.engine.connect() as report:
         report.exec_driver_sql("SELECT * FROM payments").all()

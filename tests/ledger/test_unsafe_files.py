@@ -29,7 +29,10 @@ def file(tmp_path: Path) -> Path:
 
 @pytest.mark.usefixtures("root_privileges")
 def test_ledger_file_mounted_without_its_directory_is_refused(file: Path) -> None:
-    """Containers that share a SQLite file but not its directory get separate -wal files, and could both capture a payment."""
+    """The ledger must refuse a SQLite file that is mounted into a container without its directory.
+
+    Each container would get its own write-ahead log file, so two containers could both book the same payment.
+    """
     with Ledger(file) as ledger:
         ledger.capture("k", **ORDER, fence=2)
         second = file.parent / "container" / "ledger.db"
@@ -50,7 +53,10 @@ def test_hard_linked_ledger_file_is_refused(file: Path) -> None:
 
 @pytest.mark.parametrize("gone", ["ledger.db", "ledger.db-wal"])
 def test_ledger_refuses_writes_after_file_is_removed(file: Path, gone: str) -> None:
-    """Writes to a removed file would be lost, and a new empty file would let every payment be captured again."""
+    """The ledger must refuse to write after its SQLite file has been removed.
+
+    Writes to the removed file would be lost, and a new empty file would let every payment be booked again.
+    """
     with Ledger(file) as ledger:
         ledger.capture("k", **ORDER, fence=2)
         taken = file.with_name(gone).rename(file.with_name("taken"))
@@ -66,7 +72,10 @@ def test_ledger_refuses_writes_after_file_is_removed(file: Path, gone: str) -> N
 def test_relative_path_is_resolved_when_ledger_opens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A daemon may change its working directory after opening the ledger, and then open more connections."""
+    """A ledger opened with a relative SQLite path must keep using the same file after the working directory changes.
+
+    A daemon may change its directory after opening the ledger, and the ledger may open more connections later.
+    """
     monkeypatch.chdir(tmp_path)
     targets: list[str | Path] = [
         "sqlite:///ledger.db",

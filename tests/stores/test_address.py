@@ -68,7 +68,10 @@ def test_invalid_store_address_raises_value_error(address: str | list[str], why:
 
 
 def test_http_token_is_rejected_for_store_address() -> None:
-    """A store other than a cluster would ignore the token, while the user believed that it was used."""
+    """`connect` must reject an HTTP access token for any store other than a cluster.
+
+    Such a store would ignore the token, while the user believed that it was being used.
+    """
     with pytest.raises(ValueError, match="credentials in its address"):
         holdfast.connect("memory://", token="secret")  # noqa: S106 - not one
 

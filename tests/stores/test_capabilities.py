@@ -17,7 +17,10 @@ PAGE = Path(__file__).parents[2] / "docs" / "reference" / "capabilities.md"
 
 
 def test_capabilities_page_matches_generated_output() -> None:
-    """Regenerate the page with `python tools/pages/capabilities_page.py > docs/reference/capabilities.md`."""
+    """The reference page of store capabilities must equal the output of the script that generates it.
+
+    Regenerate it with `python tools/pages/capabilities_page.py > docs/reference/capabilities.md`.
+    """
     assert PAGE.read_text() == render_reference_page()
 
 
@@ -78,7 +81,6 @@ def test_capabilities_command_shows_store_and_checks_requirements(redis_url: str
 
 
 def test_capabilities_of_unreachable_redis_are_shown_with_warning() -> None:
-    """The test binds a port without listening on it, so that connections are refused immediately."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         port = taken.getsockname()[1]

@@ -27,7 +27,7 @@ def test_cli_commands_lock_ls_and_show_work_on_a_sqlite_store(tmp_path: Path) ->
 
 
 def test_lock_command_rejects_memory_store() -> None:
-    """An in-memory lock exists only in the command's own process, so it would exclude no other process."""
+    """`holdfast lock` must refuse the `memory://` store, whose locks would keep no other process out."""
     refused = CliRunner().invoke(
         command, ["lock", "-n", "--endpoints", "memory://", "nightly", "--", "true"]
     )

@@ -22,7 +22,6 @@ GRANTS_PER_SECOND = 10_000
 def test_next_token_exceeds_all_earlier_tokens_after_the_store_loses_data(
     begun_ms: int, lasted_ms: int, remembered: float
 ) -> None:
-    """The simulated store grants locks continuously, and then remembers only an earlier counter value or none at all."""
     first = fence_from_clock(begun_ms)
     granted = lasted_ms * GRANTS_PER_SECOND // 1000
     highest = first + granted - 1
@@ -34,7 +33,10 @@ def test_next_token_exceeds_all_earlier_tokens_after_the_store_loses_data(
 def test_token_counter_of_an_older_version_increments_by_one_and_ignores_the_clock(
     last: int,
 ) -> None:
-    """Applications may store an older version's small tokens in columns that cannot hold a clock-based token."""
+    """A store with an older version's small fencing tokens must keep counting by one, not derive tokens from the clock.
+
+    Applications may keep tokens in database columns that are too small for a token derived from the clock.
+    """
     assert next_fence(last, YEAR_2026_MS) == last + 1
 
 
@@ -50,5 +52,8 @@ def test_next_token_exceeds_the_last_token_and_the_configured_minimum_at_any_clo
 
 
 def test_clock_based_fence_fits_json_integer_precision() -> None:
-    """Tokens must stay below 2^53 for JSON readers, and within 14 digits for the JSON library of older Redis servers."""
+    """Fencing tokens that are derived from the clock must stay small enough to pass through JSON without rounding.
+
+    That means below 2^53 for most JSON readers, and within 14 digits for the JSON library of older Redis servers.
+    """
     assert fence_from_clock(YEAR_2286_MS) < min(10**14, wire.INTEGER_MAX)

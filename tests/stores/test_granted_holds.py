@@ -14,10 +14,10 @@ def hold(token: int, *keys: str) -> Granted:
 
 
 def test_lock_released_during_a_renewal_is_not_reported_as_lost() -> None:
-    """A lock that the client itself gives up while a renewal is in flight is absent from the store, but not lost.
+    """A lock that a client gives up while its lease renewal is in flight must not be reported as lost.
 
-    time 0: the renewal records three held tokens
-    time 1: the client releases one and cancels another
+    time 0: the client starts a renewal while it holds three locks
+    time 1: the client releases the first lock and cancels its request for the second
     time 2: the store reports all three as missing, and only the third counts as lost
     """
     holds = GrantedHolds()

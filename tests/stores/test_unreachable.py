@@ -44,7 +44,10 @@ async def test_wrong_postgres_database_role_or_sslmode_fails_fast(
 
 
 async def test_uncreatable_sqlite_file_error_names_cause(tmp_path: Path) -> None:
-    """SQLite itself reports only "unable to open database file" for all of these causes."""
+    """If a SQLite file cannot be created, the error must say why, such as a missing folder.
+
+    SQLite itself reports only "unable to open database file", whatever the cause.
+    """
     missing = tmp_path / "new"
     assert f"there is no folder {missing}: make it" in await refusal_of(
         f"sqlite:///{missing}/locks.db"
@@ -55,7 +58,10 @@ async def test_uncreatable_sqlite_file_error_names_cause(tmp_path: Path) -> None
 def test_sqlite_open_failure_names_missing_permissions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The test patches `os.access`, because file permissions do not apply when the tests run as root."""
+    """If a SQLite file cannot be opened, the error must say whether the file or its folder lacks permissions.
+
+    The test patches `os.access`, because real file permissions do not apply when the tests run as root.
+    """
     file = tmp_path / "locks.db"
     assert files.diagnose_open_failure(str(file)) is None
     monkeypatch.setattr(os, "access", lambda path, mode: path != tmp_path)

@@ -42,7 +42,10 @@ async def test_unsupported_lock_options_are_refused_before_the_with_block_runs(
 
 
 async def test_connect_rejects_a_store_that_lacks_a_required_capability(address: str) -> None:
-    """`require` lets a program that needs checkpoints fail when it connects, rather than in the middle of its work."""
+    """`connect(require=...)` must fail at once if the store lacks a required feature.
+
+    A program then learns of the missing feature at its start, rather than in the middle of its work.
+    """
     with pytest.raises(holdfast.Unsuitable, match=r"memory.*cluster"):
         holdfast.connect(address, require="calls=all")
     async with holdfast.connect("memory://", require="calls=all"):
@@ -50,7 +53,10 @@ async def test_connect_rejects_a_store_that_lacks_a_required_capability(address:
 
 
 def test_saving_progress_on_a_store_without_support_raises_and_keeps_the_lock(address: str) -> None:
-    """The error must say that the lock is still held, because the caller may just have charged a card."""
+    """If a store cannot save a lock holder's progress, `checkpoint` must fail and say that the lock is still held.
+
+    The caller may just have charged a card, and needs to know that it can still finish its work under the lock.
+    """
     with holdfast.connect_sync(address) as hf, hf.lock("k") as grant:
         with pytest.raises(
             holdfast.Unsuitable, match="nothing was recorded, and the lock is still"

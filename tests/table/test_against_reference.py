@@ -172,7 +172,10 @@ limit quota.holds:owner o1 | limit quota.waiters:a | limit quota.waiters:owner o
 @pytest.mark.slow
 @pytest.mark.parametrize("chunk", range(3))
 def test_random_operation_sequences_match_the_reference_model(chunk: int) -> None:
-    """The test also requires every kind of outcome to occur, because trivial sequences would match the model too."""
+    """Random sequences of lock operations must give the same results as a simple reference implementation.
+
+    Every kind of result must also occur, because sequences that do nothing interesting would match too.
+    """
     met: Counter[str] = Counter()
     for seed in range(1_000 * chunk, 1_000 * chunk + 14):
         met += walk(seed, WIDE)
@@ -192,7 +195,6 @@ limit done_max | limit done_bytes_max | limit checkpoints_max | limit checkpoint
 
 @pytest.mark.slow
 def test_random_operations_at_format_level_5_match_the_reference_model() -> None:
-    """The random sequences include an upgrade, snapshots and small limits, and must reach every rule of format level 5."""
     met: Counter[str] = Counter()
     for seed in range(90):
         limits = (WIDE, FEW_RECORDS, FEW_BYTES)[seed % 3]
@@ -214,7 +216,6 @@ STORE_WALKS: Final = 60
 def test_random_operations_with_disk_store_and_limit_changes_match_the_reference_model(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The random sequences upgrade to format level 7 with existing records, switch stores, lower limits and expire records."""
     met: Counter[str] = Counter()
     monkeypatch.setattr(done_records, "EXPIRIES_PER_MS", 0)
     for seed in range(STORE_WALKS):
@@ -246,7 +247,6 @@ level rose in a doubt | level rose over a doubt | store attached late | restored
 def test_random_operations_at_format_level_8_match_the_reference_model(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The random sequences upgrade from format level 7 with keys in doubt, and must reach every rule of level 8."""
     met: Counter[str] = Counter()
     monkeypatch.setattr(attempts, "KEPT_BYTES_PER_KEY", 0)
     for seed in range(40):
@@ -289,7 +289,6 @@ refused bad_request | lapsed record touched | store attached late | restored bes
 def test_verification_periods_restores_and_imports_match_the_reference_model(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The random sequences restore backups at and below format level 8, import into every key state, and compare exports."""
     met: Counter[str] = Counter()
     monkeypatch.setattr(attempts, "KEPT_BYTES_PER_KEY", 0)
     monkeypatch.setattr(done_records, "EXPIRIES_PER_MS", 0)
@@ -393,7 +392,6 @@ period after a restore | store attached late | restored beside a store
 def test_random_payments_at_format_level_9_match_the_reference_model(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The random sequences upgrade from format level 8, and mix payments with other attempts, imports, restores and outages."""
     met: Counter[str] = Counter()
     monkeypatch.setattr(attempts, "KEPT_BYTES_PER_KEY", 0)
     monkeypatch.setattr(done_records, "EXPIRIES_PER_MS", 0)

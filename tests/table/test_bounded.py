@@ -48,7 +48,11 @@ def refused(outcome: TableOutcome) -> Refused:
 
 @pytest.mark.parametrize("level", [BOUNDED_REFUSALS_LEVEL - 1, BOUNDED_REFUSALS_LEVEL])
 def test_refused_acquire_lists_a_limited_number_of_holders_and_counts_the_rest(level: int) -> None:
-    """Below `BOUNDED_REFUSALS_LEVEL`, a refusal must list all holders as older versions do, or replicas would diverge."""
+    """A refused acquire lists only a limited number of the lock's holders, and counts the rest.
+
+    While the cluster still uses a data format older than `BOUNDED_REFUSALS_LEVEL`, it must list them all as older versions
+    do. Otherwise old and new nodes would reach different states.
+    """
     table = Table(level)
     table.ask(*(Acquire(("k",), ALICE, terms=SHARED) for _ in range(MANY)))
     before = len(table.machine.snapshot())

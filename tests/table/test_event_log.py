@@ -170,7 +170,10 @@ def test_tampered_event_log_fails_verification(data: st.DataObject) -> None:
 
 
 def test_lookup_by_key_returns_the_same_events_as_a_full_scan() -> None:
-    """`events_of_key` skips blocks by searching their raw bytes, which must neither miss a key nor match a substring."""
+    """Looking up one key's lock events must give the same result as reading all events.
+
+    The lookup skips blocks of events by searching their raw bytes, which must neither miss the key nor match a longer one.
+    """
     event_log = EventLog(3, 1_000_000)
     written(event_log, 5 * EVENT_BLOCK_RECORDS + 100, keys=2)
     event_log.append(("granted", 1, 0, 9_999, ("only once",)), 1)

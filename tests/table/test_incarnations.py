@@ -98,13 +98,13 @@ def cluster() -> Cluster:
 def test_fencing_tokens_issued_after_a_restore_exceed_all_tokens_of_the_old_cluster(
     cluster: Cluster, keep_holds: bool
 ) -> None:
-    """A resource must reject every token of the old cluster, including those granted after the backup.
+    """After a restore from backup, new fencing tokens must exceed even those that were granted after the backup.
 
-    time 0: the backup is taken
-    time 1: the old cluster continues to grant locks, and their holders write
-    time 2: the backup is restored
-    time 3: the new cluster grants locks, and their holders write
-    time 4: each token of the old cluster is presented again, and is rejected
+    time 0: a backup is taken
+    time 1: the old cluster continues to grant locks, and their holders write to a database
+    time 2: the backup is restored as a new cluster
+    time 3: the new cluster grants locks, and their holders write to the same database
+    time 4: the database must reject every token of the old cluster
     """
     guard = MemoryGuard()
     old = [("k0", cluster.grant("k0", "a").token)]
@@ -195,7 +195,11 @@ def test_locks_dropped_by_a_restore_are_reported_as_expired(cluster: Cluster) ->
 def test_grant_after_a_restore_names_the_previous_holder_if_it_expired_but_not_if_it_released(
     cluster: Cluster,
 ) -> None:
-    """A cleanly released key may have been held again after the backup, so a restored cluster reports its past as unknown."""
+    """After a restore from backup, a grant must not claim that the key's previous holder released it normally.
+
+    Another worker may have held the key after the backup was taken, so the previous holder must be reported as unknown.
+    An expired lease that the backup records must still be reported.
+    """
     cluster.do(Release("a", cluster.grant("clean", "a").token))
     cluster.grant("unclean", "i" * 32, ttl_ms=1_000)
     cluster.pass_time(1_000)
@@ -233,7 +237,10 @@ def test_restore_drops_all_waiters(cluster: Cluster, keep_holds: bool) -> None:
 def test_restored_table_accepts_operations_from_nodes_whose_restart_counter_was_reset(
     cluster: Cluster,
 ) -> None:
-    """Restored nodes have new data directories, so their boot counters restart at 1, below those in the backup."""
+    """A cluster that was restored from backup must accept operations from nodes whose restart counters begin at 1.
+
+    Restored nodes have new data directories, so their counters are lower than those that the backup remembers.
+    """
     cluster.machine.apply(Entry(1, 0, ((Origin("n1", 7, 1), OpenSession("c", 10_000)),)))
     new = restored(cluster.backup(), keep_holds=True)
     assert new.grant("k", "a").token == BASE + 1
@@ -242,7 +249,11 @@ def test_restored_table_accepts_operations_from_nodes_whose_restart_counter_was_
 def test_new_reader_of_a_restored_shared_lock_gets_a_token_that_fences_out_older_readers(
     cluster: Cluster,
 ) -> None:
-    """After the backup, a writer of the old cluster may have presented a token above the shared lock's old fence."""
+    """A client that joins a shared lock after a restore from backup must get a new, higher fencing token.
+
+    The old cluster may have granted the key exclusively after the backup, so a database may already reject the token that
+    the restored holders share.
+    """
     guard = MemoryGuard()
     shared = Terms("shared")
     first = cluster.grant("k", "a", terms=shared)
@@ -276,7 +287,7 @@ def test_event_log_reader_detects_restore_and_revisions_are_not_reused(cluster: 
 
 
 def test_restore_is_deterministic(cluster: Cluster) -> None:
-    """Each node restores the backup on its own, so all must produce identical bytes."""
+    """Restoring a backup must always produce identical bytes, because each node restores it on its own."""
     cluster.grant("k", "a")
     cluster.do(Acquire(("k",), "b", wait_ms=30_000))
     backup = cluster.backup()
@@ -330,7 +341,11 @@ def test_restore_ends_the_exemptions_of_the_backup_and_shortens_no_period(cluste
 
 @pytest.mark.parametrize("is_recovering", [True, False])
 def test_doubt_ages_anew_after_a_restore(cluster: Cluster, is_recovering: bool) -> None:
-    """The work may have run again after the backup, so a recovery lookup must not rely on the doubt's earlier age."""
+    """After a restore from backup, an attempt whose outcome is unknown must count as having only just ended.
+
+    The work may have been tried again after the backup. With the old age, a worker could wrongly assume that such an
+    attempt had had enough time to show up in a lookup.
+    """
     cluster.level = DOUBT_DETAILS_LEVEL
     granted = verify(cluster, "k")
     cluster.do(Release(granted.session, granted.token))

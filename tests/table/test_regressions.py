@@ -88,7 +88,10 @@ def test_stored_result_of_a_multi_key_lock_is_kept_until_an_operator_clears_all_
 def test_renewals_stop_reporting_a_force_released_token_once_the_former_holder_releases_it() -> (
     None
 ):
-    """With `endings_max=1`, the record of the force-release is evicted while the session still reports its token."""
+    """A client's lease renewals report a force-released lock until the client releases that lock itself.
+
+    This must work even if the node has already dropped its history entry of the force-release, as `endings_max=1` forces.
+    """
     machine = Machine(Limits(endings_max=1))
     ask(
         machine,
@@ -114,7 +117,11 @@ def test_grant_carries_no_progress_notes_when_only_other_keys_have_them() -> Non
 
 
 def test_restored_replica_agrees_after_the_level_rises_over_a_cancelled_recovery() -> None:
-    """The session still stores the cancelled hold with its doubt, but an upgrade must add details only to the key's doubt."""
+    """A running node and one loaded from a snapshot must have the same state after a data format upgrade.
+
+    Here a retry of work with an unknown outcome was cancelled, so both the key and the cancelled request describe that
+    outcome. The upgrade must add its new fields only to the key's description.
+    """
     machine, terms = Machine(), Terms(attempt=Attempt("k", "d1", recover=True))
     machine.apply(Entry(1, 0, level=STORED_RECORDS_LEVEL))
     ask(machine, OpenSession("a", 9_000), Acquire(("k",), "a", terms=terms), Release("a", 1))

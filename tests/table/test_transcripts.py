@@ -376,5 +376,5 @@ def test_machine_output_matches_transcript(story: Path) -> None:
 
 
 def test_transcript_folder_is_not_empty() -> None:
-    """Without transcript files, the parametrized transcript test would pass without checking anything."""
+    """The folder of example transcripts must not be empty, or the test that replays each of them would check nothing."""
     assert len(STORIES) >= 12

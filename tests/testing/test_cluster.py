@@ -317,7 +317,7 @@ async def test_cluster_sleep_uses_virtual_time(cluster: Cluster) -> None:
 
 
 def test_pytest_plugin_imports_nothing_heavy_until_used() -> None:
-    """Pytest loads the plugin in every project that has Holdfast installed, so importing it must be cheap."""
+    """Holdfast's pytest plugin must be cheap to import, because pytest loads it wherever Holdfast is installed."""
     script = "import sys, holdfast.pytest_plugin; print([m for m in ('aiohttp', 'asyncio') if m in sys.modules])"
     told = subprocess.run(  # noqa: S603 - our own script
         [sys.executable, "-c", script], capture_output=True, text=True, check=True, timeout=30

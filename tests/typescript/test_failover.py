@@ -45,7 +45,10 @@ async def next_fence(process: asyncio.subprocess.Process) -> int:
 async def test_holder_and_waiter_survive_a_leader_kill(
     project: Path, new_cluster: ClusterFactory
 ) -> None:
-    """The holder and the waiter are both connected to the killed leader, and both keep running for longer than their TTL."""
+    """A TypeScript client that holds a lock and one that waits for it must both survive the death of the Raft leader.
+
+    Both are connected to that leader, and the test continues for longer than a lease to prove that they still renew.
+    """
     program = project / "holder.mjs"
     async with new_cluster() as cluster, holdfast.connect(cluster.endpoints) as hf:
         leader = (await hf.status()).leader

@@ -67,7 +67,10 @@ def replayed(level: int) -> Machine:
 
 
 def test_entries_of_every_version_replay_to_recorded_state(level: int) -> None:
-    """The state hash must match exactly, because an older node that applies the same log has to reach the same state."""
+    """Replaying the Raft log of any older version must give exactly the state that the older version reached.
+
+    During a rolling upgrade, old and new nodes apply the same log and must agree.
+    """
     told = kept.read_json(level, "entries.json")
     assert {peek_format_level(bytes.fromhex(each)) for each in told["entries"]} == {level}
     machine = replayed(level)
@@ -76,7 +79,7 @@ def test_entries_of_every_version_replay_to_recorded_state(level: int) -> None:
 
 
 def test_snapshot_of_every_version_round_trips_byte_for_byte(level: int) -> None:
-    """An older node must be able to load a snapshot that this version writes at the older format level."""
+    """A snapshot in an older data format must be written back byte for byte, so that older nodes can still load it."""
     data = (kept.folder(level) / "snapshot.bin").read_bytes()
     machine = Machine.restore(data)
     assert machine.level == level
@@ -207,7 +210,6 @@ def test_restore_from_a_data_directory_includes_entries_after_its_snapshot(
 
 
 def test_backup_of_every_version_is_restored_completely(level: int, tmp_path: Path) -> None:
-    """Below format level 7, a node's snapshot file serves as its backup."""
     if level >= STORED_RECORDS_LEVEL:
         backup = tmp_path / "backup"
         backup.write_bytes(gzip.decompress((kept.folder(level) / "backup.gz").read_bytes()))
@@ -253,6 +255,9 @@ def test_first_snapshot_after_an_upgrade_moves_records_to_the_disk_store(
 
 
 def test_every_readable_format_level_has_fixtures(level: int) -> None:
-    """After adding a format level, create its fixtures with tools/format_fixtures.py."""
+    """Every data format version that Holdfast can read must have sample files for the upgrade tests.
+
+    After adding a format version, create its files with tools/format_fixtures.py.
+    """
     assert list(range(LOWEST_LEVEL, HIGHEST_LEVEL + 1)) == kept.LEVELS
     assert LOWEST_LEVEL <= level <= HIGHEST_LEVEL

@@ -132,7 +132,10 @@ async def test_format_level_rises_only_after_last_node_supports_it(cluster: Clus
 
 
 async def test_offline_node_blocks_format_level_raise(cluster: Cluster) -> None:
-    """An offline node may return with the old version, so the cluster must keep a format that this version can read."""
+    """A cluster must not switch to a newer data format while one of its nodes is offline.
+
+    That node may come back with an old version of Holdfast, which could not read the newer format.
+    """
     for name in cluster.names:
         cluster.stop(name)
     for name in ("n1", "n2"):
@@ -148,11 +151,11 @@ async def test_offline_node_blocks_format_level_raise(cluster: Cluster) -> None:
 
 
 async def test_version_report_from_earlier_connection_is_discarded(cluster: Cluster) -> None:
-    """A node's report of its supported format levels is valid only for the connection on which it was sent.
+    """A leader must forget which data formats a node supports when that node reconnects, as it may have been downgraded.
 
-    time 0: n3 tells the leader that it supports level 2
-    time 1: n3 restarts with the first version, which sends no report
-    time 2: n2, the last old node, restarts with the new version; the level must stay at 1
+    time 0: node n3 tells the leader that it supports format 2
+    time 1: n3 restarts with the first version of Holdfast, which does not report its formats
+    time 2: n2, the last other old node, is upgraded; the cluster must stay at format 1
     """
     for name in ("n1", "n3"):
         cluster.stop(name)
@@ -171,7 +174,10 @@ async def test_version_report_from_earlier_connection_is_discarded(cluster: Clus
 
 
 def test_idle_leader_proposes_entry_to_raise_format_level() -> None:
-    """The leader proposes one level-raising entry at a time, because without a quorum such entries would pile up."""
+    """An idle leader must propose a Raft entry to switch to a newer data format, but only one such entry at a time.
+
+    Otherwise these entries would pile up in its log while it cannot reach a majority.
+    """
     batcher = LogEntryBatcher(lambda: 0)
     batcher.begin_term(3)
 
@@ -207,7 +213,10 @@ async def test_node_stops_with_error_on_unsupported_format_level(cluster: Cluste
 
 
 async def test_node_too_new_for_log_format_stops_with_error(cluster: Cluster) -> None:
-    """A node that has dropped support for format level 1 meets such a log if an upgrade skipped a version."""
+    """A node must stop with a clear error if its Raft log or snapshot has a data format that it no longer supports.
+
+    This can happen when an upgrade skips a version of Holdfast.
+    """
     node = cluster.nodes["n3"]
     node._levels.supported = FormatLevelRange(lowest=2, highest=3)
     older = (
@@ -240,7 +249,10 @@ async def test_invalid_version_report_is_counted_and_ignored(cluster: Cluster) -
 async def test_newer_operation_is_refused_until_all_nodes_support_it(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node refuses the operation before sending it, and the lock table refuses it too, so that replicas cannot diverge."""
+    """An operation that only newer versions understand must be refused until every node has been upgraded.
+
+    A node must refuse it on arrival, and again if it reaches the Raft log anyway, so that all nodes keep the same state.
+    """
     monkeypatch.setattr(levels, "OPERATION_LEVELS", {Checkpoint: 2})
     younger = Checkpoint("s" * 32, 1, "note")
     await cluster.done("n1", Acquire(("k",), "s" * 32, request_id=1))

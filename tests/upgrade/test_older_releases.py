@@ -226,7 +226,10 @@ async def test_payment_neither_sends_nor_books_a_key_that_an_older_once_has_fini
 async def test_payment_of_0_3_neither_closes_nor_reads_nor_sends_a_contradicted_payment(
     address: str, checkout: Callable[[str], Path]
 ) -> None:
-    """Version 0.3 can read a finished reversal, and must preserve its record that `book` never received `Paid`."""
+    """A worker of version 0.3 must leave a payment alone if a newer worker recorded conflicting provider answers for it.
+
+    It may read a finished payment that was reversed, but must keep the stored fact that it was never booked as paid.
+    """
     retried = holdfast.Processing(0)
     answers = {
         "declined": [Declined("no_funds"), retried],
@@ -303,7 +306,11 @@ async def test_payment_is_refused_during_a_rolling_upgrade_from_0_2_and_works_af
 async def test_rolling_upgrade_from_0_3_lists_due_keys_throughout_and_then_settles_at_the_limit(
     node_processes: None, checkout: Callable[[str], Path], tmp_path: Path
 ) -> None:
-    """While any older node remains, all nodes must refuse to reopen a payment at the limit, so that replicas stay equal."""
+    """Booking a late reversal reopens a finished payment, which version 0.3 refuses at the limit on unfinished keys.
+
+    During a rolling upgrade, newer nodes must refuse it too, so that all nodes keep the same state. Once every node has
+    been upgraded, it must succeed.
+    """
     cluster = MixedCluster(tmp_path, checkout("0.3.0"), "limits: {in_doubt_max: 2}")
     async with cluster, holdfast.connect(cluster.endpoints, timeout=60.0) as client:
         await until(lambda: f'"format_level": {PAYMENTS_LEVEL}' in cluster.log("n1"))

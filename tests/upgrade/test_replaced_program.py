@@ -43,7 +43,10 @@ def test_newer_compaction_process_writes_snapshots_in_the_format_of_the_older_no
 
 
 def test_compactor_fails_on_an_entry_from_a_newer_version() -> None:
-    """The first release's compactor would not detect a newer entry, so jobs have a `version` field that it cannot parse."""
+    """The subprocess that writes a node's snapshots must fail on a Raft log entry from a newer version of Holdfast.
+
+    The first release's subprocess lacks this check, so its job description now has a `version` field that it cannot parse.
+    """
     replayer = compaction.LockTableReplayer(PARAMETERS, None)
     newer = encode_entry(Entry(1, 0, level=FormatLevelRange().highest + 1))
     with pytest.raises(ValueError, match="log entry 7 cannot be read by this version"):

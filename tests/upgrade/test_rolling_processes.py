@@ -85,12 +85,12 @@ async def restart_each(cluster: LocalCluster, http: aiohttp.ClientSession, work:
 async def test_rolling_upgrade_from_the_first_data_format_keeps_held_locks_under_load(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
-    """Locks that the first version granted stay held through a rolling upgrade to the newest format level.
+    """Locks that Holdfast's first version granted must stay held through a rolling upgrade to the newest data format.
 
-    time 0: three nodes limited to level 1 start from the first version's data
-    time 1: each node is restarted with SIGTERM, without the limit; a leader hands over before it stops
-    time 2: the level rises on all nodes; the old locks are still held, and their session can release them
-    time 3: a node that is limited to level 1 again refuses to start, and the others continue
+    time 0: three nodes that are limited to format 1 start from the first version's data
+    time 1: each node is restarted without that limit; a leader hands over before it stops
+    time 2: all nodes switch to the newest format; the old locks are still held, and their holder can release them
+    time 3: a node that is limited to format 1 again refuses to start, and the others continue
     """
     told = kept.read_json(1, "cluster.json")
     kept.unpack_directories(1, tmp_path)
@@ -127,10 +127,10 @@ async def test_rolling_upgrade_from_the_first_data_format_keeps_held_locks_under
 async def test_cluster_upgraded_from_format_4_under_load_serves_run_once_calls(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
-    """Below format level 5, `once` is refused before its function runs; after the upgrade, its attempts survive restarts.
+    """`once` must be refused on a cluster with data format 4, and must work after a rolling upgrade.
 
-    Redis locks stay held, with their fences, while their records and the database mode change. The done record, the key in
-    doubt and the unclean end from level 4 are finally served from the record store.
+    The refusal must come before the decorated function runs. After the upgrade, what `once` stores must survive restarts.
+    Locks taken through the Redis protocol must stay held, and records written in format 4 must stay readable.
     """
     kept.unpack_directories(1, tmp_path)
     told = kept.read_json(1, "cluster.json")
@@ -194,7 +194,10 @@ async def test_cluster_upgraded_from_format_4_under_load_serves_run_once_calls(
 async def test_doubts_of_format_7_are_finished_after_a_rolling_upgrade(
     new_cluster: ClusterFactory,
 ) -> None:
-    """At format level 7, `once` and `final` work and keep their doubts, while newer calls are refused before any work."""
+    """`once` calls whose outcome was left unknown under data format 7 must be finishable after a rolling upgrade.
+
+    Before the upgrade, plain `once` calls must work, and features that need format 8 must be refused.
+    """
     cluster = new_cluster(settings="format_level_max: 7")
     raised = f'"format_level": {HIGHEST_LEVEL}'
     responses: list[Exception] = []

@@ -124,7 +124,10 @@ async def test_held_locks_survive_sql_schema_migration(
 async def test_sql_schema_migration_succeeds_when_clients_connect_concurrently(
     kept: Callable[[str], str],
 ) -> None:
-    """The migration must keep the schema version and the values of `ended` that earlier releases accept."""
+    """Several clients may migrate a SQL store's tables at once, and older releases must still be able to use the result.
+
+    The migration must therefore keep the schema version, and the `ended` column must get no values that they do not know.
+    """
     url = kept("store")
 
     async def collect() -> int:
@@ -141,7 +144,10 @@ async def test_sql_schema_migration_succeeds_when_clients_connect_concurrently(
 async def test_run_once_results_survive_when_an_older_client_overwrites_or_deletes_lock_rows(
     kept: Callable[[str], str],
 ) -> None:
-    """Older clients do not know the table of `once` records, so they may acquire these keys and delete their lock rows."""
+    """Results that `once` stored in a SQL store must survive older clients that do not know about them.
+
+    Such a client may acquire the same keys, and overwrite or delete their rows in the table of locks.
+    """
     url = kept("store")
 
     async def fail() -> None:
@@ -188,7 +194,11 @@ async def test_role_without_ddl_rights_can_still_lock_before_the_schema_is_migra
 async def test_role_without_ddl_rights_lacks_only_new_idempotency_keys_before_the_migration(
     kept: Callable[[str], str],
 ) -> None:
-    """A role that cannot read `holdfast_generations` is refused `once`, because it could send an outdated idempotency key."""
+    """A database role that cannot create tables must be able to use a SQL store that has not been migrated yet.
+
+    It only cannot give a payment a new idempotency key, which needs the table `holdfast_generations`. If that table exists
+    but the role cannot read it, `once` must be refused, because it could send an outdated idempotency key.
+    """
     url = kept("store")
     renew: dict[str, Any] = {"reason": "r", "operator": "o", "new_idempotency_key": True}
     with role_without_ddl(url) as restricted:
@@ -238,7 +248,10 @@ async def test_results_and_doubts_of_an_earlier_release_are_kept_and_age_from_th
 async def test_attempt_of_an_earlier_release_inherits_no_details_and_gets_an_age_from_a_reconciler(
     kept: Callable[[str], str],
 ) -> None:
-    """The test's UPDATE statement imitates how an earlier release records a new attempt."""
+    """When an older release retries a payment on a SQL store, its attempt must not inherit the previous one's details.
+
+    The older release leaves the stored end time, error and arguments unchanged. An UPDATE here imitates that release.
+    """
     url = kept("store")
     async with holdfast.connect(url) as client:
         with pytest.raises(TimeoutError):
@@ -262,7 +275,11 @@ async def test_attempt_of_an_earlier_release_inherits_no_details_and_gets_an_age
 async def test_pending_key_has_a_digest_that_no_worker_of_an_earlier_release_matches(
     kept: Callable[[str], str],
 ) -> None:
-    """If its digest matched, an older worker would run a pending payment again whenever `recover` found nothing."""
+    """A worker of an older release must not be able to resend a payment that the provider is still processing.
+
+    It would charge again if its lookup found nothing. While the payment is pending, the SQL store therefore alters the
+    stored hash of the call's arguments, so that the older worker's call does not match.
+    """
     url = kept("store")
     digest = "SELECT digest FROM holdfast_records WHERE key = 'payments/unknown'"
     original = execute(url, digest)

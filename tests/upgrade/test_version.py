@@ -164,7 +164,10 @@ def test_upgrading_page_lists_every_format_level() -> None:
 def test_upgrading_page_has_the_blocks_that_its_tool_follows_and_only_existing_commands(
     present,
 ) -> None:
-    """This test only parses the upgrade page's commands, because running them with `tools/upgrade_steps.py` takes minutes."""
+    """The `holdfast` commands in docs/operations/upgrading.md must all exist.
+
+    The test only parses them, because running them with `tools/upgrade_steps.py` takes minutes.
+    """
     lines = [line for block in upgrade_steps.read_steps() for line in block]
     calls = [shlex.split(line.partition("bin/holdfast ")[2], comments=True) for line in lines]
     used = {" ".join(word for word in call if word.isalpha()) for call in calls if call}
@@ -173,9 +176,10 @@ def test_upgrading_page_has_the_blocks_that_its_tool_follows_and_only_existing_c
 
 
 def test_hash_of_the_default_limits_is_unchanged_since_the_first_release() -> None:
-    """If the hash of the default limits changed, nodes of different versions would refuse each other.
+    """Nodes compare a hash of their configured limits, so the hash of the defaults must never change between versions.
 
-    Add a new limit to `LIMITS_ADDED_LATER`, and a changed default to `FORMER_DEFAULTS`.
+    Otherwise old and new nodes would refuse each other during an upgrade. To keep the hash, list a new limit in
+    `LIMITS_ADDED_LATER`, and the old value of a changed default in `FORMER_DEFAULTS`.
     """
     assert hash_limits(with_former_defaults(Limits())).hex() == "af82e199c71bc989ee55d227d6c12f95"
     assert hash_limits(Limits(waiters_max=7)) != hash_limits(Limits())

@@ -129,7 +129,10 @@ def test_invalid_endpoint_url_exits_2(tmp_path: Path, name: str) -> None:
 def test_refused_admin_request_prints_the_reason_and_exits_with_the_matching_code(
     node: Node, tmp_path: Path, name: str, status: int, code: str, exit_code: int
 ) -> None:
-    """Exit code 69 means that a retry may succeed, so a missing permission must give a different code."""
+    """When a node refuses an admin command, the exit code must tell a script whether a retry can help.
+
+    Exit code 69 means that a retry may succeed, so a missing permission must give a different code.
+    """
     node.refuses(status, code)
     result = run(name, f"http://{node.address}", tmp_path)
     assert result.exit_code == exit_code
@@ -139,7 +142,10 @@ def test_refused_admin_request_prints_the_reason_and_exits_with_the_matching_cod
 
 @pytest.mark.parametrize("name", [*COMMANDS, "ui"])
 def test_wrong_scheme_error_suggests_plain_http(node: Node, tmp_path: Path, name: str) -> None:
-    """Without the hint, a wrong URL scheme looks like a cluster that is down."""
+    """If a user writes `https://` for a node that speaks plain HTTP, the error must suggest `http://`.
+
+    Without that hint, the mistake looks like a cluster that is down.
+    """
     result = run(name, f"https://{node.address}", tmp_path)
     assert result.exit_code == 1
     assert f"It speaks plain HTTP: write http://{node.address}" in result.stderr
@@ -164,7 +170,6 @@ def test_members_treats_all_as_voters_when_older_node_omits_roles(node: Node) ->
 def test_admin_request_is_retried_during_election(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An operator should not have to repeat a command because the leader has just failed or been removed."""
     monkeypatch.setattr(admin_api, "LEADER_WAIT_SECONDS", 30.0)
     node.refuses(503, "no_leader")
 
@@ -181,7 +186,7 @@ def test_admin_request_is_retried_during_election(
 def test_piped_members_table_does_not_wrap_rows(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """If rows were wrapped, `grep` would find only part of a long name."""
+    """When `holdfast members` writes to a pipe, each node must stay on one line, so that `grep` finds long names."""
     monkeypatch.delenv("COLUMNS", raising=False)
     name = "payments/" + "x" * 200
     member = {
@@ -197,7 +202,10 @@ def test_piped_members_table_does_not_wrap_rows(
 
 
 async def test_forbidden_membership_change_is_not_retried(node: Node) -> None:
-    """If a 403 response were retried like a temporary conflict, `members apply` would wait for half an hour."""
+    """A request to remove a node must fail at once if the caller lacks the permission (HTTP 403).
+
+    If it were retried like a temporary conflict (HTTP 409), `holdfast members apply` would wait for half an hour.
+    """
     async with aiohttp.ClientSession() as http:
         world = membership.HttpMembershipApi(http, [f"http://{node.address}"], 9)
         node.refuses(409, "conflict")
@@ -210,7 +218,11 @@ async def test_forbidden_membership_change_is_not_retried(node: Node) -> None:
 def test_cli_reports_a_conflict_even_if_the_next_endpoint_responds_with_no_leader(
     node: Node,
 ) -> None:
-    """The node that is being replaced knows no leader, and its response must not hide a conflict from another node."""
+    """`holdfast replace-node` tries several nodes, and must report the most useful of their errors.
+
+    One node rejects the replacement as a conflict. The next one only says that it knows no leader, as a node that is
+    being replaced does. The user must see the conflict.
+    """
     node.on_call = lambda: node.refuses(
         *((409, "conflict") if len(node.paths) % 2 else (503, "no_leader"))
     )
@@ -308,7 +320,10 @@ def test_declined_request_is_retried_on_next_node(
 def test_admin_request_is_not_sent_to_a_node_that_ignores_the_health_check(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A frozen node would read the queued step-down request when it resumes, and transfer the leadership again."""
+    """`holdfast step-down` must send its request only to a node that has just answered a health check.
+
+    A frozen node would read the request when it resumes, and cause a second, unwanted change of leader.
+    """
     monkeypatch.setattr(admin_api, "PROBE_TIMEOUT_SECONDS", 1.0)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         result = run_on(["step-down"], f"127.0.0.1:{silent.getsockname()[1]}", node.address)

@@ -38,7 +38,10 @@ def test_node_accepts_a_bearer_token_whose_hash_the_digest_command_printed(lengt
 
 
 def test_digest_ignores_utf16_encoding_and_trailing_whitespace() -> None:
-    """Notepad and PowerShell write UTF-16, and the digest must match the token as the user sees it."""
+    """An access token must get the same SHA-256 digest if it is saved as UTF-16 or with trailing whitespace.
+
+    Notepad and PowerShell can write files like that.
+    """
     result = digest("holdfast_token \r\n".encode("utf-16"))
     assert result.output.strip() == hashlib.sha256(b"holdfast_token").hexdigest()
 
@@ -56,7 +59,10 @@ def test_digest_ignores_utf16_encoding_and_trailing_whitespace() -> None:
     ],
 )
 def test_digest_rejects_invalid_token_without_echoing_it(given: str | bytes, why: str) -> None:
-    """If the digest of an invalid token were put into cluster.yml, every request with that token would get a 401."""
+    """The command that hashes an access token for cluster.yml must refuse a malformed token, without printing it.
+
+    If such a hash were put into cluster.yml, every request with that token would fail with HTTP 401.
+    """
     result = digest(given)
     assert result.exit_code == 2
     assert why in result.output

@@ -29,7 +29,6 @@ from holdfast.cli.commands.history import TimestampType
     ],
 )
 def test_timestamp_option_parses_supported_formats(written: str, meant: datetime) -> None:
-    """An eight-digit number is a date, and a thirteen-digit number is Unix time in milliseconds."""
     assert TimestampType().convert(written, None, None) == meant
 
 

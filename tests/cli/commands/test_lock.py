@@ -118,7 +118,10 @@ def test_lock_returns_command_exit_code_and_releases(client: FakeClient) -> None
 
 
 def test_command_environment_has_key_token_and_deadline(client: FakeClient, tmp_path: Any) -> None:
-    """`HOLDFAST_DEADLINE` is measured on CLOCK_BOOTTIME, the clock of /proc/uptime."""
+    """`holdfast lock` must pass the key, the fencing token and the lease's end to its command in the environment.
+
+    The lease's end, `HOLDFAST_DEADLINE`, is in seconds since boot, so a script can compare it with /proc/uptime.
+    """
     out = tmp_path / "out"
     before = time.clock_gettime(time.CLOCK_BOOTTIME)
     script = f'echo "$HOLDFAST_LOCK $HOLDFAST_TOKEN $HOLDFAST_DEADLINE" > {out}'
@@ -162,7 +165,10 @@ def test_lock_on_a_held_key_exits_with_the_configured_conflict_code_default_1(
 def test_quiet_option_hides_the_lock_held_message_but_not_an_unknown_outcome_error(
     client: FakeClient,
 ) -> None:
-    """Cron mails any output, so `--quiet` hides routine conflicts but not errors that need an operator."""
+    """`holdfast lock --quiet` must print nothing if the lock is merely held, because cron mails any output.
+
+    It must still report that an earlier run has an unknown outcome, because an operator has to resolve that.
+    """
     client.outcome = holdfast.NotAcquired("held", code="held")
     assert "was not acquired" in holdfast_lock("-n", "k", "true").stderr
     result = holdfast_lock("-q", "-n", "-E", "0", "k", "true")
@@ -186,7 +192,10 @@ def test_quiet_option_hides_the_lock_held_message_but_not_an_unknown_outcome_err
 def test_cluster_errors_print_message_and_never_exit_1(
     client: FakeClient, error: holdfast.HoldfastError, exit_code: int
 ) -> None:
-    """Exit code 1 means "lock held". A script that mistook a bad credential for that would skip its work forever."""
+    """`holdfast lock` exits with 1 if another process holds the lock, so errors must have other exit codes.
+
+    A script that mistook a bad credential for a held lock would skip its work forever.
+    """
     client.outcome = error
     result = holdfast_lock("k", "--", "true")
     assert result.exit_code == exit_code
@@ -194,7 +203,10 @@ def test_cluster_errors_print_message_and_never_exit_1(
 
 
 def test_missing_credential_error_suggests_bearer_file_option(client: FakeClient) -> None:
-    """The node's error can only name the HTTP header, so the CLI must add the name of its own option."""
+    """If a node demands a credential, `holdfast lock` must tell the user about its `--bearer-file` option.
+
+    The node's own error names only the HTTP `Authorization` header, which does not help on the command line.
+    """
     client.outcome = holdfast.NotAllowed("Authorization: Bearer ...", code="unauthenticated")
     result = holdfast_lock("k", "--", "true")
     assert result.exit_code == 2
@@ -209,9 +221,10 @@ def test_failed_release_keeps_command_exit_code(
 
 
 def test_shell_string_as_command_is_rejected_with_hint(client: FakeClient) -> None:
-    """`consul lock` accepts a shell string as the command, so its users need the hint to write `sh -c`.
+    """`holdfast lock KEY "echo a; echo b"` must fail with a hint to use `sh -c`, because it starts no shell.
 
-    The error also names the key, in case the user omitted the key and a word of the command was taken for it.
+    Users of `consul lock` expect such a string to work. The error also names the key, in case the user omitted the key
+    and the first word of the command was taken for it.
     """
     result = holdfast_lock("k", "echo a; echo b")
     assert result.exit_code == 127
@@ -277,7 +290,11 @@ async def test_waiting_notice_is_printed_on_terminal(
 async def test_signal_during_release_keeps_exit_code(
     client: FakeClient, line: Any, is_lost: bool, exit_code: int
 ) -> None:
-    """Releasing the lock can take seconds. Exit code 128+n at that point would wrongly say that the command did not run."""
+    """Ctrl-C while `holdfast lock` is releasing its lock must not change the exit code.
+
+    The user's command has already ended by then, and the release can take seconds. The usual exit code for an
+    interrupt, 130, would hide how that command ended.
+    """
     client.hangs_at_the_end = True
     rest = f'read nothing < "{line.never}"' if is_lost else "exit 7"
     script = f"echo up > {line.path}; {rest}"
@@ -319,7 +336,6 @@ async def test_lost_lock_terminates_command_and_exits_75(
 async def test_command_ignoring_sigterm_is_killed_after_grace_period(
     client: FakeClient, line: Any
 ) -> None:
-    """A command that survived the loss of its lock would run at the same time as the next holder's command."""
     script = f'trap "" TERM; echo up > {line.path}; read nothing < "{line.never}"'
     task = asyncio.ensure_future(
         lock_runner.run_under_lock(request("/bin/sh", "-c", script, grace=0.05))

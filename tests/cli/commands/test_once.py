@@ -155,7 +155,6 @@ def test_success_is_retained_for_30_days_unless_shortened(job, endpoints, option
 
 
 def test_cron_example_is_silent_when_key_is_done(job):
-    """Cron mails any output of a job, so a skipped run must print nothing."""
     example = Path(__file__).parents[3] / "examples" / "cron" / "nightly-report"
     (options,) = re.findall(r' holdfast once (.*) "reports/', example.read_text())
     results = [job.run(*options.split()) for _ in range(2)]

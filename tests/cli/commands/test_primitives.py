@@ -240,7 +240,7 @@ def test_closed_command_filters_and_pages_the_keys_that_can_no_longer_be_locked(
 
 
 def test_history_filters_key_by_time_range(client: FakeClient) -> None:
-    """A time without a zone is read as UTC, whatever the machine's time zone."""
+    """`holdfast history --since` must read a time without a zone as UTC, whatever the machine's time zone."""
     result = run("history", "k", "--since", "2026-11-24T09:30", "--until", "1700000000.5")
     assert result.exit_code == 0
     assert "2023-11-14T22:13:20.000+00:00  ended  token 7  k  by anna  forced" in result.stdout

@@ -58,7 +58,10 @@ def invoke(*words: str) -> Result:
 
 @pytest.mark.slow
 def test_ui_command_opens_the_web_page_of_a_lock_on_a_node_that_is_ready(opened: list[str]) -> None:
-    """The lock's key goes into the URL fragment, which browsers do not send to servers."""
+    """`holdfast ui KEY` must open the web console at a node that is ready, with the key after the `#` of the URL.
+
+    Browsers do not send that part of a URL to servers.
+    """
     with node(ready=503) as alone, node() as good:
         result = invoke("pay/a b", "--endpoints", f"{alone},{good}")
         assert result.output == f"{good}/ui/#/lock/pay%2Fa%20b\n"
@@ -83,7 +86,6 @@ def test_ui_command_fails_with_a_specific_message_when_no_node_serves_the_web_ui
 
 
 def test_ui_detects_machine_without_display() -> None:
-    """Without a display, Python's `webbrowser` module would start a text-mode browser."""
     assert not HAS_SCREEN("linux", {})
     assert HAS_SCREEN("linux", {"WAYLAND_DISPLAY": "wayland-0"})
     assert HAS_SCREEN("darwin", {})

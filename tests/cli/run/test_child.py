@@ -71,7 +71,10 @@ async def test_child_killed_by_signal_maps_to_128_plus_signal() -> None:
 
 
 async def test_child_runs_in_own_process_group(line: Any) -> None:
-    """A separate process group lets the wrapper signal all of the command's descendants without signalling itself."""
+    """`holdfast lock` must start its command in a separate process group.
+
+    It can then signal the command and all of the command's descendants without signalling itself.
+    """
     code = 'import os; print(os.getpgrp() == os.getpid(), file=open(os.environ["SAID"], "w"))'
     assert await run([sys.executable, "-c", code], line) == 0
     assert await line.said() == "True"
@@ -116,7 +119,10 @@ async def test_cancellation_sends_sigterm_and_allows_cleanup(line: Any) -> None:
 
 
 async def test_cancellation_kills_child_that_ignores_sigterm(line: Any) -> None:
-    """After the grace period another process may hold the lock, so the command must no longer run."""
+    """When `holdfast lock` stops its command, it sends SIGTERM, and must follow with SIGKILL after a grace period.
+
+    By then another process may hold the lock, so the command must no longer run.
+    """
     task = asyncio.ensure_future(run(STUBBORN, line, grace=0.05))
     pid = int(await line.said())
     task.cancel()
@@ -203,7 +209,10 @@ async def end_of(pid: int) -> None:
 @needs_pidfd
 @pytest.mark.parametrize("grace", [30.0, 0.1])
 async def test_child_exits_when_wrapper_is_killed(line: Any, grace: float) -> None:
-    """If the wrapper dies from SIGKILL, its lock expires, so the command must stop even if it ignores SIGTERM."""
+    """If `holdfast lock` is killed with SIGKILL, the command that it started must stop, even one that ignores SIGTERM.
+
+    Nobody renews the lock any more, so another process may soon get it.
+    """
     stubborn = "trap '' TERM; " if grace < 1 else ""
     script = f'{stubborn}echo $$ > "$SAID"; while :; do read nothing < "$NEVER"; done'
     await (await killed_wrapper_of(line, grace, "/bin/sh", "-c", script))
@@ -211,7 +220,10 @@ async def test_child_exits_when_wrapper_is_killed(line: Any, grace: float) -> No
 
 @needs_pidfd
 async def test_grandchildren_exit_when_wrapper_is_killed(line: Any) -> None:
-    """The kernel's parent-death signal would end only the direct child, not the child's descendants."""
+    """If `holdfast lock` is killed, the processes that its command has started must end too.
+
+    Linux's parent-death signal (PR_SET_PDEATHSIG) is not enough for this, because it reaches only the direct child.
+    """
     await (await killed_wrapper_of(line, 0.1, sys.executable, "-c", WITH_GRANDCHILD))
 
 
@@ -229,7 +241,6 @@ print(daemon.pid, file=open(os.environ["SAID"], "w"), flush=True)
 async def test_background_process_is_awaited(
     line: Any, monkeypatch: pytest.MonkeyPatch, has_proc: bool
 ) -> None:
-    """Without /proc, as on macOS, the notice about leftover processes names the process group instead of their ids."""
     notices: list[str] = []
     monkeypatch.setattr(child, "print_notice", notices.append)
     monkeypatch.setattr(child, "LEFTOVER_NOTICE_SECONDS", 0.02)

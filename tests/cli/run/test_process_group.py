@@ -122,7 +122,11 @@ def test_interrupted_command_whose_trap_exits_0_leaves_doubt(open_terminal, clie
 
 
 def test_end_of_input_from_a_closed_terminal_leaves_doubt(open_terminal, client):
-    """The terminal's session leader survives the hangup, so neither holdfast nor the command receives SIGHUP."""
+    """If the terminal closes while `holdfast once` runs a command, the run must not be recorded as a success.
+
+    Here the parent shell catches SIGHUP, so neither holdfast nor the command gets that signal. The command just sees
+    its input end and exits with 0, although its work may be incomplete. Its outcome must be recorded as unknown.
+    """
     once = shlex.join([*HOLDFAST, "once", "k", "sh", "-c", "read go; echo $$ > ready; cat; true"])
     terminal = open_terminal("sh", "-c", f"trap : HUP; {once}; exit $?")
     terminal.type("go\n")

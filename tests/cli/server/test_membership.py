@@ -122,7 +122,6 @@ async def test_refused_membership_change_is_retried_and_reported_once() -> None:
 
 
 async def test_apply_waits_for_leader_election() -> None:
-    """A newly founded cluster has no leader for a moment."""
     nodes = Nodes(has_leader=False)
 
     def elect() -> None:

@@ -210,7 +210,10 @@ async def test_replacement_aborts_without_adding_the_new_node_if_it_never_starts
 
 
 async def test_replacement_lets_the_new_node_join_only_after_its_peers_connect_to_it() -> None:
-    """The peers learn the id of the new node's data directory by connecting, and cannot admit the node before that."""
+    """`holdfast replace-node` must wait until the other nodes have connected to the new node before it admits that node.
+
+    A node is admitted by the id of its data directory, which the others learn only by connecting to it.
+    """
     cluster = started(Cluster(has_come=False))
 
     def come() -> None:
@@ -222,7 +225,6 @@ async def test_replacement_lets_the_new_node_join_only_after_its_peers_connect_t
 
 
 async def test_node_moved_with_its_data_directory_rejoins_after_only_a_peer_config_reload() -> None:
-    """The peers already know the moved data directory, so they need only the new address and no admission step."""
     cluster = started(Cluster(has_come=False))
 
     def connect() -> None:
@@ -235,7 +237,10 @@ async def test_node_moved_with_its_data_directory_rejoins_after_only_a_peer_conf
 
 
 async def test_replacement_is_refused_while_another_node_is_down() -> None:
-    """Replacing a node while a second one is down leaves no margin for failure, and no quorum in a three-node cluster."""
+    """`holdfast replace-node` must refuse to replace one node while a second node is down.
+
+    The cluster would have no margin for another failure, and a cluster of three nodes would have no majority.
+    """
     cluster = started(Cluster())
     cluster.down.add("n2")
     await cluster.refuses("n2 does not respond at http://n2:7601; restart it first")
@@ -261,7 +266,10 @@ async def test_replacement_is_refused_in_one_or_two_node_cluster() -> None:
 
 @pytest.mark.parametrize("address", ["old:7601", "old:7701"])
 async def test_replacement_is_refused_while_old_node_is_listening(address: str) -> None:
-    """An old node that still listens on its HTTP or Raft port is partitioned from the cluster, not dead."""
+    """`holdfast replace-node` must refuse while the node to be replaced still listens on its HTTP or Raft port.
+
+    Such a node is not dead, but only cut off from the rest of the cluster.
+    """
     cluster = started(Cluster(listening={address}))
     await cluster.refuses(f"the old n3 is still listening at {address}")
 
@@ -275,7 +283,10 @@ async def test_replacement_is_refused_while_old_node_is_connected() -> None:
 async def test_replacement_is_refused_when_a_peer_runs_a_different_config_version(
     epoch: int,
 ) -> None:
-    """An unexpected epoch means that the peer missed a config change or that the operator's file is outdated."""
+    """`holdfast replace-node` must refuse if a node runs with an unexpected `epoch`, the version number in cluster.yml.
+
+    Either that node has missed a change of the file, or the operator's copy is outdated.
+    """
     cluster = started(Cluster(epochs={"n2": epoch}))
     await cluster.refuses(f"n2 uses epoch {epoch}, but the file has 8")
 
@@ -326,7 +337,6 @@ async def test_replacement_is_refused_when_config_has_old_address() -> None:
 
 
 async def test_replacement_aborts_when_peer_rejects_address_reload() -> None:
-    """A peer may have been given a different config file. After its refusal, the remaining peers are not asked."""
     cluster = started(Cluster(reload_refusals={"n1": "epoch is 7 there"}))
     await cluster.refuses("n1 did not confirm the reload of the new address: epoch is 7 there")
 

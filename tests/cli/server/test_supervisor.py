@@ -215,7 +215,6 @@ async def test_supervisor_stops_all_nodes_and_returns_the_exit_code_of_one_that_
 
 
 async def test_a_node_that_is_killed_before_it_is_ready_is_started_again() -> None:
-    """Death by a signal during startup counts as a crash, not as a refusal to start."""
     async with supervising() as running:
         running.world.last("n2").die(KILLED)
         await running.world.advance(RESTART_SECONDS_MIN)

@@ -78,9 +78,10 @@ def test_a_key_has_one_holder_among_many_threads(hf: Any) -> None:
 
 
 def test_grant_lookup_is_safe_during_concurrent_registry_changes() -> None:
-    """`grant_of` reads the hold registry on the caller's thread while the client's event loop may change it.
+    """Looking up a held lock by its key must not fail while another thread adds locks to the client's list of them.
 
-    The test simulates that race by adding holds in the middle of the lookup.
+    The blocking client's `grant_of` reads that list on the caller's thread, while a background thread may change it.
+    The test simulates this race by adding locks in the middle of the lookup.
     """
     books = HoldRegistry()
 
@@ -105,9 +106,10 @@ def test_grant_lookup_is_safe_during_concurrent_registry_changes() -> None:
 
 
 def test_lock_loss_calls_on_lost_and_raises_on_exit(threaded_cluster: Any) -> None:
-    """A thread cannot be cancelled, so a lost lock is reported through `on_lost` and an error at the end of the block.
+    """If a thread loses its lock inside a `with` block, the client must call `on_lost` and raise when the block ends.
 
-    The callback must run on a thread from which it can use the client.
+    A thread, unlike an async task, cannot be cancelled. The `on_lost` callback must be able to call the client itself
+    without a deadlock.
     """
     told = threading.Event()
 
@@ -164,7 +166,10 @@ def test_interrupted_wait_withdraws_waiter(hf: Any, threaded_cluster: Any, on_si
 
 
 def test_interrupt_just_after_grant_releases_lock(hf: Any, threaded_cluster: Any) -> None:
-    """The interrupt arrives after the event loop has finished the acquire but before the caller has taken the grant."""
+    """If Ctrl-C interrupts a blocking acquire just after the lock was granted, the client must release the lock.
+
+    The client's background thread has the grant by then, but the caller never receives it and so cannot release it.
+    """
     core = hf._ensure_loop_thread()
     work = core.core.acquirer.acquire(
         ("k",), DEFAULTS, hf._thread_holder(), object(), blocking=BlockingAcquire(0.0)
@@ -179,7 +184,10 @@ def test_interrupt_just_after_grant_releases_lock(hf: Any, threaded_cluster: Any
 def test_a_signal_handler_may_use_the_client(
     hf: Any, threaded_cluster: Any, on_signal: Any
 ) -> None:
-    """The signal arrives in the middle of a call by the main thread, as the call is handed to the client's event loop."""
+    """A signal handler must be able to release a lock even if it has interrupted a call to the same client.
+
+    The test raises the signal just as the main thread hands its call to the client's background thread.
+    """
     core = hf._ensure_loop_thread()
     tell = core._loop.call_soon_threadsafe
     given_back: list[bool] = []
@@ -207,7 +215,10 @@ def test_a_signal_handler_may_use_the_client(
 def test_a_signal_handler_may_be_the_first_to_use_the_client(
     threaded_cluster: Any, on_signal: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The signal arrives while the main thread is starting the client. Both callers must end up on the same event loop."""
+    """A signal handler must be able to acquire a lock while the main thread is still starting the same client.
+
+    The handler and the main thread must end up sharing one background thread, so that `close` releases the locks of both.
+    """
     hf = holdfast.connect_sync(threaded_cluster.urls)
     got: list[bool] = []
     asked: list[None] = []
@@ -249,7 +260,10 @@ def test_close_releases_locks_stops_thread_and_wakes_waiters(threaded_cluster: A
 def test_running_thread_keeps_its_locks_when_client_is_closed(
     threaded_cluster: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Ctrl-C in the main thread must not release a payment's lock while another thread is still working on the payment."""
+    """Closing a client, for example after Ctrl-C, must not release the locks of other threads that are still working.
+
+    Another worker could otherwise start on a payment that one of those threads is still processing.
+    """
     # What Python 3.11 says of a thread after Ctrl-C has ended the wait for it (bpo-45274).
     monkeypatch.setattr(threading.Thread, "is_alive", lambda _: False)
     hf = holdfast.connect_sync(threaded_cluster.urls)
@@ -406,7 +420,6 @@ def test_process_exit_without_close_releases_locks(threaded_cluster: Any) -> Non
 
 
 def test_call_submitted_after_loop_end_raises_client_closed(threaded_cluster: Any) -> None:
-    """A call submitted after the event loop's last iteration would never run, so it must fail instead of hanging."""
     hf = holdfast.connect_sync(threaded_cluster.urls)
     core = hf._ensure_loop_thread()
     hf.close()

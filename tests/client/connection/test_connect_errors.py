@@ -138,7 +138,10 @@ async def test_previously_connected_client_retries_refused_connections_until_tim
 async def test_dns_timeout_raises_unreachable_not_unknown_outcome(
     kit: Any, names: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After a DNS timeout no request was sent, so the outcome is known. The lookup continues and serves the next call."""
+    """If the DNS lookup of a node times out, no request was sent, so the client must report the node as unreachable.
+
+    The lookup continues in the background, and the next call must succeed once the name server answers.
+    """
     monkeypatch.setattr(resolver, "DNS_TIMEOUT_SECONDS", 0.01)
     names["n1.internal"] = answered = threading.Event()
     url = kit.cluster.urls[0].replace("127.0.0.1", "n1.internal")
@@ -155,7 +158,6 @@ async def test_dns_timeout_raises_unreachable_not_unknown_outcome(
 
 @pytest.mark.parametrize("code", ["overloaded", "no_leader"])
 async def test_full_or_read_only_store_error_is_not_retried(kit: Any, step: Any, code: str) -> None:
-    """A full or read-only store marks its refusal as lasting, because retrying until the timeout would not help."""
     client = kit.client()
     assert await client.acquire_lock("warm")
     kit.cluster.script("locks/acquire", step(refuse=code, extra={"lasting": True}))

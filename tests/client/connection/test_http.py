@@ -33,7 +33,10 @@ def test_parse_endpoints_accepts_only_address_strings_or_sequences() -> None:
 
 
 def test_a_client_stays_with_an_endpoint_until_it_fails() -> None:
-    """The first endpoint is chosen at random, and a second report of the same failure must not skip another endpoint."""
+    """A client picks one node at random, and moves to the next in its list only when that node fails.
+
+    If two requests report the failure of the same node, the client must move on once, not twice.
+    """
     endpoints = Endpoints(("a", "b", "c"), draw=lambda: 0.99)
     assert endpoints.current == "c"
     endpoints.fail_over_from("c")
@@ -102,7 +105,10 @@ async def test_connection_failure_raises_not_sent(
 async def test_malformed_or_oversized_http_response_raises_no_response_error(
     cluster: Any, clock: Any, step: Any, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An unreadable response does not tell whether the request took effect, so it must count as no response."""
+    """If a node's HTTP response is malformed or too large, the client must treat the request as unanswered.
+
+    Such a response does not tell whether the request took effect.
+    """
     from aiohttp import web
 
     monkeypatch.setattr("holdfast.connection.http.RESPONSE_BYTES_MAX", 100)

@@ -56,7 +56,11 @@ def test_withdrawn_request_is_not_sent() -> None:
 
 @pytest.mark.parametrize(("kind", "left"), [("waits", 5), ("renewals", 2)])
 def test_pending_waits_and_renewals_do_not_delay_other_requests(kind: str, left: int) -> None:
-    """Waiting acquires are sent at once. Renewals are queued after two frames, and then leave with the next other request."""
+    """Unanswered lease renewals, and acquires that wait for a held lock, must not delay a client's other requests.
+
+    Waiting acquires are always sent at once. While two messages with renewals are unanswered, further renewals are
+    queued, and are sent together with the next request of another kind.
+    """
     box = Box()
     for number in range(5):
         box.ask(number, kind=kind)

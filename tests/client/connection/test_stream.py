@@ -183,7 +183,10 @@ async def test_requests_are_batched_while_two_frames_are_in_flight(serve, transp
 
 
 async def test_request_timed_out_in_queue_raises_not_sent_and_is_dropped(serve, transport):
-    """A request that timed out in the queue must not be sent later, because its caller has already tried another node."""
+    """A request that times out while it is still in the client's send queue must never be sent.
+
+    Its caller is told that nothing was sent, and may already have tried another node.
+    """
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
     node.answer = lambda entry: None
@@ -222,7 +225,10 @@ async def test_unencodable_request_fails_only_its_caller(serve, transport):
 
 @pytest.mark.parametrize("behind", [False, True])
 async def test_oversized_request_is_refused_without_affecting_others(serve, transport, behind):
-    """Sending an oversized frame would close the connection and leave the outcomes of all other requests unknown."""
+    """The client must itself refuse a request that is too large for one WebSocket message.
+
+    Sending it would close the connection, and leave the outcomes of all other requests on that connection unknown.
+    """
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
     body = {"session": SESSION, "token": 1, "value": "x" * 65_536}
@@ -238,7 +244,10 @@ async def test_oversized_request_is_refused_without_affecting_others(serve, tran
 
 
 async def test_renewals_are_batched_without_delaying_other_requests(serve, transport):
-    """A node delays its responses to renewals by up to 50 ms, so unanswered renewals must not hold back other requests."""
+    """Lease renewals that a node has not answered yet must not keep the client from sending acquires and releases.
+
+    A node deliberately delays its responses to renewals by up to 50 ms.
+    """
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
     node.answer = lambda entry: None
@@ -272,7 +281,10 @@ async def test_renewals_are_batched_without_delaying_other_requests(serve, trans
 
 
 async def test_waiting_acquires_do_not_block_later_frames(serve, transport):
-    """A waiting acquire is answered only when the lock is released, so it must not count as a frame in flight."""
+    """Acquires that wait for a held lock must not count towards the client's limit of unanswered WebSocket messages.
+
+    They are answered only when the lock is released, so they could block all later requests for a long time.
+    """
     node = await serve(Node(answer=lambda entry: None))
     asked = []
     for number in range(4):
@@ -316,7 +328,7 @@ async def test_out_of_order_responses_reach_their_callers(serve, transport):
 async def test_client_falls_back_to_http_when_node_has_no_stream(
     serve, transport, monkeypatch, status
 ):
-    """An old node or a proxy may refuse WebSockets. The client tries the stream again later."""
+    """If an old node or a proxy refuses WebSockets, the client must use plain HTTP, and try WebSockets again later."""
     node = await serve(Node(refuses_with=status))
     for _ in range(3):
         assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
@@ -354,7 +366,6 @@ async def test_call_falls_back_to_http_when_websocket_upgrade_hangs(serve, trans
 
 
 async def test_request_that_the_stream_format_cannot_encode_is_sent_over_http(serve, transport):
-    """Falling back to HTTP lets the node itself report what is wrong with the request."""
     node = await serve(Node())
     implicit = bodies.AcquireBody("k", session=SESSION, request_id=1, ttl_ms=1_000)
     for request in (implicit, bodies.OpenSessionBody(1_000)):
@@ -388,7 +399,10 @@ async def test_broken_connection_fails_in_flight_requests_with_no_response(serve
 
 @pytest.mark.parametrize("which", [0, 1])
 async def test_connection_is_replaced_after_its_tasks_are_cancelled(serve, transport, which):
-    """`asyncio.run` cancels the connection's tasks when it ends, and a release sent after that must not hang."""
+    """If the tasks that serve a WebSocket connection are cancelled, the client must open a new one for its next request.
+
+    `asyncio.run` cancels all tasks when it ends, and a lock release that is sent after that must not hang.
+    """
     node = await serve(Node(answer=lambda entry: None))
     asked = asyncio.ensure_future(transport.send_once(node.url, acquiring(1), seconds=60))
     await asyncio.wait_for(node.heard.wait(), 50)
@@ -467,7 +481,10 @@ async def test_close_fails_in_flight_requests(serve, transport):
 
 @pytest.mark.slow
 async def test_watch_without_heartbeats_raises_no_response(serve, transport):
-    """A watch that times out ends alone if its connection has other traffic; a silent connection is dropped as well."""
+    """A watch (a subscription to lock events) must fail if it receives neither events nor heartbeats in time.
+
+    If other messages still arrive on its connection, that connection must stay open. If none do, it must be closed.
+    """
     node = await serve(Node(hello=GREETING, answer=begin_watch))
     feed = await transport.open_feed(node.url, "", None, seconds=50)
     assert feed.revision == 7
@@ -486,7 +503,10 @@ async def test_watch_without_heartbeats_raises_no_response(serve, transport):
 
 @pytest.mark.parametrize("push", ["ended", "forced"])
 async def test_lock_loss_pushed_by_node_cancels_the_with_block_immediately(serve, push):
-    """The TTL is one hour, so no renewal can report the loss during the test; only the node's notification can."""
+    """When a node notifies a client that its lock is lost, the client must cancel the `async with` block at once.
+
+    The lease lasts an hour here, so the client cannot learn of the loss from a renewal during the test.
+    """
     entries: list[list[Any]] = []
 
     def answer(entry: list[Any]) -> list[Any] | None:
@@ -548,9 +568,10 @@ async def test_lost_response_is_retried_with_same_request_id(serve):
 async def test_unanswered_waiting_acquire_is_retried_with_same_id_while_session_lives(
     serve, monkeypatch, options, ends
 ):
-    """Plain acquires and acquires with extra options take different code paths, and both must be retried the same way.
+    """An acquire that waits for a held lock must be resent if the node stays silent or the connection breaks.
 
-    A node that is silent because the lock is still held must not cause the connection to be closed.
+    The retry must keep its request id, unless the client's session (its lease with the cluster) has ended. Silence alone
+    must not close the connection. Acquires with and without extra options take different code paths, so both are tested.
     """
     monkeypatch.setattr(requester, "RESEND_INTERVAL_SECONDS", 0.05 if ends == "silence" else 60.0)
     entries: list[list[Any]] = []
@@ -640,7 +661,11 @@ async def test_client_switches_to_leader_and_drains_old_stream(serve, transport,
 
 @pytest.mark.slow
 async def test_client_renews_session_immediately_after_switching_to_leader(serve, monkeypatch):
-    """A node reports lost locks only on connections that have used the session, and the next renewal is 20 minutes away."""
+    """After a client moves its connection to the cluster's leader, it must renew its lease there at once.
+
+    A node reports a lost lock only on connections that have used the holder's lease. Here the next regular renewal is
+    20 minutes away, so the client would otherwise learn of a loss far too late.
+    """
     monkeypatch.setattr(leader_endpoint, "SWITCH_JITTER_SECONDS", 0.0)
     renewed = asyncio.Event()
 
@@ -694,7 +719,10 @@ async def test_leader_hint_in_first_frame_switches_client_to_leader(serve, trans
 
 
 async def test_leader_hint_outside_known_endpoints_is_ignored(serve, transport, endpoints):
-    """Following a hint to an unknown address would send the client's credential to that address."""
+    """If a node names a leader whose address the client was not configured with, the client must not connect to it.
+
+    Connecting would send the client's credential to an unknown address.
+    """
     node, stranger = await serve(Node()), await serve(Node())
     chosen = endpoints(node.url)
     await transport.send_once(node.url, renewal(), seconds=50)
@@ -763,7 +791,10 @@ async def test_client_keeps_its_node_while_leader_refuses_streams(
 
 
 async def test_endpoint_switches_are_rate_limited_when_leader_hints_conflict(clock):
-    """Even if nodes keep naming each other as leader, the client switches twice at once and then once per ten seconds."""
+    """If two nodes keep naming each other as leader, the client must limit how often it switches between them.
+
+    It may switch twice without delay, and after that only once every ten seconds.
+    """
     chosen = Endpoints(("a", "b"), lambda: 0.0)
     left: list[str] = []
 
@@ -817,7 +848,10 @@ async def test_leader_hint_received_during_switch_is_followed_afterwards(opening
 
 
 async def test_switch_is_retried_after_leader_refused_stream(opening, clock):
-    """The leader hint is not repeated, so the client must retry on its own, once every ten seconds."""
+    """If the client fails to connect to a newly announced leader, it must try again every ten seconds.
+
+    Nodes announce a new leader only once, so nothing else would prompt another attempt.
+    """
     one, made, chosen = opening
     made.set_leader("b")
     for attempt in range(1, 4):
@@ -830,7 +864,10 @@ async def test_switch_is_retried_after_leader_refused_stream(opening, clock):
 
 
 async def test_client_switches_back_to_leader_after_overload_made_it_fail_over(opening, clock):
-    """No new leader hint arrives on streams that are already open, so the client must return to the leader on its own."""
+    """A client that left the leader because the leader was overloaded must later return to it on its own.
+
+    The leader has not changed, so no node will announce it again on a connection that is already open.
+    """
     one, made, chosen = opening
     for _ in range(3):
         one.ends.put_nowait(True)
@@ -886,7 +923,10 @@ async def test_slow_fast_path_call_wakes_caller_at_hedge_delay_and_still_gets_it
 
 
 async def test_malformed_notification_closes_the_connection(serve, transport):
-    """A malformed notification may have reported a lost lock, so it must not be skipped like an entry of unknown kind."""
+    """If a node sends a notification that the client cannot parse, the client must close the connection.
+
+    The notification may have reported a lost lock, so skipping it would be unsafe.
+    """
     node = await serve(Node(answer=lambda entry: None))
     asked = asyncio.ensure_future(transport.send_once(node.url, acquiring(1), seconds=50))
     await asyncio.wait_for(node.heard.wait(), 50)

@@ -94,7 +94,6 @@ async def test_unnormalized_key_held_by_older_client_is_readable_and_releasable(
 
 
 def test_composed_and_decomposed_fixtures_differ_only_in_normalization() -> None:
-    """An editor could silently normalize the Unicode literals in this file, which would weaken the other tests."""
     assert unicodedata.normalize("NFC", DECOMPOSED) == COMPOSED != DECOMPOSED
 
 
@@ -103,7 +102,6 @@ class TestSentences:
     """Tests of the error messages for arguments that users of other lock libraries commonly pass."""
 
     def test_non_text_key_raises_explanatory_error(self, of: Any) -> None:
-        """Kafka delivers keys as bytes and databases return ids as numbers, so both are likely mistakes."""
         hf = of("memory://")
         for key, told in {
             1234: r"not int: write str\(key\)",
@@ -119,7 +117,10 @@ class TestSentences:
 
     @pytest.mark.parametrize("wrong", [True, "5", -1, float("nan")])
     def test_invalid_duration_raises_value_error(self, of: Any, wrong: Any) -> None:
-        """Without validation, `wait=True` would silently mean a wait of one second."""
+        """A duration such as `wait` or `ttl` must be rejected if it is not a valid number of seconds.
+
+        For example, `wait=True` would otherwise silently mean a wait of one second.
+        """
         hf = of("memory://")
         told = "None for no limit; not"
         with pytest.raises(ValueError, match=told):
@@ -134,7 +135,10 @@ class TestSentences:
 
 
 def test_lock_key_template_refuses_bytes_and_none_arguments() -> None:
-    """Bytes would be rendered as `b'1234'`, which is a different lock from that of a worker that passes the text."""
+    """A decorator such as `@hf.locked("customer:{customer}")` must refuse bytes or None as the value for its key.
+
+    Bytes would give the key `customer:b'1234'`, so a worker that passes the text "1234" would take a different lock.
+    """
     hf = holdfast.connect_sync("memory://")
     for wrong in (b"1234", bytearray(b"1234"), None):
         with pytest.raises(ValueError, match="customer is"):

@@ -172,7 +172,6 @@ async def test_connection_failure_raises_unreachable(kit: Any) -> None:
 async def test_failure_before_acquire_is_sent_raises_unreachable_not_unknown_outcome(
     kit: Any, step: Any
 ) -> None:
-    """If only the request to open a session went unanswered, the lock was definitely not acquired."""
     kit.cluster.script("sessions", *[step(loses_reply=True)] * 1000)
     asking = asyncio.create_task(kit.client(timeout=5.0).acquire_lock("k"))
     await kit.drive(asking.done, by=0.1)
@@ -182,7 +181,10 @@ async def test_failure_before_acquire_is_sent_raises_unreachable_not_unknown_out
 
 
 async def test_timeout_error_includes_earlier_no_leader_refusal(kit: Any, step: Any) -> None:
-    """A bare timeout would suggest a slow network, although a node has already reported the real cause."""
+    """If one attempt to acquire is refused for lack of a leader and the retries time out, the error must mention both.
+
+    A bare timeout would suggest a slow network, although a node has already reported the real cause.
+    """
     client = kit.client(timeout=5.0)
     await client.acquire_lock("warm")
     silent = step(acts=False, gate=kit.cluster.gate())
@@ -196,7 +198,10 @@ async def test_timeout_error_includes_earlier_no_leader_refusal(kit: Any, step: 
 async def test_unanswered_acquire_raises_unknown_outcome_and_is_withdrawn(
     kit: Any, step: Any
 ) -> None:
-    """An unanswered acquire may have been granted, so the client cancels it in the background under the same request id."""
+    """An acquire that gets no response may still have been granted, so the caller must get `UnknownOutcome`.
+
+    The client must also cancel the request in the background, so that the lock does not stay held.
+    """
     client = kit.client(timeout=5.0)
     await client.acquire_lock("warm")
     kit.cluster.script(ACQUIRE, *[step(loses_reply=True)] * 100)
@@ -209,7 +214,10 @@ async def test_unanswered_acquire_raises_unknown_outcome_and_is_withdrawn(
 
 
 async def test_outcome_stays_unknown_when_retry_fails_authentication(kit: Any, step: Any) -> None:
-    """A retry that is refused for its credential says nothing about the first attempt, which may have taken effect."""
+    """If an acquire gets no response and its retry fails authentication, the caller must get `UnknownOutcome`.
+
+    The refusal of the retry says nothing about the first attempt, which may have been granted.
+    """
     client = kit.client()
     await client.acquire_lock("warm")
     kit.cluster.script(ACQUIRE, step(loses_reply=True), step(refuse="unauthenticated"))
@@ -282,7 +290,6 @@ async def test_acquire_is_retried_with_new_request_id_if_node_times_out_the_wait
 
 
 async def test_retry_after_does_not_extend_wait_deadline(kit: Any, step: Any) -> None:
-    """The node asks for a retry after five seconds, but the caller's wait of two seconds takes precedence."""
     client = kit.client()
     assert await client.acquire_lock("warm")
     kit.cluster.take("k")
@@ -352,7 +359,10 @@ PASSING = ["unauthenticated", "limit_reached"]
 async def test_withdrawal_is_retried_after_transient_refusal(
     kit: Any, step: Any, code: str
 ) -> None:
-    """If the client gave up the withdrawal, it would keep renewing a lock that no caller holds until it is closed."""
+    """When a caller abandons an acquire that was granted, the client must retry cancelling it until the cluster agrees.
+
+    If the client gave up after a temporary refusal, it would keep renewing a lock that no caller uses.
+    """
     client = kit.client()
     await client.acquire_lock("warm")
     kit.cluster.script(ACQUIRE, step(gate=kit.cluster.gate()))
@@ -392,7 +402,10 @@ async def test_reacquire_succeeds_when_it_arrives_before_the_clients_own_delayed
 async def test_release_is_retried_after_transient_refusal(
     kit: Any, step: Any, code: str, ttl: float | None
 ) -> None:
-    """If the client gave up the release, its session renewals would keep the unused lock held."""
+    """If the cluster temporarily refuses a release, the client must retry it in the background.
+
+    The client renews all its locks together, so a lock that it failed to release would otherwise stay held.
+    """
     client = kit.client()
     kit.cluster.script("locks/release", *[step(refuse=code)] * 3)
     async with client.lock("k", ttl=ttl):
@@ -429,7 +442,10 @@ async def test_a_cancelled_release_is_completed(kit: Any, step: Any) -> None:
 
 
 async def test_release_returns_false_instead_of_raising(kit: Any, step: Any) -> None:
-    """`release_lock` is typically called in `finally`, so it must not raise. The release continues in the background."""
+    """If the cluster has no leader, `release_lock` must return False and keep trying in the background.
+
+    It must not raise, because it is typically called in a `finally` clause.
+    """
     client = kit.client(timeout=1.0)
     assert await client.acquire_lock("k")
     kit.cluster.script("locks/release", *[step(refuse="no_leader")] * 40)
@@ -463,11 +479,11 @@ async def test_waiter_requeues_with_a_new_session_when_its_session_expires(kit: 
 async def test_outcome_stays_unknown_when_session_ends_after_lost_grant(
     kit: Any, step: Any
 ) -> None:
-    """The client must not report a definite refusal for an acquire that was granted.
+    """If an acquire may have been granted, later failures must not make the client report a definite refusal.
 
-    time 0: the lock is granted, and the response is lost
-    time 1: the session ends
-    time 2: no node opens a new session
+    time 0: the cluster grants the lock, and its response is lost
+    time 1: the client retries, and learns that its session (its lease with the cluster) has expired
+    time 2: no node opens a new session, and the caller must get `UnknownOutcome`
     """
     client = kit.client(timeout=5.0)
     await client.acquire_lock("warm")
@@ -528,9 +544,10 @@ async def test_lock_with_custom_ttl_gets_a_separate_session_that_closes_on_relea
 async def test_client_opens_new_session_when_a_long_wait_pins_too_many_cached_responses(
     kit: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The cluster retains the outcomes of all requests after a session's oldest pending one.
+    """One long wait for a lock must not make the cluster keep a growing number of responses for a client.
 
-    New acquires therefore move to a new session, and the old session stays open for as long as it is in use.
+    For retries, the cluster keeps every response since the oldest unanswered request of a session (a client's lease).
+    The client must therefore move new acquires to a new session, and close the old one when nothing uses it any more.
     """
     monkeypatch.setattr("holdfast.sessions.session.RETAINED_OUTCOMES_MAX", 3)
     kit.cluster.take("k")

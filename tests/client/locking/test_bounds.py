@@ -33,7 +33,10 @@ async def turns(count: int = 30) -> None:
 
 
 async def test_lock_is_lost_after_max_hold_seconds_despite_successful_renewals(kit: Any) -> None:
-    """At `max_hold` the session is neither renewed nor closed, so that it expires as if the worker had crashed."""
+    """A lock taken with `max_hold=10` must be reported as lost after ten seconds, even if all renewals succeed.
+
+    The client must then neither renew nor release the lock, so that it expires as if the worker had crashed.
+    """
     told: list[tuple[str, float]] = []
     client = kit.client(ttl=3.0)
     with pytest.raises(holdfast.LockLost) as lost:  # noqa: PT012
@@ -131,7 +134,10 @@ async def test_max_hold_and_progress_timeout_must_be_positive_and_finite(kit: An
 async def test_on_at_risk_is_called_for_lock_granted_while_renewals_are_failing(
     kit: Any, step: Any
 ) -> None:
-    """The session is already at risk when the second lock is granted, so no later state change would trigger a warning."""
+    """The `on_at_risk` callback warns a holder that its lease is about to run out because renewals are failing.
+
+    It must also be called for a lock that is granted when the client's renewals have already been failing for a while.
+    """
     told: list[float] = []
     client = kit.client(ttl=9.0)
     assert await client.acquire_lock("first")
@@ -180,7 +186,10 @@ async def test_unreachable_cluster_does_not_lose_lock_before_deadline(kit: Any, 
 async def test_with_block_is_cancelled_before_the_cluster_expires_the_lease(
     kit: Any, step: Any
 ) -> None:
-    """The client counts its deadline from the send time and subtracts a margin, so it gives up before the cluster does."""
+    """If renewals keep failing, the client must cancel the `async with` block before the cluster lets the lock expire.
+
+    To be early enough, the client counts the lease from the time at which it sent its request, and subtracts a margin.
+    """
     client = kit.client(ttl=9.0)
     sent_at = kit.clock.now()
     kit.cluster.script(RENEW, *[step(refuse="no_leader")] * 10_000)
@@ -251,7 +260,10 @@ class TestGuard:
     def test_lease_time_remaining_when_renewal_is_due_equals_the_guaranteed_minimum(
         self, ttl: float
     ) -> None:
-        """The least lease time is left just before a renewal. The documentation promises more than 60 % of the TTL."""
+        """While renewals succeed, a holder must always have more than 60 % of its lease left, as the documentation says.
+
+        The test checks the worst moment, which is just before a renewal. Leases under two seconds are exempt.
+        """
         lease = Lease.for_new_session(ttl, sent_at=0.0, remaining=ttl)
         assert lease.remaining(lease.renewal_due_at()) == pytest.approx(
             guaranteed_lease_seconds(ttl)
@@ -281,7 +293,10 @@ class TestBound:
 
 
 def test_a_hung_thread_loses_its_lock(threaded_cluster: Any) -> None:
-    """A hung thread cannot be stopped, but the background thread stops renewing its lock and calls `on_lost`."""
+    """A thread that holds a lock and reports no progress for `progress_within` seconds must lose the lock.
+
+    The client cannot stop a hung thread, so it stops renewing the lock and calls the `on_lost` callback.
+    """
     told = threading.Event()
     with holdfast.connect_sync(threaded_cluster.urls) as hf:
         lock = hf.lock("k", progress_within=0.05, on_lost=lambda _: told.set())
@@ -295,7 +310,10 @@ def test_a_hung_thread_loses_its_lock(threaded_cluster: Any) -> None:
 
 
 async def test_reprs_show_state_and_no_keys(kit: Any) -> None:
-    """Keys may be personal data and endpoints may contain credentials, so neither may appear in a repr."""
+    """The `repr` of a client, a lock or a grant must show neither lock keys nor node addresses.
+
+    Keys may be personal data, and addresses may contain credentials.
+    """
     client = kit.client()
     lock = client.lock("1234collectPayment")
     shown = [repr(client), repr(lock)]

@@ -78,9 +78,10 @@ class TestTemplates:
     def test_argument_unusable_in_a_lock_key_raises_value_error_when_called(
         self, value: Any
     ) -> None:
-        """An unusable value could give two payments the same lock, or one payment a different lock in each process.
+        """An argument that fills a lock key must be refused if it is None, empty, unprintable or an arbitrary object.
 
-        The error must not contain the value, which may be personal data.
+        Such a value could give two payments the same lock, or one payment a different lock in each process. The error must
+        not contain the value, which may be personal data.
         """
         with pytest.raises(ValueError, match="customer_id") as refused:
             KeyTemplates(collect, "customer:{customer_id}")((value,), {})
@@ -143,7 +144,10 @@ class TestAsync:
     async def test_call_skipped_because_previous_holder_crashed_is_logged_as_in_doubt(
         self, holdfast_cluster: Any, caplog: pytest.LogCaptureFixture
     ) -> None:
-        """The caller sees only None or False, so the log is the only sign that nobody is doing the work."""
+        """If a lock is refused because its last holder crashed with its work unresolved, the client must log that.
+
+        The caller gets only None or False, as if another worker were busy, so the log is the only sign that nobody is.
+        """
         dying, hf = holdfast_cluster.connect(), holdfast_cluster.connect()
         holdfast_cluster.expire(await dying.lock("k", on_unclean="refuse").acquire())
 
@@ -159,7 +163,10 @@ class TestAsync:
     async def test_not_acquired_raised_inside_decorated_function_propagates_despite_skip_option(
         self, kit: Any
     ) -> None:
-        """A body that fails to get an inner lock has failed halfway, which must not be reported as a skipped call."""
+        """`@hf.locked(..., on_held="skip")` must skip a call only if the decorator's own lock is held.
+
+        If the decorated function fails to get a second lock, it has failed halfway, and the caller must see the exception.
+        """
         hf = kit.client()
         kit.cluster.take("inner")
 
@@ -172,7 +179,10 @@ class TestAsync:
             await work()
 
     async def test_async_decorator_rejects_plain_functions_and_generators(self, kit: Any) -> None:
-        """The decorator cannot hold the lock while a plain function's awaitable or a generator's body runs later."""
+        """The async client's `locked` decorator must reject plain functions and generators.
+
+        They can return an awaitable or an iterator whose code would run only after the lock has been released.
+        """
         hf = kit.client()
 
         async def later() -> AsyncIterator[int]:
@@ -242,7 +252,10 @@ class TestBlocking:
         assert hf.locked("k", on_held="skip")(pytest.fail)("ran") is None
 
     def test_sync_decorator_rejects_coroutine_and_generator_functions(self, hf: Any) -> None:
-        """Coroutine and generator functions return before their body starts, so the body would run without the lock."""
+        """The blocking client's `locked` decorator must reject coroutine functions and generator functions.
+
+        A call to one of them returns before its code starts, so that code would run without the lock.
+        """
 
         async def coroutine() -> None: ...
 
@@ -293,7 +306,6 @@ class TestReentry:
                 await asyncio.create_task(other())
 
     async def test_reentered_lock_is_held_until_the_last_with_block_exits(self, kit: Any) -> None:
-        """An exit stack may leave the outer block before the inner one."""
         hf = kit.client()
         outer, inner = hf.lock("a"), hf.lock("a", reentrant=True)
         await outer.__aenter__()

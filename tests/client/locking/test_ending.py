@@ -41,7 +41,7 @@ def is_quiet() -> bool:
 
 
 async def test_a_dropped_client_is_closed_when_it_is_collected(cluster: Any) -> None:
-    """If a client is dropped without `aclose`, its background tasks must not renew the session forever."""
+    """A client that is garbage-collected without `aclose` must close itself, instead of renewing its lease forever."""
     client = holdfast.connect(cluster.urls)
     assert await client.acquire_lock("k")
     assert await client.release_lock("k")
@@ -81,7 +81,10 @@ def test_client_collected_after_its_loop_ended_logs_without_traceback(
 
 
 def test_garbage_collection_of_client_never_blocks(threaded_cluster: Any) -> None:
-    """The garbage collector can run on any thread at any point, so the finalizer may only request the shutdown."""
+    """When a blocking client is garbage-collected, it must start its shutdown without waiting for it to finish.
+
+    The garbage collector can run on any thread at any point, so waiting there could hang the program.
+    """
     hf = holdfast.connect_sync(threaded_cluster.urls)
     hf.lock("k").acquire()
     core = hf._ensure_loop_thread()
@@ -219,7 +222,11 @@ print(json.dumps(told))
 def test_normal_exit_of_forked_child_does_not_break_the_parents_connections(
     threaded_cluster: Any, child: str
 ) -> None:
-    """Destructors in the child could remove the shared sockets from the parent's selector, making the parent hang."""
+    """When a forked child exits normally, the client in the parent process must keep working.
+
+    Both processes share the client's sockets and epoll instance. If destructors in the child unregistered those sockets,
+    the parent would receive no more responses.
+    """
     ran = run(CHILD_THAT_ENDS_NORMALLY, ",".join(threaded_cluster.urls), child)
     assert (ran.returncode, ran.stderr) == (0, "")
     assert json.loads(ran.stdout) == {"status": 0, "again": True, "release": True, "failed": 0}
@@ -232,10 +239,9 @@ def test_normal_exit_of_forked_child_does_not_break_the_parents_connections(
 def test_process_exit_waits_for_dropped_client_to_close(
     threaded_cluster: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without a wait at exit, the client's thread would be killed before it releases its locks.
+    """If a process exits while a garbage-collected client is still closing, the exit must wait for that client.
 
-    time 0: the last reference to a client is dropped, and the client starts to close
-    time 1: the process exits
+    Otherwise the client's background thread would be killed before it has released its locks.
     """
     monkeypatch.setattr(loop_thread, "_threads", weakref.WeakSet())  # of this test alone
     hf = holdfast.connect_sync(threaded_cluster.urls, ttl=20.0)
@@ -289,7 +295,11 @@ print(json.dumps({"status": status}))
 
 
 def test_connections_of_idle_parent_loop_survive_forked_child(threaded_cluster: Any) -> None:
-    """The child must never garbage-collect inherited connections, which would remove them from the parent's selector."""
+    """A forked child must never garbage-collect the connections that it inherited from its parent's client.
+
+    Both processes share one epoll instance, so the cleanup would unregister the parent's sockets too, and the parent
+    would receive no more responses.
+    """
     ran = run(CHILD_OF_AN_IDLE_LOOP, ",".join(threaded_cluster.urls))
     assert (ran.returncode, ran.stderr) == (0, "")
     assert json.loads(ran.stdout) == {"status": 0}
@@ -382,7 +392,10 @@ for address in ("memory://", "memory://" + sys.argv[1]):
 
 
 def test_forked_child_does_not_share_the_parents_in_memory_locks(tmp_path: Path) -> None:
-    """A forked child gets its own empty `memory://` table, and cannot use a table whose file the parent has open."""
+    """After a fork, a child that uses `memory://` must start with no locks, whatever its parent holds.
+
+    If the parent's in-memory store is backed by a file, the child must get an error instead of sharing that file.
+    """
     ran = run(MEMORY_FORK, str(tmp_path / "locks"))
     assert (ran.returncode, ran.stderr) == (0, "")
 
@@ -410,7 +423,6 @@ if __name__ == "__main__":
 def test_prefork_workers_using_the_parents_client_each_open_their_own_session(
     threaded_cluster: Any,
 ) -> None:
-    """Celery and gunicorn create the client once in the parent process and use it in every forked worker."""
     ran = run(PREFORK, ",".join(threaded_cluster.urls))
     assert (ran.returncode, ran.stderr) == (0, "")
     sessions = {each.body["session"] for each in threaded_cluster.calls("locks/acquire")}
@@ -447,7 +459,10 @@ def test_process_exit_closes_all_clients_within_one_timeout_when_cluster_is_down
 
 
 async def test_sessions_are_closed_in_the_order_in_which_they_were_opened(kit: Any) -> None:
-    """Closing sessions in the order of their memory addresses would make seeded simulator runs irreproducible."""
+    """A client that is closed must end its sessions (its leases with the cluster) in a fixed order.
+
+    An order that depended on memory addresses would make simulation tests differ between runs with the same random seed.
+    """
     client = kit.client()
     ended: list[str] = []
     for number in range(20):

@@ -131,7 +131,11 @@ def test_storing_a_result_on_a_multi_key_lock_logs_a_warning_unless_a_key_is_giv
 async def test_closing_a_client_does_not_erase_an_earlier_holders_crash_and_saved_progress(
     holdfast_cluster, lost
 ):
-    """Closing the session must not overtake a release marked as failed, or the withdrawal of a grant that never arrived."""
+    """Closing a client must not erase the record that an earlier holder of a lock crashed, or its saved progress.
+
+    Closing releases the client's locks as if their work had succeeded. So it must first finish two kinds of pending
+    request: a release that reports failed work, and the cancellation of an acquire whose response never arrived.
+    """
     async with holdfast_cluster as cluster:
         crashed = await (first := cluster.connect()).lock("k").acquire()
         await crashed.checkpoint("charged")

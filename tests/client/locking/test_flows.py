@@ -72,7 +72,10 @@ def test_exception_from_decorated_function_reaches_caller_unchanged(
 
 
 def test_closing_the_client_inside_a_run_once_function_keeps_its_key_locked(holdfast_cluster):
-    """A signal handler may close the client and then return to the interrupted function, which still needs its lock."""
+    """If a client is closed while a function decorated with `once` is running, that function's key must stay locked.
+
+    A signal handler may close the client and then return to the interrupted function, which continues its work.
+    """
     hf, held = holdfast_cluster.connect_sync(), []
 
     @hf.once("k")
@@ -99,7 +102,11 @@ def test_release_inside_a_reentrant_block_keeps_the_lock_until_the_outer_block_e
 def test_failed_run_once_function_is_not_rerun_after_an_interrupted_nested_acquire(
     holdfast_cluster, monkeypatch
 ):
-    """The event loop undoes the inner acquire only after the calling thread has left the function's body."""
+    """A function decorated with `once` that raises must not be run again, because its work may have taken effect.
+
+    This must also be true if it was interrupted, as by Ctrl-C, while re-entering its own lock. The client's background
+    thread then undoes that inner acquire only after the function has ended, and must not erase the record of the failure.
+    """
     hf, leave = holdfast_cluster.connect_sync(), ClientHold.leave
 
     def leave_and_undo(hold, *arguments):

@@ -132,7 +132,10 @@ async def test_invalid_progress_value_or_result_is_refused_before_any_request(ki
 async def test_holder_learns_of_force_release_at_next_renewal_and_gets_lock_lost(
     kit: Any, step: Any
 ) -> None:
-    """The client acknowledges a force release by releasing the token. The session and its other locks are unaffected."""
+    """When an operator releases a lock by force, its holder must get `LockLost` after the next lease renewal.
+
+    The client must acknowledge the loss by sending a release of its own, and must keep its other locks.
+    """
     told: list[Any] = []
     client = kit.client(ttl=9.0)
     async with client.lock("other") as other:
@@ -176,7 +179,10 @@ async def test_lock_reacquired_after_loss_is_releasable_by_key(
 async def test_client_sends_release_when_renewal_reports_an_unknown_force_released_token(
     kit: Any, step: Any
 ) -> None:
-    """The cluster repeats a force-released token in every renewal response until the client releases that token."""
+    """If a renewal response says that an operator has force-released a lock, the client must answer with a release.
+
+    It must do so even for a lock that it does not know, or the cluster would repeat the notice in every renewal response.
+    """
     client = kit.client(ttl=9.0)
     async with client.lock("k"):
         kit.cluster.script(RENEW, step(extra={"forced": [999]}))
@@ -186,9 +192,10 @@ async def test_client_sends_release_when_renewal_reports_an_unknown_force_releas
 
 
 async def test_grant_force_released_while_in_flight_is_lost(kit: Any, step: Any) -> None:
-    """A renewal reports the force release before the grant arrives, so the client must not acknowledge the report yet.
+    """A client may hear that an operator has force-released a lock before the response that grants the lock arrives.
 
-    Otherwise the cluster would not repeat the report, and the client would believe in the lock forever.
+    The client must not acknowledge that notice yet. The cluster would then stop repeating it, and the client would
+    believe forever that it holds the lock.
     """
     client = kit.client(ttl=3.0)
     async with client.lock("warm"):
@@ -232,7 +239,10 @@ def test_sync_client_can_save_progress_and_store_a_result(threaded_cluster: Any,
 async def test_retried_force_release_sends_the_same_token_as_the_first_attempt(
     kit: Any, step: Any
 ) -> None:
-    """The client looks up the holder's token first, so that a retry after a lost response cannot evict the next holder."""
+    """`force_release` must look up the current holder's token once, and name that token in every attempt.
+
+    Otherwise a retry after a lost response could take the lock away from the next holder.
+    """
     token = kit.cluster.take("k")
     kit.cluster.script(
         "locks/force-release",
@@ -278,7 +288,10 @@ async def test_force_release_of_semaphore_skips_holders_that_already_released(
 async def test_partial_force_release_of_semaphore_raises_unknown_outcome(
     kit: Any, step: Any
 ) -> None:
-    """A refusal would wrongly promise that no holder was evicted."""
+    """If `force_release` evicts one holder of a semaphore and is refused for the next, it must raise `UnknownOutcome`.
+
+    Reporting a plain refusal would wrongly tell the operator that no holder was evicted.
+    """
     kit.cluster.script("locks/read", answers(step, semaphore_of(17, 18)))
     kit.cluster.script(
         "locks/force-release",
@@ -292,7 +305,7 @@ async def test_partial_force_release_of_semaphore_raises_unknown_outcome(
 async def test_force_release_removes_all_holders_of_a_large_semaphore(
     holdfast_cluster: Any,
 ) -> None:
-    """One read lists at most 100 holders, so the client has to read again to find the others."""
+    """`force_release` must evict all 130 holders of a semaphore, although the cluster lists at most 100 at a time."""
     hf, admin = holdfast_cluster.connect(), holdfast_cluster.connect()
     grants = [await hf.semaphore("s", 130).acquire() for _ in range(130)]
     forced = await admin.force_release("s", reason="drill", operator="me")

@@ -61,7 +61,10 @@ async def test_unanswered_renewal_is_resent_to_another_node(kit: Any, step: Any)
 
 
 async def test_refused_renewal_is_retried_at_another_node(kit: Any, step: Any) -> None:
-    """One node may have an outdated access file, and its refusal alone must not cost a lock."""
+    """If one node rejects the credential on a lease renewal, the client must try another node and keep its lock.
+
+    That one node may just have an outdated list of credentials.
+    """
     client = kit.client(ttl=9.0)
     async with client.lock("k") as grant:
         node = kit.cluster.calls("locks/acquire")[0].node
@@ -147,7 +150,10 @@ async def test_session_ended_by_cluster_loses_lock_immediately(kit: Any) -> None
 async def test_with_block_that_finishes_normally_after_lock_loss_still_raises_lock_lost(
     kit: Any,
 ) -> None:
-    """The event loop is blocked past the deadline, so the body cannot be cancelled, but the caller must learn of the loss."""
+    """If a lease runs out while the code in `async with hf.lock(...)` blocks the event loop, the exit must raise.
+
+    Code that never awaits cannot be cancelled, so `LockLost` at the end is how the caller learns of the loss.
+    """
     client = kit.client(ttl=9.0)
     with pytest.raises(holdfast.LockLost):  # noqa: PT012
         async with client.lock("k") as grant:
@@ -160,10 +166,10 @@ async def test_with_block_that_finishes_normally_after_lock_loss_still_raises_lo
 async def test_with_block_ending_after_undetected_lease_expiry_raises_lock_lost(
     kit: Any, bound: dict[str, float]
 ) -> None:
-    """A loss that is noticed only at the end of the block must still call `on_lost` and must not release the lock.
+    """A process is suspended until its lease has run out, then resumes and at once leaves its `async with` block.
 
-    time 0: the process is suspended for a minute
-    time 1: the process resumes, and the body ends at once
+    The client notices the loss only at that exit. It must still raise `LockLost` and call the `on_lost` callback, and it
+    must not send a release.
     """
     lost: list[holdfast.Grant] = []
     with pytest.raises(holdfast.LockLost):
@@ -175,7 +181,6 @@ async def test_with_block_ending_after_undetected_lease_expiry_raises_lock_lost(
 
 
 async def test_lock_loss_does_not_mask_exception_raised_in_the_with_block(kit: Any) -> None:
-    """The body's own exception, such as a rejected fencing token, is more informative than `LockLost`."""
     with pytest.raises(KeyError):  # noqa: PT012
         async with kit.client().lock("k"):
             kit.clock._now += 20.0
@@ -226,7 +231,11 @@ async def test_asyncio_timeout_around_block_raises_timeout_error(kit: Any) -> No
 async def test_client_does_not_close_a_lost_session_that_still_holds_locks(
     kit: Any, step: Any
 ) -> None:
-    """Closing the session would record the hold as released, and the next holder would assume that the work is done."""
+    """After its renewals have failed for too long, a client must leave its locks to expire on the cluster.
+
+    Closing its session (its lease with the cluster) would record them as released normally, and the next holder would
+    assume that the work was finished.
+    """
     client = kit.client(ttl=9.0)
     assert await client.acquire_lock("k")
     grant = client.grant_of("k")
@@ -279,7 +288,11 @@ async def test_closing_the_client_while_a_with_block_runs_raises_lock_lost(kit: 
 async def test_close_finishes_pending_release_and_keeps_the_lock_of_a_running_thread(
     kit: Any, step: Any
 ) -> None:
-    """A running thread's lock keeps the session open, so `aclose` must finish the pending release of the other lock itself."""
+    """A client is closed while it is still trying to release one lock, and a running thread holds another.
+
+    `aclose` normally frees all locks by ending the lease that they share. Here the thread must keep its lock, so `aclose`
+    has to finish the pending release separately.
+    """
     client, release = kit.client(), "locks/release"
     working = await client.lock("of the thread").acquire()
     await client.acquire_lock("k")
@@ -319,7 +332,10 @@ async def test_lock_object_is_reusable_but_not_nestable(kit: Any) -> None:
 
 
 async def test_on_renewed_receives_remaining_lease_time(kit: Any) -> None:
-    """A timely renewal reports about two thirds of the TTL. A callback that raises must not stop the renewals."""
+    """After each renewal, the `on_renewed` callback must get the time that was left of the old lease.
+
+    That is about two thirds of the lease if the renewal was on time. A callback that raises must not stop the renewals.
+    """
     told: list[float] = []
 
     def on_renewed(seconds_left: float) -> None:
@@ -333,7 +349,10 @@ async def test_on_renewed_receives_remaining_lease_time(kit: Any) -> None:
 
 
 def test_async_and_blocking_clients_accept_on_renewed() -> None:
-    """The blocking client wraps `on_renewed`, so that the callback does not run on the client's event loop."""
+    """The blocking client must wrap the user's `on_renewed` callback, so that it runs outside the client's event loop.
+
+    That loop renews the locks, so a slow callback must not block it.
+    """
     told: list[float] = []
     client = holdfast.connect("http://127.0.0.1:1", on_renewed=told.append)
     assert client._settings.on_renewed == told.append

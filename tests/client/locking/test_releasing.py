@@ -47,9 +47,10 @@ class TestThreads:
     def test_release_follows_request_context_across_pool_threads(
         self, hf: holdfast.Client, elsewhere: Any
     ) -> None:
-        """FastAPI runs each part of a request on an arbitrary pool thread, in a copy of the request's context.
+        """A web request that acquired a lock on one thread must be able to release it on another thread.
 
-        A thread that was refused the key for one request must still be able to release the key for another request.
+        FastAPI runs each part of a request on an arbitrary pool thread, with a copy of the request's context variables. The
+        release must work even on a thread that has just failed to acquire the same key for a different request.
         """
         first, second = contextvars.copy_context(), contextvars.copy_context()
         assert first.copy().run(hf.acquire_lock, "k")
@@ -76,7 +77,6 @@ class TestThreads:
     def test_double_release_does_not_release_next_holders_lock(
         self, hf: holdfast.Client, elsewhere: Any
     ) -> None:
-        """Code may release in the body and again in `finally`, and another thread may acquire the lock in between."""
         assert hf.acquire_lock("k")
         assert hf.release_lock("k")
         assert elsewhere(hf.acquire_lock, "k")
@@ -133,7 +133,10 @@ class TestTasks:
     async def test_acquire_made_from_another_thread_belongs_to_no_task(
         self, holdfast_cluster: Cluster, elsewhere: Any
     ) -> None:
-        """With `run_coroutine_threadsafe(hf.acquire_lock("k"), loop)`, the loop's current task must not become the owner."""
+        """If another thread calls the async client's `acquire_lock`, the lock must not be attributed to any asyncio task.
+
+        This happens with `run_coroutine_threadsafe`. The task that the event loop is running at that moment is unrelated.
+        """
         hf = holdfast_cluster.connect()
         assert await hf.acquire_lock("mine")
         made = elsewhere(hf.acquire_lock, "k")  # waits for the thread without leaving this task
@@ -142,7 +145,10 @@ class TestTasks:
         assert hf.grant_of("k") is None
 
     async def test_another_task_can_release_lock(self, holdfast_cluster: Cluster) -> None:
-        """An async REPL runs each line in a new task, and only some REPLs keep the context from line to line."""
+        """A lock that one asyncio task has acquired must be releasable from another task.
+
+        An async REPL runs each line in a new task, and only some REPLs keep context variables from line to line.
+        """
         client = holdfast_cluster.connect()
         mine, fresh = contextvars.copy_context(), contextvars.Context()
         create = asyncio.get_running_loop().create_task
@@ -162,7 +168,6 @@ class TestTasks:
     async def test_refused_task_cannot_release_holders_lock(
         self, holdfast_cluster: Cluster
     ) -> None:
-        """The refused acquire goes through `asyncio.wait_for`, which may run it in a separate task."""
         client = holdfast_cluster.connect()
         assert await client.acquire_lock("k")
 

@@ -23,7 +23,6 @@ async def asked(kit: Any, lock: Any) -> dict[str, Any]:
 
 
 async def test_lock_with_default_options_sends_no_optional_request_fields(kit: Any) -> None:
-    """A lock with default options must also work on stores that do not support the optional fields."""
     assert await asked(kit, kit.client().lock("k")) == {}
 
 
@@ -83,7 +82,6 @@ async def test_acquire_of_key_marked_done_raises_already_done_with_the_stored_re
 async def test_in_doubt_error_reports_token_of_the_holder_whose_lease_expired(
     kit: Any, step: Any
 ) -> None:
-    """An operator needs the token of the expired hold to call `resolve`."""
     doubt = CLOSED | {"by": "in_doubt", "remaining_ms": None}
     error = await refused(kit, step, "in_doubt", closed=doubt)
     assert isinstance(error, holdfast.InDoubt)
@@ -122,7 +120,10 @@ async def test_semaphore_grant_has_no_fencing_token(kit: Any, step: Any) -> None
 async def test_shared_lock_on_several_keys_has_one_fencing_token_per_key(
     kit: Any, step: Any
 ) -> None:
-    """The shared phases of the keys began at different times, so their fencing tokens differ."""
+    """A shared (read) lock on several keys must give its holder a separate fencing token for each key.
+
+    All concurrent readers of a key use the token of the reader that came first, and that reader can differ between keys.
+    """
     kit.cluster.script(ACQUIRE, step(extra={"fence": {"a": 3, "b": 5}, "mode": "shared"}))
     async with kit.client().shared(["a", "b"]) as grant:
         assert grant.fence is None
@@ -168,7 +169,10 @@ async def test_each_task_sends_its_own_stable_name_with_its_acquires(kit: Any) -
 
 
 async def test_context_option_is_sent_as_a_prefix_of_the_task_name(kit: Any) -> None:
-    """Two tasks with the same `context` must stay distinct for the cluster, and a task that holds a lock keeps its name."""
+    """The `context` option labels a caller for the cluster, and the client must append the task's own name to it.
+
+    That keeps two tasks with the same `context` distinct. A task's label must not change while it holds a lock.
+    """
     client = kit.client()
     async with client.lock("a", context="collect"):
         assert await context_of(kit) == "collect (task 1)"
@@ -181,7 +185,6 @@ async def test_context_option_is_sent_as_a_prefix_of_the_task_name(kit: Any) -> 
 async def test_retried_acquire_sends_the_same_task_name_and_request_body(
     kit: Any, step: Any
 ) -> None:
-    """If a retry had a different body, the cluster would see two different requests under one request id."""
     kit.cluster.script(ACQUIRE, step(loses_reply=True))
     async with kit.client().lock("k", context="collect"):
         first, second = kit.cluster.calls(ACQUIRE)

@@ -30,7 +30,6 @@ class TestLosing:
     """Tests of a lock that is lost or about to be lost."""
 
     async def test_holder_is_notified_of_risk_and_then_of_loss(self, cluster: Cluster) -> None:
-        """Other clients have lost locks without notifying the holder (Redisson, etcd, go-zookeeper, kazoo, db-scheduler)."""
         told: list[str] = []
         hf = cluster.connect(
             on_at_risk=lambda *_: told.append("at risk"), on_lost=lambda _: told.append("lost")
@@ -44,7 +43,6 @@ class TestLosing:
         assert told == ["at risk", "lost"]
 
     async def test_a_lost_lock_never_looks_held(self, cluster: Cluster) -> None:
-        """In the kazoo library, `is_acquired` has stayed True after the session was lost."""
         hf = cluster.connect()
         assert await hf.acquire_lock("k")
         grant = hf.grant_of("k")
@@ -57,9 +55,10 @@ class TestLosing:
         assert hf.grant_of("k") is None
 
     async def test_lease_deadline_counts_from_send_time(self, cluster: Cluster) -> None:
-        """A deadline of "time of receipt + TTL", as in etcd's Go client, is too late if the response was slow.
+        """A client must count its lease from the time at which it sent the request, not from the arrival of the response.
 
-        Here the response that opens the session takes three seconds, which must not be added to the lease.
+        Here the response takes three seconds. Adding those to the lease would make the client trust its lock after the
+        cluster has let it expire.
         """
         hf = cluster.connect(ttl=10.0)
         sent_at = cluster.now()
@@ -75,9 +74,9 @@ class TestLosing:
 
     @pytest.mark.slow
     async def test_partitioned_holder_loses_lock_before_next_grant(self, cluster: Cluster) -> None:
-        """In other systems, two holders have been active at once after a partition (Consul, etcd, Curator).
+        """A holder that is cut off from the cluster must consider its lock lost before another client is granted it.
 
-        For any TTL, there must be no instant at which two clients believe that they hold the lock.
+        For any lease length, there must be no instant at which two clients believe that they hold the lock.
         """
         for ttl in (1.0, 5.0, 30.0):
             old, new = cluster.connect(ttl=ttl), cluster.connect()
@@ -95,7 +94,7 @@ class TestLosing:
             assert await waiting
 
     async def test_leader_election_does_not_lose_lock(self, cluster: Cluster) -> None:
-        """In Consul, a leader election has ended the jobs of all lock holders. Here an outage of half the TTL ends none."""
+        """A holder must keep its lock if the cluster is unreachable for half a lease, as it may be in a leader election."""
         hf = cluster.connect(ttl=9.0)
         async with hf.lock("k") as grant:
             await cluster.advance(2.9)
@@ -110,7 +109,10 @@ class TestLosing:
     async def test_loss_code_distinguishes_outage_from_ended_session(
         self, cluster: Cluster
     ) -> None:
-        """Users of dynamodb-lock-client have been unable to tell an outage from the loss of a lock."""
+        """The `LockLost` error must say whether the client could not renew its lease in time or the cluster ended it.
+
+        An outage that is shorter than the lease must not be reported as a lost lock at all.
+        """
         hf, other = cluster.connect(timeout=1.0), cluster.connect()
         with pytest.raises(holdfast.LockLost) as lost:  # noqa: PT012
             async with hf.lock("k") as grant:
@@ -130,7 +132,6 @@ class TestLosing:
 
     @pytest.mark.slow
     async def test_renewals_resume_after_outage(self, cluster: Cluster) -> None:
-        """Other clients have silently stopped renewing, for example after a reconnect (Redisson, dynamolock, node-consul)."""
         hf = cluster.connect(ttl=6.0)
         async with hf.lock("k") as grant:
             for _ in range(20):
@@ -145,9 +146,9 @@ class TestLosing:
     async def test_lock_of_a_hung_task_expires_after_the_progress_timeout(
         self, cluster: Cluster
     ) -> None:
-        """Other clients have kept renewing the lock of a hung worker (Kubernetes' Python client, etcd, Redisson, DynamoDB).
+        """With `progress_within`, the client must stop renewing the lock of a task that hangs, so that others can get it.
 
-        The task in this test hangs and also swallows its cancellation.
+        This must work even if the task catches and ignores its cancellation.
         """
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
         over = asyncio.Event()
@@ -174,7 +175,10 @@ class TestLosing:
     async def test_forgotten_lock_of_an_ended_task_is_logged_when_it_blocks_a_caller_much_later(
         self, cluster: Cluster, caplog: pytest.LogCaptureFixture, has_ended: bool
     ) -> None:
-        """The warning is delayed, because a forgotten lock at first looks like one that was handed to a background task."""
+        """If a task ends without releasing its lock, the client must warn when that lock blocks a caller ten minutes later.
+
+        It must not warn sooner, because the task may have handed the lock to a background task on purpose.
+        """
         hf = cluster.connect(ttl=60)
 
         async def acquire() -> bool:
@@ -201,7 +205,6 @@ class TestLosing:
         assert ["It is renewed until release_lock" in each for each in caplog.messages] == [True]
 
     async def test_the_renewer_does_not_outlive_the_client(self, cluster: Cluster) -> None:
-        """Other clients have renewed a lease forever from a background task that the program could no longer reach."""
         hf = cluster.connect()
         assert await hf.acquire_lock("k")
         assert await hf.release_lock("k")
@@ -215,10 +218,6 @@ class TestEntering:
     """Tests of what a caller can rely on when it tries to enter a lock."""
 
     async def test_protected_code_never_runs_when_the_acquire_fails(self, cluster: Cluster) -> None:
-        """In other clients, `__enter__` has ignored a failed acquire (etcd3gw, python-etcd3, redis-py, kazoo).
-
-        The test covers an immediate refusal, a wait that times out, the decorator, a partition and an unknown outcome.
-        """
         holder, hf = cluster.connect(), cluster.connect(timeout=1.0)
         assert await holder.acquire_lock("k")
 
@@ -244,9 +243,9 @@ class TestEntering:
     async def test_grant_that_expired_during_a_client_pause_is_replaced_before_with_block_runs(
         self, cluster: Cluster
     ) -> None:
-        """Other systems have granted a lock after the requester's own lease had expired (etcd, Curator).
+        """A waiting client is granted a lock, but is paused for longer than its lease before it reads the response.
 
-        Here the client is paused between its acquire and the response for longer than its lease.
+        When it resumes, it must not run the `async with` block on the expired grant. It must acquire the lock again first.
         """
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
         assert await other.acquire_lock("k")
@@ -273,7 +272,6 @@ class TestEntering:
     async def test_wait_timeout_and_lease_ttl_do_not_affect_each_other(
         self, cluster: Cluster
     ) -> None:
-        """Other clients have applied `timeout` to the lease instead of the wait (tooz), or ignored the lease time (Redisson)."""
         hf, other = cluster.connect(), cluster.connect()
         blocking = cluster.connect_sync()
         async with hf.lock("k", ttl=2.0, wait=30.0) as grant:
@@ -287,7 +285,6 @@ class TestEntering:
         await asyncio.to_thread(lock.__exit__, None, None, None)
 
     async def test_refusal_names_current_holder(self, cluster: Cluster) -> None:
-        """Users of other systems have been unable to see who holds a lock (Hazelcast, Terraform, ShedLock, OpenCTI)."""
         hf, other = cluster.connect(owner="worker-3"), cluster.connect()
         assert await hf.acquire_lock("k")
         with pytest.raises(holdfast.NotAcquired) as refused:
@@ -300,7 +297,10 @@ class TestTokens:
     """Tests of fencing tokens, and of what a grant says about the previous hold."""
 
     async def test_stale_holder_keeps_its_own_token(self, cluster: Cluster) -> None:
-        """With Redisson's `RFencedLock.getToken`, a stale holder can read the next holder's token and pass the fencing check."""
+        """A holder that has lost its lock must keep seeing its own fencing token, never that of the next holder.
+
+        With the newer token, its late writes would pass the database's fencing check.
+        """
         zombie, heir = cluster.connect(ttl=5.0), cluster.connect()
         assert await zombie.acquire_lock("k")
         grant = zombie.grant_of("k")
@@ -319,7 +319,10 @@ class TestTokens:
             guard.raise_floor("k", grant.fence)
 
     async def test_reentry_does_not_change_the_fencing_token(self, cluster: Cluster) -> None:
-        """If re-entry raised the token, as in Redisson, the resource would reject the writes of the outer block."""
+        """Taking a lock again in a nested block with `reentrant=True` must give the same fencing token.
+
+        After a write with a higher token from the inner block, a database would reject the writes of the outer block.
+        """
         hf = cluster.connect()
         async with hf.lock("k") as outer, hf.lock("k", reentrant=True) as inner:
             assert inner.fence == outer.fence
@@ -327,9 +330,9 @@ class TestTokens:
     async def test_tokens_increase_after_key_was_freed_and_forgotten(
         self, cluster: Cluster
     ) -> None:
-        """In other systems, a lock's counter restarts when its key is deleted (Consul, ZooKeeper, fleetlock).
+        """Fencing tokens must keep rising even after a lock has been released and the client that held it has closed.
 
-        Random ids, as in redis-py and the DynamoDB lock client, have no order at all.
+        A counter that restarted with each new lock would make a database reject the writes of the rightful holder.
         """
         tokens: list[int] = []
         for _ in range(20):
@@ -341,9 +344,9 @@ class TestTokens:
         assert tokens == sorted(set(tokens))
 
     async def test_next_holder_learns_how_previous_hold_ended(self, cluster: Cluster) -> None:
-        """In other systems, a crashed attempt has looked like no attempt (AWS Lambda Powertools).
+        """A new holder must be able to see whether the previous holder released the lock or let it expire.
 
-        Jobs that outlived their lock have also moved money twice (Truxify, Gumroad, Medusa, Lago).
+        Otherwise an attempt that crashed halfway looks like no attempt, and a payment could be made twice.
         """
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
         async with other.lock("k") as first:
@@ -367,7 +370,6 @@ class TestLongWork:
     async def test_lock_is_renewed_beyond_its_ttl_while_the_with_block_runs(
         self, cluster: Cluster
     ) -> None:
-        """In other systems, the TTL has acted as a maximum run time (Celery, kombu, ShedLock, factcast)."""
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
         async with hf.lock("k"):
             for _ in range(10):
@@ -377,7 +379,10 @@ class TestLongWork:
     async def test_guard_raises_not_enough_time_when_lease_would_expire_during_the_call(
         self, cluster: Cluster
     ) -> None:
-        """Without a check beforehand, a lock can expire in the middle of a money transfer, as reported in Gumroad."""
+        """`grant.guard(5.0)` must refuse to start its block if less than five seconds of the lease are left.
+
+        Without that check, a lock could expire in the middle of a money transfer.
+        """
         hf = cluster.connect(ttl=10.0)
         with pytest.raises(holdfast.LockLost):  # noqa: PT012
             async with hf.lock("k") as grant:
@@ -394,7 +399,6 @@ class TestGivingUp:
     """Tests of cancelled, timed-out and killed callers. test_cancellation.py and test_ending.py have more cases."""
 
     async def test_cancelled_release_still_frees_lock(self, cluster: Cluster) -> None:
-        """In redis-py, cancelling an async release has left the lock held and caused a deadlock."""
         hf, other = cluster.connect(), cluster.connect()
         assert await hf.acquire_lock("k")
         cluster.lose_reply(hf, "release", times=3)
@@ -404,7 +408,6 @@ class TestGivingUp:
         assert await cluster.run(other.acquire_lock("k", wait=5.0))
 
     async def test_a_wait_that_timed_out_is_not_granted_later(self, cluster: Cluster) -> None:
-        """Other clients have granted a wait that had timed out (etcd-cpp-apiv3), or left it in the queue (Curator, kazoo)."""
         hf, gone, other = cluster.connect(), cluster.connect(), cluster.connect()
         assert await hf.acquire_lock("k")
         with pytest.raises(TimeoutError):  # noqa: PT012
@@ -422,7 +425,10 @@ class TestGivingUp:
     async def test_lock_acquired_under_wait_for_belongs_to_calling_task(
         self, cluster: Cluster
     ) -> None:
-        """On Python 3.11, `wait_for` runs the call in a new task. If that task owned the lock, nobody could release it."""
+        """A lock acquired through `asyncio.wait_for` must belong to the task that called `wait_for`.
+
+        On Python 3.11, `wait_for` runs the acquire in a temporary task, which has ended by the time the lock is used.
+        """
         hf = cluster.connect()
         assert await asyncio.wait_for(hf.acquire_lock("k"), 60)
         assert hf.grant_of("k") is not None
@@ -430,7 +436,6 @@ class TestGivingUp:
         assert cluster.held() == {}
 
     async def test_late_release_does_not_free_next_holders_lock(self, cluster: Cluster) -> None:
-        """In redis-py, a client that had lost its lock could delete the next holder's lock and report success."""
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
         assert await hf.acquire_lock("k")
         cluster.pause(hf)
@@ -442,7 +447,6 @@ class TestGivingUp:
         assert await other.release_lock("k") is True
 
     async def test_lock_of_dead_process_is_freed_within_its_lease(self, cluster: Cluster) -> None:
-        """Other libraries have left locks stuck after SIGKILL or a deploy (sidekiq-unique-jobs, celery-once, Terraform)."""
         hf, other = cluster.connect(ttl=10.0), cluster.connect()
         assert await hf.acquire_lock("k")
         cluster.pause(hf)
@@ -455,10 +459,7 @@ class TestCost:
     """Tests of the load and the state that locks cause in the cluster and in the client."""
 
     async def test_waiting_acquire_does_not_poll(self, cluster: Cluster) -> None:
-        """Waiters in other systems have polled as often as every 0.1 s (Consul, python-redis-lock, Backend.AI).
-
-        A Holdfast waiter repeats its one request every 10 s, and a release wakes it at once.
-        """
+        """A client that waits for a lock must resend its request only every 10 s, yet get the lock as soon as it is free."""
         hf, other = cluster.connect(), cluster.connect()
         assert await hf.acquire_lock("k")
         sent: list[str] = []
@@ -479,7 +480,7 @@ class TestCost:
 
     @pytest.mark.slow
     async def test_released_lock_leaves_no_client_state(self, cluster: Cluster) -> None:
-        """Other clients have leaked state for each lock (Redisson, Hazelcast), which is fatal with one lock per payment."""
+        """The client must keep nothing in memory for a released lock, because a service may take a new lock per payment."""
         hf = cluster.connect()
         for number in range(500):
             async with hf.lock(f"payments/{number}"):
@@ -492,7 +493,6 @@ class TestCost:
         assert len(session._background._tasks) == 2  # the renewer and the watcher
 
     async def test_several_keys_in_any_order_do_not_deadlock(self, cluster: Cluster) -> None:
-        """Other libraries have deadlocked when callers listed the same keys in different orders (Redisson, node-redlock)."""
         clients = [cluster.connect() for _ in range(6)]
         done: list[int] = []
 
@@ -510,7 +510,6 @@ class TestReaching:
     """Tests of the client during network outages, and of its independence from wall clocks and threads."""
 
     async def test_every_call_terminates_during_partition(self, cluster: Cluster) -> None:
-        """Calls in other clients have hung without a deadline or after a reconnect (kazoo, python-etcd3, Hazelcast, Redisson)."""
         hf = cluster.connect(timeout=5.0)
         assert await hf.acquire_lock("mine")
         cluster.partition(hf)
@@ -521,7 +520,10 @@ class TestReaching:
         await cluster.run(hf.aclose(), limit=60.0)
 
     async def test_unlimited_wait_survives_outage(self, cluster: Cluster) -> None:
-        """In kazoo, a waiter has hung after a reconnect although the lock was free. Here the outage also ends the session."""
+        """A caller that waits for a lock without a time limit must still get it after a network outage.
+
+        Here the outage lasts longer than the waiting client's lease.
+        """
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
         assert await other.acquire_lock("k")
         waiting = asyncio.create_task(hf.acquire_lock("k", wait=None))
@@ -535,7 +537,7 @@ class TestReaching:
     async def test_lease_never_reads_wall_clock(
         self, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Other systems have compared leases on wall clocks, which can jump (kazoo's NonBlockingLease, Consul's lock-delay)."""
+        """Leases must not be timed with the wall clock (`time.time`), because that clock can jump."""
 
         def jumped() -> float:
             raise AssertionError("somebody looked at a wall clock")
@@ -549,7 +551,6 @@ class TestReaching:
     def test_threads_sharing_a_client_use_one_session_and_still_exclude_each_other(
         self, cluster: Cluster
     ) -> None:
-        """A lock must belong to its thread even when threads share a client, a problem reported for python-etcd3."""
         hf = cluster.connect_sync()
         together, got = threading.Barrier(8), []
 

@@ -93,7 +93,10 @@ async def test_truncated_event_is_received_whole_from_next_node(kit: Any, step: 
 
 
 async def test_heartbeat_advances_watch_revision(kit: Any, step: Any) -> None:
-    """Without heartbeats that advance the revision, a watch of an idle prefix would fall behind the retained history."""
+    """A watch (a subscription to lock events) must resume from the position in its last heartbeat when it reconnects.
+
+    If only events moved its position, a watch of idle keys would fall behind the history that the cluster still keeps.
+    """
     kit.cluster.script(EVENTS, stream(step, at(4), ": alive\nid: 90\n\n"), stream(step, at(90)))
     async with kit.client().watch("quiet/") as watch:
         waiting = asyncio.create_task(anext(watch))
@@ -139,7 +142,10 @@ async def test_watch_from_a_compacted_revision_raises_no_longer_kept_error(
 async def test_watch_with_restart_yields_restarted_marker_when_events_were_compacted(
     kit: Any, step: Any
 ) -> None:
-    """The `Restarted` marker comes after the new stream has begun, so a caller that then rereads the state misses nothing."""
+    """A subscriber to lock events with `restart=True` must get a `Restarted` item if it has missed events for good.
+
+    That item must come after the new subscription has begun, so that a caller who then rereads the locks misses no change.
+    """
     kit.cluster.script(
         EVENTS,
         step(refuse="no_longer_kept", extra={"first_revision": 40}),
@@ -278,7 +284,10 @@ with holdfast.connect_sync(sys.argv[1].split(",")) as hf:
 
 @pytest.mark.slow
 def test_forked_child_does_not_disturb_parents_watch(threaded_cluster: Any, step: Any) -> None:
-    """A forked child must neither wait for the parent's thread nor close the parent's watch, which keeps reading."""
+    """A process forks while it has a watch (a subscription to lock events) open, and must keep receiving its events.
+
+    The child must neither close that watch nor wait for the client's background thread, which exists only in the parent.
+    """
     cluster = threaded_cluster
     child_has_ended, end = cluster.gate(), cluster.gate()
 
@@ -326,7 +335,10 @@ def lock_body(token: int | None, previous: int | None = None) -> dict[str, Any]:
 
 
 async def test_observe_yields_current_leader_and_each_change(kit: Any, step: Any) -> None:
-    """The event stream starts before the state is read, so events that are older than the state must be ignored."""
+    """`election(key).observe()` must yield the current holder of the key, and then each later change of holder.
+
+    It subscribes to lock events before it reads the current holder, so it must skip events that are older than that read.
+    """
     kit.cluster.script(
         EVENTS,
         stream(

@@ -296,7 +296,11 @@ def test_damaged_error_is_neither_decoded_nor_taken_for_a_result(rest):
 
 @pytest.mark.parametrize("annotation", [str, Any, object, dict, type(None), str | None, Money])
 def test_result_codec_never_reads_an_error(annotation):
-    """Every Holdfast version unpacks a result's `$holdfast` tag into two items, so an error's three-item tag fails to decode."""
+    """A stored error of a `once` function must never be decoded as a successful result, even by an older client.
+
+    An error is stored with a list of three items in its `$holdfast` field. The result decoder of every Holdfast version
+    expects two items there, and so fails.
+    """
     text = FinalErrorCodec((Declined,)).encode(Declined("no"))
     assert text.startswith('{"$holdfast":')
     assert len(json.loads(text)["$holdfast"]) == 3

@@ -128,13 +128,21 @@ def test_function_is_not_rerun_if_the_lease_expires_during_the_recover_callback(
 
 
 def test_an_ordinary_lock_has_no_idempotency_key(hf):
-    """A lock key may cover all payments of a customer, so as an idempotency key it would make the provider drop payments."""
+    """The grant of a plain `hf.lock(...)` must not offer an `idempotency_key`.
+
+    One lock key may cover all payments of a customer. A payment provider that got the same idempotency key for each of
+    them would drop all but the first.
+    """
     with hf.lock("customer") as grant:
         assert not hasattr(grant, "idempotency_key")
 
 
 def test_equivalent_enum_and_decimal_arguments_produce_the_same_key(hf):
-    """A message may reach one worker with an enum, and another with its value after a trip through JSON."""
+    """A `once` function must run only once if it is called with an enum member and then with that member's value.
+
+    One worker may get a message with the enum, and another its plain value after a trip through JSON. Likewise,
+    `Decimal("100.0")` and `Decimal(100)` must give the same key.
+    """
     action, runs = enum.Enum("Action", {"COLLECT": "collect"}, type=str), []
     collect = hf.once("{action}/{number}")(
         lambda action, number: runs.append(holdfast.current_grant().key)

@@ -317,7 +317,11 @@ def test_argument_that_was_not_kept_is_never_guessed(hf, uses_card):
 @pytest.mark.parametrize("keep", [True, "amount"])
 @pytest.mark.parametrize("rerun", [False, True])
 def test_default_is_not_taken_for_an_optional_argument_that_was_not_kept(hf, keep, rerun):
-    """The default must not replace an unstored argument, even if a later deploy keeps it or `recover` only tests for None."""
+    """A `once` function failed with an unknown outcome, and one of its optional arguments was not stored.
+
+    `reconcile` must not assume that the argument had its default: it could search the wrong account, find nothing and
+    charge again. It must report `no_arguments`, even if newer code stores that argument or only tests it for None.
+    """
     accounts = []
 
     def find(payment: str, amount: int, account: str | None) -> str | holdfast.NotDone:

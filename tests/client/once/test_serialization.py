@@ -219,7 +219,10 @@ def digest(function, *args, payload=None, **kwargs):
 
 
 def test_argument_digest_matches_a_fixed_reference_value():
-    """If the encoding changed, duplicate calls would no longer match the argument digests that are already stored."""
+    """The hash of a `once` function's arguments must never change between Holdfast versions.
+
+    It is stored with each result, so after a change, duplicate calls would be rejected as having different arguments.
+    """
     value = {
         "z": [None, True, 1.5, TEN, b"\1", {2, 1}],
         "t": (NOON, NOON.date(), timedelta(seconds=1)),

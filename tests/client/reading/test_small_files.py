@@ -29,14 +29,12 @@ VALUE = "holdfast_0123456789abcdef"
     ],
 )
 def test_secret_file_is_stripped_of_bom_and_whitespace(data: bytes) -> None:
-    """Editors add byte order marks, spaces and line endings, which are not part of the secret."""
     assert strip_bom_and_whitespace(data) == VALUE.encode()
     assert parse_bearer_token(data) == VALUE
 
 
 @given(st.binary(min_size=16, max_size=64))
 def test_binary_secret_is_kept_except_for_trailing_line_ends(data: bytes) -> None:
-    """A secret may be raw bytes, such as the output of `openssl rand 32`."""
     data = b"\x80" + data + b"\xff"
     assert strip_bom_and_whitespace(data) == data
     assert strip_bom_and_whitespace(data + b"\r\n") == data
@@ -71,7 +69,6 @@ def test_invalid_token_is_not_quoted_in_error() -> None:
 
 
 def test_empty_credential_environment_variable_is_treated_as_unset(tmp_path: Path) -> None:
-    """Env files and Docker Compose turn an unset variable into an empty one, such as `HOLDFAST_BEARER=`."""
     file = tmp_path / "token"
     file.write_bytes(f"{VALUE}\r\n".encode("utf-16"))
     environ = {"HOLDFAST_BEARER": "", "HOLDFAST_BEARER_FILE": str(file), "HOLDFAST_CA_FILE": ""}

@@ -52,7 +52,10 @@ def test_invisible_character_is_found_and_named(text: str, name: str) -> None:
     ],
 )
 def test_ordinary_words_of_any_script_have_no_invisible_characters(text: str) -> None:
-    """Zero-width joiners are a normal part of Persian and Hindi words and of emoji."""
+    """The check for invisible characters must accept zero-width joiners in Persian and Hindi words and in emoji.
+
+    They are a normal part of the spelling there.
+    """
     assert find_invisible_character(text) is None
 
 
@@ -70,7 +73,10 @@ def test_ordinary_words_of_any_script_have_no_invisible_characters(text: str) ->
     ],
 )
 def test_lookalike_texts_normalize_to_same_text(text: str, seen: str) -> None:
-    """An invisible character inside a text survives normalization, so that it can be reported."""
+    """Texts that look the same must normalize to the same string, except for invisible characters in the middle.
+
+    Those must be kept, so that a later check can report them to the user.
+    """
     assert normalize_text(text) == seen
 
 

@@ -10,12 +10,6 @@ from holdfast.runtime.background import BackgroundTasks
 
 
 async def test_background_failure_after_caller_cancellation_is_not_reported() -> None:
-    """A background failure that only results from closing the client must not print a traceback.
-
-    time 0: a caller waits for a session to be opened
-    time 1: the caller is cancelled, and the client is closed
-    time 2: opening the session fails because the client is closed
-    """
     reported: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
     chores = BackgroundTasks()
@@ -32,7 +26,10 @@ async def test_background_failure_after_caller_cancellation_is_not_reported() ->
 
 
 async def test_tasks_are_cancelled_in_the_order_in_which_they_began() -> None:
-    """Cancelling tasks in the order of their memory addresses would make seeded simulator runs irreproducible."""
+    """The client must cancel its background tasks in a fixed order.
+
+    An order that depended on memory addresses would make simulation tests differ between runs with the same random seed.
+    """
     ended: list[int] = []
     chores = BackgroundTasks()
 

@@ -39,7 +39,10 @@ def test_client_keeps_session_across_successive_event_loops(
 def test_lock_stays_held_across_event_loops(
     hf: Any, threaded_cluster: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A lock is renewed only while an event loop runs, so the client logs a warning when a loop ends with a lock held."""
+    """A lock that an async client acquires in one `asyncio.run` call must still be held, and be renewed, in the next.
+
+    Nothing renews it between the calls, so the client must log a warning when an event loop ends with a lock held.
+    """
     assert asyncio.run(hf.acquire_lock("k"))
     assert "the event loop has ended, and 'k' (token 1) is still held" in caplog.text
     assert "holdfast.connect_sync" in caplog.text
@@ -82,7 +85,10 @@ def test_lock_lost_between_event_loops_is_reported_on_next_call(threaded_cluster
 
 
 def test_pending_withdrawal_resumes_on_next_event_loop(hf: Any, threaded_cluster: Any) -> None:
-    """If the withdrawal ended with its event loop, the next loop's renewals would keep a lock that no caller holds."""
+    """A caller abandons an acquire that was granted, and its event loop ends before the client has undone the grant.
+
+    The client must finish undoing it on the next event loop. Otherwise it would keep renewing a lock that no caller uses.
+    """
     Step = type(threaded_cluster._next_step("nothing", 0))
     assert asyncio.run(within(hf, "warm"))
 
@@ -107,7 +113,10 @@ def test_pending_withdrawal_resumes_on_next_event_loop(hf: Any, threaded_cluster
 def test_lock_is_lost_when_event_loop_closes_inside_its_block(
     hf: Any, threaded_cluster: Any
 ) -> None:
-    """The block can never finish and its work may be half done, so the lock is left to expire instead of being released."""
+    """If an event loop is closed in the middle of an `async with hf.lock(...)` block, the lock must be left to expire.
+
+    The block can never finish and its work may be half done, so a normal release would mislead the next holder.
+    """
     loop = asyncio.new_event_loop()
     lock = hf.lock("k")
 

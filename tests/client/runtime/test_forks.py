@@ -70,6 +70,9 @@ print("counted")
 
 @pytest.mark.parametrize("evidence", ["marker", "pid"])
 def test_fork_from_c_code_is_detected_with_and_without_kernel_support(evidence: str) -> None:
-    """Only Linux clears the fork marker in a child process; on other systems the client compares process ids."""
+    """The client must notice a fork that is made from C code, which bypasses Python's fork hooks.
+
+    On Linux it uses a piece of memory that the kernel clears in a child process. Elsewhere it compares process ids.
+    """
     command = [sys.executable, "-c", FORK_IN_C, evidence]
     assert subprocess.check_output(command, text=True, timeout=60) == "counted\n"  # noqa: S603 - a constant

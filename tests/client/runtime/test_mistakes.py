@@ -255,9 +255,10 @@ class TestCallers:
         assert pool(hf.release_lock, winner)
 
     def test_holder_whose_lock_a_refused_caller_has_released_is_told_so(self, hf, pool, caplog):
-        """If two callers share a thread and a key object, a refused caller's release looks like the holder's own.
+        """Two callers on one thread try to acquire the same key, and the one that failed calls `release_lock` by mistake.
 
-        The client can therefore warn only at the second release.
+        The client cannot tell that from a release by the real holder, so it frees the lock. When the real holder releases
+        too, the client must warn that two workers may have run at once.
         """
         assert [pool(hf.acquire_lock, "k") for _ in range(2)] == [True, False]
         assert pool(hf.release_lock, "k")

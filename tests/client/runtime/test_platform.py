@@ -121,7 +121,10 @@ def test_command_is_refused_without_posix_calls():
 def test_connect_error_of_windows_is_not_described_by_its_errno(
     monkeypatch, cause, text, is_lasting
 ):
-    """The proactor event loop of Windows reports most connection errors with the errno of "Invalid argument"."""
+    """On Windows, the client must not use a connection error's errno to describe the error.
+
+    asyncio on Windows reports most connection errors with the errno for "Invalid argument", whatever their cause.
+    """
     monkeypatch.setattr(connect_errors, "HAS_POSIX", False)
     error = aiohttp.ClientConnectorError(Mock(), cause)
     failure = connect_errors.classify_connect_error("http://node:7601", error)

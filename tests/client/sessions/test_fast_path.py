@@ -133,7 +133,10 @@ async def test_fast_and_general_path_send_the_same_requests_and_return_the_same_
 async def test_option_unknown_to_the_fast_path_is_sent_over_http(
     clock: Any, monkeypatch: pytest.MonkeyPatch, attempt: bool
 ) -> None:
-    """The test adds a request field that neither the fast path nor the stream encoder knows, which must not be dropped."""
+    """If a developer adds a field to the acquire request, the client's optimized WebSocket code must not drop it.
+
+    The test adds a field that this code does not know. The client must then send the whole request over plain HTTP.
+    """
 
     class PriorityBody(bodies.AcquireBody, frozen=True):
         priority: int = 0

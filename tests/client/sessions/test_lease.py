@@ -16,7 +16,6 @@ from holdfast.sessions.lease import (
 
 
 def test_lease_deadline_counts_from_send_time_minus_margin() -> None:
-    """The safety margin of a lease deadline is 1 % of the TTL plus 10 ms."""
     assert safe_lease_deadline(100.0, 10.0) == pytest.approx(100.0 + 9.9 - 0.01)
 
 
@@ -59,7 +58,10 @@ def ask(failure: FailureKind, tries: int, **changes: float) -> float | None:
 
 
 def test_untried_endpoints_are_tried_without_backoff() -> None:
-    """A failed connection moves on to the next endpoint at once, but a refusal, such as `no_leader`, always causes a backoff."""
+    """After a failed connection, the client must try the next node at once, until it has tried every node.
+
+    If a node responds with a refusal, such as "no leader", the client must always pause before it retries.
+    """
     assert ask(FailureKind.NOT_SENT, 1) == 0.0
     assert ask(FailureKind.UNKNOWN, 2) == 0.0
     assert ask(FailureKind.NOT_SENT, 3)

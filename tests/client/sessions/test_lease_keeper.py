@@ -11,7 +11,10 @@ from holdfast.sessions.lease_keeper import RETRY_FRACTION, fail_over_and_back_of
 
 
 async def test_renewal_backs_off_after_transient_refusal(clock: Any) -> None:
-    """Without a backoff, all refused clients would retry at once and overload the cluster."""
+    """If a node temporarily refuses a lease renewal, the client must pause before it retries.
+
+    Otherwise all refused clients would retry at once and overload the cluster.
+    """
     failed: list[str] = []
     requester = SimpleNamespace(
         clock=clock, endpoints=SimpleNamespace(fail_over_from=failed.append)
@@ -30,7 +33,10 @@ async def test_renewal_backs_off_after_transient_refusal(clock: Any) -> None:
 async def test_renewal_task_stops_after_the_only_lock_of_its_session_is_force_released(
     holdfast_cluster: Any,
 ) -> None:
-    """The renewal that reports the force release ends the lock's dedicated session, so no further renewal may be sent."""
+    """A lock that is taken with its own `ttl` has a separate lease, which its own background task renews.
+
+    When a renewal reveals that an operator has released that lock by force, the task must stop.
+    """
     async with holdfast_cluster as cluster:
         hf, operator = cluster.connect(), cluster.connect()
         grant = await hf.lock("k", ttl=9.0).acquire()

@@ -29,7 +29,11 @@ class StallingTransport(MemoryTransport):
 
 
 async def test_acquire_stays_pending_after_session_ends_until_its_cancel_is_acknowledged():
-    """If a later acquire reported the id as settled, the cancel would find no grant and the key would stay held for a TTL."""
+    """While the client is still cancelling an acquire, it must not tell the cluster that it is done with that request.
+
+    The cluster would forget which grant belongs to the request, so the cancellation would release nothing, and the lock
+    would stay held until its lease expires. This also applies after the client has given up on that lease.
+    """
     clock = BootClock()
     transport = StallingTransport(clock)
     settings = Settings(("http://127.0.0.1:1",))

@@ -84,7 +84,11 @@ async def test_node_with_full_disk_exits_1_while_peers_keep_granting(
 async def test_full_disk_during_a_snapshot_loses_no_stored_payment_result(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
-    """A single node has no peer to recover from. Its next record store does not fit, and it is killed on the full disk."""
+    """A single node whose disk fills up while it writes a snapshot must not lose any stored payment result.
+
+    The node is killed while the disk is full, and has no other node to recover from. After space is freed and the node
+    restarts, repeating each payment must return its stored result without charging again.
+    """
     settings = "snapshots: {after_entries: 40, keep_entries: 5}"
     cluster, data = new_cluster(nodes=1, settings=settings), tmp_path / "data" / "n1"
     charges: list[int] = []

@@ -21,7 +21,11 @@ async def command(*arguments):
 async def test_node_serves_and_reports_the_gap_after_damage_to_its_history(
     tmp_path, new_cluster, caplog
 ):
-    """The cluster has one idle node, so no peer can repair it, and it must append an entry before it can take a snapshot."""
+    """If a node's stored history of lock events is damaged, the node must keep serving and report which events are lost.
+
+    This is the hardest case: there is no other node to repair the history from, and the node is idle, so it has to add
+    an entry to its Raft log itself before it can write a new snapshot.
+    """
     settings, file = "limits: {trail_blocks_max: 1}", tmp_path / "events.jsonl"
     async with new_cluster(tmp_path / "cluster", nodes=1, settings=settings) as cluster:
         endpoints = "--endpoints", cluster.endpoints

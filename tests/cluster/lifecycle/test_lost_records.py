@@ -72,7 +72,11 @@ async def restore(cluster, *source):
 
 
 async def test_redelivery_after_each_kind_of_restore_charges_nobody_twice(tmp_path, new_cluster):
-    """The last delivery is a control: without `verify`, a payment whose record was lost is charged again."""
+    """Payments that are delivered again after a restore must not be charged twice, even if their results were lost.
+
+    With the `verify` option, the handler asks the payment provider before it charges. The last step is a control: without
+    that option, a payment whose stored result was lost is charged again.
+    """
     provider, file = OnceProvider(), tmp_path / "the.backup"
     async with new_cluster(tmp_path / "cluster", nodes=1) as cluster:
         await deliver(provider, cluster, range(3))
@@ -132,7 +136,11 @@ async def test_verifying_function_does_not_run_on_a_level_7_backup_before_its_pe
 async def test_import_survives_snapshots_restarts_a_leader_change_and_a_restore(
     tmp_path, new_cluster
 ):
-    """The import raises the tokens to the range of incarnation 17, while cluster.yml and the revisions stay at incarnation 0."""
+    """Payment results that are imported from another store must survive restarts, a leader change and a restore.
+
+    The import also raises the cluster's fencing tokens above those of the old store. They must stay that high, although
+    the `incarnation` setting in cluster.yml, which normally determines their range, is still 0.
+    """
     records = [
         PortableRecord(f"pay/{each}", None, f'"receipt {each}"', 3_600_000) for each in range(400)
     ]

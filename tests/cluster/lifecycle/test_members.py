@@ -53,7 +53,6 @@ async def voters(cluster: LocalCluster) -> set[str]:
 async def test_growing_shrinking_and_replacing_members_loses_no_grant(
     new_cluster: ClusterFactory,
 ) -> None:
-    """One lock stays held during all membership changes, while other locks are acquired and released continuously."""
     lost: list[str] = []
     async with new_cluster() as cluster:
         # As the deployment kit does it: both come at once, and are told to found a cluster, which they do not.

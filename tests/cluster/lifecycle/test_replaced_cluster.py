@@ -189,7 +189,11 @@ async def test_client_for_each_message_stops_only_the_keys_of_its_identity(new_c
 
 
 async def test_new_client_trusts_a_new_unprotected_local_cluster(new_cluster):
-    """Users' test suites often start a new local cluster on the ports of an earlier one, which must not cause refusals."""
+    """A new client must accept an unsecured local cluster that has replaced an earlier one on the same ports.
+
+    Clients normally refuse a replaced cluster, because it lacks the stored results. But users' test suites often start
+    one local cluster after another.
+    """
     async with new_cluster(nodes=1) as cluster:
         async with holdfast.connect(cluster.endpoints) as client:
             await Worker(client, Counter()).deliver()

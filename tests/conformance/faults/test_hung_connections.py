@@ -47,7 +47,11 @@ async def connect_through_proxy(address, **settings):
 async def test_once_returns_and_runs_once_wherever_its_connection_is_cut_or_frozen(
     address, clients, has_pipeline, monkeypatch
 ):
-    """Without pipelining, as with psycopg2, each SQL statement is a separate request that can be interrupted."""
+    """A `once` function must run once and return its result, whichever database request is cut off or hangs.
+
+    The test interrupts each request and each response in turn. It does so with SQL statements sent in batches, and also
+    with the psycopg2 driver, which sends each statement as a separate request.
+    """
     if not has_pipeline:
         monkeypatch.setattr(pipeline, "enable_pipelines", lambda *_: None)
         address = address.replace("+psycopg:", "+psycopg2:")
@@ -85,7 +89,11 @@ async def test_once_returns_and_runs_once_wherever_its_connection_is_cut_or_froz
 
 
 async def test_holder_keeps_its_lock_when_all_its_connections_hang(address, key):
-    """At least six connections hang, some during a call, and the lease is shorter than their round-trip timeout."""
+    """A holder must keep its lock when all of its open database connections hang at once.
+
+    At least six connections hang here, some during a call. The lease is too short to wait for them to time out, so the
+    client has to renew it over a new connection.
+    """
     lost, renewals = [], []
     async with connect_through_proxy(
         address, ttl=4.5, on_lost=lost.append, on_renewed=renewals.append
@@ -109,7 +117,11 @@ async def test_holder_keeps_its_lock_when_all_its_connections_hang(address, key)
 async def test_blocking_holder_keeps_its_lock_when_the_connections_of_its_fast_path_hang(
     address, monkeypatch
 ):
-    """The first renewal happens after the connections freeze, while the fast path keeps them outside the pool."""
+    """A blocking client must keep its lock when the idle database connections that it has cached all hang.
+
+    For speed, it keeps these connections outside the normal connection pool. They hang before the first lease renewal,
+    which must still succeed in time.
+    """
     monkeypatch.setattr(threads, "has_greenlets", lambda: False)  # other tests import gevent
     lost, renewals = [], []
     async with Proxy(make_url(address).port) as proxy:

@@ -82,11 +82,11 @@ async def test_lock_stays_held_and_fencing_tokens_keep_rising_after_a_server_cra
 async def test_holder_is_told_its_lock_is_lost_after_failover_to_a_standby_that_lacks_it(
     primary: PostgresServer, connect: Connect
 ) -> None:
-    """After a failover that loses a lock, the old holder must give it up before another client gets it.
+    """If a PostgreSQL failover loses a held lock, its holder must learn of that before another client gets the lock.
 
-    time 0: a standby falls behind
-    time 1: a lock is granted
-    time 2: the standby takes over, with the holder's session but without the lock
+    time 0: a standby server falls behind the primary
+    time 1: the primary grants a lock
+    time 2: the standby takes over; it knows the holder's lease, but not the lock
     time 3: the holder learns of the loss, and only then another client gets the lock, with a higher fencing token
     """
     lost = asyncio.Event()
@@ -107,7 +107,10 @@ async def test_holder_is_told_its_lock_is_lost_after_failover_to_a_standby_that_
 async def test_client_succeeds_at_once_when_its_address_switches_from_standby_back_to_primary(
     primary: PostgresServer, connect: Connect
 ) -> None:
-    """The client keeps no connection to a read-only standby, so its first attempt after the switch reaches the primary."""
+    """If a PostgreSQL address briefly leads to a read-only standby, the client must not keep its connections to it.
+
+    The first acquire after the address leads to the primary again must succeed.
+    """
     async with Proxy(primary.port) as proxy:
         with Standby(primary, FAST) as standby:
             await token_of(connect(primary.url()), "tables are made")
@@ -143,7 +146,10 @@ def listening(url: str) -> bool:
 
 
 async def test_mutual_exclusion_holds_behind_pgbouncer(pooled: str, connect: Connect) -> None:
-    """PgBouncer may run each transaction in a different server session, so prepared statements cannot be relied on."""
+    """Locks in PostgreSQL must still exclude each other when clients connect through the PgBouncer connection pooler.
+
+    PgBouncer may run each transaction on a different server connection, so the client cannot rely on prepared statements.
+    """
     inside, tokens = 0, []
 
     async def work(client: holdfast.AsyncClient) -> None:
@@ -201,7 +207,6 @@ async def test_waiter_behind_pgbouncer_runs_listen_on_a_connection_that_bypasses
 async def test_listen_connects_with_the_store_urls_password_and_options_and_logs_nothing(
     postgres_url: str, connect: Connect, caplog: pytest.LogCaptureFixture, more: str
 ) -> None:
-    """The password contains characters that must be escaped in a URL."""
     caplog.set_level(logging.INFO, "holdfast")
     password = "my @secret/%+é"  # noqa: S105 - the server trusts everybody
     user, _, rest = postgres_url.partition("@")
@@ -220,7 +225,6 @@ async def test_listen_connects_with_the_store_urls_password_and_options_and_logs
 async def test_sql_ascii_database_stores_unicode_text(
     postgres_server: PostgresServer, connect: Connect
 ) -> None:
-    """A database that is created under LC_ALL=C has the encoding SQL_ASCII."""
     with psycopg.connect(postgres_server.url().replace("+psycopg", ""), autocommit=True) as made:
         made.execute("CREATE DATABASE ascii ENCODING 'SQL_ASCII' TEMPLATE template0 LOCALE 'C'")
     address = postgres_server.url("ascii")

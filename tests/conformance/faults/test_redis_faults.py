@@ -108,7 +108,10 @@ async def test_eviction_policy_is_checked_again_when_the_server_has_lost_the_ses
 async def test_lock_keys_are_not_evicted_under_a_volatile_eviction_policy(
     admin: redis.Redis, connect: Connect, policy: str
 ) -> None:
-    """Volatile policies evict only keys with a TTL, and no Redis key of the lock store has one."""
+    """Locks must survive when Redis runs out of memory under a `volatile-*` eviction policy.
+
+    Those policies evict only keys that have an expiry time, so Holdfast must not set one on any of its Redis keys.
+    """
     client, other = connect(ttl=60.0), connect()
     assert await client.acquire_lock("ended")
     assert await client.release_lock("ended")
@@ -129,7 +132,10 @@ async def test_lock_keys_are_not_evicted_under_a_volatile_eviction_policy(
 async def test_unreadable_eviction_policy_is_accepted_with_warning(
     admin: redis.Redis, connect: Connect, server: RedisServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A managed Redis may forbid INFO. The client can continue, because each renewal still checks that its holds exist."""
+    """If Redis does not let the client read its eviction policy, the client must log a warning and still grant locks.
+
+    A managed Redis may forbid the INFO command. If a lock is evicted, its holder still finds out at its next renewal.
+    """
     admin.acl_setuser(
         "worker",
         enabled=True,
@@ -189,7 +195,6 @@ async def test_fences_keep_rising_after_empty_restart(
 
 
 async def test_fences_keep_rising_after_flushall(admin: redis.Redis, connect: Connect) -> None:
-    """FLUSHALL breaks no connection, so a client cannot detect the loss of data by a reconnect."""
     async with connect().lock("k") as before:
         pass
     admin.flushall()
@@ -200,7 +205,11 @@ async def test_fences_keep_rising_after_flushall(admin: redis.Redis, connect: Co
 async def test_restart_from_stale_snapshot_never_reuses_fence(
     admin: redis.Redis, server: RedisServer, connect: Connect
 ) -> None:
-    """The Redis snapshot contains the holder's session but not its hold, so the renewal must detect the missing hold."""
+    """If Redis restarts from an outdated snapshot, the next fencing token must still be higher than all earlier ones.
+
+    The snapshot contains a client's lease, but not the lock that the client took later. The client must notice that the
+    lock is gone, although its lease still exists.
+    """
     client = connect(ttl=20.0)
     assert await client.acquire_lock("other")
     admin.save()
@@ -220,10 +229,10 @@ async def test_restart_from_stale_snapshot_never_reuses_fence(
 async def test_promoted_lagging_replica_never_reuses_fence(
     admin: redis.Redis, server: RedisServer, connect: Connect
 ) -> None:
-    """A replica that never saw a grant must still issue a higher fencing token.
+    """After a failover to a Redis replica that missed a grant, the next fencing token must still be higher.
 
     time 0: a replica falls behind, and the primary grants a lock
-    time 1: the replica is promoted, and the address now leads to it
+    time 1: the replica is promoted, and the clients' Redis address now leads to it
     time 2: the new primary grants the same lock with a higher token, and the first holder loses its lock
     """
     with RedisServer() as replica, replica.client() as other:
@@ -245,7 +254,10 @@ async def test_promoted_lagging_replica_never_reuses_fence(
 async def test_client_reconnects_to_new_primary_after_demotion(
     admin: redis.Redis, connect: Connect
 ) -> None:
-    """A demoted primary keeps its connections open, so a client that gets a read-only error must reconnect."""
+    """A client that gets a read-only error from Redis must reconnect, so that it can reach the new primary.
+
+    A Redis primary that is demoted to a replica keeps its old connections open.
+    """
     client = connect()
     assert await client.acquire_lock("warm")
     admin.replicaof("127.0.0.1", "1")
@@ -260,9 +272,10 @@ async def test_client_reconnects_to_new_primary_after_demotion(
 async def test_token_counter_of_an_older_version_continues_with_a_warning_about_failover(
     admin: redis.Redis, connect: Connect, server: RedisServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Older versions counted tokens from 1, and users may store them in small columns, so the counter must not jump.
+    """In a Redis where an older Holdfast counted fencing tokens from 1, the count must continue, with a warning.
 
-    Setting `fence_floor` switches to clock-based tokens and ends the warning.
+    Newer versions derive much larger tokens from the clock, which cannot repeat after a failover but may not fit a user's
+    database column. Adding `fence_floor` to the Redis URL must switch to such tokens and end the warning.
     """
     admin.set(f"{PREFIX}token", "41")
     async with connect().lock("k") as grant:
@@ -354,7 +367,10 @@ async def test_out_of_memory_server_still_renews_releases_and_grants_waiter(
 async def test_waiter_keeps_queue_position_while_server_is_unavailable(
     admin: redis.Redis, connect: Connect
 ) -> None:
-    """The waiter's queue entry survives the outage, so the client must keep waiting instead of reporting a refusal."""
+    """A client that waits for a lock must keep waiting while Redis is temporarily read-only.
+
+    Its place in the lock's queue survives that time, so it must get the lock afterwards instead of reporting a failure.
+    """
     client = connect(ttl=60.0)
     assert await client.acquire_lock("k")
     waiting = asyncio.create_task(connect(ttl=60.0).acquire_lock("k", wait=30.0))
@@ -377,7 +393,7 @@ async def test_waiter_keeps_queue_position_while_server_is_unavailable(
 async def test_acquire_fails_fast_while_server_loads_data(
     admin: redis.Redis, server: RedisServer, connect: Connect
 ) -> None:
-    """Redis may take minutes to load its data, so the client must not wait for it."""
+    """While a restarted Redis is loading its data, which can take minutes, an acquire must fail at once."""
     admin.config_set("rdbcompression", "no")
     for number in range(20):
         admin.set(f"page:{number}", b"x" * LOADED_BETWEEN_ANSWERS)
@@ -393,7 +409,6 @@ async def test_acquire_fails_fast_while_server_loads_data(
 async def test_acquire_fails_fast_while_server_is_busy_with_script(
     admin: redis.Redis, server: RedisServer, connect: Connect
 ) -> None:
-    """Redis reports that it is busy only after `lua-time-limit`, which the test shortens."""
     client = connect(ttl=60.0)
     assert await client.acquire_lock("warm")
     admin.config_set("lua-time-limit", 1)

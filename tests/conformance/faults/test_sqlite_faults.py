@@ -68,9 +68,9 @@ def replace_by_an_empty_one(file: Path) -> None:
 async def test_holder_loses_its_lock_and_tokens_keep_rising_after_the_database_is_deleted(
     file: Path, connect: Connect, harm: Callable[[Path], None]
 ) -> None:
-    """A cleanup job or a deploy may delete the SQLite database while a lock is held.
+    """If the SQLite database is deleted, a holder must learn that its lock is gone, and tokens must still rise.
 
-    time 0: the database is deleted
+    time 0: the database is deleted while a lock is held
     time 1: another client gets the lock, with a higher fencing token
     time 2: the first holder renews and learns of the loss
     """
@@ -85,9 +85,10 @@ async def test_holder_loses_its_lock_and_tokens_keep_rising_after_the_database_i
 
 
 async def test_deleted_wal_file_leaves_at_most_one_holder(file: Path, connect: Connect) -> None:
-    """Deleting `locks.db-wal` removes the newest changes, and two outcomes are valid.
+    """If SQLite's write-ahead log file is deleted while a lock is held, only one client may end up holding the lock.
 
-    Either the holder saves the changes in time and keeps the lock, or another client gets it and the holder is notified.
+    That file contains the newest changes, including the grant. Either the holder's connection saves them in time and it
+    keeps the lock, or another client gets the lock and the first holder is told of its loss.
     """
     lost = asyncio.Event()
     holder, other = connect(ttl=3 * TTL_SECONDS, on_lost=lambda _: lost.set()), connect()
@@ -119,7 +120,10 @@ async def test_fences_keep_rising_after_the_database_file_is_replaced_by_an_olde
 async def test_file_of_an_older_version_continues_its_tokens_and_honors_the_fence_floor_option(
     file: Path, connect: Connect
 ) -> None:
-    """Users of an older version may store its small tokens in small columns, so tokens jump only with `?fence_floor=`."""
+    """In a SQLite file where an older Holdfast counted fencing tokens from 1, the count must continue without a jump.
+
+    Users may store these tokens in small integer columns. Tokens may jump only if the URL asks for it with `fence_floor`.
+    """
     engine = create_engine(f"sqlite:///{file}")
     with engine.begin() as connection:
         tables.prepare_database(connection)
@@ -141,7 +145,10 @@ with holdfast.connect_sync(sys.argv[1]) as client, client.lock("k"):
 async def test_database_file_mounted_without_its_directory_is_refused(
     file: Path, connect: Connect
 ) -> None:
-    """Two containers that mount only the database file would have separate WAL files, and each would see its own locks."""
+    """The client must refuse a SQLite file that is mounted into a container without its directory.
+
+    Two such containers would have separate write-ahead log files, so both could grant the same lock.
+    """
     assert await connect().acquire_lock("k")
     second = file.parent / "container" / "locks.db"
     second.parent.mkdir()
@@ -153,7 +160,10 @@ async def test_database_file_mounted_without_its_directory_is_refused(
 
 
 async def test_hard_linked_database_file_is_refused(file: Path, connect: Connect) -> None:
-    """SQLite finds its WAL file through a symbolic link, but a hard link would get a separate one."""
+    """The client must refuse a SQLite file that has a second hard link, but accept a symbolic link.
+
+    Each hard link would get its own write-ahead log file, so two clients could both be granted the same lock.
+    """
     async with connect() as client:
         assert await client.acquire_lock("k")
         symbolic = file.with_name("symbolic.db")
@@ -168,7 +178,10 @@ async def test_hard_linked_database_file_is_refused(file: Path, connect: Connect
 async def test_a_file_on_a_network_drive_is_refused(
     file: Path, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """SQLite's WAL mode needs shared memory, which machines that mount the same network drive do not have."""
+    """The client must refuse a SQLite file on a network drive.
+
+    SQLite's write-ahead log needs memory that is shared by all users of the file, which separate machines do not have.
+    """
     folder = str(file.parent).replace(" ", "\\040")
     table = file.with_name("mountinfo")
     table.write_text(
@@ -208,7 +221,6 @@ async def test_acquire_on_a_full_disk_fails_immediately_and_has_no_effect(
 async def test_relative_path_is_resolved_at_client_creation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A daemon may change its working directory after it has created the client."""
     monkeypatch.chdir(tmp_path)
     with holdfast.connect_sync("sqlite:///locks.db") as one:
         other = holdfast.connect_sync("sqlite:///locks.db")

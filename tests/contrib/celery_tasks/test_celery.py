@@ -98,10 +98,10 @@ def new_app(locks: Locks, **settings: Any) -> Celery:
 
 @pytest.mark.slow
 def test_tasks_with_same_key_run_sequentially(celery: Running, signals: Signals) -> None:
-    """A task whose key is held is requeued, while a task with another key runs without waiting.
+    """A Celery task whose lock is held must be requeued, while a task with another lock key runs without waiting.
 
     time 0: the first task runs
-    time 1: the second task finds the key held and is requeued
+    time 1: a second task with the same key finds the lock held and is requeued
     time 2: the first task ends
     time 3: the second task runs, with a higher fencing token
     """
@@ -132,7 +132,10 @@ def test_tasks_with_same_key_run_sequentially(celery: Running, signals: Signals)
 
 @pytest.mark.slow
 def test_requeue_on_held_key_does_not_consume_task_retries(celery: Running) -> None:
-    """`max_retries` is only for the task's own errors. A requeued task keeps its id, so its result still reaches the caller."""
+    """Requeueing a Celery task because its lock is held must not count against the task's `max_retries`.
+
+    The requeued task must also keep its id, so that its result still reaches the caller.
+    """
     seen: list[tuple[int, int]] = []
     gone_back = threading.Event()
     original = LockedTask._requeue
@@ -169,7 +172,10 @@ def test_task_fails_with_not_acquired_after_last_requeue(celery: Running) -> Non
 def test_task_in_ignore_mode_is_marked_revoked_when_its_lock_is_already_held(
     celery: Running,
 ) -> None:
-    """Marking the skipped task as revoked keeps callers from waiting forever for its result."""
+    """A Celery task with `lock_when_held="ignore"` is dropped if its lock is held, and must be marked as revoked.
+
+    Otherwise its caller would wait forever for a result.
+    """
     with celery.locks.client() as client:
         assert client.acquire_lock("a")
         with pytest.raises(TaskRevokedError, match="its lock is held"):
@@ -191,7 +197,7 @@ def test_task_is_not_requeued_when_its_own_code_raises_not_acquired_for_another_
 
 @pytest.mark.slow
 def test_lost_lock_fails_task(celery: Running) -> None:
-    """A task that lost its lock must fail even if its body finished, because another task may have run concurrently."""
+    """A Celery task that lost its lock must fail even if its code finished, since another may have run at the same time."""
 
     def loses(task: Any) -> None:
         grant = task.grant
@@ -203,7 +209,10 @@ def test_lost_lock_fails_task(celery: Running) -> None:
 
 
 def test_unreachable_cluster_requeues_task(app: Celery, unreachable: str) -> None:
-    """During an outage no other worker is known to be doing the work, so even a task in ignore mode must be kept."""
+    """If the cluster is unreachable, a Celery task must be requeued, even one that is set to be dropped on a held lock.
+
+    Dropping a task is safe only if another worker is known to be doing the work.
+    """
     app.conf.update(holdfast_address=unreachable, holdfast_options={"timeout": 0.1})
 
     @app.task(shared=False, base=LockedTask, lock="k", lock_when_held="ignore")
@@ -274,8 +283,6 @@ def test_failed_requeue_returns_message_to_broker_if_acks_late_and_otherwise_fai
 def test_task_definition_fails_if_the_lock_key_is_missing_or_names_an_unknown_argument(
     app: Celery,
 ) -> None:
-    """A wrong lock key should fail when the worker starts, not when it processes the first payment."""
-
     def unlocked(payment: str) -> None:
         raise AssertionError(payment)
 

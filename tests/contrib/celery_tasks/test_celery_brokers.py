@@ -113,7 +113,11 @@ def test_requeued_tasks_are_not_lost(worker: Worker) -> None:
 def test_task_interrupted_after_the_charge_is_recovered_without_charging_twice(
     worker: Worker,
 ) -> None:
-    """After a kill, a timeout or a soft time limit, a task recovers automatically. After a hard limit it must be resent."""
+    """A Celery task that is interrupted after it has charged a customer must find that charge instead of charging again.
+
+    After a killed worker, a timeout error or Celery's soft time limit, the task runs again by itself. After Celery's hard
+    time limit, the caller has to send it again.
+    """
     hard = worker.send("once", "hard", "hang", time_limit=4)
     tasks = [
         worker.send("once", "killed", "kill"),

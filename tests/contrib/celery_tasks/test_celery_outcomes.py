@@ -131,7 +131,11 @@ def test_task_fails_without_retry_when_an_earlier_run_left_its_outcome_unknown(
 def test_task_in_ignore_mode_is_requeued_during_the_lock_delay_after_a_holders_failure(
     payments: Payments, locks: Locks
 ) -> None:
-    """During a lock delay no other worker is doing the work, so even a task in ignore mode must be kept."""
+    """After a holder fails, its lock can be set to stay unavailable for a while, with nobody holding it.
+
+    No worker is doing the work in that time, so a Celery task must be requeued, even one that is set to be dropped when
+    its lock is held.
+    """
     payments.define(LockedTask, lock_when_held="ignore")
     locks.fail_uncleanly(KEY, "delay", delay=60)
     assert payments.deliver() is Retry
@@ -303,7 +307,10 @@ def test_task_that_loses_its_lock_is_requeued_and_then_recovers_its_result(
 def test_task_that_loses_its_lock_in_a_base_class_is_requeued_without_running_its_body(
     payments: Payments, kind: type
 ) -> None:
-    """The stalling base class stands for a transaction that takes longer to begin than the lease lasts."""
+    """If a Celery task loses its lock before its own code has started, it must be requeued without running that code.
+
+    This can happen if a base class of the task opens a database transaction, and that takes longer than the lease.
+    """
 
     def stall(call: Callable[[], Any]) -> Any:
         holdfast.current_grant()._hold.lease.deadline = 0.0
@@ -341,8 +348,6 @@ def test_another_base_class_can_neither_hide_a_failure_nor_run_the_task_body_twi
 def test_recover_callback_still_runs_when_tracing_wraps_the_task_methods(
     payments: Payments,
 ) -> None:
-    """Celery's `task_annotations` and tracing libraries replace the methods of a task's class with wrappers."""
-
     def traced(method: Any) -> Any:
         @functools.wraps(method)
         def wrapper(*args: Any, **kwargs: Any) -> Any:

@@ -53,7 +53,10 @@ def identity(directory: Path, *may: Any) -> Identity:
 
 
 def test_access_right_applies_only_under_granted_prefixes(tmp_path: Path) -> None:
-    """Prefixes are compared as plain strings: `pay` covers `payments`, but `pay/` does not."""
+    """An access right that is granted for a key prefix must apply only to keys that start with exactly that string.
+
+    For example, a right for `pay/` covers `pay/1`, but not `payments/1`.
+    """
     who = identity(
         tmp_path,
         {"rights": ["acquire", "read"], "prefixes": ["pay/", "x"]},
@@ -84,7 +87,10 @@ prefixes = st.lists(st.text("ab/", min_size=1, max_size=3), min_size=1, max_size
 def test_key_listing_includes_exactly_the_keys_that_the_caller_may_read(
     granted: list[str], asked: str, keys: list[str]
 ) -> None:
-    """Each readable key must match exactly one of the permitted prefixes, or a listing would show it twice."""
+    """A listing of locks must show each key that the caller may read exactly once, and no other key.
+
+    A node lists keys by each prefix that the caller may read, so overlapping prefixes must be merged first.
+    """
     from holdfast_coordinator import access as settings
 
     who = settings.parse_access(
@@ -268,7 +274,10 @@ def test_insecure_mode_needs_the_exact_confirmation_phrase_and_produces_a_warnin
 
 
 def test_identities_without_tls_warn_unless_on_loopback(tmp_path: Path) -> None:
-    """Missing TLS is only a warning, because a proxy or the network may provide encryption."""
+    """A node that is configured with credentials but no TLS must warn, unless it listens only on a loopback address.
+
+    This is not an error, because a proxy or the network may provide the encryption.
+    """
     content = raw("10.0.0.1:7601", secret=SECRET, access=access())
     assert any("are sent unencrypted" in each for each in loaded(tmp_path, content).warnings)
     content["http_tls"] = TLS

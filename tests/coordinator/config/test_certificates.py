@@ -88,12 +88,18 @@ def test_peer_tls_contexts_require_certificate_and_tls_1_3(
 
 
 def test_certificate_node_name_is_case_insensitive(ca: trustme.CA, files: CertificateFiles) -> None:
-    """Certificate tools may lowercase names, and no two node names may differ only in case."""
+    """A node must accept a TLS certificate that spells the node's name in a different case.
+
+    Certificate tools may lowercase names. This is safe, because no two node names may differ only in case.
+    """
     load_peer_tls_contexts(files, "N1")
 
 
 def test_pem_preamble_may_use_any_encoding(files: CertificateFiles) -> None:
-    """`openssl pkcs12` writes a friendly name before the PEM block, in the code page of the file's creator."""
+    """A node must load a certificate file even if the text before its PEM block is not UTF-8.
+
+    `openssl pkcs12` writes such text: a certificate name in the encoding of the machine that created the file.
+    """
     for path in (files.ca, files.certificate, files.key):
         path.write_bytes(
             b"\xef\xbb\xbfBag Attributes\n    friendlyName: Z\xfcrich\n" + path.read_bytes()
@@ -218,7 +224,10 @@ def test_invalid_tls_file_is_reported_with_setting_and_path(
 def test_config_check_validates_only_locally_present_certificates(
     tmp_path: Path, ca: trustme.CA, files: CertificateFiles
 ) -> None:
-    """The certificates of other nodes are normally on other machines, so it is an error only if none is present."""
+    """Checking a cluster's configuration must tolerate missing TLS certificates, unless all of them are missing.
+
+    Each machine normally has only the certificate of its own node.
+    """
     found = loaded(tmp_path)
     assert found.check_local_certificates() == []
     n3 = CertificateFiles(files.ca, tmp_path / "n3.pem", tmp_path / "n3.key")
@@ -279,7 +288,10 @@ def lax_pair(files: CertificateFiles) -> None:
 def test_certificate_that_python_3_13_clients_would_reject_produces_a_warning(
     tmp_path: Path, files: CertificateFiles
 ) -> None:
-    """The check only warns, so that clusters which already use such certificates keep running."""
+    """A TLS certificate that Python 3.13 clients would reject must cause a warning, not a configuration error.
+
+    Clusters that already use such certificates must keep running.
+    """
     http_tls = {"certificate": "{node}.pem", "key": "{node}.key"}
     assert loaded(tmp_path).check_certificates("n1") == []
     lax_pair(files)

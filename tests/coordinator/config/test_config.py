@@ -68,7 +68,11 @@ def refused(path: Path, environ: dict[str, str] | None = None) -> ConfigError:
 
 
 def test_new_cluster_starts_with_the_default_limits_of_older_releases(write):
-    """If the initial limits differed between releases, the nodes of a rolling upgrade would refuse each other."""
+    """Unless configured otherwise, a new cluster must start with the same capacity limits as in older releases.
+
+    An example is the maximum number of stored results. Nodes refuse peers whose initial limits differ from their own, so
+    a changed default would split a cluster during a rolling upgrade.
+    """
     unset = load(write(good()), {})
     assert (unset.initial_limits.done_max, unset.machine_limits.done_max) == (100_000, 50_000_000)
     chosen = load(write(good() | {"limits": {"done_max": 50_000_000}}), {}).initial_limits
@@ -388,7 +392,10 @@ def test_wildcard_address_is_rejected_for_raft_and_warned_for_http(write):
 
 
 def test_secret_from_environment_overrides_config_file(write, tmp_path):
-    """Taking the secret from the environment lets operators share the config file and store the secret elsewhere."""
+    """The secret with which nodes authenticate each other can come from the environment, overriding the config file.
+
+    This lets operators share the config file and store the secret elsewhere.
+    """
     path = write(good() | {"secret": "x" * 20})
     assert load(path, {"HOLDFAST_SECRET": SECRET}).secret.reveal() == SECRET.encode()
     file = tmp_path / "s"
@@ -414,7 +421,6 @@ def test_secret_file_is_relative_to_config_and_warns_if_world_readable(write, tm
 
 
 def test_unreadable_secret_file_is_reported(write, monkeypatch):
-    """The permission error is simulated, because the tests may run as root, which can read every file."""
     path = write(good() | {"secret_file": "cluster.secret"})
     really_open = Path.open
 
@@ -430,7 +436,7 @@ def test_unreadable_secret_file_is_reported(write, monkeypatch):
 
 
 def test_no_secret_is_ever_in_a_repr(write):
-    """Configuration objects end up in logs and tracebacks, so their repr must hide the secret."""
+    """Configuration objects end up in logs and tracebacks, so their repr must hide the cluster's shared secret."""
     loaded = load(write(good() | {"secret": SECRET}), {})
     assert SECRET not in repr(loaded)
     assert SECRET not in repr(loaded.secret)
@@ -500,7 +506,10 @@ def test_snapshot_settings_are_loaded_and_validated(write):
 def test_restore_counter_and_config_version_default_to_zero_and_are_range_checked(
     tmp_path: Path, line: str, path: str
 ) -> None:
-    """The incarnation is limited to 8,191, so that tokens stay below 2^53."""
+    """The `incarnation` setting, which counts a cluster's restores from backup, must not exceed 8,191.
+
+    Each restore moves fencing tokens to a higher range, and tokens must stay below 2^53.
+    """
     file = tmp_path / "cluster.yml"
     text = "cluster: c\ndata_dir: ./data\nnodes: [{name: n1, http: '127.0.0.1:1', raft: '127.0.0.1:2'}]\n"
     file.write_text(text)

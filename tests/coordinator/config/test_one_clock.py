@@ -14,7 +14,10 @@ CLOCK_OF_THE_SYSTEM = re.compile(
 
 
 def test_system_clock_is_selected_in_exactly_one_module() -> None:
-    """A second module could choose a clock that behaves differently in a suspend, or on macOS without CLOCK_BOOTTIME."""
+    """Only one source module may choose which operating system clock Holdfast reads.
+
+    A second module could choose a clock that stops while the machine is suspended, or CLOCK_BOOTTIME, which macOS lacks.
+    """
     sources = [
         file for part in ("client", "coordinator") for file in sorted((ROOT / part).rglob("*.py"))
     ]

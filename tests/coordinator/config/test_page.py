@@ -55,7 +55,10 @@ def good() -> dict[str, Any]:
 
 
 def test_config_reference_matches_generated_output() -> None:
-    """If this test fails, run `python tools/pages/configuration_page.py > docs/reference/configuration.md`."""
+    """The configuration reference in the documentation is generated, and must match its generator's current output.
+
+    To update it, run `python tools/pages/configuration_page.py > docs/reference/configuration.md`.
+    """
     assert PAGE.read_text() == configuration_page.render_config_reference()
 
 

@@ -95,12 +95,18 @@ access:
     ],
 )
 def test_setting_path_resolves_to_line_number(where: str, line: int | None) -> None:
-    """A setting that is missing from the file resolves to the line of the section in which it belongs."""
+    """An error message about a setting names that setting's line in the configuration file.
+
+    If the setting is missing from the file, the message names the line of the section in which the setting belongs.
+    """
     assert find_setting_line(TEXT, where) == line
 
 
 @pytest.mark.slow
 def test_line_lookup_returns_none_for_invalid_yaml() -> None:
-    """The line lookup runs only while another error is being reported, so it must never raise."""
+    """Looking up a setting's line number in a configuration file must never raise, even if the YAML is invalid.
+
+    The lookup runs while a configuration error is being reported, and an exception would hide that error.
+    """
     assert find_setting_line("a: [", "$.a") is None
     assert find_setting_line("[" * 100_000, "$[0]") is None

@@ -46,7 +46,7 @@ def test_config_loads_in_any_encoding_with_byte_order_mark(tmp_path: Path, encod
 
 
 def test_harmless_empty_setting_is_treated_as_absent(tmp_path: Path) -> None:
-    """A section becomes empty when a user comments out everything in it."""
+    """A user who comments out every line of a configuration section leaves it empty, which must count as omitted."""
     plain = load(write(tmp_path, TEXT), {})
     names = ("timing", "snapshots", "limits", "quotas", "log", "history", "insecure", "epoch")
     emptied = load(write(tmp_path, TEXT + "".join(f"{name}:\n" for name in names)), {})
@@ -85,7 +85,11 @@ def test_tilde_is_expanded_in_every_path_setting(
 def test_existing_data_directory_literally_named_tilde_is_still_used_with_a_warning(
     tmp_path: Path,
 ) -> None:
-    """Earlier versions created a directory literally named `~`. A node that expanded the tilde would start without its data."""
+    """A node must keep using an existing data directory under a folder that is literally named `~`.
+
+    Earlier versions did not expand the tilde in `data_dir: ~/holdfast`, and so created such a folder. An upgraded node
+    that looked in the home directory instead would start without its data.
+    """
     data = tmp_path / "~" / "holdfast"
     data.mkdir(parents=True)
     loaded = load(write(tmp_path, TEXT.replace("./data", "~/holdfast")), {})
@@ -182,7 +186,10 @@ def test_hint_for_an_invalid_integer_suggests_no_number_when_none_is_equivalent(
 def test_secret_is_normalized_across_editor_encodings_with_warning(
     tmp_path: Path, data: bytes
 ) -> None:
-    """All nodes must read the same secret, whichever editor saved it. Older nodes read such files differently."""
+    """Nodes must read the same shared secret from a file even if an editor added a byte-order mark or a space.
+
+    Older versions do not strip these characters, so such a file also causes a warning about rolling upgrades.
+    """
     file = tmp_path / "secret"
     file.write_bytes(data)
     file.chmod(0o600)

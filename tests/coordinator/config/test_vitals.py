@@ -135,7 +135,10 @@ def test_settings_summary_differs_for_changed_settings_but_not_for_a_changed_sec
 
 
 def test_settings_digests_are_identical_to_those_of_the_previous_release(tmp_path: Path) -> None:
-    """If the digests changed between releases, `doctor` would report different settings during a rolling upgrade."""
+    """The hashes that a node reports for its settings must not change between releases.
+
+    `holdfast doctor` compares these hashes across nodes, and would report a false difference during a rolling upgrade.
+    """
     may = [{"rights": ["read", "acquire"], "prefixes": ["a/"]}]
     access = {"identities": [{"name": "a", "bearer_sha256": ["0" * 64], "may": may}]}
     quotas = [{"prefix": "a/", "acquires_per_second": 5}]

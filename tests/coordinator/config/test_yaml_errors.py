@@ -70,7 +70,6 @@ def test_yaml_syntax_error_names_line_to_fix(
 
 @pytest.mark.parametrize("text", ["*{}", "!{}", "@{}", "%{} x", '"\\{}"', "{}", "{{secret:{}}}"])
 def test_yaml_error_does_not_leak_secret(tmp_path: Path, text: str) -> None:
-    """The cases include a secret file that is passed as the configuration, and `secret:` with no space after the colon."""
     path = tmp_path / "cluster.yml"
     written = text.format("hunter2" * 4)
     for content in (written, GOOD.replace("correct-horse-battery-staple", written)):

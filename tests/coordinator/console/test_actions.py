@@ -142,7 +142,10 @@ async def test_operator_can_store_a_result_for_a_failed_run_once_job_and_then_co
 async def test_operator_can_mark_an_unlocked_key_completed_after_its_last_holder_failed(
     cluster, page
 ):
-    """A key whose last holder merely failed is not closed, so the console must resolve it with the token of its last hold."""
+    """An operator can mark a key as done in the web console even if the key is free because its last holder failed.
+
+    The request needs a fencing token. Nobody holds or blocks such a key, so the console must send the last holder's token.
+    """
     async with holdfast.connect(cluster.url("n1")) as hf, hf.lock("failing") as grant:
         grant.mark_failed()
     await page.goto(f"{cluster.url('n1')}/ui/#/lock/failing")

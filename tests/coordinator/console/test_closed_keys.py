@@ -169,7 +169,6 @@ async def test_lost_response_is_reported_as_unknown_and_the_repeat_changes_nothi
 
 
 async def test_export_reads_every_page_and_saves_no_file_if_one_fails(cluster, hf, page):
-    """The intercepted route imitates a node with a small `list_limit_max` that refuses the second page once."""
     keys = [f"export/{number}" for number in range(5)]
     await leave_in_doubt(hf, keys)
     refusals, downloads = [{"code": "forbidden", "detail": "no longer allowed"}], []

@@ -28,7 +28,10 @@ async def test_overview_links_to_a_page_showing_holder_and_waiters_of_a_contende
 
 
 async def test_focused_content_area_has_no_outline(cluster, scene, page):
-    """The content area gets the focus only for screen readers, and an outline would make it look like a control."""
+    """After navigation, the web console focuses its main content area for the benefit of screen readers.
+
+    That area must not get a focus outline, which would make it look like a control.
+    """
     await (await scene.program("anybody")).lock("frame/1")
     await page.goto(f"{cluster.url('n1')}/ui/")
     await page.get_by_role("link", name="Cluster").press("Enter")

@@ -67,7 +67,11 @@ async def test_reference_of_a_payment_without_an_outcome_reaches_book(cluster, h
 
 
 async def test_outcome_that_is_recorded_while_the_dialog_is_open_is_kept(cluster, hf, page):
-    """The key has the same state and token before and after the outcome is recorded, so neither reveals the change."""
+    """The web console must not overwrite a payment outcome that was recorded while an operator filled in a dialog.
+
+    Recording the outcome changes neither the state nor the fencing token of the payment's key, so comparing only those two
+    would miss the change.
+    """
     payment = await to_thread(Payment(hf, "gained").call, holdfast.Processing(0))
     await page.goto(f"{cluster.url('n1')}/ui/#/lock/gained")
     await button(page, "Resolve as done").click()

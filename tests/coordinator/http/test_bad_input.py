@@ -232,7 +232,10 @@ async def test_invalid_field_in_a_request_other_than_acquire_returns_400_naming_
     ],
 )
 async def test_invalid_query_parameter_returns_400_naming_the_parameter(serve, node, path, field):
-    """The request is sent as raw bytes, because an HTTP client library would correct the malformed query."""
+    """An invalid query parameter must get a 400 response that names the parameter.
+
+    The test sends raw bytes, because an HTTP client library would correct the malformed query.
+    """
     caller = await serve(node)
     status, problem = await _raw(caller.port, f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
     assert (status, problem["code"], problem["field"]) == (400, "bad_request", field)
@@ -240,7 +243,10 @@ async def test_invalid_query_parameter_returns_400_naming_the_parameter(serve, n
 
 @pytest.mark.parametrize("digits", [30, 5_000])
 async def test_an_integer_that_is_too_long_to_print_is_out_of_range(caller, digits):
-    """Python refuses to convert an integer of thousands of digits to a string, which must not cause a 500 response."""
+    """A request that contains an integer with thousands of digits must get a 400 response, not a 500.
+
+    Python raises an error when it converts such an integer to a string, as an error message might.
+    """
     data = b'{"key":"k","ttl_ms":%s}' % (b"9" * digits)
     headers = {"Content-Type": "application/json"}
     refused = await caller.send("POST", ACQUIRE, data=data, headers=headers)
@@ -249,7 +255,6 @@ async def test_an_integer_that_is_too_long_to_print_is_out_of_range(caller, digi
 
 
 async def test_query_parameter_on_a_route_that_takes_none_is_a_bad_request(caller):
-    """Silently ignoring a query parameter would let the caller believe that it took effect."""
     refused = await caller.post(ACQUIRE, GOOD, "?wait_ms=5000")
     assert (refused.code, refused.body["field"]) == ("bad_request", "wait_ms")
 
@@ -312,7 +317,7 @@ async def test_json_content_type_variants_are_accepted(caller, media):
 
 
 async def test_compressed_body_is_refused_without_decompression(caller, node):
-    """Decompressing request bodies would let a kilobyte of input expand to a gigabyte in the node's memory."""
+    """A node must refuse compressed request bodies, because a tiny one could expand to a gigabyte in memory."""
     headers = {"Content-Type": "application/json", "Content-Encoding": "gzip"}
     data = gzip.compress(json.dumps(GOOD).encode())
     refused = await caller.send("POST", ACQUIRE, data=data, headers=headers)
@@ -405,7 +410,10 @@ async def test_unsupported_method_returns_405_with_an_allow_header(caller, metho
     ],
 )
 async def test_non_http_input_gets_400_and_is_not_logged(caller, capsys, request_bytes):
-    """An unparsable request line may contain a lock key, so it must appear in neither the log nor the response."""
+    """A node must neither log nor echo an HTTP request line that it cannot parse.
+
+    The line may contain a lock key, and keys can include customer data.
+    """
     status, problem = await _raw(caller.port, request_bytes)
     assert (status, problem["code"]) == (400, "bad_request")
     assert "kkkk" not in json.dumps(problem)
@@ -417,7 +425,6 @@ async def test_non_http_input_gets_400_and_is_not_logged(caller, capsys, request
 async def test_expect_100_continue_is_supported_and_other_expectations_refused(
     caller, expect, status
 ):
-    """curl sends `Expect: 100-continue` for larger bodies."""
     reply = await caller.send("POST", ACQUIRE, json=GOOD, headers={"Expect": expect})
     assert reply.status == status
     if status == 400:

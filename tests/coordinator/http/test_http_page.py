@@ -22,7 +22,6 @@ def shown_part(response: Any, shown: Any) -> Any:
 
 
 async def test_documented_http_calls_return_documented_responses(caller):
-    """The test first acquires `pay/1`, as the page's first section does, and then sends the documented bodies unchanged."""
     await caller.acquire("pay/1")
     exchanges = re.findall(r"^\$ (curl [^']*'[^']*')\n(.*)$", PAGE, re.MULTILINE)
     assert len(exchanges) == PAGE.count("\n$ ") > 0

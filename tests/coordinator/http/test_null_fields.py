@@ -67,7 +67,10 @@ def test_non_utf8_body_error_names_the_encoding(encoding: str, words: str) -> No
 def test_null_optional_field_in_stream_entry_is_treated_as_absent(
     entry: type[msgspec.Struct],
 ) -> None:
-    """Stream entries are positional, so null is the only way to omit a field that precedes a given one."""
+    """In a WebSocket request, null in an optional field must mean that the field was omitted.
+
+    The fields are positional, so null is the only way to omit one field and still give a later one.
+    """
     kind, fields = entry.__struct_config__.tag, msgspec.structs.fields(entry)
     values = {"call": 7, "ttl_ms": 2000, "token": 1, "retain_ms": 1000, "request_id": 1, "count": 1}
     values["mark"] = "body"

@@ -56,7 +56,10 @@ def watched() -> Watched:
 
 
 def test_high_queue_latency_lowers_in_flight_limit(watched: Watched) -> None:
-    """At 2,000 operations per second and an allowed queue time of half a second, the limit is 1,000 operations."""
+    """A node whose requests queue for too long must admit only as many as it can finish in the allowed queue time.
+
+    At 2,000 operations per second and an allowed half second, that is 1,000 operations at once.
+    """
     for _ in range(8):
         watched.record_sample(done=500, oldest_ms=2 * QUEUE_MS_MAX)
     assert watched.admission.in_flight_max == 2_000 * QUEUE_MS_MAX // 1000
@@ -76,7 +79,10 @@ def test_low_queue_latency_raises_in_flight_limit_gradually(watched: Watched) ->
 def test_raised_in_flight_limit_returns_to_its_initial_value_under_light_load(
     watched: Watched,
 ) -> None:
-    """If the limit stayed high, the next burst would be admitted all at once and all its requests would be slow."""
+    """A node raises its limit on concurrent requests under heavy load, and must lower it again under light load.
+
+    If the limit stayed high, the next burst would be admitted all at once and all its requests would be slow.
+    """
     for _ in range(20):
         watched.try_admit(watched.admission.in_flight_max - 1)
         watched.record_sample(done=100)
@@ -87,7 +93,7 @@ def test_raised_in_flight_limit_returns_to_its_initial_value_under_light_load(
 
 
 def test_election_does_not_lower_in_flight_limit(watched: Watched) -> None:
-    """During an election nothing is applied and every request is late, which must not be mistaken for overload."""
+    """During a leader election every request is late, which a node must not mistake for overload."""
     watched.record_sample(done=500)
     for each in range(1, 12):
         watched.record_sample(oldest_ms=each * LOOK_MS)
@@ -106,10 +112,10 @@ def test_renewals_are_admitted_beyond_the_acquire_limit_up_to_a_hard_cap(
 
 
 def test_refused_callers_get_staggered_retry_after(watched: Watched) -> None:
-    """Refused callers are told to retry at a rate of 500 per second, or 2 ms apart.
+    """An overloaded node must give the clients that it refuses staggered retry times, here 2 ms apart.
 
-    The node applies 2,000 operations per second, which is 1,000 acquire-release cycles. Half of that capacity is left for
-    admitted callers that come back immediately.
+    The node handles 2,000 operations per second, or 1,000 acquire-release cycles. It leaves half of that to clients that
+    it has just served, so it schedules 500 retries per second.
     """
     for _ in range(8):
         watched.record_sample(done=500, oldest_ms=2 * QUEUE_MS_MAX)
@@ -132,10 +138,10 @@ def test_retry_after_is_spread_evenly_for_any_number_of_callers(watched: Watched
 def test_retries_are_spaced_further_apart_under_sustained_overload_than_after_a_burst(
     watched: Watched,
 ) -> None:
-    """At 2,000 operations per second, retries are scheduled at 500 per second after a burst.
+    """A node must spread the retries of refused clients further apart under lasting overload than after a short burst.
 
-    The rate drops to 100 per second while callers are refused in every sample, and returns to 500 after a second without
-    refusals.
+    Here the node handles 2,000 operations per second, and schedules 500 retries per second after a burst. While it keeps
+    refusing clients, it schedules only 100. After a second without refusals, it returns to 500.
     """
 
     def between_ms() -> int:

@@ -54,10 +54,11 @@ async def pair() -> Pair:
 
 
 async def test_readers_never_see_partially_applied_entry(pair: Pair) -> None:
-    """Readers wait while an entry is half applied, and its caller is answered only after the last step.
+    """A node applies a large Raft log entry in several steps, and no client may see the half-changed locks in between.
 
-    time 0: a session with many locks is closed.
-    time 1: the node has applied part of the entry, and its event loop keeps running.
+    time 0: an entry closes a session that holds many locks.
+    time 1: the node has released some of these locks, and lets its event loop run. Reads must wait.
+    time 2: the last lock is released. Only now are the reads and the request to close the session answered.
     """
     slow = pair.slow
     closing = asyncio.ensure_future(slow.submit(CloseSession(SESSION)))
@@ -145,7 +146,7 @@ async def test_snapshot_install_aborts_partially_applied_entry(pair: Pair) -> No
 
 
 async def test_applying_many_short_entries_yields_to_event_loop(pair: Pair) -> None:
-    """A starting node applies its whole journal, and must not block its event loop for that long."""
+    """A starting node replays its whole Raft log, and must let its event loop run at intervals while it does."""
 
     def passing_ns() -> int:
         pair.now_ns += 20_000  # from one look at the clock to the next
@@ -167,11 +168,11 @@ async def test_applying_many_short_entries_yields_to_event_loop(pair: Pair) -> N
 async def test_requests_complete_when_a_node_becomes_leader_midway_through_applying_an_entry(
     pair: Pair,
 ) -> None:
-    """A node that becomes leader in the middle of an entry must still complete that entry's open requests.
+    """A node that becomes leader while it is applying a large Raft log entry must still answer the entry's requests.
 
-    time 0: one entry closes a session with many locks, for which this node's callers wait, and renews another session.
-    time 1: the renewal, which is applied first, and some of the waiters are answered.
-    time 2: this node becomes leader and resubmits the requests that are still open.
+    time 0: one entry closes a session with many locks, for which this node's clients wait, and renews another session.
+    time 1: the renewal, which is applied first, and some of the waiting clients are answered.
+    time 2: this node becomes leader and resubmits the requests that are still unanswered.
     """
     slow = pair.slow
     waiting = [

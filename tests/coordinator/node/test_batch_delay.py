@@ -112,7 +112,10 @@ async def test_batch_is_not_delayed_when_only_a_few_clients_are_active(leader: L
 async def test_renewals_and_queued_acquires_do_not_cause_a_batch_delay(
     leader: Leader, outcome: TableOutcome
 ) -> None:
-    """No follow-up request is expected after these outcomes: renewals follow a timer, and a queued acquire just waits."""
+    """The leader may delay a Raft log entry in order to include the next requests of clients that it has just served.
+
+    It must not wait for clients that renewed a lease or joined a lock's queue, because they send nothing more for a while.
+    """
     leader.batch_delay.expect_follow_up_requests(outcomes(MANY, outcome))
     assert not leader.batch_delay.should_delay(1, AN_HOUR_NS)
 

@@ -68,7 +68,10 @@ def test_elapsed_time_in_entries_accumulates_without_rounding_loss() -> None:
 
 
 def test_entry_records_leader_wall_clock_even_after_backward_jump() -> None:
-    """The wall clock time is informational, for readers of the event log. Leases depend only on `elapsed_ms`."""
+    """Each Raft log entry records the leader's wall clock time as it is, even if that clock has jumped backwards.
+
+    That is harmless, because the time only dates events for human readers. Leases are measured with a monotonic clock.
+    """
     clock, wall = Clock(), [1_700_000_000_000]
     batcher = LogEntryBatcher(clock, lambda: wall[0])
     batcher.begin_term(1)
@@ -84,7 +87,10 @@ def test_entry_records_leader_wall_clock_even_after_backward_jump() -> None:
 
 
 def test_elapsed_time_excludes_time_before_leadership() -> None:
-    """A new leader counts only the time since its election, so that an election never ends a lease early."""
+    """Leases run down by the elapsed time that the leader writes into each Raft log entry.
+
+    A new leader must count only the time since its election, so that an election never ends a lease early.
+    """
     clock = Clock()
     batcher = LogEntryBatcher(clock)
     clock.advance_ms(400)
@@ -144,7 +150,10 @@ def test_operations_from_before_a_nodes_restart_are_dropped_once_newer_ones_arri
 
 
 def test_new_term_discards_queued_operations() -> None:
-    """Dropping the queue at a new term is safe, because each node resends its open operations to the new leader."""
+    """When a new Raft term begins, the leader discards the operations that it had queued but not yet logged.
+
+    Nothing is lost, because every node resends its unanswered operations after an election.
+    """
     batcher = leader(Clock())
     batcher.enqueue("n2", 7, 1, [BARRIER])
     batcher.begin_term(2)
@@ -154,9 +163,12 @@ def test_new_term_discards_queued_operations() -> None:
 
 
 def test_new_leader_accepts_resent_operations_older_than_the_first_it_received() -> None:
-    """Node n2 sends operation 5 before it learns of the new term, and then resends all open operations from 3 on.
+    """A new leader must accept resent operations that are older than the first one it received from the same node.
 
-    Operation 5 is appended again so that it takes effect after 3 and 4.
+    time 0: node n2, which has not yet learned of the new Raft term, forwards its operation 5.
+    time 1: n2 learns of the term, and resends its unanswered operations 3, 4 and 5.
+
+    The leader logs operation 5 a second time, so that it takes effect after 3 and 4.
     """
     batcher = leader(Clock())
     batcher.enqueue("n2", 7, 5, [BARRIER])
@@ -166,10 +178,11 @@ def test_new_leader_accepts_resent_operations_older_than_the_first_it_received()
 
 
 def test_stale_forwarded_operation_does_not_block_newer_operations_from_the_same_node() -> None:
-    """A delayed forward from an earlier term arrives after later operations of the same node were applied.
+    """A long-delayed copy of an operation that a follower forwarded must not block that follower's newer operations.
 
-    time 0: n2 forwards operation 3 to this node, which is no longer the leader.
-    time 1: operation 6 is applied, this node becomes leader again, and operation 3 arrives.
+    time 0: n2 forwards its operation 3 to n1, which is no longer the leader. The message is delayed.
+    time 1: another leader commits n2's operations up to 6.
+    time 2: n1 becomes leader again and receives operation 3. It must accept operation 7 next, instead of waiting for 4.
     """
     batcher = LogEntryBatcher(Clock(), applied=lambda node, boot: {("n2", 7): 6}[node, boot])
     batcher.begin_term(1)
@@ -207,7 +220,10 @@ def test_large_operations_are_split_into_entries_within_size_limit() -> None:
 
 
 def test_largest_configurable_operation_fits_in_one_entry() -> None:
-    """If a valid operation could exceed the entry size limit, one caller could crash every leader in turn."""
+    """The largest valid acquire request must fit in one Raft log entry.
+
+    A leader stops if it is given an oversized entry, so one client could otherwise crash every leader in turn.
+    """
     batcher = leader(Clock())
     key = "\U0001f512" * 127
     keys = tuple(key + f"{number:03}" for number in range(KEYS_PER_ACQUIRE_CEILING))

@@ -113,10 +113,10 @@ async def test_leader_batches_own_operations_without_forwarding() -> None:
 
 
 async def test_new_leader_appends_operations_it_forwarded_earlier_before_new_ones() -> None:
-    """An operation that was forwarded to a leader that died keeps its order when its own node becomes the leader.
+    """A node that becomes leader must log the operations that it had forwarded to the old leader before any newer ones.
 
-    time 0: n1 forwards an operation to n2.
-    time 1: n2 dies, n1 becomes leader, and a caller submits another operation.
+    time 0: n1 forwards an operation to the leader, n2.
+    time 1: n2 dies, n1 becomes leader, and a client submits another operation to n1.
     """
     node = Node("n2")
     node.admit(Barrier())
@@ -143,7 +143,11 @@ async def test_forwarder_with_nothing_to_send_does_not_wake_the_raft_engine() ->
 
 
 async def test_operation_gets_no_sequence_number_without_leader() -> None:
-    """An operation without a sequence number can never have been sent, so the node can still refuse it definitely."""
+    """A node must not number a client's operation for forwarding while the cluster has no leader.
+
+    An operation without a number was certainly never sent, so the node can refuse it instead of reporting an unknown
+    outcome.
+    """
     node = Node(None)
     node.admit(Barrier())
     node.forwarding.forward_unsent()
@@ -293,7 +297,11 @@ async def test_leader_batches_operations_from_several_nodes_into_one_entry() -> 
 async def test_leader_drops_unproposed_operations_that_it_received_in_an_earlier_term(
     is_told_first: bool,
 ) -> None:
-    """Senders resend dropped operations. Those of the new term are kept, even before the node is told that it leads."""
+    """A reelected leader must discard forwarded operations that it received in an earlier Raft term and never logged.
+
+    The followers resend those. Operations that arrive in the new term must be kept, even if they arrive before the Raft
+    layer has announced the reelection to the rest of the node.
+    """
     node = Node("n1")
     node.line.log.term = 4
     node.forwarding.receive_forwarded("n2", message(1))

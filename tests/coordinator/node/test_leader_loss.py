@@ -148,7 +148,11 @@ async def test_waiter_is_removed_at_once_when_its_client_disconnects_without_a_r
 async def test_retried_acquire_keeps_its_queue_position_when_the_original_arrives_late(
     cluster: Cluster,
 ) -> None:
-    """A frozen node reads the original request long after the retry was queued, and only then sees the disconnect."""
+    """A client's retried acquire must keep its place in a lock's queue when the original request turns up late.
+
+    time 0: the client sends an acquire to a frozen node, gives up, and queues for the lock through another node.
+    time 1: the frozen node resumes, submits the original request, and only then sees that the client has disconnected.
+    """
     second = await enqueue(cluster, "n3", WAIT)
     await enqueue(cluster, "n1", anonymous(session=RIVAL, wait_ms=30_000))
     (await enqueue(cluster, "n2", WAIT)).cancel()
@@ -174,7 +178,11 @@ async def test_abandoned_request_is_not_resent(cluster: Cluster) -> None:
 async def test_abandoned_stream_request_gets_no_response_after_a_leader_change(
     cluster: Cluster,
 ) -> None:
-    """An abandoned stream request is not marked as answered, but must get no response: it cannot encode a barrier's outcome."""
+    """A node must not respond to a WebSocket acquire whose client has disconnected, even after a leader change.
+
+    The node resends such a request to the new leader as a no-op, and a no-op's result cannot be encoded as the response to
+    an acquire.
+    """
     responses: list[object] = []
 
     class StreamRequest(Submission):

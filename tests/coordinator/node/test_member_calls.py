@@ -88,7 +88,10 @@ async def test_membership_change_is_passed_to_engine_unchanged() -> None:
 async def test_membership_change_is_refused_until_every_node_runs_a_version_that_supports_it() -> (
     None
 ):
-    """An older node could not read membership entries. The format level rises once all nodes report support for it."""
+    """Adding or removing a node must be refused until every node reports that its version supports such changes.
+
+    An older node could not read the Raft log entry that records the change.
+    """
     cluster = Cluster()
     node = cluster.nodes["n1"]
     await cluster.settle()

@@ -159,11 +159,11 @@ async def test_lost_forwarded_operation_is_resent_and_applied_once(cluster: Clus
 async def test_follower_requests_complete_in_order_when_the_same_leader_is_reelected(
     cluster: Cluster,
 ) -> None:
-    """Operations keep their order when the leader gets a later one before the follower resends an earlier one.
+    """A follower's operations must keep their order even if the leader receives a later one before an earlier one.
 
-    time 0: n1 briefly loses leadership, and the operation that n3 forwards is lost.
+    time 0: n1 briefly loses leadership, and an operation that the follower n3 forwards is lost.
     time 1: n1 is reelected and receives n3's next operation.
-    time 2: n3 learns of the new term.
+    time 2: n3 learns of the new Raft term and resends the lost operation.
     """
     await done(cluster, "n3", OpenSession(SESSION, 10_000))
     lost = ask(cluster, "n3", Acquire(("a",), SESSION, request_id=1))
@@ -184,9 +184,9 @@ async def test_follower_requests_complete_in_order_when_the_same_leader_is_reele
 async def test_operation_resent_to_new_leader_is_applied_once(
     cluster: Cluster,
 ) -> None:
-    """A follower resends an operation that the previous leader has already committed.
+    """An acquire must take effect only once, even if a follower resends it after the previous leader has committed it.
 
-    time 0: n1 appends and commits n2's acquire, but n2 has not applied it.
+    time 0: the leader n1 commits an acquire that n2 forwarded, but n2 has not yet applied it.
     time 1: n3 becomes leader, and n2 forwards the acquire again.
     """
     cluster.log.frozen.add("n2")
@@ -234,7 +234,10 @@ async def test_acquire_granted_after_its_client_got_unknown_outcome_is_released(
 
 
 async def test_removed_node_fails_its_callers_immediately(cluster: Cluster) -> None:
-    """A removed node applies no more entries, so its pending callers get an unknown outcome and can try another node."""
+    """A node that is removed from the cluster must answer its pending requests at once with "outcome unknown".
+
+    It will never learn their outcomes, and its clients need an answer in order to try another node.
+    """
     cluster.log.frozen.add("n3")
     before = ask(cluster, "n3", anonymous())
     await cluster.settle()
@@ -272,7 +275,7 @@ async def test_a_caller_that_disconnects_before_the_apply_leaves_no_lock(cluster
 
 
 async def test_a_grant_that_its_caller_never_received_is_released(cluster: Cluster) -> None:
-    """The caller disconnects in the same event loop iteration in which its lock is granted, before it is woken."""
+    """A lock must be released if its client disconnects just after the grant, before the response can be sent."""
     task = ask(cluster, "n1", anonymous())
     while not cluster.nodes["n1"].machine.last_token:
         await asyncio.sleep(0)
@@ -340,7 +343,10 @@ async def test_overloaded_node_refuses_operation_without_forwarding(
 async def test_overloaded_node_still_accepts_renewals_and_releases(
     cluster: Cluster,
 ) -> None:
-    """A refused renewal would expire a healthy session, and a refused release would keep waiters waiting longer."""
+    """An overloaded node must still accept lease renewals and lock releases.
+
+    Refusing a renewal could make a healthy client lose its locks, and refusing a release would keep other clients waiting.
+    """
     await done(cluster, "n1", OpenSession(SESSION, 10_000))
     held = await done(cluster, "n1", Acquire(("mine",), SESSION, request_id=1))
     cluster.log.elect(None)
@@ -359,7 +365,10 @@ async def test_overloaded_node_still_accepts_renewals_and_releases(
 
 
 async def test_concurrent_renewals_are_batched_into_one_entry(cluster: Cluster) -> None:
-    """Renewals are not urgent and most of their cost is the log entry, so they are delayed to share one."""
+    """A node briefly delays lease renewals so that several share one Raft log entry.
+
+    Renewals are not urgent, and writing an entry is most of their cost.
+    """
     sessions = [letter * 32 for letter in "xyz"]
     for session in sessions:
         await done(cluster, "n2", OpenSession(session, 10_000))
@@ -393,7 +402,7 @@ async def test_malformed_peer_message_is_counted_and_ignored(cluster: Cluster) -
 
 
 async def test_an_entry_of_a_newer_version_stops_the_node(cluster: Cluster) -> None:
-    """Skipping an unreadable entry would make this replica silently diverge from the others."""
+    """A node must stop at a Raft log entry in a newer format, because skipping it would make the node's state diverge."""
     newer = msgpack.packb([99, 1, 0, []])
     with pytest.raises(EngineFailure, match="log entry 7 has format level 99, but this version"):
         cluster.nodes["n1"].apply(7, 1, newer)
@@ -432,11 +441,11 @@ async def test_large_operations_are_forwarded_in_several_messages(cluster: Clust
 async def test_waiter_whose_client_disconnects_during_a_long_election_is_removed_afterwards(
     cluster: Cluster,
 ) -> None:
-    """The withdrawal of a waiter must outlast the leader timeout, or a departed caller would be granted the lock.
+    """A client that disconnects while waiting for a lock must leave the queue, however long the cluster has no leader.
 
-    time 0: the caller of a waiting acquire without a request id disconnects from n2.
-    time 1: the cluster has no leader for longer than an ordinary operation waits for one.
-    time 2: a leader is elected, and the waiter is withdrawn.
+    time 0: a client waits through node n2, and disconnects. Its acquire has no request id, so it cannot be retried.
+    time 1: the cluster has no leader for so long that ordinary operations time out.
+    time 2: a leader is elected. n2 must still cancel the wait, or the departed client would be granted the lock.
     """
     holder = await done(cluster, "n1", anonymous())
     waiting = ask(cluster, "n2", anonymous(session="b" * 32, wait_ms=30_000))
@@ -454,11 +463,11 @@ async def test_waiter_whose_client_disconnects_during_a_long_election_is_removed
 
 
 async def test_grant_after_caller_timed_out_is_released(cluster: Cluster) -> None:
-    """A grant that is applied before the withdrawal of its timed-out waiter must be released.
+    """A lock that is granted after its client's request has timed out must be released.
 
-    time 0: an acquire without a request id waits at n2.
-    time 1: there is no leader, so the wait cannot end in time and the caller gets `unknown_outcome`.
-    time 2: the new leader's first entry grants the lock, ahead of the withdrawal.
+    time 0: a client waits for a lock through node n2. Its acquire has no request id, so it cannot be retried.
+    time 1: the cluster has no leader, so the request times out with `unknown_outcome`.
+    time 2: a new leader grants the lock before it receives n2's cancellation of the wait.
     """
     holder = await done(cluster, "n1", anonymous())
     waiting = ask(cluster, "n2", anonymous(session="b" * 32, wait_ms=1_000))
@@ -483,7 +492,10 @@ async def test_grant_after_caller_timed_out_is_released(cluster: Cluster) -> Non
 
 
 async def test_overloaded_node_still_releases_abandoned_grants(cluster: Cluster) -> None:
-    """Cleanup can bypass admission control, because each cleanup stems from an operation that was already admitted."""
+    """An overloaded node must still cancel the waits and release the locks of clients that have disconnected.
+
+    This extra work is bounded, because each such cleanup belongs to a request that the node had already admitted.
+    """
     holder = await done(cluster, "n1", anonymous())
     waiting = ask(cluster, "n2", anonymous(session="b" * 32, wait_ms=30_000))
     await cluster.settle()
@@ -503,11 +515,11 @@ async def test_overloaded_node_still_releases_abandoned_grants(cluster: Cluster)
 async def test_restarted_node_removes_waiters_that_were_queued_through_it_before_the_restart(
     cluster: Cluster,
 ) -> None:
-    """A waiter whose connection died with its node must not be granted the lock.
+    """A client whose connection was lost when its node crashed must not be granted the lock that it was waiting for.
 
-    time 0: an acquire without a request id waits at n2.
+    time 0: a client waits through node n2. Its acquire has no request id, so it cannot be retried.
     time 1: n2 is killed and restarts, and receives no further requests.
-    time 2: the lock is released.
+    time 2: the holder releases the lock, which must then be free.
     """
     holder = await done(cluster, "n1", anonymous())
     waiting = ask(cluster, "n2", anonymous(session="b" * 32, wait_ms=30_000))
@@ -523,10 +535,10 @@ async def test_restarted_node_removes_waiters_that_were_queued_through_it_before
 async def test_grant_is_released_if_a_snapshot_install_left_its_client_with_an_unknown_outcome(
     cluster: Cluster,
 ) -> None:
-    """A caller cannot retry an acquire that has no request id, so the node ends the acquire's implicit session.
+    """A granted lock must be released if its client was told "outcome unknown" and has no request id to retry with.
 
-    time 0: n2's acquire is granted in the log, but n2 has not applied it.
-    time 1: n2 installs a later snapshot and answers its caller with `unknown_outcome`.
+    time 0: the leader grants an acquire that node n2 forwarded, but n2 has not yet applied that log entry.
+    time 1: n2 installs a later snapshot, so it never sees the entry, and answers its client with `unknown_outcome`.
     """
     cluster.log.frozen.add("n2")
     task = ask(cluster, "n2", anonymous())
@@ -545,11 +557,13 @@ async def test_grant_is_released_if_a_snapshot_install_left_its_client_with_an_u
 async def test_leader_removes_a_dead_nodes_waiters_unless_they_have_a_request_id(
     cluster: Cluster,
 ) -> None:
-    """A waiter with a request id stays queued, because its caller can retry through another node.
+    """When a node dies, the clients that wait for a lock through it stay queued only if they sent a request id.
 
-    time 0: two acquires wait at n2, one with a request id and one without.
+    The id lets a client resume its wait through another node.
+
+    time 0: two clients wait for a lock through node n2, one with a request id and one without.
     time 1: n2 is killed and does not come back.
-    time 2: the lock is released, and goes to the waiter with the request id.
+    time 2: the lock is released, and goes to the client with the request id.
     """
     holder = await done(cluster, "n1", anonymous())
     await done(cluster, "n1", OpenSession(SESSION, 10_000))

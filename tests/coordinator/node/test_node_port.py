@@ -126,7 +126,10 @@ async def test_only_renewals_are_delayed_for_batching(
 
 
 async def test_apply_returns_the_peers_whose_clients_wait_for_the_entry(pair: Pair) -> None:
-    """The leader uses the peers that `apply` returns to send them the new commit index without delay."""
+    """Applying a Raft log entry must return the names of the other nodes whose clients wait for that entry.
+
+    The leader tells those nodes at once that the entry is committed, so that they can answer their clients.
+    """
     applied: list[object] = []
     apply = pair.one.apply
     pair.log.engines["n1"].host = cast("Any", SimpleNamespace(
@@ -248,10 +251,10 @@ async def test_node_status_reports_state_and_counts_leader_changes(pair: Pair) -
 async def test_results_replayed_after_a_restart_are_not_delivered_to_new_callers(
     pair: Pair,
 ) -> None:
-    """A restarted node reuses sequence numbers, so it must not match a replayed outcome to a new caller.
+    """A restarted node numbers its operations from 1 again, and must not give a new client an old operation's result.
 
-    time 0: n2's first operation is applied, and n2 is killed.
-    time 1: n2 restarts, and its first caller arrives while it replays the log.
+    time 0: operation 1 of node n2 is applied, and n2 is killed.
+    time 1: n2 restarts and replays its Raft log, while a new client's request also gets number 1.
     """
     pair.two.submit_all([Call(OpenSession(SESSION, 10_000))])
     await pair.settle()

@@ -42,7 +42,10 @@ def without_boottime(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.usefixtures("without_boottime")
 def test_clock_falls_back_to_monotonic_without_clock_boottime() -> None:
-    """macOS has no `CLOCK_BOOTTIME`, but its monotonic clock keeps running during suspend."""
+    """On a system without `CLOCK_BOOTTIME`, such as macOS, Holdfast must measure time with the monotonic clock.
+
+    Leases need a clock that keeps running while the machine is suspended, and the monotonic clock of macOS does.
+    """
     assert boot_clock.BOOT_CLOCK_ID == time.CLOCK_MONOTONIC
     before = time.monotonic_ns()
     assert before <= boot_clock.boot_ns() <= time.monotonic_ns()
@@ -57,7 +60,10 @@ def test_engine_and_node_read_one_clock() -> None:
 def test_open_file_limit_is_raised_to_a_finite_value_if_the_os_rejects_unlimited(
     monkeypatch: pytest.MonkeyPatch, most: int
 ) -> None:
-    """The test simulates macOS: a soft limit of 256, and an unlimited hard limit that `setrlimit` refuses to grant."""
+    """A node must raise its limit on open files to a finite value if the operating system refuses "unlimited".
+
+    The test simulates macOS, which starts at 256 and reports an unlimited maximum that `setrlimit` does not grant.
+    """
     now = [256, resource.RLIM_INFINITY]
 
     def setrlimit(kind: int, limits: tuple[int, int]) -> None:
@@ -90,7 +96,10 @@ def test_low_open_file_limit_caps_connections() -> None:
 
 
 async def test_hostname_resolving_to_loopback_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Debian's /etc/hosts maps a machine's own name to 127.0.1.1, where other nodes cannot reach a listener."""
+    """A node must report that its host name resolves only to a loopback address, which other nodes cannot reach.
+
+    This is common on Debian, whose /etc/hosts maps a machine's own name to 127.0.1.1.
+    """
     known = {"n1.example": ["127.0.1.1"], "both.example": ["127.0.1.1", "10.0.0.1"]}
 
     def getaddrinfo(host: str, port: int, *_: object, **__: object) -> list[tuple[object, ...]]:
@@ -116,7 +125,10 @@ def test_unlimited_open_files_leave_connection_limits_unchanged(
 def test_sync_uses_f_fullfsync_and_falls_back_when_unsupported(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, knows_it: bool
 ) -> None:
-    """On macOS, `fsync` is less durable than `F_FULLFSYNC`, but a network file system may support only `fsync`."""
+    """On macOS, a node must flush files with `F_FULLFSYNC`, which is more durable than `fsync`.
+
+    It must fall back to `fsync` where that call is unsupported, as on some network file systems.
+    """
     full, plain = [], []
 
     def fcntl_(descriptor: int, command: int) -> int:

@@ -45,7 +45,10 @@ async def started() -> Started:
 
 
 async def test_node_is_not_ready_before_learning_leader_commit_index(started: Started) -> None:
-    """A restarted node may have applied its whole local log and still be far behind the leader."""
+    """A restarted node must not report itself ready until it knows how much of the Raft log the leader has committed.
+
+    It may have applied its whole local log and still be far behind.
+    """
     for _ in range(8):
         started.run_housekeeping()
         assert started.node.leader == "n2"

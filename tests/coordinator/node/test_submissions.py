@@ -72,7 +72,11 @@ async def test_unapplied_operations_are_sent_to_leader_in_batches() -> None:
 
 
 async def test_operations_older_than_an_answered_operation_are_not_resent() -> None:
-    """Outcomes can be recorded out of order, because the renewals of a log entry are answered before its other operations."""
+    """Once an operation has its result, a node must not resend any older operation to the leader.
+
+    The older ones are committed too, but may briefly lack results, because a node answers the lease renewals in a Raft log
+    entry before that entry's other operations.
+    """
     books = Books()
     books.admit(*[Barrier()] * 5_000)
     books.assign_sequences_to_admitted()
@@ -160,7 +164,10 @@ class TestTime:
         assert list(books.admitted) == [second]
 
     async def test_sent_operation_times_out_with_unknown_outcome(self) -> None:
-        """A sent operation may still take effect after its timeout. A late grant without a request id is then released."""
+        """An acquire that times out after it was sent to the leader has an unknown outcome, because it may still be granted.
+
+        If it has no request id, its client cannot retry it, so a late grant must be reported for release.
+        """
         books = Books()
         first, second = books.admit(NAMELESS) + books.admit(NAMELESS, now_ms=1)
         books.assign_sequences_to_admitted()

@@ -291,7 +291,6 @@ async def test_disk_error_stops_engine(three: Nodes) -> None:
 async def test_disk_error_during_add_member_stops_the_engine_and_reports_unknown_outcome(
     three: Nodes,
 ) -> None:
-    """After a failed write, the membership entry may or may not be on disk, so the outcome is unknown."""
     nodes = three
     leader = await nodes.leader()
     engine = nodes.engines[leader]
@@ -350,7 +349,10 @@ async def test_invalid_engine_configuration_fails_startup_before_any_file_is_cre
 
 
 async def test_d25_stalled_follower_reads_sockets_before_starting_election(three: Nodes) -> None:
-    """A follower's event loop stalls for far longer than an election timeout, while heartbeats wait in its socket."""
+    """A follower whose event loop stalled for longer than an election timeout must first read its sockets.
+
+    The leader's heartbeats may be waiting there, in which case the follower must not start an election.
+    """
     leader = await three.leader()
     engine = next(engine for name, engine in three.engines.items() if name != leader)
     host = three.hosts[engine.node]
@@ -381,7 +383,11 @@ def driven(node: Node, tmp_path: Path) -> RoundScheduler:
 def test_d25_event_loop_stall_right_after_a_heartbeat_does_not_start_an_election(
     tmp_path: Path,
 ) -> None:
-    """A heartbeat moves the election deadline earlier by drawing a shorter timeout, and the loop then stalls past it."""
+    """A follower whose event loop stalls right after a heartbeat must not start an election before reading its sockets.
+
+    Each heartbeat picks a new random election timeout. Here the new timeout is shorter than the previous one, and the
+    stall outlasts only the new one.
+    """
     node = follower()
     scheduler = driven(node, tmp_path)
     for node.dice.falls, stall in (1.0, 0.0), (0.0, (SHORTEST + LONGEST) / 2):

@@ -69,7 +69,10 @@ class Closed(AcceptAllPeers):
 
 
 async def test_refusing_peer_is_redialed_less_often_than_unreachable_peer() -> None:
-    """A refusal lasts until an operator intervenes, whereas an unreachable peer may return at any moment."""
+    """A node must retry a peer that refused its connection less often than a peer that it could not reach.
+
+    A refusal lasts until an operator intervenes, whereas an unreachable peer may return at any moment.
+    """
     ports = find_free_ports(2)
     members = {"n1": ("127.0.0.1", ports[0]), "n2": ("127.0.0.1", ports[1])}
     pauses = Pauses()
@@ -100,7 +103,10 @@ def test_creating_the_raft_core_opens_no_socket_or_pipe() -> None:
 
 
 def test_creating_the_raft_core_leaves_pysyncobj_module_globals_unchanged() -> None:
-    """Holdfast patches pysyncobj's globals only while it creates a node. `monotonicTime` is exempt: it is set per call."""
+    """Holdfast patches module globals of the Raft library pysyncobj while it creates a node, and must restore them.
+
+    The exception is the library's clock function, `monotonicTime`, which Holdfast sets whenever it calls the library.
+    """
     names = set(pysyncobj_adapter.REQUIRED_GLOBALS) - {"monotonicTime"}
     before = {name: getattr(pysyncobj_adapter.library, name) for name in names}
     kernel("n1", ("n2",), clock=VirtualClock())

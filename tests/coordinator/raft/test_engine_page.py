@@ -51,7 +51,11 @@ def test_engine_doc_has_one_row_for_each_pysyncobj_deviation() -> None:
 
 
 def test_each_deviation_has_a_test_of_unpatched_pysyncobj_under_its_number() -> None:
-    """A test counts if its name contains "stock", and its name or its class's name starts with the deviation number."""
+    """Each defect of the Raft library pysyncobj that docs/internals/engine.md lists must have a test that shows it.
+
+    For defect D12, for example, the name of the test or its class must start with `test_d12` or `TestD12`. The test's name
+    must also contain "stock", which stands for the unpatched library.
+    """
     shown = set()
     for path in Path(__file__).parent.rglob("test_*.py"):
         for name, methods in names_in(path).items():
@@ -86,14 +90,16 @@ def test_engine_doc_lists_every_private_pysyncobj_attribute_that_holdfast_uses()
 
 
 def test_engine_doc_parser_finds_a_minimum_number_of_code_references() -> None:
-    """A change in the page's format must not silently disable the checks of its code references."""
     assert NAMES
 
 
 def test_d26_stock_pysyncobj_queues_a_command_despite_raising_and_holdfast_bans_that_queue(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """pysyncobj's notification pipe can fill up. It then raises an error, although it has already queued the command."""
+    """The unpatched Raft library pysyncobj can raise an error for a command that it has in fact queued.
+
+    This happens when the pipe that announces new commands is full. Holdfast must therefore never use that queue.
+    """
     monkeypatch.setattr("pysyncobj.syncobj.PIPE_NOTIFIER_ENABLED", True)  # as it is shipped
     monkeypatch.setattr("pysyncobj.syncobj.createPoller", createPoller)
     stock_node = SyncObj(

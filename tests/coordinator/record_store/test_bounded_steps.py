@@ -9,7 +9,10 @@ from .stored_node import StoredNode, read_whole_state
 
 
 def test_steps_end_at_their_bound_and_free_the_memory_of_their_records(tmp_path):
-    """A step's bound of 60,000 bytes covers the log entries and the records of about ten results."""
+    """A node moves stored results from memory to disk in steps of limited size, and each step must free their memory.
+
+    Each result here counts twice, as a log entry and as a record, so a limit of 60,000 bytes fits about ten per step.
+    """
     node = StoredNode(tmp_path / "n1")
     try:
         for number in range(25):

@@ -103,7 +103,6 @@ def whole(key: str, **more: Any) -> EventQuery:
 
 @pytest.mark.parametrize("collide", [False, True])
 def test_history_search_returns_the_same_events_as_a_full_scan(node, monkeypatch, collide):
-    """The test covers both orders, wall times that go backwards, a restore, and keys whose hashes all collide."""
     monkeypatch.setattr(history_search, "BLOCKS_PER_STEP", 1)
     monkeypatch.setattr(history_search, "PROBES_PER_STEP", 1)
     monkeypatch.setattr(history_search, "BYTES_PER_PROBE", 1)
@@ -146,7 +145,10 @@ def test_history_search_returns_the_same_events_as_a_full_scan(node, monkeypatch
 def test_search_returns_all_events_when_snapshots_are_taken_during_it(
     node, monkeypatch, newest_first
 ):
-    """Between the search's steps, blocks move from memory to disk and the previous database is closed."""
+    """A search of the lock event history runs in steps, and must miss no event if snapshots are taken between them.
+
+    Each snapshot moves events from memory to disk and closes the database that the search read in its previous step.
+    """
     monkeypatch.setattr(history_search, "BLOCKS_PER_STEP", 3)
     node.write(30, "k")
     node.snapshot()
@@ -172,7 +174,11 @@ def test_snapshot_moves_event_blocks_from_memory_to_archive(node):
 
 
 def test_search_by_key_or_time_reads_only_a_few_blocks(node, monkeypatch):
-    """Frequent snapshots extend one archive segment, so a search for an absent key needs one read per five blocks here."""
+    """Searching the lock event history on disk must take few reads, even if the node took snapshots frequently.
+
+    Events are stored in blocks, and successive snapshots add their blocks to one indexed group instead of starting new
+    groups. A search of 40 blocks for an absent key therefore takes only 8 reads.
+    """
     for number in range(40):
         node.pass_time(1_000, 1_000)
         node.write(BLOCK, "hot")

@@ -209,7 +209,10 @@ async def test_cjson_matches_real_redis(pair, text):
 @examples(200)
 @given(number=st.floats() | st.decimals(-(10**12), 10**12, places=3))
 async def test_lua_numbers_as_command_arguments_match_real_redis(pair, number):
-    """Redis sometimes prints 17 digits where 16 identify the number, so long outputs are compared by value."""
+    """A node must convert a Lua number to the same text as real Redis when a script passes it to a command.
+
+    Redis sometimes prints 17 digits where 16 identify the number, so long texts are compared by numeric value.
+    """
     request = ["EVAL", "return redis.call('echo', tonumber(ARGV[1]))", 0, str(number)]
     (ours,), (theirs,) = await pair.ask_port(request), pair.real.pipeline(request)
     assert ours == theirs or (len(theirs) > 16 and float(ours) == float(theirs))
@@ -223,6 +226,9 @@ async def test_glob_patterns_match_real_redis(pair, pattern):
 
 
 def test_list_of_known_command_names_includes_every_command_of_real_redis(real):
-    """If the port called a real Redis command unknown, a script could catch that error and behave differently from Redis."""
+    """A node must know the name of every real Redis command, including the commands that it does not support.
+
+    Otherwise it would answer "unknown command", and a Lua script that catches this error could act differently on Redis.
+    """
     (names,) = real[0].pipeline(["COMMAND", "LIST"])
     assert {name.upper() for name in names if b"|" not in name} <= REDIS_COMMANDS

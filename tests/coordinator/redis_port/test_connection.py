@@ -152,7 +152,6 @@ def a_request(rng: random.Random) -> bytes:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 async def test_whole_and_split_requests_get_the_same_responses(seed: int) -> None:
-    """The test also injects other clients' operations on the same locks while each request is processed."""
     rng = random.Random(seed)  # noqa: S311 - a test
     whole, split = Port(), Port()
     clients = [(whole.connect(), split.connect()) for _ in range(3)]
@@ -245,7 +244,10 @@ async def test_request_split_across_reads_is_submitted_without_waiting_for_a_bat
 
 
 async def test_request_is_executed_although_client_disconnected(gathering: Port) -> None:
-    """Real Redis does the same: an exiting program may send its release without waiting for the reply."""
+    """A node must execute a Redis command even if its client has already disconnected, as real Redis does.
+
+    A program that is exiting may send a lock release without waiting for the reply.
+    """
     stream, socket = gathering.connect()
     stream.data_received(SET)
     stream.connection_lost(None)
@@ -306,7 +308,10 @@ async def test_request_before_half_close_is_answered(gathering: Port) -> None:
 
 
 async def test_disconnected_client_stops_waiting_for_lock(port: Port) -> None:
-    """A dead client that still waited in BLPOP would consume the wake-up meant for the next waiter."""
+    """A Redis client that disconnects while it waits for a lock with BLPOP must stop counting as a waiter.
+
+    Otherwise the next release would wake the disconnected client instead of a client that is still waiting.
+    """
     (holder, _), (killed, socket), (next_one, told) = (port.connect() for _ in range(3))
     holder.data_received(packed("SET", "lock:k", "v", "NX"))
     for each in (killed, next_one):

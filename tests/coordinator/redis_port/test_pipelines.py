@@ -105,7 +105,10 @@ async def test_pipeline_execution_pauses_until_the_client_reads_its_replies(say,
 
 
 async def test_pipeline_yields_to_the_event_loop_before_running_a_slow_script(say, node):
-    """Without yielding, a pipeline of slow scripts could block the node for several times the script time limit."""
+    """When a Redis client sends several commands at once, a node must let other work run before a slow Lua script.
+
+    Otherwise a batch of slow scripts could block the node for several times the time limit of a single script.
+    """
     requests = [["SET", "a", 1], ["EVAL", "while true do end", 0]]
     say._client.handle_requests([encode_words(each) for each in requests])
     assert node.submitted == []

@@ -87,7 +87,10 @@ def test_malformed_request_raises_protocol_error(sent: bytes) -> None:
     "line", [b"POST /v1/locks HTTP/1.1", b"GET / HTTP/1.1", b"Host: a", b"post"]
 )
 def test_http_request_is_rejected_before_its_lines_run_as_commands(line: bytes) -> None:
-    """Otherwise the lines after an HTTP request's first line would be run as inline Redis commands."""
+    """An HTTP request that is sent to a node's Redis port must be rejected at its first line.
+
+    Redis accepts plain lines of text as commands, so the request's headers and body could otherwise run as commands.
+    """
     reader = RequestReader()
     reader.feed(line + b"\r\n\r\nDEL k\r\n")
     with pytest.raises(ProtocolError, match="not HTTP"):

@@ -100,10 +100,10 @@ def test_checker_agrees_with_brute_force_on_all_lock_modes() -> None:
 
 @pytest.mark.slow
 def test_checker_agrees_with_brute_force_on_multi_key_requests() -> None:
-    """The checker must never reject a history that brute force accepts.
+    """The linearizability checker must never reject a history of lock operations that a brute-force search accepts.
 
-    It may accept an illegal history only if a shared multi-key acquire has an unknown outcome, because it checks such an
-    acquire on each key separately.
+    It may miss an illegal history only if a request for a shared lock on several keys has an unknown outcome, because it
+    checks such a request on each key separately.
     """
     seen = {"ok": 0, "illegal": 0, "illegal together": 0}
     for seed in range(2_000):
@@ -158,7 +158,6 @@ TORN = {
 
 @pytest.mark.parametrize("name", TORN)
 def test_checker_rejects_history_linearizable_only_per_key(name: str) -> None:
-    """A response to a multi-key request must be true of all its keys at the same moment."""
     history = History(list(TORN[name]), list(LONG))
     for key in BOTH:
         assert linearizability.check_together(history, (key,)).answer == "ok"
@@ -169,7 +168,10 @@ def test_checker_rejects_history_linearizable_only_per_key(name: str) -> None:
 
 
 def test_checker_accepts_a_force_release_refused_because_the_lock_already_expired() -> None:
-    """The operator saw the holder on a lagging node. By the time of the force-release, another client had used the key."""
+    """An operator may try to force-release a lock that has already expired, because a lagging node still showed it.
+
+    The linearizability checker must accept the refusal, even if another client has used the key in the meantime.
+    """
     force = Operation("operator", "force", (KEY,), "a", 90, 95, "not_held", token=1)
     force.holders = (ObservedHolder(1, "a"),)
     asked = [acquire("a", 0, 1, 1), acquire("b", 50, 51, 2), release("b", 60, 61, 2), force]
@@ -240,7 +242,10 @@ def test_checker_rejects_grant_before_result_retention_ends() -> None:
 def test_checker_accepts_a_grant_of_a_done_key_only_after_an_acquire_that_reopens_it(
     is_answered: bool, reopens: bool, verdict: str
 ) -> None:
-    """An acquire that got no response may still have reopened the key for the next caller."""
+    """A key whose work is marked as done may be granted again only after an acquire that asks to reopen it.
+
+    The linearizability checker must allow that such an acquire reopened the key even if its client got no response.
+    """
     second = acquire("b", 4, 5, 2) if is_answered else acquire("b", 4, None)
     second.reopens = reopens
     later = [] if is_answered else [acquire("c", 6, 7, 3)]
@@ -258,7 +263,10 @@ def test_checker_rejects_a_grant_of_a_key_that_is_done_again_after_its_reopening
 def test_checker_accepts_an_already_completed_refusal_after_an_unanswered_complete_request() -> (
     None
 ):
-    """A completion with an unknown outcome may take effect at any time after its call, or never."""
+    """A request to mark a key's work as done may take effect at any later time, or never, if it got no response.
+
+    The linearizability checker must accept both cases, but reject an effect that appears before the request was sent.
+    """
     history = [acquire("a", 0, 1, 1), completed("a", 2, 3, 1, 9), already_done(5, 6, 1)]
     history[1].result, history[1].returned = "unknown", None
     assert answer(History(history, list(LONG))) == "ok"
@@ -283,7 +291,6 @@ def test_exhausted_search_budget_gives_unknown_verdict() -> None:
 
 
 def test_token_order_is_checked_across_keys() -> None:
-    """A grant that returned before another acquire was called must have the smaller token, even on a different key."""
     one = Operation("a", "acquire", ("x",), "a", 0, 1, "ok", token=5)
     other = Operation("b", "acquire", ("y",), "b", 2, 3, "ok", token=4)
     assert ordering.check_token_order(History([one, other]))
@@ -299,9 +306,10 @@ def test_checker_reports_two_clients_that_believe_they_hold_one_key_at_the_same_
 
 
 def test_grant_delivered_after_force_release_is_not_counted_as_held() -> None:
-    """Only fencing can stop a client that receives a grant after its force-release, so the checker ignores that hold.
+    """A client may learn of its grant only after an operator has force-released that lock and another client has it.
 
-    A hold that is force-released after its delivery counts until the force-release.
+    Only fencing can stop such a client, so the mutual exclusion checker must not count it as a holder. A client that
+    learned of its grant earlier counts as a holder until the force-release.
     """
     late, next_one = Belief("a", "k", 1, 50, 90), Belief("b", "k", 2, 20, 95)
     force = Operation("operator", "force", ("k",), "a", 10, 15, "ok", token=1)
@@ -334,7 +342,6 @@ def test_fifo_checker_detects_overtaken_waiter() -> None:
 
 
 def test_fifo_checker_allows_either_order_for_concurrent_waiters() -> None:
-    """The FIFO check applies only if a request was known to be queued before another was sent for the same key."""
     elsewhere = waited("b", 21, 30, 4)
     elsewhere.keys = ("another",)
     for other in (waited("b", 5, 30, 4), waited("b", 20, 25, 4), waited("b", 21, 30, 6), elsewhere):

@@ -54,7 +54,10 @@ def test_log_matching_check_compares_entries_of_every_type(command: bytes) -> No
 
 
 def test_log_matching_check_skips_snapshot_placeholder_entry() -> None:
-    """A log that restarts from a snapshot begins with a placeholder entry that no leader sent."""
+    """The simulator checks that Raft logs agree between nodes, but must skip the entry that stands for a snapshot.
+
+    A node that installs a snapshot begins its log with such a placeholder entry, which no leader has sent.
+    """
     seen = watch()
     seen.on_append("n1", 5, 2, ENTRY_APPLICATION + b"a", 2)
     seen.on_append("n2", 5, 2, ENTRY_NO_OP, None)
@@ -64,7 +67,7 @@ def test_log_matching_check_skips_snapshot_placeholder_entry() -> None:
 
 
 def test_crash_during_snapshot_install_is_not_violation() -> None:
-    """A node that crashes while it installs a snapshot can have a completely empty journal."""
+    """A node that crashes while installing a snapshot may have an empty Raft log, which the simulator must accept."""
     seen = watch()
     engine = SimpleNamespace(journal=[], kernel=object(), store=None)
     server: Any = SimpleNamespace(name="n1", engine=engine)
@@ -104,7 +107,11 @@ def test_durability_check_does_not_count_a_longer_log_with_a_conflicting_entry_a
 def test_durability_check_counts_copies_on_a_lost_disk_until_the_leader_accepts_a_new_disk() -> (
     None
 ):
-    """A node's acknowledgement was valid when sent, and may still be in transit to the leader after its disk is lost."""
+    """The simulator checks that a majority has each committed Raft entry on disk, and must allow for lost disks.
+
+    A node may acknowledge an entry and lose its disk while the acknowledgement is in transit. That copy therefore counts
+    until the leader admits the node with a new disk.
+    """
     seen = watch()
     seen.servers = {"n1": disk_with(1, 2), "n2": disk_with(), "n3": disk_with(1)}
     seen._nodes["n2"].durable = _DurableLog(5, (1, 2))
@@ -118,14 +125,13 @@ def test_durability_check_counts_copies_on_a_lost_disk_until_the_leader_accepts_
 
 @pytest.mark.slow
 def test_durability_check_reads_disk_instead_of_trusting_journal() -> None:
-    """The checker must detect a journal that reports unsynced data as durable, even in a run without a power failure."""
+    """The simulator must detect a Raft log that reports unsynced data as durable, even without a power failure."""
     outcome = run_with(MemoryFile, "sync", lambda file: None)
     assert outcome.reasons[0].endswith("for synced, and its disk has something else")
 
 
 @pytest.mark.slow
 def test_unmodified_journal_passes_durability_check() -> None:
-    """This is the control for the test with a disabled `sync`: a patch that changes nothing gives a valid run."""
     assert run_with(Journal, "is_failed_or_closed", Journal.is_failed_or_closed).verdict == "valid"
 
 
@@ -133,7 +139,11 @@ def test_unmodified_journal_passes_durability_check() -> None:
 def test_simulator_does_not_mask_a_missing_fsync_after_log_compaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Entries removed by compaction must stay in the simulated journal files until the next write."""
+    """The simulator must not write a node's Raft log to disk earlier than a real node would.
+
+    A real node leaves compacted entries in its log files until its next write. Removing them at once would hide bugs that
+    appear only if the node crashes in between.
+    """
     is_dirty: list[bool] = []
     cut_log = Kernel.compact_log
 
@@ -154,7 +164,11 @@ def test_simulator_does_not_mask_a_missing_fsync_after_log_compaction(
 def test_checker_requires_a_vote_quorum_at_election_but_not_when_a_leader_resumes_its_term(
     first_voters: set[str], violations: list[str]
 ) -> None:
-    """Node n2 votes for n1 and is then removed from the cluster. Later, n1 steps down and resumes the same term."""
+    """The simulator must require a majority of votes when a Raft leader is elected, but not when it resumes its term.
+
+    Here n2 votes for n1 and is then removed from the cluster. When n1 later steps down and resumes the same term, its
+    original votes are no longer a majority, which is legal.
+    """
     seen = watch()
     seen.votes = {("n1", 2): "n1", ("n2", 2): "n1"}
     raft = SimpleNamespace(term=2, commit_index=0, last_applied=0, match_index={})

@@ -53,7 +53,6 @@ def test_checker_accepts_the_hold_before_a_lookup_as_the_previous_holder() -> No
 
 
 def test_checker_accepts_any_of_several_shared_holders_as_the_previous_holder() -> None:
-    """Shared holders can release in any order, so any of them may have been the last to hold the key."""
     pasts = PreviousHoldChecker()
     for token in (1, 2, 3):
         assert pasts.check_grant(grant(token, mode="shared")) is None
@@ -61,7 +60,6 @@ def test_checker_accepts_any_of_several_shared_holders_as_the_previous_holder() 
 
 
 def test_checker_reports_a_retried_acquire_whose_grant_names_a_different_previous_holder() -> None:
-    """A worker that retries its acquire must not be told that the key had no previous holder."""
     pasts = PreviousHoldChecker()
     assert pasts.check_grant(grant(2, 1)) is None
     assert pasts.check_grant(grant(2, 1)) is None
@@ -69,7 +67,10 @@ def test_checker_reports_a_retried_acquire_whose_grant_names_a_different_previou
 
 
 def test_checker_fails_if_the_client_still_tracks_a_lock_that_has_ended() -> None:
-    """A client that kept tracking an ended hold would renew it and then report it as lost again."""
+    """The simulator must fail if a client still tracks a lock after that lock was released or lost.
+
+    Such a client would go on renewing the lock, and would then report it as lost again.
+    """
     session = SimpleNamespace(active_holds=lambda: [SimpleNamespace(token=7)])
     core = SimpleNamespace(
         sessions=SimpleNamespace(_open=[session]), holds=SimpleNamespace(_holds={})
@@ -148,7 +149,10 @@ def test_leader_with_healthy_quorum_must_advance_commit_index() -> None:
 def test_deposing_leader_with_healthy_quorum_is_violation(
     well: tuple[str, ...], count: int
 ) -> None:
-    """A leader that has lost its quorum is expected to step down, so that case is no violation."""
+    """The simulator must report a Raft leader that loses its leadership although a majority of nodes is healthy.
+
+    A leader without a healthy majority is expected to step down, so that case must not be reported.
+    """
     seen = cluster(leader="n1", well=well)
     seen.world.run(9 * SECOND)
     seen.liveness.on_deposed(seen.servers[0], led_since=SECOND)
@@ -216,7 +220,10 @@ def used_machine() -> Machine:
 
 
 def test_restored_state_must_not_reuse_tokens_or_revisions() -> None:
-    """A backup that is restored without starting a new incarnation would issue tokens and revisions a second time."""
+    """The simulator must detect a restored backup that would issue fencing tokens or event numbers a second time.
+
+    A correct restore calls `begin_incarnation`, which moves both counters above all values of the old cluster.
+    """
     machine = used_machine()
     before = restore._verify_event_log(machine.event_log)
     found = restore._check_continuity(machine, before, 2)

@@ -99,7 +99,10 @@ def test_checker_reports_a_lock_that_is_lost_too_early_or_without_a_prior_warnin
 
 @pytest.mark.slow
 def test_simulation_reports_a_violation_when_the_peer_transport_silently_drops_messages() -> None:
-    """Raft tolerates lost messages, so without a separate check this bug would only slow the cluster down."""
+    """The simulator must detect a bug that silently drops messages on an open connection between two nodes.
+
+    Raft tolerates lost messages, so without a dedicated check such a bug would only slow the cluster down.
+    """
     send, sent = PeerNetwork.send_messages, [0]
 
     def losing(self: PeerNetwork, peer: str, messages: Any) -> None:

@@ -59,7 +59,7 @@ def test_selecting_all_faults_skips_those_that_the_host_does_not_support() -> No
 
 
 def test_fault_plan_wipes_at_most_one_disk() -> None:
-    """Wiping a second disk could destroy the last copy of a committed entry."""
+    """A fault-injection run may wipe only one node's disk, or it could destroy the last copy of committed data."""
     kinds = live_schedule.parse_kinds(["wipe", "power"])
     faults = live_schedule.draw(Rng(3, "live faults"), begin=0, end=120 * SECOND, kinds=kinds)
     assert Counter(fault.kind for fault in faults)["wipe"] == 1
@@ -86,7 +86,6 @@ def test_nemesis_name_must_be_known_group_or_kind() -> None:
 
 @pytest.mark.usefixtures("root_privileges")
 async def test_namespace_link_is_cut_one_way_and_healed() -> None:
-    """Network namespaces need root. Without them, the test returns early and checks nothing."""
     if (reason := namespaces.unavailable_reason()) is not None:
         pytest.skip(reason)
     async with NamespaceNetwork(NAMES) as network:
@@ -187,7 +186,10 @@ async def test_overlapping_faults_record_their_own_start_times() -> None:
 
 
 async def test_kill_fault_skips_nodes_that_are_already_down() -> None:
-    """A run wipes only one disk, so the fault must choose a running node or it would never be exercised."""
+    """A fault that kills a node to wipe its disk must pick a running node if its intended target is already down.
+
+    A test run plans only one disk wipe, so skipping it would leave disk loss untested.
+    """
     running = {"n2", "n3"}
 
     async def kill(name: str, number: int) -> None:
@@ -204,7 +206,10 @@ async def test_kill_fault_skips_nodes_that_are_already_down() -> None:
 
 
 async def test_delay_and_loss_faults_on_one_node_are_serialized() -> None:
-    """Delay and loss use the same network queue of a node, so overlapping faults would cancel each other."""
+    """The fault injector must apply packet delay and packet loss to one node in turn, not at the same time.
+
+    Both faults configure the same kernel network queue, so one would cancel the other.
+    """
     seen: list[tuple[str, int]] = []
 
     async def slow(name: str, much: int) -> str:
@@ -229,7 +234,10 @@ async def test_delay_and_loss_faults_on_one_node_are_serialized() -> None:
 
 
 def test_packet_loss_fault_is_confirmed_by_drop_counter() -> None:
-    """Packets that pass through a lossy queue do not prove that any were lost. The input imitates `tc -s -j`."""
+    """Injected packet loss must count as effective only if the kernel reports dropped packets, not merely traffic.
+
+    The test data imitates the output of `tc -s -j`.
+    """
     counts = {"packets": 9, "drops": 0, "overlimits": 3}
     netem = {**counts, "kind": "netem"}
     loss = {"loss-random": {"loss": 0.05, "correlation": 0}}
@@ -256,7 +264,10 @@ async def test_unexpected_client_exit_is_reported(tmp_path: Path) -> None:
 
 
 async def test_stopping_freshly_started_client_is_not_reported_as_crash(tmp_path: Path) -> None:
-    """A client that a fault restarted just before the end of a run may be stopped before it installs its signal handler."""
+    """The fault-injection harness must not report a crash when it stops a client process that has only just started.
+
+    A client that was restarted just before the end of a run may not have installed its signal handler yet.
+    """
     clients = ClientPool(tmp_path, count=1, workload="", seed=1, urls=[], began=0)
     clients._slots = [
         await asyncio.create_subprocess_exec(sys.executable, "-c", "import signal; signal.pause()")
@@ -266,10 +277,10 @@ async def test_stopping_freshly_started_client_is_not_reported_as_crash(tmp_path
 
 
 async def test_stopped_client_sends_no_unrecorded_requests(tmp_path, new_cluster):
-    """A stopped client must exit at once and leave its locks to expire.
+    """When a fault-injection run ends, its clients must exit at once and leave their locks to expire.
 
-    A release sent after the end of its recorded history would look like a lease that ended early. Grants that the client
-    never received are excluded, because the node releases those itself.
+    A release sent after recording has stopped would look like a lease that ended early. The test ignores grants that never
+    reached a client, because the node releases those itself.
     """
     async with new_cluster(nodes=1) as cluster, aiohttp.ClientSession() as http:
         clients = ClientPool(
@@ -294,7 +305,10 @@ async def test_stopped_client_sends_no_unrecorded_requests(tmp_path, new_cluster
 
 
 def test_mutant_is_allowed_in_a_live_run_only_with_a_fault_that_can_expose_it() -> None:
-    """A live run with a mutant that is inactive or unobservable would be reported as valid for the wrong reason."""
+    """A deliberately planted bug may be used in a test on real processes only if that test's faults can expose it.
+
+    Otherwise the run would pass, and would wrongly suggest that the bug is harmless.
+    """
     assert mutant.is_available("fast-time", ["kill"])
     assert not mutant.is_available("sync-does-nothing", ["power"])
     assert not mutant.is_available("answers-before-sync", ["kill"])
@@ -342,7 +356,6 @@ def test_inconclusive_run_gets_unknown_verdict(
 
 
 def test_event_log_check_ignores_grants_older_than_retention() -> None:
-    """The event log keeps only recent grants, so a missing old grant is acceptable but a missing recent one is not."""
     history = busy_history()
     told = story_of(range(11, 21))
     assert verdict_of(history, events=told).verdict == "valid"
@@ -354,7 +367,10 @@ def test_event_log_check_ignores_grants_older_than_retention() -> None:
 
 
 def test_release_missing_from_watch_events_is_detected() -> None:
-    """Only the last release may be absent from the watch events, because no later grant proves that it was published."""
+    """The checker must report a lock release that was never announced to the clients that watch lock events.
+
+    Only the final release of a run is exempt, because no later event proves that its announcement was already due.
+    """
     told = story_of(range(11, 21))
     del told[2 * 20 + 1]
     assert verdict_of(busy_history(), events=told).verdict == "valid"
@@ -389,7 +405,6 @@ def test_a_double_grant_is_found_in_a_live_history() -> None:
 def test_a_short_run_on_real_processes_is_valid(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The run uses three real nodes, in network namespaces when run as root and behind proxies otherwise."""
     faults = ("--nemesis", "kill-leader,pause,isolate")
     done = live(*faults, "--time", "6", "--seed", "7", out=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -39,7 +39,6 @@ def test_fault_plan_has_each_outage_kind_once_and_each_outlasts_the_default_leas
 
 
 async def test_hung_disk_fault_blocks_fdatasync_until_the_fault_is_lifted(tmp_path: Path) -> None:
-    """If the kernel cannot delay syncs, the test checks instead that the disk outages are reported as unsupported."""
     if (reason := slow_disk.unavailable_reason()) is not None:
         assert outages.unsupported_faults() == dict.fromkeys(live_schedule.DISK_OUTAGES, reason)
         pytest.skip(reason)
@@ -84,7 +83,6 @@ async def test_proxy_routes_requests_round_robin_and_skips_a_node_that_is_down()
 async def test_lock_lost_by_a_healthy_holder_during_an_outage_is_reported_as_a_failure(
     monkeypatch: pytest.MonkeyPatch, loses: bool
 ) -> None:
-    """The outage is replaced by a stub that either force-releases one lock or does nothing."""
     monkeypatch.setattr(lock_holders, "STAGGER_SECONDS", 0.0)
     monkeypatch.setattr(outages, "RECOVERY_SECONDS", 0.0)
     groups: list[lock_holders.Holders] = []

@@ -38,10 +38,10 @@ ARRIVES_SECONDS = 30.0
 @pytest.mark.timeout(740)
 @pytest.mark.usefixtures("redis_server")
 def test_checker_finds_a_lock_granted_twice_after_a_redis_failover(tmp_path: Path) -> None:
-    """The promoted Redis replica lacks the last grant, so it grants the same lock again.
+    """The checker must detect that a Redis failover grants a lock twice when the promoted replica missed a grant.
 
-    The first holder notices the loss at its next renewal, so the two holds may not visibly overlap. The test therefore
-    expects a linearizability violation.
+    The first holder notices its loss at its next renewal, so the two holders may not visibly overlap. The test therefore
+    expects a linearizability violation, not a mutual exclusion violation.
     """
     done = live(
         "--store", "redis", "--nemesis", "failover", "--time", "3", "--seed", "1", out=tmp_path
@@ -93,7 +93,7 @@ def test_nemesis_injects_no_faults_into_a_redis_server_supplied_by_the_user(
 async def test_failover_fault_is_skipped_if_the_replica_is_not_missing_any_grant(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """A failover that loses no grant cannot expose a violation, so it must not count as an effective fault."""
+    """An injected Redis failover must be skipped if the replica has every grant, because it could then expose no bug."""
     monkeypatch.setattr(stores, "GRANT_TIMEOUT_SECONDS", 0.05)
     noted: list[str] = []
     async with stores.run_store("redis", tmp_path) as store:
@@ -128,7 +128,10 @@ async def test_missing_store_dependency_gives_install_hint(
 
 
 def test_token_order_is_checked_only_where_store_guarantees_it() -> None:
-    """Redis guarantees increasing tokens only until it loses data. PostgreSQL always guarantees them."""
+    """The checker must require increasing fencing tokens only from lock stores that guarantee them.
+
+    Redis guarantees them only until it loses data, whereas PostgreSQL always does.
+    """
     redis, postgres = (
         parse_store_address("redis://host"),
         parse_store_address("postgresql://host/name"),
@@ -150,7 +153,7 @@ def test_workloads_for_redis_and_sql_backends_omit_features_that_need_the_raft_c
 
 
 def test_checker_reports_a_violation_when_two_sessions_are_granted_the_same_token() -> None:
-    """A store that has lost its token counter can issue the same token twice."""
+    """The checker must report two clients that get the same fencing token, as from a store that lost its counter."""
     one, other = Belief("a", "k", 7, 0, 100), Belief("b", "k", 7, 50, 150)
     assert len(ordering.check_mutual_exclusion(History(beliefs=[one, other]))) == 1
     first = Operation("a", "acquire", ("k",), "a", 0, 1, "ok", token=7)

@@ -44,7 +44,6 @@ def fires(kinds: tuple[str, ...], workload: str = "") -> set[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize("group", range(0, len(KINDS), TOGETHER))
 def test_every_fault_kind_fires_within_few_seeds(group: int) -> None:
-    """A kind of fault that never takes effect would silently go untested."""
     kinds = KINDS[group : group + TOGETHER]
     assert fires(kinds) == set(kinds)
 

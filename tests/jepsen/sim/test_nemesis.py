@@ -179,7 +179,10 @@ def test_full_disk_fault_is_counted_once() -> None:
 
 @pytest.mark.parametrize("is_synced", [True, False])
 def test_file_corruption_fault_affects_synced_and_unsynced_files(*, is_synced: bool) -> None:
-    """After a process is killed, an unsynced file exists only in the page cache, and must be corruptible there too."""
+    """The simulator's file corruption fault must also damage files that were never synced to disk.
+
+    Such a file survives a process kill in the page cache, so the restarted node can still read it.
+    """
     disk, path = MemoryDisk(), Path("data")
     file = disk.open_directory(path).create("a")
     file.write(0, b"whole")

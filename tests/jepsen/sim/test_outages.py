@@ -91,7 +91,10 @@ def test_cluster_stays_available_in_an_outage_only_with_the_safeguard_for_that_o
 
 @pytest.mark.slow
 def test_run_without_quorum_grants_nothing_and_is_deterministic() -> None:
-    """The simulation runs twice in one process to check that its trace does not depend on object addresses."""
+    """A simulated cluster without a working majority must grant no locks, and a repeated simulation must be identical.
+
+    Both runs share one process, which would reveal any dependence on the memory addresses of objects.
+    """
     faults = (
         fault("haproxy", 2, 0),
         fault("hung-follower-disk", 2.2, 3),

@@ -73,7 +73,7 @@ def test_regression_seeds_cause_no_violation(seed: int) -> None:
 
 
 def test_rng_output_is_pinned_and_streams_are_independent() -> None:
-    """Saved seeds reproduce their runs only if the random generator's output never changes."""
+    """The simulator's random generator must never change its output, or saved seeds would not reproduce their runs."""
     stream = Rng(1, "a")
     assert [stream.bits(), stream.bits()] == [9868800280270855591, 9679365355088788091]
     assert Rng(1, "b").bits() != Rng(1, "a").bits() != Rng(2, "a").bits()
@@ -101,7 +101,10 @@ def test_callbacks_are_delayed_while_an_actor_is_paused_and_dropped_after_it_is_
 
 
 def test_task_created_by_killed_actor_never_runs() -> None:
-    """A simulated process that is killed in the middle of a callback may still finish that callback and create tasks."""
+    """A simulated process that is killed in the middle of a callback still finishes that callback.
+
+    Any task that the callback creates after the kill must never run, since a real process would be gone.
+    """
     world = World()
     actor = Actor(world, "a", clock=lambda: world.now, rate=1.0)
     seen: list[int] = []

@@ -20,7 +20,10 @@ SYMPTOMS = {
 
 
 def test_runs_with_scripted_faults_reach_every_rare_raft_scenario_within_three_seeds() -> None:
-    """A scripted fault counts only if the nodes' Raft logs show the intended situation. One seed is usually enough."""
+    """The simulator scripts faults to provoke rare Raft situations, and each situation must really occur.
+
+    A situation counts only if the nodes' Raft logs show it. The first of the three simulation runs usually reaches all.
+    """
     run_options = RunOptions(
         steered_share=1.0, size=3, pace=20, workload="hot-key", model_checked_share=0.0
     )

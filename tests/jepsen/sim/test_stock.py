@@ -21,7 +21,10 @@ SEED = 2
 
 @pytest.mark.slow
 def test_unmodified_pysyncobj_shows_no_violation_without_faults() -> None:
-    """This control shows that violations under faults come from pysyncobj, not from how the simulator drives it."""
+    """The unmodified Raft library pysyncobj must pass a simulation in which no faults are injected.
+
+    This shows that its failures under faults come from the library itself, not from how the simulator drives it.
+    """
     outcome = run(SEED, run_options=stock_engine.stock_run_options(plan=()), fault_seconds=3.0)
     assert outcome.verdict == "valid", outcome.reasons
     assert outcome.answered > 50
@@ -53,7 +56,10 @@ def test_power_loss_causes_a_violation_in_unmodified_pysyncobj_but_not_in_holdfa
 
 @pytest.mark.slow
 def test_simulation_of_unmodified_pysyncobj_is_deterministic_and_undoes_its_monkeypatches() -> None:
-    """The simulator patches pysyncobj's clock, randomness and files, which the product also uses in the same process."""
+    """A simulation of the unmodified Raft library pysyncobj must undo its patches of that library when it ends.
+
+    It replaces the library's clock, randomness and files, and Holdfast uses the same library in the same test process.
+    """
     names = syncobj.monotonicTime, syncobj.random, syncobj.createPoller, journal.ResizableFile
     hashes = {
         run(SEED, run_options=stock_engine.stock_run_options(), fault_seconds=1.0).trace_hash

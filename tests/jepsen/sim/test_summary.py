@@ -50,7 +50,10 @@ def test_overall_verdict_is_worst_seed_verdict() -> None:
 
 
 def test_planned_fault_that_never_fired_makes_verdict_unknown() -> None:
-    """A fault kind that was planned `NEVER_FIRED_MIN` times, overall or in one workload, must take effect at least once."""
+    """A set of simulations must not be reported as valid if a kind of fault was often planned but never took effect.
+
+    "Often" means at least `NEVER_FIRED_MIN` times, either overall or within one workload.
+    """
     never = outcome(1, planned=NEVER_FIRED_MIN)
     assert total(never).verdict == "unknown"
     assert total(never).never_fired == ["kill", "kill under queue"]

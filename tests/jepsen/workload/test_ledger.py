@@ -46,7 +46,10 @@ def test_fencing_prevents_double_capture_under_pauses() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(240)  # a bound for a busy machine: on an idle one the first seed shows it
 def test_payment_is_captured_twice_when_fencing_is_disabled() -> None:
-    """This negative control shows that the harness can detect two workers that capture the same payment."""
+    """With fencing tokens switched off, the simulator must detect two workers that book the same payment.
+
+    This shows that its check for double bookings is able to fail.
+    """
     for seed in range(SEEDS_MAX):
         outcome = run(
             seed, run_options=RunOptions(workload=UNFENCED, kinds=STALLS), fault_seconds=SECONDS

@@ -54,7 +54,10 @@ RELIABLE = Behaviour(
 
 
 def test_payment_checker_accepts_consistent_paid_declined_and_unknown_outcome_orders() -> None:
-    """An order in doubt may have stopped before the provider call, before the ledger write, or after both."""
+    """The payment checker must accept an order with an unknown outcome at whichever step its worker stopped.
+
+    The worker may have stopped before calling the provider, before writing to the ledger, or after both.
+    """
     orders = [DONE, REFUSED, DOUBT, replace(DOUBT, movements=[]), replace(DOUBT, booked=900)]
     audit = payments.check(orders)
     assert audit.violations == []
@@ -70,7 +73,10 @@ def test_payment_checker_accepts_paid_declined_and_unpaid_reconciled_orders() ->
 
 
 def test_payment_checker_accepts_a_doubt_that_outlives_a_declined_retry() -> None:
-    """A retry that ends with `no_effect` says nothing about whether the earlier attempt moved money."""
+    """The payment checker must accept that a payment's outcome stays unknown after a retry was declined.
+
+    The declined retry moved no money, but says nothing about whether the earlier attempt did.
+    """
     order = replace(DOUBT, order=replace(ORDER, recoverable=True), outcomes=[DECLINED])
     assert payments.check([order]).violations == []
 
@@ -138,10 +144,10 @@ def test_fake_provider_flags_a_repeated_charge_unless_the_first_was_declined_or_
 def test_checker_allows_a_double_charge_only_if_the_late_charge_followed_an_empty_lookup(
     key_lifetime: float, searches: bool, uncovered: int, violations: int
 ) -> None:
-    """The request with token 1 reaches the provider after the request with token 2.
+    """A stalled worker's charge request may reach the provider after the next lock holder has already charged.
 
-    If the provider still remembers the idempotency key, there is no second charge. Otherwise, the second charge is a
-    violation unless the attempt with token 2 searched for an earlier charge first.
+    If the provider has forgotten the idempotency key by then, it charges twice. The payment checker must report this as a
+    violation unless the next holder first looked for an earlier charge, since nothing more can be asked of that holder.
     """
     provider = Provider(Behaviour((key_lifetime,), 0.0, 0.0, 0.0), Rng(1))
     if searches:
@@ -217,7 +223,6 @@ def run_until_seen(run_options: RunOptions, expected: set[str]) -> Counter[str]:
 
 @pytest.mark.slow
 def test_reconcilers_finish_every_payment_under_worker_provider_and_node_faults() -> None:
-    """Seeds run until every kind of fault and every final state has occurred."""
     run_options = RunOptions(workload=ONCE, kinds=("kill-leader", "halves", "slow-client"))
     expected = {
         *(f"worker-{kind}" for kind in FAULTS), "worker-rollback", *run_options.kinds,
@@ -242,7 +247,6 @@ def test_payments_stay_valid_during_an_upgrade_from_an_older_format_level(seed: 
 
 @pytest.mark.slow
 def test_provider_and_ledger_agree_under_worker_provider_and_node_faults() -> None:
-    """Seeds run until every kind of fault and every final state has occurred."""
     run_options = RunOptions(workload=WITH_OPERATOR, kinds=("kill-leader", "halves", "slow-client"))
     expected = {
         *(f"worker-{kind}" for kind in FAULTS), *run_options.kinds,
@@ -265,7 +269,10 @@ def test_a_seed_replays_with_the_same_worker_faults() -> None:
 def test_checker_finds_a_double_charge_when_a_plain_lock_replaces_the_run_once_api(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """This negative control charges twice despite its fencing token and idempotency key, even without cluster faults."""
+    """The simulator must detect a double charge by workers that use a plain lock instead of the `once` decorator.
+
+    They charge twice despite fencing tokens and idempotency keys, even if no fault is injected into the cluster.
+    """
     options = ["--workload", CONTROL, "--only", "none", "--fault-seconds", "4"]
     assert main(["replay", "1", *options]) == 1
     assert TWICE in capsys.readouterr().out
@@ -288,7 +295,10 @@ def test_checker_finds_a_double_charge_when_a_plain_lock_replaces_the_run_once_a
     ],
 )
 def test_payment_checker_detects_mutant(mutant: str, violation: str) -> None:
-    """The violation must come from the payment checker, not another checker. Slower mutants run only in the scoreboard."""
+    """Each deliberately planted payment bug must be detected by the payment checker itself, not by another check.
+
+    Planted bugs that take longer to expose are left out of this test.
+    """
     run_options = BY_NAME[mutant].run_options()
     outcomes = (run(seed, run_options=run_options, fault_seconds=3.0) for seed in range(SEEDS_MAX))
     assert any(violation in reason for outcome in outcomes for reason in outcome.reasons)

@@ -237,7 +237,6 @@ def test_provider_loses_the_requests_of_an_unreachable_order_until_it_is_healed(
 
 @pytest.mark.slow
 def test_payments_agree_with_the_provider_after_an_older_backup_is_restored() -> None:
-    """The default seeds in `test_reach.py` run this scenario only without a restore."""
     run_options = replace(
         SCENARIOS[CHANGING_PAYMENTS],
         plan=(),
@@ -318,7 +317,10 @@ def test_every_mutant_of_payment_has_an_expected_violation() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", VIOLATIONS)
 def test_payment_checker_detects_mutant_in_its_first_two_seeds(name: str) -> None:
-    """The seeds are fixed, so the test fails if a change makes the workload expose a mutant only rarely."""
+    """Each deliberately planted payment bug must be detected within two simulation runs with fixed random seeds.
+
+    The test therefore fails if a change to the simulated workload makes it expose such a bug only rarely.
+    """
     # Only the final audit sees a finished key that has missed an outcome.
     seconds = 3.0 if "last booking" in VIOLATIONS[name] else 20.0
     reports = ("\n".join(run_mutant(name, seed, fault_seconds=seconds)) for seed in (0, 1))

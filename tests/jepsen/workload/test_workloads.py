@@ -70,7 +70,7 @@ def test_redis_clients_and_the_library_take_the_same_locks() -> None:
 def test_checker_detects_stale_reads_served_over_the_redis_protocol(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The planted bug answers read-only commands from the node's local replica, however outdated it is."""
+    """The simulator must detect a planted bug in which a node answers Redis reads from its own outdated state."""
     monkeypatch.setattr(KeyspaceView, "has_read_lock_table", False)
     run_options = RunOptions(workload=REDIS_PORT, kinds=("isolate-leader",))
     verdicts = (run(seed, run_options=run_options, fault_seconds=8.0).verdict for seed in range(5))
@@ -82,7 +82,10 @@ def test_checker_detects_stale_reads_served_over_the_redis_protocol(
 def test_checker_detects_a_redis_transaction_applied_without_checking_its_preconditions(
     monkeypatch, condition
 ) -> None:
-    """The planted bug applies a script's writes even if the values that the script read have since changed."""
+    """The simulator must detect a planted bug that breaks the atomicity of Redis scripts.
+
+    The bug applies a script's writes even if the values that the script read have changed in the meantime.
+    """
     monkeypatch.setattr(redis_rules, condition, lambda *_: True)
     run_options = RunOptions(workload=REDIS_PORT, kinds=("pause",), model_checked_share=0.0)
     outcomes = (run(seed, run_options=run_options, fault_seconds=SECONDS) for seed in range(20))

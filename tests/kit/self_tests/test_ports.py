@@ -16,7 +16,7 @@ DRAW = f"from holdfast_coordinator.local_cluster import find_free_ports; print(*
 
 @pytest.mark.slow
 def test_concurrent_processes_get_disjoint_free_ports() -> None:
-    """Two processes must get different ports even before either has started a server on them."""
+    """Two test processes that ask for free ports must get different ones, even before either has bound its ports."""
     mine = find_free_ports(DRAWN)
     with subprocess.Popen(  # noqa: S603 - our own interpreter and code
         [sys.executable, "-c", DRAW], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -29,5 +29,8 @@ def test_concurrent_processes_get_disjoint_free_ports() -> None:
 
 
 def test_allocated_port_is_not_reused_immediately() -> None:
-    """An allocated port that is currently free may belong to a node that is temporarily stopped."""
+    """The test helper that finds free ports must not hand out the same port again soon.
+
+    A port that looks free may belong to a test's node that is only temporarily stopped.
+    """
     assert set(find_free_ports(9)).isdisjoint(find_free_ports(9))

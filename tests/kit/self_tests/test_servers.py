@@ -39,7 +39,10 @@ def test_postgres_process_exits_when_its_with_block_ends() -> None:
 def test_postgres_starts_when_its_binaries_are_found_under_an_owner_only_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Under root, PostgreSQL runs as another user, who cannot read a virtual environment in /root or from `mktemp -d`."""
+    """The tests' PostgreSQL server must start even if its programs are first found in a folder that only root can read.
+
+    When the tests run as root, PostgreSQL runs as another user, who cannot read a virtual environment in /root.
+    """
     found = list(programs.places("initdb"))
     above = found[0].parents[3]
     closed = tmp_path / "closed"

@@ -16,7 +16,10 @@ HEARTBEAT_MS = 100
 
 @pytest.mark.slow
 async def test_largest_requests_block_event_loop_for_less_than_heartbeat_interval() -> None:
-    """The test measures the event loop's CPU time, so that other load on the machine does not affect the result."""
+    """Even the largest requests must block a node's event loop for less than one Raft heartbeat interval.
+
+    The test measures CPU time, so that other load on the machine does not affect the result.
+    """
     gc.collect()
     gc.freeze()  # a full collection would also visit the objects of all earlier tests
     turns = await MEASURE(30_000)

@@ -17,7 +17,10 @@ def beside(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_network_round_trip_is_measured_against_a_server_in_a_separate_process() -> None:
-    """With client and server on one event loop, the measured round trip would be about half as long."""
+    """The benchmark must measure network round trips against a server in a separate process.
+
+    With client and server on one event loop, the measured time would be about half as long.
+    """
     import measuring
 
     def of_children() -> float:
@@ -35,7 +38,6 @@ def test_network_round_trip_is_measured_against_a_server_in_a_separate_process()
 def test_longest_gap_between_grants_includes_the_start_and_end_of_the_fault_period(
     grants: list[float], gap: float
 ) -> None:
-    """The fault lasts from time 10 to time 15."""
     import failover
 
     assert failover.longest_gap(grants, 10, 15) == gap

@@ -65,7 +65,6 @@ def test_docker_build_context_contains_only_copied_files() -> None:
 
 @pytest.mark.slow
 def test_wheel_builds_from_files_copied_into_image(tmp_path: Path) -> None:
-    """The test repeats the image's wheel build outside Docker, with only the files that the Dockerfile copies."""
     for source in copied():
         target = tmp_path / "src" / source
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -88,7 +87,7 @@ def test_wheel_builds_from_files_copied_into_image(tmp_path: Path) -> None:
 
 
 def test_image_runs_as_numeric_non_root_user() -> None:
-    """Kubernetes can verify that a container runs as non-root only if its user is numeric."""
+    """The Docker image must name its user by number, or Kubernetes cannot verify that it does not run as root."""
     assert re.search(r"^USER 7600:7600$", DOCKERFILE.read_text(), re.MULTILINE)
 
 

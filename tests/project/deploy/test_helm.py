@@ -106,7 +106,6 @@ def test_rendered_objects_match_kubernetes_schemas(values: dict[str, Any]) -> No
 
 
 def test_schema_validation_rejects_unknown_field() -> None:
-    """This control shows that strict validation against the Kubernetes schemas can fail."""
     budget = rendered()["PodDisruptionBudget/locks-holdfast"]
     budget["spec"]["maxUnavailabel"] = 1
     with pytest.raises(kubernetes_validate.ValidationError):
@@ -242,7 +241,10 @@ def members_job(values: Mapping[str, Any]) -> dict[str, Any] | None:
 
 
 def test_membership_job_adds_new_pods() -> None:
-    """Each replica count gets a Job with a new name. The Job's pod must not match the selector of the nodes' Service."""
+    """The Helm chart's Job that adds nodes to the cluster must get a new name whenever the number of nodes changes.
+
+    Its pod must not match the selector of the nodes' Service, or client requests could be routed to it.
+    """
     job = members_job(EVERYTHING)
     assert job is not None
     assert job["metadata"]["name"] == members_job(EVERYTHING)["metadata"]["name"]  # type: ignore[index]
@@ -283,7 +285,10 @@ def test_liveness_probe_uses_healthz_and_readiness_uses_readyz() -> None:
 
 
 def test_chart_alerts_match_monitoring_alerts_file() -> None:
-    """Update the chart's alerts with `cp deploy/monitoring/alerts.yml deploy/helm/holdfast/`."""
+    """The Helm chart's copy of the Prometheus alerts must equal deploy/monitoring/alerts.yml.
+
+    Update it with `cp deploy/monitoring/alerts.yml deploy/helm/holdfast/`.
+    """
     alerts = (KIT / "monitoring" / "alerts.yml").read_text()
     assert (CHART / "alerts.yml").read_text() == alerts
     rule = rendered(EVERYTHING)["PrometheusRule/locks-holdfast"]
@@ -301,7 +306,7 @@ def node_pod(values: Mapping[str, Any]) -> dict[str, Any]:
 
 @pytest.mark.parametrize("key", ["kubernetes.io/hostname", "topology.kubernetes.io/zone"])
 def test_anti_affinity_requires_separate_hosts(key: str) -> None:
-    """Nodes must run on separate hosts but may share a zone, so that five nodes fit into three zones."""
+    """The Helm chart must put nodes on separate hosts but let them share a zone, so that five fit into three zones."""
     pod = node_pod({**GIVEN, "spread": {"topologyKey": key}})
     selector = {"matchLabels": pod["metadata"]["labels"]}
     term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": selector}
@@ -357,7 +362,11 @@ def test_nodes_listen_on_loopback_for_port_forwarding() -> None:
     + [f"1.0.0-{'a' * length}{cut}b" for length in (47, 56) for cut in "+.-"],
 )
 def test_labels_are_valid_for_every_chart_version(version: str, tmp_path: Path) -> None:
-    """Flux appends +REVISION to a chart version. The longest cases put a separator at a label's 63-character limit."""
+    """The Helm chart must produce valid Kubernetes labels from any chart version.
+
+    The deployment tool Flux appends "+REVISION" to versions, and a label may not contain "+". A label that is cut to the
+    limit of 63 characters must also not end with punctuation.
+    """
     file = shutil.copytree(CHART, tmp_path / "holdfast") / "Chart.yaml"
     versions = {"version": version, "appVersion": version}
     file.write_text(yaml.safe_dump(yaml.safe_load(file.read_text()) | versions))
@@ -384,7 +393,10 @@ def test_labels_are_valid_for_every_chart_version(version: str, tmp_path: Path) 
 def test_names_and_labels_are_valid_for_every_release_name(
     release: str, name: str, job: str, tmp_path: Path
 ) -> None:
-    """Helm allows release names with up to 53 characters, dots and leading digits, which not every Kubernetes name does."""
+    """The Helm chart must produce valid Kubernetes names from any release name that Helm allows.
+
+    A release name may have 53 characters, dots or a leading digit, which some kinds of Kubernetes object do not permit.
+    """
     objects = rendered(EVERYTHING, release)
     for each in objects.values():
         metadata = each["metadata"]
@@ -439,7 +451,6 @@ def test_prometheus_verifies_each_node_under_its_host_name() -> None:
 
 @pytest.mark.parametrize(("key", "token"), [("admin", "stored"), ("", "TOKEN"), ("", "unset")])
 def test_helm_notes_command_passes_credentials_and_ca(key: str, token: str, tmp_path: Path) -> None:
-    """The test runs the shell commands of the chart's NOTES.txt with stub programs for kubectl and holdfast."""
     values = {**GIVEN, "members": {**EVERYTHING["members"], "tokenKey": key}}
     notes = rendered_files(values)["holdfast/templates/NOTES.txt"]
     script = re.search(r"hf\(\) \{.*?hf status", notes, re.DOTALL)

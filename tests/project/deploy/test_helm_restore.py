@@ -163,7 +163,11 @@ def test_documented_restore_steps_work_on_the_rendered_chart(tmp_path, monkeypat
 
 
 def test_default_volume_holds_what_the_default_limits_allow():
-    """The estimate follows sizing.md: records, results, history and journal, doubled for snapshots, backups and joins."""
+    """The Helm chart's default volume must hold all the data that a node's default limits allow.
+
+    The estimate follows docs/operations/sizing.md. It adds up stored results, event history and the Raft log, and doubles
+    the sum to leave room for snapshots, backups and joining nodes.
+    """
     record_bytes = 187  # the most that was measured, with a key of 49 bytes
     limits = Limits()
     records = limits.done_max * record_bytes + limits.done_bytes_max

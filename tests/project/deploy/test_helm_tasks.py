@@ -120,7 +120,10 @@ async def test_hook_refuses_to_leave_a_member_without_a_pod_even_in_a_repair(new
 
 
 async def test_hook_refuses_only_a_shrink_when_no_node_answers(new_cluster):
-    """Argo CD also runs the pre-upgrade hook before the first installation, when no node exists yet."""
+    """When no node answers, the Helm chart's pre-upgrade check must pass unless the number of nodes is being reduced.
+
+    Argo CD runs that check even before the first installation, when no node exists yet.
+    """
     pods = list_pods(new_cluster())
     assert await run_hook(pods) is None
     assert "replicas cannot fall" in await run_hook(pods, NODES_BEFORE="5")

@@ -166,7 +166,10 @@ def test_offline_render_uses_current_volume_defaults_on_install_and_old_ones_on_
 
 
 def test_recreated_stateful_set_uses_new_volume_size() -> None:
-    """Recreating the StatefulSet is the documented way to enlarge the volumes."""
+    """After an operator deletes the nodes' StatefulSet, a Helm upgrade must recreate it with the new volume size.
+
+    This is the documented way to enlarge the volumes.
+    """
     values = {**GIVEN, "storage": {"size": "64Gi"}}
     spec = upgrade({CONFIG_MAP: {"kind": "ConfigMap"}}, values)["spec"]
     assert spec["volumeClaimTemplates"] == claim_templates("64Gi", "ReadWriteOnce")

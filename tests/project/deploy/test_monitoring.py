@@ -106,7 +106,10 @@ def test_runbook_mentions_only_exported_metrics(exported: frozenset[str]) -> Non
 
 
 def test_dashboard_json_matches_generator_output() -> None:
-    """Regenerate the dashboard with `python deploy/monitoring/make_dashboard.py > deploy/monitoring/dashboard.json`."""
+    """The committed Grafana dashboard must equal the output of the script that generates it.
+
+    Regenerate it with `python deploy/monitoring/make_dashboard.py > deploy/monitoring/dashboard.json`.
+    """
     made = runpy.run_path(str(KIT / "monitoring" / "make_dashboard.py"))["render"]()
     assert DASHBOARD.read_text() == made
 
@@ -117,7 +120,7 @@ def test_dashboard_queries_only_exported_metrics(exported: frozenset[str]) -> No
 
 
 def test_dashboard_covers_all_metrics_except_listed_exclusions(exported: frozenset[str]) -> None:
-    """A new metric must be added either to the dashboard or to this test's `left_out` set."""
+    """Every metric that a node exports must appear on the Grafana dashboard or in this test's `left_out` set."""
     left_out = {
         "holdfast_build_info", "holdfast_raft_leader_known", "holdfast_token_last", "holdfast_log_entries",
         "holdfast_journal_segments", "holdfast_snapshot_index", "holdfast_trail_revision", "holdfast_trail_first_revision",
@@ -164,7 +167,10 @@ def test_alert_rules_pass_promtool_check_and_unit_tests() -> None:
 
 @pytest.mark.usefixtures("external_programs")
 def test_dashboard_queries_pass_promtool(tmp_path: Path) -> None:
-    """promtool cannot read dashboards, so the test wraps the queries as recording rules."""
+    """Every query of the Grafana dashboard must be accepted by promtool, Prometheus's checking tool.
+
+    promtool cannot read dashboards, so the test wraps the queries as recording rules.
+    """
     recorded = [{"record": f"q{n}", "expr": query} for n, query in enumerate(queries())]
     file = tmp_path / "dashboard.yml"
     file.write_text(yaml.safe_dump({"groups": [{"name": "dashboard", "rules": recorded}]}))

@@ -87,7 +87,10 @@ def test_watchdog_is_disabled_unless_configured_for_this_process(environ: dict[s
 
 
 async def test_watchdog_is_pinged_only_while_node_is_healthy(manager: Manager) -> None:
-    """The status text changes on every poll, so status updates keep arriving while the watchdog pings are withheld."""
+    """A node must stop pinging systemd's watchdog while it is unhealthy, and resume when it recovers.
+
+    The test changes the node's status text constantly, so that systemd keeps getting messages which must lack the ping.
+    """
     alive, looks = True, iter(range(1_000_000))
     told = SystemdNotifier(manager.address, watchdog_seconds=0.03)
     told.notify_ready(lambda: alive, lambda: f"look {next(looks)}")
@@ -106,7 +109,7 @@ async def test_watchdog_is_pinged_only_while_node_is_healthy(manager: Manager) -
 
 
 async def test_notifier_supports_abstract_socket_address() -> None:
-    """systemd may pass an abstract socket address, in which a leading `@` stands for a null byte."""
+    """A node must be able to notify systemd at an abstract socket address, where a leading `@` stands for a null byte."""
     with contextlib.closing(Manager(f"@holdfast-test-{os.getpid()}")) as manager:
         SystemdNotifier(manager.address).notify_stopping()
         assert "STOPPING" in await manager.hear()
@@ -121,7 +124,7 @@ async def test_missing_or_full_notify_socket_neither_raises_nor_blocks(tmp_path:
 
 
 async def test_systemd_status_is_truncated_to_one_line(manager: Manager) -> None:
-    """systemd would interpret a second line of the status as a separate notification field."""
+    """A node must send its status text to systemd as one line, or systemd would read the next line as another field."""
     SystemdNotifier(manager.address).notify_ready(lambda: True, lambda: "x\nWATCHDOG=1 " * 100)
     heard = await manager.hear()
     assert set(heard) == {"READY", "STATUS"}
@@ -129,7 +132,10 @@ async def test_systemd_status_is_truncated_to_one_line(manager: Manager) -> None
 
 
 async def test_liveness_check_fails_after_the_nodes_periodic_timer_stops_firing() -> None:
-    """If an error stops the node's periodic timer, the event loop keeps running but waiting requests would never end."""
+    """A node must fail its liveness check if an error has stopped its periodic timer.
+
+    Its event loop would keep running, but requests that wait for a lock would never time out.
+    """
     log = ScriptedLog()
     node = Node(
         "n1", lambda node: log.attach_host("n1", node), clock_ns=lambda: 0, limits=Limits(), cluster="c",

@@ -51,7 +51,6 @@ def test_unit_passes_systemd_analyze_verify(here: Path) -> None:
 
 @pytest.mark.usefixtures("external_programs")
 def test_systemd_analyze_detects_invalid_setting(here: Path) -> None:
-    """This control shows that `systemd-analyze verify` reports an invalid setting."""
     here.write_text(here.read_text().replace("ProtectHome=yes", "ProtectHome=perhaps"))
     said = run("systemd-analyze", "verify", "--man=no", str(here))
     assert "Failed to parse protect home value" in said

@@ -56,7 +56,7 @@ def test_wheel_contains_product_and_no_test_code(wheel: zipfile.ZipFile) -> None
 
 
 def test_package_description_has_only_absolute_links(wheel: zipfile.ZipFile) -> None:
-    """A package index shows the README without the files around it, so relative links would break."""
+    """The package description must have only absolute links, because a package index shows it without the repository."""
     told = metadata(wheel)
     description = told.get_payload()
     assert isinstance(description, str)
@@ -70,7 +70,10 @@ def test_install_hints_use_distribution_name(wheel: zipfile.ZipFile) -> None:
 
 
 def test_jepsen_package_depends_on_exactly_the_current_holdfast_version() -> None:
-    """The harness tests Holdfast's internals, which can change with any version."""
+    """The package of the Jepsen-style test harness must require exactly the current version of Holdfast.
+
+    It uses Holdfast's internals, which can change with any version.
+    """
     project = tomllib.loads((ROOT / "jepsen_like" / "pyproject.toml").read_text())["project"]
     assert project["version"] == holdfast.__version__
     assert project["dependencies"] == [f"{DISTRIBUTION}[server,ledger]=={holdfast.__version__}"]

@@ -270,7 +270,10 @@ async def collect(payment: str, amount: int) -> str:
 def test_payment_example_without_the_once_decorator_charges_twice_after_a_failure(
     failure: str,
 ) -> None:
-    """This negative control shows that a lock, a checkpoint after the charge and a done record are not enough."""
+    """The check of the documentation's payment examples must catch a handler that looks safe but can charge twice.
+
+    This handler takes a lock, saves its progress after the charge and stores its result, but does not use `once`.
+    """
     (handler,) = find_handlers("control", CONTROL)
     with pytest.raises(AssertionError, match="paid twice"):
         check(handler, failure)

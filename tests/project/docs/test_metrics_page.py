@@ -97,5 +97,5 @@ def test_client_lock_losses_are_counted_by_reason() -> None:
     ],
 )
 def test_metric_names_used_by_dashboards_are_stable(name: str) -> None:
-    """Renaming one of these metrics would silently break users' alerts after an upgrade."""
+    """Metrics that users' dashboards and alerts rely on must keep their names, or an upgrade would silently break them."""
     assert f"holdfast_{name}" in described()

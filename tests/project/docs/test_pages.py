@@ -86,7 +86,6 @@ def test_program_of_a_page_prints_the_output_shown(
 
 
 def test_readme_figures_match_performance_page() -> None:
-    """The benchmark report publishes its figures to both the README and the performance page."""
     performance = (ROOT / "docs" / "internals" / "performance.md").read_text()
     (table,) = re.findall(r"^\| +\| Holdfast \|.*\n(?:\|.*\n)+", README.read_text(), re.MULTILINE)
     cells = re.findall(r"\| ([\d.,]+)(?: ms)?(?= \|)", table)
@@ -97,7 +96,6 @@ def test_readme_figures_match_performance_page() -> None:
 
 @pytest.mark.usefixtures("external_programs")
 def test_documented_curl_calls_return_documented_responses(cluster_endpoints: str) -> None:
-    """On the page, each shell block is followed by a JSON block that shows part of the response."""
     page = ROOT / "docs" / "guide" / "http.md"
     nodes = dict(zip(CLUSTER.split(","), cluster_endpoints.split(","), strict=True))
     told: dict[str, Any] = {}

@@ -86,7 +86,10 @@ def test_first_program_charges_once_with_each_address_of_the_table(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """A second worker runs between the first one's charge and its receipt, and a third afterwards."""
+    """The README's first program must charge only once on every lock store, although three workers run it.
+
+    The second worker runs after the first has charged but before it has written the receipt. The third runs afterwards.
+    """
     address = ADDRESSES[store]
     if fixture:  # the table's scheme, with the place of the test's server
         place = request.getfixturevalue(fixture).partition("://")[2]
@@ -129,7 +132,6 @@ tests/coordinator/bundles/test_cluster.py starts such nodes, and runs `doctor` o
 
 @pytest.mark.usefixtures("node_processes", "external_programs")
 def test_commands_work_in_the_order_given(tmp_path: Path) -> None:
-    """The README's commands run in one shell, in a directory with the repository's sources, on free ports."""
     for name in ("client", "coordinator", "pyproject.toml", "README.md", "LICENSE"):
         (tmp_path / name).symlink_to(ROOT / name)
     (tmp_path / "pay.py").write_text(PROGRAM)

@@ -202,7 +202,10 @@ def test_charge_of_a_killed_worker_is_booked_by_the_next_delivery(account, monke
 def test_concurrent_workers_with_timeouts_move_money_once(
     account, postgres_url, monkeypatch, request
 ):
-    """Three workers on PostgreSQL get every order twice. Of three refunds of 40 on a payment of 100, exactly two are paid."""
+    """The example payment service must move money once per order, although three workers each get every order twice.
+
+    Each payment of 100 also gets three different refund requests of 40, of which exactly two must be paid.
+    """
     monkeypatch.setenv("SHOP_LOCKS", postgres_url)
     monkeypatch.setenv("SHOP_LEDGER", postgres_url)
     payments = [f"p-{number}" for number in range(4)]
@@ -235,7 +238,10 @@ def test_concurrent_workers_with_timeouts_move_money_once(
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("scenario", ["debit", "capture", "failing-refund"])
 def test_handlers_pass_the_checker(scenario, capsys):
-    """This test runs one checker scenario for each handler. The README's test runs `charge`; the release checklist runs all."""
+    """Each handler of the example payment service must pass one failure-injection scenario of `check_handler`.
+
+    To save time, this test omits the `charge` scenario, which the README's test runs. All scenarios run before a release.
+    """
     importlib.import_module("check").main([scenario])
     assert capsys.readouterr().out == f"passed   {scenario}\n"
 

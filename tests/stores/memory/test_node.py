@@ -78,8 +78,9 @@ async def test_lease_expires_exactly_at_deadline_and_waiter_is_granted(
 async def test_clock_jump_expires_waits_and_leases_in_deadline_order(
     node: MemoryNode, time: VirtualTime
 ) -> None:
-    """A single clock jump passes three deadlines, which must take effect in order.
+    """If the clock jumps past several deadlines at once, the in-memory store must apply them in their original order.
 
+    Here one client holds a lock, three wait for it, and the clock jumps by 20 seconds:
      9.0 s: the first waiter times out
     10.0 s: the holder's lease expires, and the second waiter gets the lock
     12.5 s: the second waiter's lease expires, and the third waiter gets the lock

@@ -65,7 +65,10 @@ def test_counter_file_keeps_tokens_rising_across_processes(tmp_path: Path) -> No
 async def test_fencing_tokens_start_above_the_minimum_given_in_the_store_url(
     tmp_path: Path,
 ) -> None:
-    """`fence_floor` lets a new store continue above the tokens that a ledger has seen from a previous store."""
+    """With `fence_floor=N` in a store's address, all new fencing tokens must be greater than N.
+
+    This lets an application move to a new store although its database has already seen high tokens from the old one.
+    """
     for address in ("memory://floor", f"memory://{tmp_path / 'counter'}"):
         async with holdfast.connect(address) as early, early.lock("k") as first:
             floor = first.fence + 10**6 * 41
@@ -82,7 +85,10 @@ async def test_fencing_tokens_start_above_the_minimum_given_in_the_store_url(
 
 
 async def test_second_process_on_same_counter_file_is_refused(tmp_path: Path) -> None:
-    """A second process would have its own lock table, so both processes could hold the same lock."""
+    """An in-memory store can keep its fencing token counter in a file, and must refuse a second process on that file.
+
+    Each process would have its own locks in memory, so both could hold the same key.
+    """
     address = f"memory://{tmp_path / 'counter'}"
     async with holdfast.connect(address) as client:
         assert await client.acquire_lock("k")
@@ -104,7 +110,10 @@ def test_unrelated_file_given_as_token_counter_is_refused_and_not_overwritten(
 
 
 async def test_deleted_counter_file_is_recreated(tmp_path: Path) -> None:
-    """A cleanup job that deletes the counter file must neither admit a second process nor make the tokens decrease."""
+    """An in-memory store must recreate the file that holds its fencing token counter if something deletes that file.
+
+    Otherwise a second process could start on the same path, and tokens could decrease after a restart.
+    """
     path = tmp_path / "counter"
     for _ in range(3):
         assert in_a_process(f"memory://{path}").returncode == 0
@@ -195,7 +204,10 @@ def test_waiter_on_another_event_loop_gets_the_lock_after_release() -> None:
 async def test_grant_reports_that_lock_history_from_earlier_processes_is_unknown(
     tmp_path: Path,
 ) -> None:
-    """An earlier process may have held the key, so `previous=None` must not be read as "never held"."""
+    """An in-memory store forgets its lock holders at a restart, so a grant must say that earlier holders are unknown.
+
+    Otherwise a caller could read `previous=None` as "this key was never held".
+    """
     address = f"memory://{tmp_path / 'counter'}"
     before = int(in_a_process(address).stdout)
     async with holdfast.connect(address) as client, client.lock("k") as grant:

@@ -98,7 +98,10 @@ async def test_acquire_retried_after_an_upgrade_gets_the_response_stored_by_the_
 async def test_grant_after_an_upgrade_reports_the_previous_holder_and_gets_the_next_token(
     kept: dict[str, Any], client: holdfast.AsyncClient, ended: str
 ) -> None:
-    """Tokens must continue from the old counter, because applications may store them in small integer columns."""
+    """After an upgrade, the Redis store must continue its fencing tokens from the older version's counter.
+
+    A jump to much larger tokens could overflow the small integer columns in which applications store them.
+    """
     before = kept["told"][ended]["token"]
     async with client.lock(f"kept/{ended}") as grant:
         how = "expired" if ended == "expired" else "released"
@@ -109,7 +112,10 @@ async def test_grant_after_an_upgrade_reports_the_previous_holder_and_gets_the_n
 async def test_a_session_that_ended_cannot_be_opened_again(
     kept: dict[str, Any], client: holdfast.AsyncClient
 ) -> None:
-    """A delayed retry of the request that opened a session would otherwise create a session that no client renews."""
+    """The Redis store must refuse to reopen a client session that has expired or was closed.
+
+    Otherwise a delayed retry of the original request to open it would create a session that no client renews.
+    """
     assert kept
     for session in (MORTAL, CLOSED):
         again = await ask(client, "/sessions", session=session, ttl_ms=1000)

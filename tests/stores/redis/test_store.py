@@ -39,7 +39,10 @@ async def test_scripts_are_reloaded_after_script_flush(redis_url: str) -> None:
 
 
 async def test_waiter_is_woken_by_pubsub(redis_url: str) -> None:
-    """The waiter's fallback poll takes several seconds, so a faster grant proves that pub/sub woke it."""
+    """On the Redis store, a release must wake a waiting client through Redis pub/sub.
+
+    A waiting client also polls, but only every few seconds, so a faster grant proves that pub/sub woke it.
+    """
     async with holdfast.connect(redis_url) as holder, holdfast.connect(redis_url) as other:
         for _ in range(5):
             assert await holder.acquire_lock("k")
@@ -58,7 +61,10 @@ async def test_waiter_is_woken_on_its_own_channel_or_else_on_the_shared_one(
     caplog: pytest.LogCaptureFixture,
     restricted: str | None,
 ) -> None:
-    """The Redis ACL of the `restricted` client allows only the shared pub/sub channel."""
+    """On the Redis store, a release must wake a waiting client through that client's own pub/sub channel.
+
+    If Redis's access rules deny that channel to the holder or the waiter, the channel shared by all clients must be used.
+    """
     monkeypatch.setattr("holdfast.stores.waiting.POLL_FALLBACK_SECONDS", 3600.0)
     shared = redis_scripts.CHANNEL
     urls = {restricted: redis_url.replace("//", "//shared:secret@")}
@@ -126,7 +132,7 @@ async def test_redis_key_count_stays_bounded_after_many_locks(
 async def test_lua_next_fence_matches_python_implementation(
     redis_url: str, last: int, floor: int
 ) -> None:
-    """The Lua script increments the token counter itself, so it has a copy of `next_fence` that must match the Python one."""
+    """The Redis store computes fencing tokens in Lua, and must get the same values as the Python function `next_fence`."""
     with redis.Redis.from_url(redis_url) as server:
         if last:
             server.set(f"{PREFIX}token", last)

@@ -294,7 +294,10 @@ async def test_random_attempts_marks_and_crashes_give_the_responses_of_the_lock_
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """With an odd seed, every new session triggers the cleanup of old rows, which must not change any response."""
+    """A SQL store must give the same responses as the in-memory store to random sequences of operations.
+
+    In half of the runs, the SQL store cleans up old rows very often, which must not change any response.
+    """
     monkeypatch.setattr(sweeping, "SWEEP_EVERY_MS", 1_000 if seed % 2 else START_MS)
     url = f"sqlite:///{tmp_path / 'locks.db'}"
     if store.endswith("without a pipeline"):

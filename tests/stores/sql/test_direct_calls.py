@@ -84,7 +84,11 @@ def play(hf, prefix):
 def test_payment_gets_its_first_age_and_its_note_on_both_paths(
     hf, responses, monkeypatch, is_direct
 ):
-    """The second call needs the first attempt's age to resend, and the third needs the stored outcome to book it."""
+    """On a SQL store, a `payment` handler must finish on its third call after its charge and then its booking fail.
+
+    The second call needs the age of the first attempt to decide that it may resend the charge. The third call needs the
+    stored outcome to book it. Both must work whether the client calls the store directly or through its event loop.
+    """
     monkeypatch.setattr(DaemonThreadPool, "is_ready", is_direct)
     send = Mock(side_effect=[TimeoutError, holdfast.Paid("ch_1")])
     book = Mock(side_effect=[KeyError, None])

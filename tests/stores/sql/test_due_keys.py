@@ -104,7 +104,10 @@ def test_listings_are_the_same_with_any_marks_and_without_the_index(engine, monk
 
 @only_sqlite
 def test_polls_and_the_idle_sweep_take_no_more_steps_beside_ten_times_the_open_keys(engine):
-    """Cost is measured in SQLite virtual machine steps. Keys under `a/` are due for a check; those under `b/` are not."""
+    """Polling a SQL store for unfinished payments that are due for a check must not get slower as more are stored.
+
+    Cost is measured in SQLite virtual machine steps. Keys under `a/` are due for a check; those under `b/` are not.
+    """
     costs, steps = [], []
     with engine.begin() as connection:
         for numbers in (range(200), range(200, 2_000)):
@@ -172,7 +175,10 @@ async def test_listing_marks_rows_of_earlier_releases_and_outlasts_a_failure_to_
 
 @on_postgres
 def test_only_the_search_for_due_keys_uses_their_index(engine):
-    """With these table statistics the index of due keys looks empty, so the planner would prefer it wherever it could."""
+    """A SQL store has an index of keys that are due for a check, which other listings of keys must not use.
+
+    The test's table statistics make that index look empty, so the query planner would choose it wherever it could.
+    """
     plans, queries = {}, []
     with engine.begin() as connection:
         add_keys(connection, [f"k{each}" for each in range(2_000)], None, expires_ms=LATER_MS)

@@ -59,7 +59,10 @@ def connect(url):
 
 
 def test_hand_over_takes_three_transactions_and_builds_no_statement(url, transactions, monkeypatch):
-    """On SQLite and MySQL, only the release in the same process can wake the waiter."""
+    """Passing a lock to a waiting client on a SQL store must take only two acquire transactions and one release.
+
+    Both clients run in one process, because on SQLite and MySQL a release cannot wake a waiter in another process.
+    """
     built, sleeps = [], threading.Event()
 
     def wait_for_grant(*call):

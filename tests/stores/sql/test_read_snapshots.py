@@ -86,7 +86,10 @@ async def test_listing_during_a_completion_shows_no_key_as_both_held_and_done(st
 async def test_read_at_the_end_of_a_lease_shows_no_key_as_both_held_and_in_doubt(
     store, monkeypatch
 ):
-    """A database snapshot does not freeze the clock. The test simulates passing time by ending the lease during the read."""
+    """If a lease ends while a SQL store reads its key, the key must not appear both as held and as abandoned.
+
+    A database snapshot freezes the rows but not the clock. The test imitates passing time by ending the lease mid-read.
+    """
     read_records = once_rows.read_records
 
     def read_later(connection, *arguments):

@@ -204,7 +204,10 @@ def test_sweep_deletes_abandoned_lookups_and_the_expired_generations_of_free_key
 def test_filtered_listing_reads_on_until_its_page_is_full(
     engine: Engine, by: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The listing skips running attempts, which must not make a page so short that it looks like the last one."""
+    """When a SQL store lists keys with unfinished work, it skips those on which a worker is still running.
+
+    It must read on until the page is full, because a caller would take a short page for the last one.
+    """
     monkeypatch.setattr(once_rows, "SCANNED_ROWS_MIN", 1)
     with engine.begin() as connection:
         for number in range(1, 10):
@@ -278,7 +281,7 @@ async def test_storing_a_result_is_refused_if_the_session_expires_during_a_row_l
 
 @pytest.mark.parametrize("url", ["sqlite"], indirect=True)
 async def test_sqlite_commits_flush_the_drive_cache(url: str) -> None:
-    """On macOS, SQLite flushes the drive's cache only with `PRAGMA fullfsync`."""
+    """The SQLite store must set `PRAGMA fullfsync`, without which a commit on macOS can be lost in a power failure."""
     async with holdfast.connect(url) as hf:
         with engine_of(hf).connect() as connection:
             assert connection.exec_driver_sql("PRAGMA fullfsync").scalar() == 1

@@ -157,7 +157,7 @@ async def test_commit_error_is_retried_and_returns_same_grant(
 async def test_waiters_hold_no_open_transaction(
     postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Waiters that kept a transaction open would exhaust the connection pool."""
+    """Clients that wait for a lock on PostgreSQL must keep no transaction open, or they would use up all connections."""
     monkeypatch.setattr(admission, "WAITERS_PER_KEY_MAX", 20)
     watching = create_engine(postgres_url, isolation_level="AUTOCOMMIT")
     query = text(
@@ -178,7 +178,6 @@ async def test_waiters_hold_no_open_transaction(
 async def test_waiter_is_woken_by_postgres_notify(
     postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The waiter's fallback polling is disabled, so only a PostgreSQL notification can wake it."""
     monkeypatch.setattr(waits, "POLL_FALLBACK_SECONDS", 3_600.0)
     async with (
         holdfast.connect(postgres_url, ttl=3_600.0) as holder,

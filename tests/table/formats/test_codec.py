@@ -163,7 +163,6 @@ def test_non_operation_values_decode_as_malformed(raw: object) -> None:
 
 @given(primitives)
 def test_any_msgpack_value_in_an_entry_is_decoded_and_applied_without_error(raw: object) -> None:
-    """Decoding any msgpack value gives an operation, and any entry made of such values an entry."""
     packed = msgpack.packb(raw, unicode_errors="surrogatepass")
     _readable_by_all(packed)
     packed = msgpack.packb([1, 1, 0, [["n", 1, 1, raw]]], unicode_errors="surrogatepass")
@@ -182,7 +181,10 @@ def _readable_by_all(packed: bytes) -> None:
 
 @given(st.binary(max_size=40))
 def test_malformed_operation_bytes_do_not_corrupt_enclosing_entry(data: bytes) -> None:
-    """The leader appends operations that other nodes forward, and an unreadable entry would stop every replica."""
+    """A malformed operation must not make the Raft log entry that contains it unreadable.
+
+    The leader appends operations as other nodes forward them, and an unreadable entry would stop every node.
+    """
     _readable_by_all(data)
 
 
@@ -277,7 +279,10 @@ def test_verification_request_or_import_of_a_wrong_type_decodes_as_malformed(raw
 
 
 def test_entries_of_an_older_version_stay_readable() -> None:
-    """Older entries have four elements and no wall time. Older acquires have eight fields and mean an exclusive lock."""
+    """Raft log entries that an older version wrote must stay readable, although they have fewer fields.
+
+    An older entry has no wall-clock time. An older acquire has no lock mode, and must be read as an exclusive lock.
+    """
     acquire = [4, ["k"], "s", None, 5, 1, None, "owner", "context"]
     old = decode_entry(msgpack.packb([1, 7, 250, [["n", 1, 1, acquire]]]))
     plain = Acquire(("k",), "s", None, 5, 1, None, "owner", "context")

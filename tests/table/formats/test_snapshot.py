@@ -148,7 +148,7 @@ def test_corrupt_snapshot_is_refused(data: st.DataObject) -> None:
 
 @pytest.mark.slow
 def test_state_is_independent_of_python_hash_seed() -> None:
-    """Replicas are separate processes with different hash seeds, and the same log must give each the same state."""
+    """The same Raft log must give every node the same state, although Python randomizes hashes in each process."""
     told = set()
     for seed in ("1", "2", "77"):
         environment = {**os.environ, "PYTHONHASHSEED": seed}

@@ -154,7 +154,10 @@ def test_sessions_are_limited() -> None:
 
 
 def test_keys_requested_by_waiters_count_toward_the_held_keys_limit() -> None:
-    """A waiter's keys are reserved in advance, so that granting them can never exceed the limit."""
+    """Keys that a client is still waiting for must count toward the limit on held keys.
+
+    Otherwise granting them later could exceed that limit.
+    """
     desk = Desk()
     desk.open("a", "b")
     desk.ask(Acquire(("k", "l"), "a"))
@@ -187,7 +190,10 @@ def test_waiters_are_limited_per_key_and_in_total() -> None:
 
 
 def test_new_request_ids_are_refused_at_the_limit_until_old_ones_are_acknowledged() -> None:
-    """The lock table must remember request ids to deduplicate retries, so it refuses new ids rather than evict old ones."""
+    """A node remembers the ids of each client's requests, up to a limit, so that it can recognize retries.
+
+    At the limit it must refuse new requests, because forgetting an old id could make a retry run twice.
+    """
     desk = Desk()
     desk.open("a")
     desk.ask(Acquire(("k",), "a", request_id=1))
@@ -336,7 +342,10 @@ def test_progress_note_on_a_multi_key_lock_counts_toward_the_byte_limit_once_per
 
 
 def test_keys_blocked_after_their_holder_expired_count_toward_the_held_keys_limit() -> None:
-    """A blocked key uses memory like a held key, so `keys_held_max` limits both."""
+    """A key can be set to stay blocked after its holder's lease expires, until an operator frees it.
+
+    Such a key uses memory like a held key, so it must count toward the limit `keys_held_max`.
+    """
     desk = Desk(Limits(keys_held_max=3, ttl_ms_min=10))
     desk.open("a")
     desk.ask(OpenSession("b", 60_000))

@@ -160,6 +160,9 @@ def test_imported_outcome_that_a_done_key_lacks_is_a_conflict(note, outcome):
 
 
 def test_imported_note_of_a_key_that_is_not_pending_is_refused():
-    """A note records a payment's outcome, but an imported key that is not pending could run its function again."""
+    """An import must refuse an unfinished payment that has a recorded outcome but is not marked as pending.
+
+    Without that mark, a worker could run the function that charges the customer again.
+    """
     record = PortableRecord("k", "d", doubt=PortableDoubt("expired", note="paid"))
     assert "needs check_after_ms" in Table().do(ImportRecords((record,), 0, "", "ivan")).detail

@@ -125,11 +125,11 @@ def test_scan_restarts_after_snapshot_install() -> None:
 
 
 def test_pagination_skips_no_key_when_locks_are_released_during_the_scan() -> None:
-    """A page must end at the last candidate that the scan kept, even if all its candidates have been released.
+    """A paged listing of locks must skip no key, even if all keys found for a page are released before it is returned.
 
-    time 0: a scan for a page of one key finds b/1 and b/2
-    time 1: both are released, and d is acquired
-    time 2: the page is empty and ends at b/2, so the next page lists b/3
+    time 0: b/1, b/2 and b/3 are held, and the scan for the first page finds b/1 and b/2
+    time 1: b/1 and b/2 are released, and d is acquired
+    time 2: the page is empty but must end at b/2, so that the next page lists b/3
     """
     table = Table()
     for name in ("b/1", "b/2", "b/3"):

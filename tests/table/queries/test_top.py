@@ -106,7 +106,10 @@ def test_a_wait_chain_ends_at_the_holder_who_waits_for_nothing(table: Table) -> 
 
 
 def test_cyclic_wait_chain_is_reported_once(table: Table) -> None:
-    """The test can create a cycle because deadlock detection ignores requests without a `context`."""
+    """Tracing who waits for whom must end and report a cycle when two clients wait for each other's locks.
+
+    The test can create this deadlock because deadlock detection ignores requests that have no `context` field.
+    """
     table.do(Acquire(("a",), ALICE), Acquire(("b",), BOB))
     table.do(Acquire(("b",), ALICE, wait_ms=WAIT), Acquire(("a",), BOB, wait_ms=WAIT))
     links, is_cycle = trace_wait_chain(table.machine.state, "a")

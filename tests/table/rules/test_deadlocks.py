@@ -88,9 +88,9 @@ def test_deadlock_is_reported_exactly_when_cycle_exists(chunk: int) -> None:
 def test_multi_permit_semaphores_are_excluded_from_deadlock_detection(
     limit: int, told: bool
 ) -> None:
-    """Any holder of a multi-permit semaphore may free a permit, so a waiter is not provably deadlocked.
+    """Waiting for a semaphore with several permits must not be refused as a deadlock, since any holder may free one.
 
-    A semaphore with one permit counts as an exclusive lock.
+    A semaphore with one permit is treated like an exclusive lock.
     """
     machine = Machine()
     permit = Terms("shared", limit)

@@ -131,7 +131,10 @@ def test_acquire_is_granted_up_to_held_keys_limit_and_refused_beyond(context: st
 def test_multi_key_acquire_is_refused_as_held_if_one_key_is_held_and_another_in_lock_delay() -> (
     None
 ):
-    """The refusal names the holder rather than the delay, because an operator can act on a holder."""
+    """A request for two keys may find one held and the other blocked for a delay after a force-release.
+
+    The refusal must then name the holder rather than the delay, because an operator can do something about a holder.
+    """
     table = Table()
     table.ask(Acquire(("a",), ALICE, terms=Terms(on_unclean="delay", delay_ms=60_000)))
     table.ask(ForceRelease("a", 1, "stuck", "olga"))

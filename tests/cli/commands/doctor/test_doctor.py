@@ -153,7 +153,10 @@ def test_doctor_reports_exactly_one_finding_for_a_problem_on_one_node(
 
 
 def test_founding_is_suggested_only_if_all_nodes_respond() -> None:
-    """An unreachable node may have the only remaining data, so `doctor` must not advise founding a new cluster."""
+    """`holdfast doctor` may advise founding a new cluster only if every node responds and none ever had a leader.
+
+    A node that cannot be reached may have the only remaining copy of an existing cluster's data.
+    """
     new = {"leader": None, "term": 0, "ready": False, "lag_ms": None}
     (found,) = wrong(look(n1=new, n2=new, n3=new))
     assert "never had a leader" in found.seen
@@ -215,7 +218,6 @@ def test_doctor_warns_with_one_of_three_nodes_down_and_reports_lost_quorum_with_
 
 
 def test_doctor_reports_no_leader_when_an_isolated_node_still_names_its_old_leader() -> None:
-    """An isolated node keeps reporting the last leader that it heard from."""
     peers = [{**peer, "connected": False} for peer in raw("n2")["peers"]]
     alone = look(without=("n1", "n3"), n2={"peers": peers})
     assert alone.reports[0].leader is None
@@ -223,7 +225,10 @@ def test_doctor_reports_no_leader_when_an_isolated_node_still_names_its_old_lead
 
 
 def test_lost_data_directory_is_reported_without_blaming_network() -> None:
-    """A node with an emptied data directory is refused by its peers, which can look like a network fault."""
+    """If a node has lost its data directory, `holdfast doctor` must say so and advise replacing the node.
+
+    The other nodes refuse connections from such a node, which could be mistaken for a network fault.
+    """
     peers = {
         name: [
             {**peer, "connected": "n3" not in (name, peer["name"])} for peer in raw(name)["peers"]
@@ -298,7 +303,11 @@ def test_doctor_accepts_extra_nodes_in_a_config_but_reports_conflicting_addresse
 
 
 def test_restart_during_upgrade_is_not_blamed_on_network_or_config() -> None:
-    """Node n3 restarts between the two polls, with a newer version that has different default settings."""
+    """A node that restarts for an upgrade while `holdfast doctor` runs must not be reported as misconfigured.
+
+    `doctor` polls all nodes twice. Between the polls, node n3 restarts with a newer version that has different default
+    settings. `doctor` must advise waiting for n3 and finishing the upgrade.
+    """
     reports = {name: cut_off(name, "n3") for name in NAMES}
     reports["n3"] |= NOT_READY | {"boot": 2, "version": "0.2.0", "settings__limits": "bb"}
     found = {each.check: each for each in wrong(look(0.0), look(3.0, **reports))}
@@ -318,8 +327,6 @@ def test_doctor_advises_upgrading_an_unpolled_node_that_blocks_a_newer_data_form
 
 
 def test_doctor_gives_only_a_membership_warning_for_a_removed_node_that_still_runs() -> None:
-    """The removed node n3 knows no leader and has no connections, which `doctor` must not report as a fault."""
-
     def known(*names: str, connected: bool = True) -> dict[str, Any]:
         peers = [{"name": n, "connected": connected, "version": None, "format_level_max": None} for n in names]  # fmt: skip
         return {"peers": peers}
@@ -364,7 +371,11 @@ def test_doctor_names_the_node_that_keeps_the_cluster_on_an_older_data_format() 
 
 @pytest.mark.parametrize("rate", [0.9, 0.97, 0.995, 1.0, 1.0004, 1.006, 1.02, 1.5])
 def test_clock_drift_is_detected_despite_response_latency(rate: float) -> None:
-    """The computed bounds must contain the true clock rate, so that latency cannot cause a false report of drift."""
+    """`holdfast doctor` must detect a node whose clock runs too fast or too slow, without false alarms.
+
+    Network latency blurs the measurement, so `doctor` computes a lower and an upper bound for the speed of one node's
+    clock relative to another's. The true speed must lie between these bounds.
+    """
     first, second = look(0.0, n2={"rate": rate}), look(3.0, n2={"rate": rate})
     pairs = {name: (first.by_node[name], second.by_node[name]) for name in NAMES}
     slow, fast = relative_clock_rate_bounds(pairs["n2"], pairs["n1"])
@@ -379,7 +390,11 @@ def test_clock_drift_is_detected_despite_response_latency(rate: float) -> None:
 
 
 def test_doctor_warns_that_the_clock_check_is_inconclusive_when_responses_are_slow() -> None:
-    """Clock drift cannot be measured if responses are about as slow as the poll interval, or if a node restarted."""
+    """`holdfast doctor` measures clock drift by reading each node's clock twice, a few seconds apart.
+
+    If responses take almost as long as that interval, it must call the check inconclusive. A node that restarted
+    between the two readings must be left out of the check.
+    """
     slow_way = [
         ClusterPoll(
             tuple(
@@ -579,7 +594,10 @@ def test_doctor_advice_for_a_node_that_cannot_be_polled_matches_the_request_erro
 def test_doctor_warns_of_a_nearly_full_limit_using_the_node_with_the_highest_applied_index() -> (
     None
 ):
-    """Node n1 lags and n3 is too old to report its limits, so the warning must use the report of n2."""
+    """`holdfast doctor` must warn when the number of stored results nears its limit, using the newest figures it has.
+
+    Here node n1 lags behind and node n3 runs a version that reports no limits, so the figures must come from node n2.
+    """
     limits = {"done_max": 100, "done_bytes_max": 1_000}
     empty = {"done": 0, "attempts": 0, "done_bytes": 0}
     locks = {"done": 70, "attempts": 10, "done_bytes": 799}

@@ -36,7 +36,11 @@ def client_that_lists_one_key(then):
 
 
 async def test_listing_that_is_too_slow_names_the_keys_found_so_far(monkeypatch):
-    """An older node does not report the age of a doubt, so the age is computed from the time at which the hold ended."""
+    """`holdfast doctor` lists keys whose work has an unknown outcome, and must show a partial list if time runs out.
+
+    The node here runs an older version that does not report for how long an outcome has been unknown, so `doctor`
+    computes that from the time at which the key's lock ended.
+    """
     monkeypatch.setattr(doubts, "LISTING_SECONDS_MAX", 0.01)
     client = client_that_lists_one_key(asyncio.Event().wait)
     found = doubts.build_finding(await doubts.read_cluster_doubts(client, poll_of_older_node()))

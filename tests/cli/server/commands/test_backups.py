@@ -133,7 +133,10 @@ def test_restoring_nodes_one_by_one_gives_the_same_state_hash_as_restoring_all_a
 def test_restore_as_root_assigns_files_to_data_dir_owner(
     file: Path, config: Callable[..., Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Under the systemd unit, nothing else would give the restored files to the user that runs the service."""
+    """When root restores a backup, the restored files must be given to the owner of the node's data directory.
+
+    The systemd service runs as that user, and nothing else would change the files' owner.
+    """
     data = tmp_path / "data"
     data.mkdir()
     if os.geteuid() == 0:
@@ -172,7 +175,10 @@ def test_restore_without_backup_starts_fencing_tokens_above_those_of_the_lost_cl
 def test_bootstrap_is_refused_if_the_config_declares_a_restore_that_has_not_been_run(
     config: Callable[..., Path], file: Path
 ) -> None:
-    """Bootstrapping an empty data directory instead of restoring would reuse the old cluster's fencing tokens."""
+    """If cluster.yml says that the cluster was restored from a backup, nodes without data must not found a new one.
+
+    The operator has to run `holdfast restore` first. A cluster that started empty could repeat old fencing tokens.
+    """
     path = config(1, nodes=1)
     result = run("up", "--config", path)
     assert (result.exit_code, "requires a restore" in result.stderr) == (2, True)
@@ -190,9 +196,10 @@ def test_bootstrap_is_refused_if_the_config_declares_a_restore_that_has_not_been
 def test_up_command_refuses_to_start_when_no_existing_data_directory_is_bootstrapped(
     config: Callable[..., Path],
 ) -> None:
-    """`serve` without `--bootstrap` creates a data directory that waits to be admitted to a cluster.
+    """`holdfast up` must refuse to start if every existing data directory is waiting to join a cluster.
 
-    If all existing directories are in that state, no node can admit them. One bootstrapped node is enough.
+    A node that first starts without `--bootstrap` waits for a member of a cluster to admit it. If all nodes wait, none
+    can admit the others. One node that was started with `--bootstrap` is enough.
     """
     loaded = load(config(0, nodes=3), {})
     assert find_missing_bootstrap_error(loaded) is None
@@ -230,7 +237,10 @@ def test_restore_requires_either_backup_file_or_without_backup_flag(
 def test_restore_requires_an_explicit_choice_to_keep_or_drop_held_locks(
     file: Path, config: Callable[..., Path]
 ) -> None:
-    """`--holds` has no default, because neither keeping nor dropping locks is right for every application."""
+    """`holdfast restore` must make the operator choose whether locks that are held in the backup are kept or dropped.
+
+    The `--holds` option has no default, because neither choice is right for every application.
+    """
     result = run("restore", file, "--config", config())
     assert result.exit_code == 2
     assert "--holds" in result.stderr

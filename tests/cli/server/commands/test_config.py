@@ -58,7 +58,6 @@ def test_init_never_writes_over_a_file() -> None:
 
 
 def test_init_writes_the_same_cluster_id_and_nodes_that_the_up_command_uses_by_default() -> None:
-    """A user who starts without a config file and creates one later must keep the same cluster and data."""
     kept = load(first_config.ensure_default_config(Path("data")), {})
     first_config.write_default_config(Path("cluster.yml"))
     written = load(Path("cluster.yml"), {})

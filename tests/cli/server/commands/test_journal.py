@@ -65,7 +65,6 @@ def test_verify_describes_intact_journal_without_modifying_it(data: Path) -> Non
 
 
 def test_verify_reports_torn_tail_without_truncating(data: Path) -> None:
-    """Starting a node truncates a partly written last entry, but `verify` must leave the files unchanged."""
     directory = DataDirectory.open(data, cluster="c", node="n1")
     journal = Journal(directory)
     journal.add(ENTRY_APPLICATION + b"never synced whole", 5, 2)
@@ -96,7 +95,10 @@ def test_verify_and_dump_report_corrupt_journal_like_startup(data: Path) -> None
 
 
 def test_dump_decodes_entries_and_hides_session_ids(data: Path) -> None:
-    """Session ids are hidden because anyone who knows one can act as that session."""
+    """The command that prints a node's Raft log must hide the ids of client sessions.
+
+    Anyone who knows such an id can act as that client, for example to release its locks.
+    """
     result = run("dump", str(data))
     assert result.exit_code == 0
     assert "1234collectPayment" in result.stdout

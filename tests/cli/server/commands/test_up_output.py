@@ -33,7 +33,10 @@ def told(
 
 
 def test_closed_output_stream_does_not_abort_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nodes and commands must still be stopped cleanly after the terminal closes or `holdfast up | head` stops reading."""
+    """Printing a message must not raise after the terminal has closed or the reader of a pipe has exited.
+
+    Otherwise `holdfast up | head` could abort before it has stopped the nodes that it started.
+    """
     for name in ("stdout", "stderr"):
         read_end, write_end = os.pipe()
         os.close(read_end)

@@ -163,7 +163,6 @@ async def status(caller: Caller, call: str, headers: dict[str, str], **how: Any)
 
 
 def test_every_route_has_an_access_rule_and_a_test_case():
-    """Every new route needs both an entry in `rights.ROUTE_ACCESS_RULES` and a test case in this module."""
     assert set(DESCRIBED) == set(WHO)
     assert set(DESCRIBED) <= set(rights.ROUTE_ACCESS_RULES)
 
@@ -206,7 +205,6 @@ async def test_each_route_refuses_callers_lacking_a_credential_permission_or_key
 
 
 async def test_401_names_auth_scheme_and_403_leaks_no_state(guarded: Caller) -> None:
-    """A refusal must look the same whether or not the key is held, so that it reveals nothing about the key."""
     stranger = await send(guarded, "GET", "/v1/locks", None, params=LOCK)
     assert stranger.code == "unauthenticated"
     assert stranger.headers["WWW-Authenticate"] == 'Bearer realm="holdfast"'
@@ -245,7 +243,7 @@ async def test_unauthorized_request_is_refused_before_body_is_parsed(guarded: Ca
 
 
 async def test_duplicate_authorization_headers_are_refused(guarded: Caller) -> None:
-    """With two Authorization headers, a proxy and the node could each authenticate a different one."""
+    """A node must refuse a request with two Authorization headers, because a proxy might have checked the other one."""
     path, params = "/v1/locks", LOCK
     both = [*bearer("nobody").items(), *bearer("auditor").items()]
     for headers in (both, both[::-1], [("authorization", "Bearer " + "x" * 10_000)]):
@@ -277,7 +275,7 @@ async def test_open_metrics_setting_exposes_only_metrics_route(
 
 
 async def test_state_hash_requires_admin_right(guarded: Caller) -> None:
-    """Computing the state hash blocks the node, so only administrators may request it."""
+    """Only administrators may request a hash of a node's entire lock state, because computing it blocks the node."""
     params = {"state_hash": "true"}
     assert (await send(guarded, "GET", "/v1/cluster", "auditor", params=params)).status == 403
     assert (await send(guarded, "GET", "/v1/cluster", "admin", params=params)).status == 200
@@ -296,7 +294,10 @@ def test_authorization_of_an_unknown_route_fails_with_403():
 
 
 async def test_unknown_path_stays_404_under_access_control(guarded: Caller) -> None:
-    """A 404 for an unauthenticated caller leaks nothing, because openapi.yaml publishes all paths."""
+    """A request for an unknown URL path gets a 404 even without credentials.
+
+    That reveals nothing, because the public API description, openapi.yaml, lists all paths.
+    """
     assert (await guarded.get("/v1/nothing")).code == "not_found"
     assert (await guarded.send("PUT", "/v1/locks")).code == "method_not_allowed"
 

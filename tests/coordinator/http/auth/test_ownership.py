@@ -58,7 +58,6 @@ Three = tuple[As, As, As]
 
 
 async def test_another_identity_cannot_use_a_session_it_knows_the_id_of(three: Three) -> None:
-    """Another identity's session gets the same response as an unknown session, so its existence is not revealed."""
     ada, _, chief = three
     assert (await ada.open()).body["session"] == SESSION
     token = (await ada.acquire("a/1", session=SESSION, request_id=1)).body["token"]
@@ -94,7 +93,11 @@ async def test_two_identities_can_use_same_session_id_independently(three: Three
 async def test_retry_at_another_node_resolves_to_same_session(
     serve: Callable[..., Any], node: Any
 ) -> None:
-    """Every node derives the same internal session id from the identity's name and the caller's session id."""
+    """An authenticated client must be able to retry a request at another node and reach the same session.
+
+    Nodes store a session under an id that they derive from the client's name and the session id that the client chose, so
+    every node must derive the same id.
+    """
     first = As(await serve(node, access=ACCESS), "ada")
     second = As(await serve(node, access=ACCESS), "ada")
     await first.open()
@@ -123,7 +126,10 @@ def _digests(name: str) -> list[str]:
 
 
 async def test_lock_table_never_stores_callers_session_id(three: Three, node: Any) -> None:
-    """A session id acts as a secret, so a leaked journal, snapshot or backup must not contain one."""
+    """With access control on, the lock state that nodes store must not contain the session ids that clients send.
+
+    A session id acts as a secret, and a Raft log, snapshot or backup might leak.
+    """
     ada, _, _ = three
     await ada.open()
     await ada.acquire("a/1", session=SESSION)
@@ -140,7 +146,6 @@ async def test_lock_table_never_stores_callers_session_id(three: Three, node: An
 
 
 def test_distinct_identity_and_session_pairs_get_distinct_ids() -> None:
-    """Pairs of identity name and session id that concatenate to the same string must still get different ids."""
     names = [identity(name) for name in ("a", "ab", "abc")]
     access = access_of(*names)
     ids = {
@@ -294,10 +299,6 @@ def audits(logs: list[Any]) -> list[dict[str, Any]]:
 
 
 async def test_operator_action_is_audited_and_recorded_in_history(three: Three) -> None:
-    """The history names the authenticated identity before the self-declared operator name.
-
-    The audit log line contains the tokens, but not the key.
-    """
     ada, _, chief = three
     await chief.acquire("a/1", ttl_ms=60_000)
     with capture_logs() as logs:
@@ -356,7 +357,10 @@ async def test_refused_operator_action_is_audited(three: Three, node: Any) -> No
 async def test_force_release_of_multi_key_lock_requires_permission_for_every_key(
     serve: Callable[..., Any], node: FakeNode
 ) -> None:
-    """A forced release of `pay/1` would also leave `payroll/9` in doubt, because one hold covers both keys."""
+    """An operator needs permission for every key of a multi-key lock in order to release that lock by force.
+
+    If one lock covers `pay/1` and `payroll/9`, a forced release of `pay/1` also takes `payroll/9` from the holder.
+    """
     access = access_of(
         identity("worker", grant("acquire")),
         identity("pay", grant("force", "pay/")),

@@ -59,7 +59,10 @@ async def test_revoking_a_permission_ends_the_callers_websocket_watch_and_waitin
 
 
 async def test_keep_alive_connection_uses_reloaded_rules_for_each_request(serve, node):
-    """The requests of this test take the HTTP fast path, even after access control or a rate limit is turned on."""
+    """Reloaded access rules and rate limits must apply to the next request on an HTTP connection that is already open.
+
+    This includes simple acquires like those sent here, which a node serves by an optimized path that bypasses its routes.
+    """
     caller = await serve(node)
     assert await try_acquire(caller, "b/1") == 200
     for number, (access, status) in enumerate(

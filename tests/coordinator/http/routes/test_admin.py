@@ -64,7 +64,7 @@ async def test_a_node_is_added_and_removed(make_node: Any) -> None:
     ],
 )
 async def test_add_member_refuses_unusable_address(make_node: Any, field: str, value: str) -> None:
-    """An invalid member address must be refused up front, because it would be stored in every node's log."""
+    """A request to add a node with an invalid address must be refused before the address enters the Raft log."""
     node = make_node()
     status, problem = await post(node, "/v1/cluster/members/add", N4 | {field: value})
     assert (status, problem["code"], node.changes) == (400, "bad_request", [])

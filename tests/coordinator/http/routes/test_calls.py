@@ -20,7 +20,6 @@ BOB = "bob-0123456789abcdef"
 
 
 async def test_first_acquire_gets_token_1_and_second_is_refused_with_holder(caller, node):
-    """The refusal describes the holder, but omits the session id that would let another caller act as the holder."""
     granted = await caller.acquire("1234collectPayment", owner="worker 7")
     assert granted.status == 200
     session = granted.body["session"]
@@ -54,7 +53,7 @@ async def test_first_acquire_gets_token_1_and_second_is_refused_with_holder(call
 
 
 async def test_release_is_idempotent(caller):
-    """A caller that lost the response to a release must be able to retry and get the same response."""
+    """If the response to a lock release is lost, the client must be able to repeat the release and get the same answer."""
     grant = (await caller.acquire("k")).body
     body = {"token": grant["token"], "session": grant["session"]}
     for _ in range(2):
@@ -65,7 +64,7 @@ async def test_release_is_idempotent(caller):
 
 
 async def test_release_by_another_session_is_refused(caller):
-    """A token is not a secret, so ending a hold also requires the session id."""
+    """Fencing tokens are not secret, so releasing a lock must also require the id of the session that holds it."""
     grant = (await caller.acquire("k")).body
     await caller.open(BOB)
     refused = await caller.post("/v1/locks/release", {"token": grant["token"], "session": BOB})
@@ -111,7 +110,6 @@ async def test_a_session_without_an_id_gets_128_random_bits(caller):
 
 
 async def test_acquire_that_opens_a_session_uses_the_session_id_given_by_the_caller(caller):
-    """A caller that chooses the session id can safely retry the acquire under the same request id."""
     first = await caller.acquire("k", session=ALICE, ttl_ms=5_000, request_id="r")
     again = await caller.acquire("k", session=ALICE, ttl_ms=5_000, request_id="r")
     assert first.body["session"] == ALICE
@@ -136,7 +134,10 @@ async def test_expired_wait_returns_409_wait_timeout(caller, node):
 
 
 async def test_cancelling_an_already_granted_acquire_releases_the_lock(caller):
-    """A caller that never received its grant has no token, so it cancels the acquire by request id."""
+    """A client that never received the response to an acquire has no fencing token with which to release the lock.
+
+    Cancelling the acquire by its request id must therefore release the lock.
+    """
     await caller.open(ALICE)
     await caller.acquire("k", session=ALICE, request_id=1, settled=0)
     cancelled = await caller.post("/v1/locks/cancel", {"session": ALICE, "request_id": 1})
@@ -252,7 +253,10 @@ async def test_local_read_needs_no_leader_and_reports_staleness(caller, node):
 
 
 async def test_unconfirmed_read_returns_no_leader_not_unknown_outcome(caller, node):
-    """A read has no effect, so its outcome is never unknown."""
+    """A read that a majority of nodes did not confirm must fail with `no_leader`, not with `unknown_outcome`.
+
+    A read changes nothing, so there is no doubt about whether it took effect.
+    """
     node.read_refusal = Unknown("no majority answered")
     refused = await caller.get("/v1/locks", key="k")
     assert (refused.status, refused.code) == (503, "no_leader")
@@ -348,7 +352,6 @@ async def test_a_body_without_a_content_type_is_json(caller):
 
 
 async def test_acquire_with_unknown_outcome_returns_504(caller, node):
-    """A caller must be able to distinguish a definite refusal from an unknown outcome."""
     node.answers = [Unknown("the leader changed"), Detached()]
     for _ in range(2):
         unknown = await caller.acquire("k")
@@ -356,7 +359,10 @@ async def test_acquire_with_unknown_outcome_returns_504(caller, node):
 
 
 async def test_waiting_acquire_aborted_by_the_leader_returns_503_no_leader(caller, node):
-    """When the leader considers a node dead, it withdraws that node's waiters. Their callers may safely retry."""
+    """If the leader considers a node dead, it cancels acquires that wait for a lock through that node.
+
+    If the node is in fact alive, it must answer those clients with `no_leader`, which tells them that a retry is safe.
+    """
     node.answers = [Withdrawn(removed=True)]
     refused = await caller.acquire("k")
     assert (refused.status, refused.code) == (503, "no_leader")

@@ -92,7 +92,11 @@ async def run(caller: Any, name: str, *words: str, who: str | None = None) -> An
 async def test_kept_arguments_notes_and_changed_results_reach_only_readers_of_their_key(
     serve, node, who
 ):
-    """The `neighbour` identity may read another key of the same attempts, which must not reveal their details."""
+    """The stored arguments, notes and results of a key must reach only clients that may read that key.
+
+    Here one lock covers both a payment key and a customer key. The client `neighbour` may read only the customer key, and
+    must learn none of the payment's details through it.
+    """
     caller = await serve(node, access=ACCESS)
     await fail(node, "pay/1", "customer/1", arguments="secret arguments")
     await fail(node, "pay/2", "customer/1")
@@ -153,7 +157,11 @@ async def test_listing_has_every_key_in_doubt_at_any_page_size(caller, node, by,
 async def test_page_of_1000_keys_with_the_largest_arguments_fits_the_client(
     caller, node, character, is_whole
 ):
-    """A full page of JSON-escaped control characters would take 24 MB, so the server returns a shorter page."""
+    """A listing of blocked keys must be split into pages that are small enough for the client to accept.
+
+    Each listed key includes up to 4 KiB of stored call arguments. If these are control characters, which JSON escapes,
+    1,000 keys would take 24 MB.
+    """
     for number in range(1_000):
         await fail(node, f"pay/{number:04}", arguments=character * 4_096)
     reply = await caller.get("/v1/closed", limit=1_000)

@@ -174,7 +174,6 @@ async def test_stream_starts_with_current_revision_then_sends_events_in_order(ca
 
 
 async def test_watcher_resumes_on_any_node_without_gap_or_duplicate(caller, node, serve, make_node):
-    """Revisions are the same on every node. The `Last-Event-ID` header takes precedence over the `after` parameter."""
     for _ in range(3):
         await _cycle(node)
     async with watching(caller, after=0) as watch:
@@ -215,7 +214,10 @@ async def test_a_watcher_of_a_prefix_sees_the_keys_under_it_and_no_others(caller
 
 
 async def test_idle_stream_sends_heartbeat_with_current_revision(serve, node):
-    """A heartbeat carries an event id, so a watcher of a quiet prefix can resume past the events of other prefixes."""
+    """Heartbeats on an idle stream of lock events must carry the id of the cluster's latest event.
+
+    A client that watches a quiet key prefix can then resume from that id, past the events of other keys.
+    """
     caller = await serve(node, timeouts=StreamTimeouts(heartbeat_seconds=0.01))
     async with watching(caller, prefix="quiet/") as watch:
         await watch.next()
@@ -246,10 +248,10 @@ async def test_compacted_revision_returns_410_with_oldest_revision(serve, make_n
 async def test_event_stream_ends_with_compaction_error_when_a_snapshot_skips_its_events(
     serve, make_node
 ):
-    """An event stream must report a gap in the history instead of silently skipping it.
+    """A stream of lock events must end with an error, not skip ahead, if its node no longer has the next events.
 
-    time 0: a watcher has seen revision 2.
-    time 1: its node installs a snapshot whose event log begins at a later revision.
+    time 0: a client has received the events up to number 2.
+    time 1: its node installs a Raft snapshot whose oldest event is much later.
     """
     limits = Limits(trail_blocks_max=1)
     node, ahead = make_node(limits), make_node(limits)
@@ -274,7 +276,10 @@ async def test_event_stream_ends_with_compaction_error_when_a_snapshot_skips_its
 async def test_lagging_node_catches_up_before_serving_a_watch_from_a_newer_revision(
     caller, node, make_node
 ):
-    """A watcher may have seen a newer revision on another node. A revision that does not exist yet is refused."""
+    """A client may resume watching lock events at a node that has not yet applied the last event that the client saw.
+
+    That node must catch up first, and refuse the request only if no such event exists in the cluster.
+    """
     ahead = make_node()
     await ahead.submit(OpenSession(ALICE, 600_000))
     await _cycle(ahead)
@@ -321,7 +326,10 @@ async def test_every_watcher_gets_every_event_when_watchers_are_woken_in_batches
 
 
 async def test_lagging_watchers_are_served_one_per_loop_iteration(caller, node, monkeypatch):
-    """Unpacking a block of old events takes time, so the server reads at most one per event loop iteration."""
+    """Clients that watch lock events from far in the past must not block a node's event loop.
+
+    Old events are stored in blocks that are slow to unpack, so a node reads at most one block per loop iteration.
+    """
     await _cycles(node, 2 * EVENT_BLOCK_RECORDS)
     last = node.machine.event_log.last_revision
     turn, reads = 0, Counter()
@@ -349,7 +357,10 @@ async def test_lagging_watchers_are_served_one_per_loop_iteration(caller, node, 
 
 
 async def test_timed_out_watcher_waits_do_not_accumulate(node):
-    """On an idle cluster, each heartbeat abandons one wait for events. Those waits must not leak memory."""
+    """A stream of lock events cancels its wait for the next event whenever it has to send a heartbeat.
+
+    On an idle cluster that repeats forever, so cancelled waits must not stay in memory.
+    """
     watchers = WatcherRegistry(node)
     watchers.register(1)
     last = node.machine.event_log.last_revision
@@ -453,7 +464,10 @@ async def test_reader_that_never_reads_is_disconnected(serve, node):
 
 @pytest.mark.skipif(TCP_USER_TIMEOUT is None, reason="this system has no such option")
 async def test_event_stream_sets_tcp_user_timeout_for_dead_readers(caller, monkeypatch):
-    """A dead reader acknowledges no packets, so the kernel drops it after three times the slow-reader timeout."""
+    """A node must drop a stream of lock events whose client has died without closing the connection.
+
+    The node sets TCP_USER_TIMEOUT, so that the kernel closes the socket after 30 seconds without a TCP acknowledgement.
+    """
     timeouts = []
     prepare = StreamResponse.prepare
 
@@ -485,7 +499,10 @@ async def _cycles_of_long_keys(node: FakeNode) -> None:
 
 
 async def test_internal_error_aborts_stream_and_is_logged(caller, node, monkeypatch):
-    """The server must abort the connection, because a client would read an error response as part of the stream."""
+    """After an internal error in the middle of a streamed HTTP response, a node must abort the connection.
+
+    If it sent an error response instead, the client would read that as part of the stream.
+    """
 
     text = "customers/4711"
 

@@ -123,7 +123,6 @@ async def test_long_history_search_yields_to_event_loop(worker, node, monkeypatc
 
 
 async def test_truncated_history_reports_first_kept_revision(serve, make_node):
-    """A history whose beginning was dropped must not look complete."""
     limits = Limits(trail_blocks_max=1)
     caller = await serve(make_node(limits))
     await caller.open(ALICE, 600_000)
@@ -207,7 +206,11 @@ async def test_lock_explain_route_reports_the_revision_and_time_its_statistics_s
 async def test_listing_of_blocked_keys_spreads_lookups_of_last_owners_over_several_requests(
     serve, make_node, monkeypatch
 ):
-    """Only keys that were closed below format level 8 need a history search to find their last owner."""
+    """A listing of blocked keys must return a partial page if looking up their last owners takes too long.
+
+    Only keys that were blocked before data format version 8 need this search of the event history, so the test uses
+    version 7.
+    """
     node = make_node()
     node.level = 7
     worker = await serve(node)
@@ -354,7 +357,10 @@ async def test_export_includes_events_compacted_while_it_is_read(worker, node):
 
 
 async def test_export_yields_to_event_loop_between_blocks(worker, node, monkeypatch):
-    """An export that did not yield would delay heartbeats. The test makes every block exceed its time slice."""
+    """While a node exports its history of lock events, it must let other tasks run, or Raft heartbeats would be late.
+
+    The test pretends that exporting each block of events takes a second, so the node must yield after every block.
+    """
     spend = TimeSliceScheduler.charge_time
     monkeypatch.setattr(TimeSliceScheduler, "charge_time", lambda turns, _: spend(turns, 1.0))
     await _many(worker, node)
@@ -382,7 +388,7 @@ async def test_export_yields_to_event_loop_between_blocks(worker, node, monkeypa
 
 
 async def test_history_export_returns_503_without_a_leader(worker, node):
-    """An export claims to be complete up to now, which a node cannot confirm without a leader."""
+    """A node without a leader must refuse to export the history of lock events, because its copy may be incomplete."""
     node.read_refusal = Refused("no_leader", "there is none")
     refused = await worker.get("/v1/history/export")
     assert (refused.status, refused.code) == (503, "no_leader")

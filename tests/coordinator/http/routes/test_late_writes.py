@@ -34,7 +34,11 @@ async def nodes(serve, make_node):
 
 
 async def test_write_rejected_for_a_stale_fencing_token_is_reported_to_every_node(nodes):
-    """The guard runs in a thread, as database drivers do, and the client closes immediately after the report."""
+    """When a resource rejects a write for its stale fencing token, the client must report that to every node.
+
+    This must work even if the rejection happens in another thread, as with database drivers, and the client is closed
+    right afterwards.
+    """
     async with holdfast.connect([each.url for each in nodes], stream=False) as hf:
         guard = MemoryGuard(on_refused=hf.report_late_write)
         guard.raise_floor("k", 42)

@@ -206,7 +206,10 @@ async def test_every_capacity_limit_has_a_usage_metric_and_a_maximum_metric(
 async def test_quota_warning_clears_after_the_quota_is_raised_as_the_warning_advises(
     caller: Any,
 ) -> None:
-    """The quota is absent from the node's configuration file. No metric, report or finding may reveal its prefix."""
+    """A warning that a quota is nearly used up must advise a working command, and not reveal the quota's key prefix.
+
+    Here the quota was set through the HTTP API, so the node's configuration file does not mention it.
+    """
 
     async def advice() -> list[str]:
         findings = (await caller.get("/v1/cluster/findings")).body["findings"]
@@ -242,7 +245,6 @@ async def test_node_estimates_disk_needed_for_history_from_the_age_of_the_oldest
 async def test_reordering_quotas_is_previewed_and_applied_as_a_limit_change(
     caller: Any, node: Any
 ) -> None:
-    """If reordering quotas did not count as a change, no command could clear the warning that cluster.yml differs."""
     quotas = [dataclasses.asdict(each) for each in reversed(QUOTAS)]
     preview = (await caller.post(PREVIEW, {"quotas": quotas})).body
     assert [each["limit"] for each in preview["changes"]] == ["order of quotas"]

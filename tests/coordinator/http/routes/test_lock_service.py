@@ -69,7 +69,10 @@ async def test_holders_of_a_shared_lock_get_the_same_fencing_token_and_exclude_a
 
 
 async def test_shared_lock_on_several_keys_returns_a_fencing_token_per_key(workers):
-    """Each key has its own fencing token because the keys' shared phases may have begun at different times."""
+    """A shared lock on several keys gets a separate fencing token for each key.
+
+    All shared holders of a key use the token of the first among them, and that first holder can differ from key to key.
+    """
     await workers.acquire("a", session=ALICE, mode="shared")
     body = {"keys": ["a", "b"], "session": BOB, "mode": "shared"}
     both = (await workers.post("/v1/locks/acquire", body)).body
@@ -79,7 +82,10 @@ async def test_shared_lock_on_several_keys_returns_a_fencing_token_per_key(worke
 
 
 async def test_semaphore_gives_no_fencing_token_and_refuses_a_different_permit_count(workers):
-    """A resource that accepts only the highest token cannot serve concurrent holders, so a semaphore has no fence."""
+    """A semaphore gives its holders no fencing token.
+
+    A resource that accepts only the highest token would reject all but one of the concurrent holders.
+    """
     granted = (await workers.acquire("k", session=ALICE, mode="shared", limit=2)).body
     assert (granted["fence"], granted["limit"]) == (None, 2)
     other = await workers.acquire("k", session=BOB, mode="shared", limit=3)
@@ -94,7 +100,10 @@ async def test_semaphore_gives_no_fencing_token_and_refuses_a_different_permit_c
 
 
 async def test_key_refuses_acquires_for_the_requested_delay_after_its_lease_expires(workers, node):
-    """The delay protects resources that cannot check fencing tokens: it lets the last holder's calls finish."""
+    """A client can ask that its key stay unavailable for a while if its lock expires without being released.
+
+    This protects resources that cannot check fencing tokens, because it gives the old holder's calls time to finish.
+    """
     await workers.acquire("k", session=ALICE, on_unclean="delay", delay_ms=60_000)
     await _expire(node, workers, BOB)
     closed = _refused(await workers.acquire("k", session=BOB), 409, "closed")["closed"]
@@ -204,7 +213,7 @@ async def test_acquire_of_completed_key_returns_stored_result(workers, node):
 async def test_storing_a_result_beyond_the_result_limit_returns_429_and_keeps_the_lock_held(
     serve, make_node
 ):
-    """The cluster must never evict a stored result early to make room for a new one."""
+    """When the cluster already has its maximum number of stored results, it must refuse a new one, not evict an old one."""
     limits = Limits(done_max=1)
     caller = await serve(make_node(limits))
     await caller.open(ALICE)
@@ -242,7 +251,10 @@ async def test_completed_and_blocked_keys_can_be_listed_by_prefix_and_by_reason(
 
 
 async def test_force_release_returns_lowest_valid_fencing_token_and_notifies_old_holder(workers):
-    """The returned floor is above the forced token and below all future tokens, so a resource can reject the old holder."""
+    """A forced release returns a number above the old holder's fencing token and below all future tokens.
+
+    A resource that takes this number as its minimum token rejects the old holder and accepts every later one.
+    """
     await workers.acquire("k", session=ALICE)
     for _ in range(2):  # with the token, a repeat is answered as the first time
         body = {"key": "k", "token": 1, **BY_OPS}
@@ -261,7 +273,6 @@ async def test_force_release_returns_lowest_valid_fencing_token_and_notifies_old
 
 
 async def test_force_release_refuses_free_key_or_stale_token(workers):
-    """An operator who acts on an outdated token must not end the hold of the next holder."""
     nobody = await workers.post("/v1/locks/force-release", {"key": "k", **BY_OPS})
     _refused(nobody, 409, "not_held")
     await workers.acquire("k", session=ALICE)
@@ -290,7 +301,10 @@ async def _crossed(workers: Caller, node: FakeNode) -> tuple[asyncio.Task[Reply]
 async def test_acquire_that_would_deadlock_is_refused_and_the_error_lists_the_wait_cycle(
     workers, node
 ):
-    """The cycle names sessions by reference only, because a session id would let the caller act as that session."""
+    """A deadlock error lists the sessions that wait for each other, but must not reveal their session ids.
+
+    Anyone who knows a session's id can act as that session.
+    """
     waiting, reply = await _crossed(workers, node)
     refused = _refused(reply, 409, "deadlock")
     assert refused["cycle"] == [

@@ -75,7 +75,6 @@ async def test_wait_chain_route_follows_waiting_holders_and_detects_a_cycle(call
 
 @pytest.mark.parametrize("by", ["ref", "token", "owner"])
 async def test_session_is_looked_up_without_revealing_its_id(caller, node, by):
-    """A session id must stay secret, because anyone who knows it can act as that session."""
     await caller.post("/v1/sessions", {"session": ALICE, "ttl_ms": 10_000, "owner": "worker 7"})
     await caller.open(BOB)
     await caller.acquire("k", session=ALICE)
@@ -94,7 +93,6 @@ async def test_session_is_looked_up_without_revealing_its_id(caller, node, by):
 
 
 async def test_session_lookup_refuses_more_than_one_selector(caller):
-    """Silently ignoring a second selector would mislead the caller."""
     for more in ({"owner": "w"}, {"limit": 3}, {"token": 1}):
         refused = await caller.post("/v1/sessions/read", {"session_ref": "x", **more})
         assert (refused.code, refused.body["field"]) == ("bad_request", *more)

@@ -80,10 +80,10 @@ async def test_only_a_payment_may_reopen_a_key_or_leave_a_note(caller):
 
 @pytest.mark.parametrize("stream", [True, False])
 async def test_worker_with_only_the_right_to_acquire_resends_books_and_reopens(serve, node, stream):
-    """A worker without read permission must still receive the state that a payment retry needs.
+    """A worker that may acquire locks but not read them must still be able to retry a `payment`.
 
-    The second call resends only if it knows the age of the first attempt. The third call books only if it knows the stored
-    note.
+    The response to its acquire must therefore describe the earlier attempts. To resend a charge, the worker needs the age
+    of the first attempt. To repeat a failed booking, it needs the stored outcome.
     """
     caller = await serve(node, access=access_of(identity("worker", grant("acquire", "pay"))))
     send = Mock(side_effect=[TimeoutError, holdfast.Paid("ch_1")])

@@ -100,7 +100,10 @@ async def test_rate_limited_request_is_refused_before_submission(serve, node, cl
 
 
 async def test_metrics_name_no_tenant(serve, make_node, clock):
-    """Metrics label a quota with a number or an operator-chosen name, never with its prefix or owner."""
+    """Metrics must not reveal the key prefix or lock owner to which a usage quota applies.
+
+    They label each quota with a number, or with a name that the operator chose.
+    """
     limits = Limits(quotas=(Quota(prefix="pay/", holds=0), Quota(owner="batch", sessions=0)))
     rates = [TenantRateLimit("slow/", None, 1)]
     for labels, expected in (
@@ -122,12 +125,12 @@ async def test_metrics_name_no_tenant(serve, make_node, clock):
 
 
 async def test_retry_does_not_count_against_rate_limit(serve, node, clock):
-    """A retry under the same request id must bypass the rate limit.
+    """A client's retry of an acquire, under the same request id, must not be refused by a rate limit.
 
-    time 0: the response to an acquire is lost, or the acquire is still waiting.
+    time 0: the response to an acquire is lost, or the acquire is still waiting for the lock.
     time 1: the client retries under the same request id.
 
-    A refusal at time 1 would look like the outcome of the original request, and could cost it its place in the queue.
+    The client would take a refusal for the outcome of its original request, and could lose its place in the lock's queue.
     """
     caller = await serve(node, rates=[TenantRateLimit(None, "batch", 2)], metrics=Metrics(clock))
     await caller.post("/v1/sessions", {"session": ALICE, "ttl_ms": 60_000, "owner": "batch"})

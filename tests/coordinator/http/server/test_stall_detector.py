@@ -79,5 +79,8 @@ def test_non_storage_call_has_longer_stall_threshold():
 
 @pytest.mark.parametrize("module", _DISK_MODULES)
 def test_module_whose_stalls_are_blamed_on_the_disk_exists(module: str) -> None:
-    """The watchdog names modules in strings, so moving a module would break the match without any error."""
+    """When a node's event loop stalls, a watchdog blames the disk if the blocked code is in one of a list of modules.
+
+    The list holds module names as strings, so renaming one of those modules would silently break that diagnosis.
+    """
     assert importlib.util.find_spec(module) is not None

@@ -16,7 +16,10 @@ from holdfast_coordinator.http.stream import frames
 
 @pytest.mark.parametrize(("entry", "route"), frames.ENTRY_ROUTES.items())
 def test_websocket_request_has_the_same_fields_as_the_equivalent_http_body(entry, route):
-    """A field added to an HTTP body must also be appended to the matching stream entry, with the same type and default."""
+    """Each WebSocket request must have the same fields, types and defaults as the equivalent HTTP request body.
+
+    When adding a field to an HTTP body, append it to the WebSocket request too.
+    """
     body = CALLS[route.removeprefix("POST ")].body
     expected = {field.name: field for field in msgspec.structs.fields(body)}
     actual = {field.name: field for field in msgspec.structs.fields(entry)}

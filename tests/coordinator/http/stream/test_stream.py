@@ -456,7 +456,10 @@ async def test_invalid_watch_is_refused_naming_the_field(peer, entry, field):
 async def test_invalid_request_that_reuses_the_id_of_a_watch_ends_only_that_watch(
     caller, peer, entry, field
 ):
-    """A client reads any refusal under a watch's id as the end of that watch, so the node must really end the watch."""
+    """A node that refuses a WebSocket request with the id of an event subscription must also end that subscription.
+
+    The client takes any refusal with that id as the end of the subscription.
+    """
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     async with connected(caller) as watcher:
         assert (await watcher.ask(numbers.WATCH, 7, "", None, 1))[:2] == [numbers.WATCH, 7]
@@ -503,7 +506,10 @@ async def test_reconnecting_waiter_keeps_queue_position(caller, peer, node, monk
 
 
 async def test_waiter_that_does_not_reconnect_is_withdrawn(caller, peer, node, monkeypatch):
-    """The reconnect grace period is much shorter than a lease, so a dead client's waiter cannot block a key for long."""
+    """If a client's WebSocket closes while it waits for a lock, and it does not reconnect soon, it must leave the queue.
+
+    Otherwise a dead client could be granted the lock, and block the key until its lease expires.
+    """
     monkeypatch.setattr(connection, "RECONNECT_GRACE_SECONDS", 0.0)
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     await peer.ask(*acquire(2, SESSION, 1, "k"))
@@ -564,7 +570,10 @@ async def test_non_websocket_request_gets_426(caller):
 
 
 async def test_cross_origin_handshake_is_forbidden(caller):
-    """Browsers allow cross-origin WebSockets, so any web page could otherwise reach a node on its visitor's machine."""
+    """A node must refuse WebSocket connections from foreign web pages.
+
+    Browsers allow them, so any web page could otherwise reach a node on its visitor's machine.
+    """
     with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
         await caller.http.ws_connect(
             caller.url + numbers.STREAM_PATH, headers={"Origin": "http://evil.example"}

@@ -83,7 +83,10 @@ async def test_session_of_another_identity_is_invisible(guarded):
 
 
 async def test_session_expiry_notification_carries_the_session_id_the_client_chose(guarded, node):
-    """With access control, the lock table stores a derived session id, which the client would not recognize."""
+    """A notification that a session has expired must carry the session id that the client chose.
+
+    With access control on, nodes store each session under a different id, which the client would not recognize.
+    """
     async with connected(guarded, headers=bearer("worker")) as worker:
         await worker.ask(numbers.OPEN, 1, SESSION, 1_000)
         node.advance(2_000)

@@ -38,7 +38,10 @@ def shown(text: str) -> Iterator[Shown]:
 
 
 async def test_documented_exchange_matches_node_byte_for_byte(caller):
-    """The node may split one documented frame into several, so the test compares the concatenated entries."""
+    """A node must reply to the WebSocket example in the documentation with exactly the documented bytes.
+
+    A node may spread the messages of one documented frame over several frames, so the test joins them before comparing.
+    """
     frames = list(shown(EXCHANGE))
     assert len(frames) > 20
     async with caller.http.ws_connect(caller.url + numbers.STREAM_PATH) as socket:

@@ -76,7 +76,10 @@ async def test_watch_resumes_at_another_node_without_gap_or_duplicate(node, serv
 
 
 async def test_idle_watch_advances_its_revision(node, serve):
-    """An idle watch needs a current revision to resume on another node after older events have been compacted."""
+    """A client that watches a quiet key prefix must keep learning the number of the cluster's latest lock event.
+
+    With an outdated number, it could not resume on another node once the cluster has discarded its older events.
+    """
     caller = await serve(node, timeouts=StreamTimeouts(heartbeat_seconds=0.01))
     async with holdfast.connect(caller.url) as hf, hf.watch("quiet/") as watch:
         waiting = asyncio.ensure_future(anext(watch))
@@ -110,7 +113,10 @@ async def test_slow_watch_reader_misses_no_events_and_does_not_block_lock_reques
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["closed", "cancelled", "forgotten"])
 async def test_abandoned_watch_is_ended_at_the_node(node, serve, how):
-    """Leaving an `async for` loop does not close a watch, so a garbage-collected watch must also end at the node."""
+    """A subscription to lock events (`hf.watch`) must end at the node when the client's object is garbage-collected.
+
+    Leaving an `async for` loop over the subscription does not close it.
+    """
     caller = await serve(node, timeouts=StreamTimeouts(heartbeat_seconds=0.01))
     async with holdfast.connect(caller.url) as hf:
         watch = hf.watch()
@@ -175,7 +181,10 @@ async def test_watches_beyond_connection_limit_fall_back_to_sse(caller, node):
 
 
 async def test_watch_on_older_node_falls_back_to_sse(caller, node, monkeypatch):
-    """An older node sends no progress revisions on the stream, so an idle watch there could not resume on another node."""
+    """A client must watch lock events through server-sent events if its node is too old to send WebSocket heartbeats.
+
+    Heartbeats carry the number of the latest event, which an idle client needs in order to resume on another node.
+    """
     hello = frames.build_greeting
 
     def older(*of: Any) -> list[Any]:

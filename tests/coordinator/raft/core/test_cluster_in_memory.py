@@ -137,7 +137,10 @@ def test_followers_elect_a_new_leader_early_when_the_leaders_connections_close()
 
 
 def test_one_follower_losing_leader_connection_does_not_change_leader() -> None:
-    """The other follower still hears from the leader, so it denies the disconnected follower's pre-vote."""
+    """A follower that loses only its own connection to the leader must not cause a leader change.
+
+    Before an election it asks for support (Raft's pre-vote), which the other follower denies while it hears the leader.
+    """
     three = Shielded()
     leader = three.elect()
     term = three.kernel(leader).term
@@ -154,7 +157,10 @@ class TestD20OldAnswersAreNoNews:
     """Deviation D20: a paused leader resumes and finds old acknowledgements waiting in its sockets."""
 
     def test_holdfast_leader_steps_down_after_a_long_pause_despite_buffered_acks(self) -> None:
-        """The buffered acks answer appends from before the pause, so they do not prove that the leader still has a quorum."""
+        """A leader that resumes after a long pause must step down, even if acknowledgements are waiting in its sockets.
+
+        They answer messages from before the pause, so they do not prove that a majority still follows this leader.
+        """
         three = Shielded()
         leader = three.elect()
         others = [n for n in three.names if n != leader]
@@ -188,7 +194,11 @@ class TestD2InAWholeCluster:
     """
 
     def test_stock_pysyncobj_loses_acknowledged_entries_after_duplicated_appends(self) -> None:
-        """The follower truncates its log at the second copy of the backlog, and is then elected without the lost entries."""
+        """The unpatched Raft library pysyncobj can lose committed entries when a leader sends the same entries twice.
+
+        A follower truncates its log when the second copy arrives. If the leader then crashes, that follower can be elected
+        without the entries that it dropped.
+        """
         clock = VirtualClock()
         names = ["n1", "n2", "n3"]
         cluster = Cluster(
@@ -231,7 +241,6 @@ class TestD2InAWholeCluster:
 
     @pytest.mark.parametrize("more", range(6))
     def test_holdfast_keeps_acknowledged_entries_after_duplicated_appends(self, more: int) -> None:
-        """The parameter `more` varies how many further messages the follower receives before the leader crashes."""
         three = Shielded(max_entry_bytes=150)
         leader = three.elect()
         three.cluster.run_for(0.3)
@@ -352,9 +361,9 @@ def _shielded_run(seed: int, *, seconds: int = 30) -> tuple[int, int]:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_applied_entries_survive_random_partitions_delays_and_power_losses(seed: int) -> None:
-    """Under random faults, all nodes apply the same entry at each index, and each term has at most one leader.
+    """Under random partitions, delays and power losses, all nodes must apply the same sequence of Raft log entries.
 
-    The cluster must also recover, with every entry that any node has applied.
+    No term may have two leaders. Afterwards the cluster must recover, with every entry that any node has applied.
     """
     applied, leaders = _shielded_run(seed)
     assert applied > 50

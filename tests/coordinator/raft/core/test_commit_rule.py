@@ -18,7 +18,6 @@ from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, VirtualClock
 def test_replication_and_commits_go_through_pysyncobj(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Each of 20 entries must pass through pysyncobj's transport to both followers, and commit in a pysyncobj tick."""
     counts: Counter[str] = Counter()
     send, deliver, tick = KernelTransport.send, KernelTransport.deliver, SyncObj.doTick
 
@@ -62,10 +61,11 @@ def clock() -> VirtualClock:
 def test_older_term_entry_commits_only_with_current_term_entry(
     clock: VirtualClock,
 ) -> None:
-    """A majority that stores an entry of an older term is not enough to commit that entry.
+    """A Raft leader must not commit an entry of an earlier term merely because a majority stores it.
 
     time 0: n1 leads term 2, and its log contains entry 3 from term 1.
-    time 1: a majority has entry 3, but not the first entry of term 2.
+    time 1: a majority has entry 3, which must stay uncommitted.
+    time 2: a majority also has the first entry of term 2, which commits both.
     """
     journal = MemoryJournal()
     journal.add(b"\x10old", 2, 1)

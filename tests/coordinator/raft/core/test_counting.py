@@ -17,7 +17,10 @@ from holdfast_coordinator.raft.membership.peers import (
 
 
 def test_peer_with_a_replaced_disk_is_refused_based_on_the_snapshots_member_list() -> None:
-    """A snapshot can list a replaced disk without the log entry that admitted it, and the old disk must still be refused."""
+    """After a peer's disk was replaced, a node must refuse that peer if it comes back with its old disk.
+
+    This must hold even if the node never saw the replacement's Raft log entry, and knows of it only from a snapshot.
+    """
     cluster = Gated()
     book = cluster.books["n1"]
     members = (
@@ -33,7 +36,10 @@ def test_peer_with_a_replaced_disk_is_refused_based_on_the_snapshots_member_list
 
 
 def test_learner_whose_disk_was_replaced_can_vote_after_promotion() -> None:
-    """A learner needs an entry later than the admission of its current disk, because its earlier progress is lost."""
+    """A joining node whose disk is replaced while it catches up must still become a working voter.
+
+    Its earlier progress is lost, so the leader must wait until it stores a log entry written after the replacement.
+    """
     cluster = Changing()
     leader = cluster.elect()
     kernel = cluster.kernel(leader)

@@ -108,7 +108,10 @@ class TestD2FollowerCutsWhatItHasAcknowledged:
         assert say(follower)[-1] == ("n3", ack(6, term=2, stamp=7))
 
     def test_conflict_with_committed_entry_stops_node(self, clock: VirtualClock) -> None:
-        """Raft never overwrites a committed entry, so such a conflict is a serious fault that must not be hidden."""
+        """A follower must stop with an error if a leader sends an entry that contradicts a committed one.
+
+        Raft never overwrites a committed entry, so such a conflict is a serious fault that must not be hidden.
+        """
         follower = kernel("n1", TWO, clock=clock)
         follower.receive("n2", append(1, 6, commit=5))
         with pytest.raises(EngineFailure, match="contradicts entry 4"):
@@ -153,7 +156,10 @@ class TestD3AcknowledgementsWithoutATerm:
     """Deviation D3: an acknowledgement from an earlier term arrives in a later term."""
 
     def test_stock_pysyncobj_commits_on_ack_from_older_term(self, clock: VirtualClock) -> None:
-        """Stock pysyncobj commits the entry and answers its client although only the leader stores the entry."""
+        """The unpatched Raft library pysyncobj counts a follower's acknowledgement from an older term toward a new entry.
+
+        Its leader then commits an entry that no other node stores.
+        """
         leader = stock("n1", TWO, clock=clock)
         lead_stock(leader, clock, "n2")
         leader.put("grant")
@@ -182,9 +188,9 @@ class TestD3AcknowledgementsWithoutATerm:
     def test_follower_does_not_ack_an_entry_that_a_newer_leader_just_truncated(
         self, clock: VirtualClock
     ) -> None:
-        """A follower appends an entry and a newer leader truncates it, both before the follower has sent its ack.
+        """A follower must not acknowledge a Raft log entry that a newer leader has made it delete in the meantime.
 
-        Sending the ack would let the old leader count a copy that no longer exists.
+        The acknowledgement would let the old leader count a copy that no longer exists.
         """
         follower = kernel("n1", TWO, clock=clock)
         follower.receive("n2", append(1, 3))
@@ -265,7 +271,6 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
     """Deviation D5: a node must sync entries and votes to disk before it acknowledges them."""
 
     def test_stock_pysyncobj_acks_entry_before_fsync(self, clock: VirtualClock) -> None:
-        """With stock pysyncobj, a power loss right after the acknowledgement would lose the entry."""
         follower = stock("n1", TWO, clock=clock)
         follower.receive("n2", stock_append(1, 3))
         assert follower.take()[-1][1]["success"] is True
@@ -283,7 +288,10 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
         assert events == ["sync", "Vote", "Ack", "Ack"]
 
     def test_leader_may_send_entries_before_its_own_fsync(self, clock: VirtualClock) -> None:
-        """Sending first lets all disks sync in parallel. This is safe because the leader counts its copy only once synced."""
+        """A leader may send Raft log entries to its followers before it has flushed them to its own disk.
+
+        All disks then flush in parallel. This is safe because the leader counts its own copy only after the flush.
+        """
         events: list[str] = []
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, journal=_Watched(events), host=host)
@@ -391,8 +399,6 @@ class TestD13PoisonPill:
     def test_holdfast_stops_without_retrying_when_applying_an_entry_raises_midway(
         self, clock: VirtualClock
     ) -> None:
-        """Holdfast marks an entry as applied before passing it to the application, so a failed entry is never retried."""
-
         class Fails(RecordingHost):
             def apply(self, index: int, term: int, payload: bytes) -> Collection[str]:
                 super().apply(index, term, payload)
@@ -417,7 +423,10 @@ class TestD15RepliesToAnEarlierLife:
     def test_stock_pysyncobj_resolves_new_request_with_reply_from_before_restart(
         self, clock: VirtualClock
     ) -> None:
-        """pysyncobj restarts its request numbers at 1 in every process, so an old reply matches a new request."""
+        """In the unpatched Raft library pysyncobj, a reply to a request from before a restart can answer a new request.
+
+        The library numbers its requests from 1 again in every process.
+        """
         follower = stock("n1", TWO, clock=clock)
         follower.receive("n2", stock_append(1, 1))
         outcomes: list[Any] = []
@@ -428,7 +437,10 @@ class TestD15RepliesToAnEarlierLife:
         assert outcomes == [6]
 
     def test_holdfast_schema_has_no_command_forwarding_messages(self, clock: VirtualClock) -> None:
-        """Holdfast does not use pysyncobj's command forwarding, so its replies cannot be confused after a restart."""
+        """Holdfast must not use the Raft library pysyncobj to forward commands from a follower to the leader.
+
+        After a restart, that library can mistake the reply to an old command for the reply to a new one.
+        """
         follower = kernel("n1", TWO, clock=clock)
         with pytest.raises(EngineFailure, match="this is a bug in Holdfast"):
             follower._raft._applyCommand(b"x", None, 0)
@@ -445,7 +457,6 @@ class TestD17VotesAreCountedNotVoters:
     def test_stock_pysyncobj_counts_a_vote_twice_and_elects_a_leader_with_two_of_five_voters(
         self, clock: VirtualClock
     ) -> None:
-        """With only two real voters, the other three nodes could elect a second leader in the same term."""
         candidate = stock("n1", FOUR, clock=clock)
         lead_stock(candidate, clock, "n2", "n2")
         assert candidate.is_leader
@@ -531,7 +542,7 @@ class TestD18PickleFromTheWire:
             decode(raw, entry_bytes_max=100)
 
     def test_entry_at_size_limit_is_accepted(self) -> None:
-        """The entry's leading type byte does not count toward the size limit."""
+        """A Raft log entry whose payload is exactly at the size limit must be accepted, although a type byte precedes it."""
         command = b"\x10" + bytes(100)
         told = decode([0, 2, 1, 1, 1, 1, [[2, command]]], entry_bytes_max=100)
         assert isinstance(told, Append)
@@ -542,7 +553,10 @@ class TestD34PickleInTheLog:
     """Deviation D34: pysyncobj unpickles log entries, although they are untrusted data from peers or from disk."""
 
     def test_stock_pysyncobj_unpickles_every_entry(self, clock: VirtualClock) -> None:
-        """With stock pysyncobj, anyone who can write to the log or send an entry can execute code on every node."""
+        """The unpatched Raft library pysyncobj unpickles every log entry.
+
+        Anyone who can write to its log or send it an entry can therefore execute code on every node.
+        """
         follower = stock("n1", TWO, clock=clock)
         message = stock_append(1, 1, commit=2)
         message["entries"] = [(b"\x00" + pickle.dumps(Bomb("log")), 2, 1)]
@@ -562,7 +576,10 @@ class TestD34PickleInTheLog:
 
     @pytest.mark.parametrize("kind", [0, 2, 3, 4, 19, 255])
     def test_holdfast_rejects_unknown_entry_types_from_peer(self, kind: int) -> None:
-        """The rejected types include pysyncobj's own regular, membership and version entries."""
+        """A node must reject Raft log entries from a peer unless their type is one that Holdfast uses.
+
+        That excludes the pickled entry types of the underlying Raft library, pysyncobj, which could execute code.
+        """
         command = bytes([kind]) + pickle.dumps(Bomb("log"))
         raw = [0, 1, 1, 1, 0, 1, [[1, command]]]
         with pytest.raises(MessageError, match="unknown type"):
@@ -570,7 +587,10 @@ class TestD34PickleInTheLog:
         assert _exploded == []
 
     def test_holdfast_stops_at_unknown_entry_type_in_own_log(self, clock: VirtualClock) -> None:
-        """An entry of unknown type must be neither executed nor skipped, because a newer version may give it a meaning."""
+        """A node must stop when it finds an entry of unknown type in its own Raft log.
+
+        It must neither execute nor skip the entry, because a newer version may give that type a meaning.
+        """
         journal = MemoryJournal()
         journal.add(b"\x01", 1, 0)
         journal.add(b"\x00" + pickle.dumps(Bomb("log")), 2, 1)
@@ -607,7 +627,10 @@ class TestD35StaleStamps:
     def test_deposed_stock_pysyncobj_leader_forwards_its_queued_command_to_the_new_leader(
         self, clock: VirtualClock
     ) -> None:
-        """With stock pysyncobj, the new leader would append a command that carries the old leader's timestamp."""
+        """In the unpatched Raft library pysyncobj, a deposed leader forwards its queued commands to the new leader.
+
+        The new leader would log them with the old leader's outdated timestamps, which could end leases early.
+        """
         leader = stock("n1", TWO, clock=clock)
         lead_stock(leader, clock, "n2")
         leader.put("stamped at 12:00")
@@ -619,7 +642,10 @@ class TestD35StaleStamps:
     def test_holdfast_deposed_leader_does_not_propose_a_queued_command(
         self, clock: VirtualClock
     ) -> None:
-        """Holdfast asks the application for a payload only at the moment of appending, in the entry's own term."""
+        """A leader that has just been deposed must not turn its queued commands into Raft log entries.
+
+        Entries carry a timestamp, so Holdfast builds each one only at the moment when a current leader appends it.
+        """
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, host=host)
         lead(leader, clock, "n2")
@@ -634,7 +660,10 @@ class TestD35StaleStamps:
     def test_application_is_notified_of_leadership_before_it_is_asked_for_proposals(
         self, clock: VirtualClock
     ) -> None:
-        """The application must know when its leadership began in order to measure the elapsed time for its first entry."""
+        """The Raft layer must tell a node that it has become leader before asking it for log entries to propose.
+
+        Each entry records how much time has passed, and for the first entry that time is measured from the election.
+        """
         host = RecordingHost()
         order: list[str] = []
         host.on_leader_change = lambda leader, _term: order.append(f"leader {leader}")  # type: ignore[method-assign]
@@ -691,7 +720,10 @@ class TestD22BacktrackingOneIndexAProbe:
     def test_holdfast_repairs_divergent_follower_in_two_responses(
         self, clock: VirtualClock
     ) -> None:
-        """The follower's rejection names the first index of the conflicting term, instead of just the previous index."""
+        """A follower whose Raft log conflicts with the leader's must report where the conflicting term begins in its log.
+
+        The leader can then skip that whole term, instead of stepping back by one entry per round trip.
+        """
         follower = kernel("n1", TWO, clock=clock)
         follower.receive("n2", append(1, 3, commit=3))
         follower.receive("n2", append(3, 203, term=2, prev_term=1))
@@ -737,7 +769,6 @@ class TestNeedlessRounds:
     def test_follower_that_just_acked_does_not_ack_a_commit_index_update(
         self, clock: VirtualClock
     ) -> None:
-        """An append that only advances the commit index needs no ack, but a later heartbeat still gets one."""
         follower = kernel("n1", TWO, clock=clock)
         follower.receive("n2", append(1, 3))
         say(follower)
@@ -752,7 +783,6 @@ class TestNeedlessRounds:
     def test_single_node_cluster_commits_without_waiting_for_heartbeat(
         self, clock: VirtualClock
     ) -> None:
-        """Once a proposed entry is synced, the next tick is due immediately and applies the entry."""
         host = RecordingHost()
         alone = kernel("n1", (), clock=clock, host=host)
         clock.now += 1
@@ -770,7 +800,10 @@ class TestNeedlessRounds:
         assert (alone.next_deadline() or 0) > clock.now
 
     def test_follower_acks_commit_only_append_after_reconnect(self, clock: VirtualClock) -> None:
-        """The follower's previous ack may have been lost with the old connection."""
+        """After a reconnect, a follower must acknowledge the leader's next message even if it brings no new log entries.
+
+        The follower's previous acknowledgement may have been lost with the old connection.
+        """
         follower = kernel("n1", TWO, clock=clock)
         follower.receive("n2", append(1, 3))
         say(follower)
@@ -873,7 +906,7 @@ class TestNeedlessRounds:
         assert (leader.next_deadline() or 0) > told_by
 
     def test_follower_acks_before_applying(self, clock: VirtualClock) -> None:
-        """A commit waits for the follower's ack but not for its apply, so sending the ack first reduces latency."""
+        """A follower must acknowledge new Raft log entries before it applies any, so that it does not delay their commit."""
         host = RecordingHost()
         follower = kernel("n1", TWO, clock=clock, host=host)
         follower.receive("n2", append(1, 3, commit=3))
@@ -901,7 +934,10 @@ class TestNeedlessRounds:
 
 
 def test_two_leaders_in_one_term_stop_the_node() -> None:
-    """Two leaders in one term prove that a stored vote was lost, so the log can no longer be trusted."""
+    """A node must stop if it hears from two leaders of the same Raft term.
+
+    That can happen only if some node lost its stored vote, so the log can no longer be trusted.
+    """
     follower = kernel("n1", TWO, clock=VirtualClock())
     follower.receive("n2", append(1, 2))
     with pytest.raises(EngineFailure, match="both lead term 1"):

@@ -76,7 +76,10 @@ class TestWhenItStarts:
         assert (node.kernel.term, node.kernel.next_deadline()) == (1, None)
 
     def test_leader_reconnect_restores_full_election_timeout(self) -> None:
-        """A reconnect shows that the leader's process is still alive, so no early election is needed."""
+        """A follower plans an early election when its connection to the leader closes, and must cancel it on a reconnect.
+
+        The reconnect shows that the leader's process is still alive.
+        """
         node = follower()
         node.kernel.on_peer_disconnected("n2")
         node.kernel.on_peer_connected("n2")
@@ -120,7 +123,10 @@ class TestWhenItStarts:
 
     @pytest.mark.parametrize("reads", range(1, 12))
     def test_clock_jump_within_tick_does_not_skip_pre_vote(self, reads: int) -> None:
-        """The election deadline passes between two clock reads within one tick."""
+        """A follower must ask its peers for support (Raft's pre-vote) before it starts an election, even if its clock jumps.
+
+        Here the election timeout expires between two clock reads within a single processing step.
+        """
         node = follower()
         for _ in range(2):
             node.clock.jump_after(reads)
@@ -210,7 +216,10 @@ class TestTheLeaderLease:
         assert node.hears("n2", PreVoteRequest(2, 2, 1)) == [("n2", PreVote(2))]
 
     def test_leader_lease_ends_when_leader_connection_closes(self) -> None:
-        """A closed connection suggests that the leader's process has died, so the follower may vote immediately."""
+        """A follower normally refuses to support an election while it has recently heard from the leader.
+
+        Once its connection to the leader closes, it must give its support at once, because the leader has probably died.
+        """
         node = follower()
         node.kernel.on_peer_disconnected("n2")
         assert node.hears("n3", PreVoteRequest(2, 2, 1)) == [("n3", PreVote(2))]
@@ -220,7 +229,10 @@ class TestTheLeaderLease:
         assert node.hears("n3", VoteRequest(2, 2, 1, is_transfer=True)) == [("n3", Vote(2))]
 
     def test_leader_with_recent_quorum_acks_refuses_votes(self) -> None:
-        """The leader's lease starts when it sent the acknowledged appends, not when the acks arrived."""
+        """A leader refuses to support an election for a short time after a majority has acknowledged its heartbeats.
+
+        That time must count from when it sent the heartbeats, not from when the acknowledgements arrived.
+        """
         node = leader("n2", "n3", "n4", "n5")
         sent = {
             peer: each for peer, each in node.after(HEARTBEAT + JUST) if isinstance(each, Append)
@@ -244,7 +256,10 @@ class TestAsAVoter:
     def test_vote_requires_up_to_date_candidate_log(
         self, last: int, last_term: int, is_given: bool
     ) -> None:
-        """Logs are compared by last term first, then by length. The voter's own log ends with entry 3 of term 1."""
+        """A node votes only for a candidate whose Raft log is at least as up to date as its own.
+
+        Logs are compared by the term of their last entry, then by length. Here the voter's log ends with entry 3 of term 1.
+        """
         node = follower(entries=2)
         node.clock.now += SHORTEST
         answer = [("n3", PreVote(3))] if is_given else []
@@ -257,7 +272,10 @@ class TestAsAVoter:
     def test_candidate_with_stale_term_receives_current_term(
         self, term: int, is_given: bool
     ) -> None:
-        """Without a reply that carries the current term, a candidate with a stale term would keep asking forever."""
+        """A node must answer an election candidate whose Raft term is outdated with the current term.
+
+        Otherwise the candidate would keep asking for support forever.
+        """
         node = follower()
         node.clock.now += SHORTEST
         answer = PreVote(2) if is_given else TermNotice(1)
@@ -331,7 +349,10 @@ class TestACallToStartAnElection:
         assert [each for _, each in node.after(SHORTEST + JUST)] == [PreVoteRequest(3, 2, 1)] * 2
 
     def test_transfer_target_delays_its_election_while_its_send_buffers_are_full(self) -> None:
-        """A transfer target that cannot send must wait for its normal deadline instead of busy-looping on the election."""
+        """A follower that is asked to take over as leader must postpone its election while it cannot send to any peer.
+
+        It must wait for its normal election timeout or for a connection to drain, instead of retrying in a busy loop.
+        """
         node = follower()
         node.hears("n2", TimeoutNow(1))
         for peer in ("n2", "n3"):

@@ -27,7 +27,10 @@ class TestAClosedConnectionIsAReasonToStand:
 
     @pytest.mark.parametrize("seed", range(40))
     def test_crashed_leader_is_replaced_within_min_election_timeout(self, seed: int) -> None:
-        """The seeds include runs in which both followers campaign at the same moment and split the vote."""
+        """After the leader's process crashes, its followers must elect a new leader within 0.4 seconds.
+
+        This includes those random schedules in which both followers campaign at the same moment and split the vote.
+        """
         three = Shielded(seed=seed)
         leader = three.elect()
         three.cluster.run_for(0.3)
@@ -45,7 +48,6 @@ class TestAClosedConnectionIsAReasonToStand:
         assert sorted(times)[10] < 0.15
 
     def test_disconnected_follower_does_not_depose_live_leader(self) -> None:
-        """The third node still hears from the leader, so it denies the disconnected follower's pre-vote."""
         three = Shielded()
         leader = three.elect()
         term = three.kernel(leader).term
@@ -59,7 +61,10 @@ class TestAClosedConnectionIsAReasonToStand:
         assert {three.kernel(name).term for name in three.names} == {term}
 
     def test_frozen_leader_is_replaced_within_election_timeout(self) -> None:
-        """A frozen leader closes no connections, so its followers notice only the missing heartbeats."""
+        """A frozen leader must be replaced within one election timeout.
+
+        It closes no connections, so its followers can notice only that its heartbeats are missing.
+        """
         three = Shielded()
         leader = three.elect()
         three.cluster.run_for(0.3)
@@ -92,10 +97,12 @@ class TestD20ALeaderWithoutAMajority:
         assert not three.kernel(leader).is_leader
 
     def test_partitioned_old_leader_cannot_serve_linearizable_read(self) -> None:
-        """A linearizable read is a log entry, which a partitioned leader cannot commit.
+        """A leader that is cut off from the cluster must not answer reads from its outdated state.
+
+        Each read goes through the Raft log, and such a leader cannot commit anything.
 
         time 0: the leader is cut off.
-        time 1: the other nodes elect a new leader, which commits the write W.
+        time 1: the other nodes elect a new leader, which commits a write.
         time 2: the old leader, which still believes that it leads, receives a read.
         """
         three = Shielded(election_s=(0.4, 5.0))  # it goes on believing for 5 s
@@ -121,7 +128,10 @@ class TestD19ACutOffNodeReturns:
     """Deviation D19: a node rejoins the cluster after being cut off for a minute."""
 
     def test_rejoining_node_does_not_raise_term_or_depose_leader(self) -> None:
-        """An isolated node receives no pre-votes, so its term does not rise while it is cut off."""
+        """A node that was cut off from the cluster must not depose the leader when it returns.
+
+        A node raises its Raft term only after a majority agrees to an election, so an isolated node's term stays the same.
+        """
         five = Shielded(5)
         leader = five.elect()
         lonely = others(five, leader)[0]
@@ -185,7 +195,10 @@ class TestD36LeadershipTransfer:
     """
 
     def test_leadership_transfer_completes_in_few_round_trips(self) -> None:
-        """A transfer election bypasses the leader lease and the pre-vote, and does not wait for a heartbeat."""
+        """A deliberate handover of leadership must take only a few network round trips.
+
+        The successor starts its election at once, and its peers vote although they have just heard from the old leader.
+        """
         three = Shielded()
         leader = three.elect()
         three.cluster.run_for(0.3)
@@ -207,7 +220,10 @@ class TestD36LeadershipTransfer:
             assert three.hosts[name].payloads == [b"%d" % number for number in range(50)]
 
     def test_lagging_transfer_target_catches_up_before_election(self) -> None:
-        """The leader asks the target to campaign only once it has the whole log, because otherwise it would get no votes."""
+        """To hand over leadership, a leader must send its successor the whole Raft log before requesting an election.
+
+        A successor with an incomplete log could be refused the votes that it needs.
+        """
         three = Shielded()
         leader = three.elect()
         three.cluster.run_for(0.3)
@@ -223,7 +239,6 @@ class TestD36LeadershipTransfer:
         assert seconds_until_a_leader(three, besides=leader) < 0.3
 
     def test_leader_resumes_one_second_after_failed_transfer(self) -> None:
-        """The followers keep acknowledging entries, but are patched to ignore the request to start an election."""
         three = Shielded()
         leader = three.elect()
         three.cluster.run_for(0.3)

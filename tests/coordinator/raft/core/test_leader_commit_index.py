@@ -52,11 +52,12 @@ def test_leader_commit_index_from_earlier_connection_is_discarded() -> None:
 
 
 def test_follower_ignores_leader_commit_index_until_the_leader_commits_in_its_own_term() -> None:
-    """A new leader's commit index can be too low until it has committed an entry of its own term.
+    """A follower must not judge whether it has caught up by the commit index of a leader that was only just elected.
 
-    time 0: the leader commits an entry, but the followers do not learn of the commit.
-    time 1: the leader dies.
-    time 2: a new leader is elected, and its first entry is not yet acknowledged.
+    That index can be too low until the new leader has committed an entry of its own Raft term.
+
+    time 0: a leader commits an entry, and dies before its followers learn of the commit.
+    time 1: a new leader is elected. Until its first entry is acknowledged, its commit index omits the older entry.
     """
     three, leader, _ = settled()
     others = [name for name in three.names if name != leader]

@@ -56,7 +56,6 @@ LOG = log(5, 1, 1, 3, 3, 3)
 def test_follower_takes_only_missing_and_conflicting_entries_from_an_append(
     message: Append, plan: object
 ) -> None:
-    """The follower's log is committed up to entry 5."""
     assert compare_append_with_log(message, LOG, 5) == plan
 
 
@@ -80,7 +79,6 @@ def test_append_conflicting_with_committed_entry_stops_node(message: Append) -> 
 def test_next_index_after_a_rejection_is_clamped_between_match_index_and_log_end(
     wanted: int, match: int, following: int
 ) -> None:
-    """The leader's log ends at entry 10."""
     assert next_index_after_rejection(Ack(1, wanted, False, True, 1), match, 10) == following
 
 

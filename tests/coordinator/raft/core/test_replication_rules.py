@@ -87,7 +87,10 @@ class TestWhatIsSent:
         assert node.host.queue == type(node.host.queue)()
 
     def test_leader_stops_with_an_error_when_an_oversized_entry_is_proposed(self) -> None:
-        """Peers would reject an oversized entry, so it could never be committed."""
+        """A leader must stop with an error instead of appending a Raft log entry that exceeds the size limit.
+
+        Its followers would reject the entry, so it could never be committed.
+        """
         node = established(max_entry_bytes=10)
         assert appends(propose(node, bytes(10)))
         with pytest.raises(EngineFailure, match="11 bytes was proposed; the limit is 10"):
@@ -105,7 +108,6 @@ class TestWhatIsSent:
         assert node.after(0) == []
 
     def test_long_backlog_is_sent_in_bounded_batches(self) -> None:
-        """Sending a backlog in batches bounds the memory that the leader uses for each peer."""
         payload = bytes(REPLICATION_BYTES_PER_TICK // 4)
         node = established(max_entry_bytes=len(payload))
         node.host.queue += [payload] * 10
@@ -193,7 +195,10 @@ class TestWhatIsCommitted:
 
 class TestWithoutAMajority:
     def test_leader_without_quorum_steps_down_after_max_election_timeout(self) -> None:
-        """The timeout runs from when the last acknowledged append was sent, even if the peers are still connected."""
+        """A leader must step down if no majority acknowledges its messages for the longest election timeout.
+
+        This holds even while its connections to the followers stay open.
+        """
         node = established()
         heard_at = node.clock.now
         while node.clock.now < heard_at + LONGEST - HEARTBEAT:
@@ -204,7 +209,10 @@ class TestWithoutAMajority:
         assert not node.kernel.is_leader
 
     def test_delayed_old_ack_does_not_shorten_leader_lease(self) -> None:
-        """An old ack that arrives after newer acks must not make the leader grant a pre-vote."""
+        """A leader that a majority has recently acknowledged must refuse to support an election.
+
+        A delayed acknowledgement of an older message must not make it forget the recent ones.
+        """
         node = established()
         old = node.stamps["n2"]
         last = node.kernel.last_index
@@ -219,7 +227,11 @@ class TestWithoutAMajority:
 
 class TestAFollower:
     def test_follower_trusts_commit_index_once_leader_commits_in_its_term(self) -> None:
-        """A new leader's commit index may be too low, but an index beyond the follower's log does prove that the follower lags."""
+        """A follower uses the leader's commit index to judge whether it has caught up, but a new leader's may be too low.
+
+        The follower must trust the index only if it points to an entry of the leader's own Raft term, or lies beyond the
+        follower's log, which proves that the follower is behind.
+        """
         node = follower(entries=2)
         node.clock.now += SHORTEST
         node.hears("n3", Append(2, 3, 3, 1, 1, ()))
@@ -233,7 +245,10 @@ class TestAFollower:
         assert node.kernel.leader_commit_index is None
 
     def test_follower_commits_only_prefix_matching_leader(self) -> None:
-        """The follower's entries after the matching prefix may come from a different leader."""
+        """A follower must commit only the part of its Raft log that is known to match the current leader's.
+
+        Its later entries may come from an earlier leader, even if the current leader's commit index covers their positions.
+        """
         node = follower(entries=5)
         node.clock.now += SHORTEST
         node.hears("n3", Append(2, 6, 3, 1, 1, ()))
@@ -266,7 +281,10 @@ class TestAFollower:
 
 
 def test_leader_reports_a_follower_as_lagging_only_while_the_follower_is_connected() -> None:
-    """The leader need not keep log entries for a disconnected follower, which can catch up from a snapshot."""
+    """A leader keeps old Raft log entries for a lagging follower only while that follower is connected.
+
+    A disconnected follower can catch up from a snapshot later.
+    """
     node = established()
     has = node.kernel.last_index
     propose(node, b"a", b"b", b"c")

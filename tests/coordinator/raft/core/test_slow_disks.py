@@ -213,7 +213,11 @@ class TestBackoff:
     def test_term_is_unchanged_when_one_followers_disk_turns_slow_later_than_the_others(
         self, seed: int
     ) -> None:
-        """The last follower's election timeout has not backed off yet, but the other two nodes already expect slow disks."""
+        """Disks that become slow at different times must not cause a leader election.
+
+        Nodes lengthen their election timeouts when they notice slow disks. Here one follower's disk slows down half a second
+        after the other two, when that follower still has a short timeout.
+        """
         cluster = SlowCluster(seed=seed)
         (old, slow, late), term = cluster.roles(), cluster.term
         cluster.run_for(0.1)

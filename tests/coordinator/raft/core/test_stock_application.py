@@ -59,7 +59,10 @@ class TestD14CodeVersionsAndNumbersOfMethods:
     def test_stock_pysyncobj_applies_later_entries_twice_after_unknown_code_version(
         self, clock: VirtualClock
     ) -> None:
-        """After it skips the version entry, pysyncobj's applied index stays one too low."""
+        """The unpatched Raft library pysyncobj applies a log entry twice after it meets an unknown code version in its log.
+
+        It skips the entry that announces that version without counting it, so its position in the log stays one too low.
+        """
         follower = stock("n1", TWO, clock=clock)
         version = VERSION + pickle.dumps(1)
         follower.receive("n2", stock_entries(put("first"), version, put("second"), put("third")))
@@ -70,7 +73,10 @@ class TestD14CodeVersionsAndNumbersOfMethods:
     def test_stock_pysyncobj_replays_wrong_method_after_method_is_added(
         self, clock: VirtualClock
     ) -> None:
-        """pysyncobj logs methods by number, so a release that adds `pop` takes over the number 0 that `put` had."""
+        """In the unpatched Raft library pysyncobj, adding a replicated method changes the meaning of old log entries.
+
+        The library logs methods by number. Here a new method `pop` takes over the number 0, which `put` had before.
+        """
 
         class NextRelease(Replica):
             @replicated
@@ -105,10 +111,10 @@ class TestD14CodeVersionsAndNumbersOfMethods:
 
 class TestD21CallbacksThatAreNeverCalled:
     def test_stock_pysyncobj_never_answers_command_lost_with_connection(self) -> None:
-        """pysyncobj neither resends a forwarded command nor reports its loss.
+        """The unpatched Raft library pysyncobj neither resends a lost command nor reports the loss to its caller.
 
-        time 0: a follower forwards a command.
-        time 1: the connection breaks and is restored to the same leader.
+        time 0: a follower forwards a command to the leader.
+        time 1: the connection breaks before the command arrives, and is then restored to the same leader.
         """
         three = Three()
         leader = three.elect()
@@ -132,7 +138,6 @@ class TestD21CallbacksThatAreNeverCalled:
     def test_stock_pysyncobj_appends_a_command_that_waited_an_hour_for_a_leader(
         self, clock: VirtualClock
     ) -> None:
-        """pysyncobj keeps a command queued while there is no leader, and appends it even an hour later."""
         node = stock("n1", TWO, clock=clock, commandsWaitLeader=True)
         outcomes: list[Any] = []
         node.put("too late", lambda _result, error: outcomes.append(error))
@@ -153,10 +158,10 @@ class TestD28ThreeListsOfMembers:
     def test_stock_pysyncobj_elects_a_leader_with_two_of_five_votes_after_restart(
         self, clock: VirtualClock
     ) -> None:
-        """After a restart, pysyncobj ignores membership entries beyond its stored commit index.
+        """After a restart, the unpatched Raft library pysyncobj can forget added members and elect a leader by a minority.
 
-        time 0: n4 and n5 join through the log, and five nodes commit the change.
-        time 1: n1 is killed before pysyncobj stores its commit index, and restarts with its three configured members.
+        time 0: n4 and n5 join a cluster of three, and all five nodes commit the change.
+        time 1: n1 is killed before it has stored that the change is committed, and restarts with the original three members.
         time 2: one other vote makes n1 the leader, although n3, n4 and n5 form a majority of five.
         """
         journal = MemoryJournal()
@@ -190,7 +195,10 @@ class TestD29TheLibrarysLockManager:
     """Deviation D29: pysyncobj's lock manager trusts client clocks. The tests apply its operations as a replica would."""
 
     def test_stock_pysyncobj_grants_held_lock_to_client_with_fast_clock(self) -> None:
-        """Client B's clock is 20 s fast. Client A acquired the lock 1 s ago, so it should hold it for another 9 s."""
+        """The lock manager of the Raft library pysyncobj trusts clients' clocks, and so can grant a lock that is still held.
+
+        Client A acquired a 10-second lock one second ago. Client B, whose clock is 20 seconds fast, gets the lock too.
+        """
         locks = pysyncobj.batteries._ReplLockManagerImpl(10.0)
         assert locks.acquire("k", "A", 1000.0, _doApply=True)
         assert locks.acquire("k", "B", 1001.0 + 20.0, _doApply=True)
@@ -206,7 +214,6 @@ class TestD29TheLibrarysLockManager:
         assert not locks.isAcquired("k", "A", 1002.0)
 
     def test_holdfast_lock_expiry_ignores_client_clocks(self) -> None:
-        """A lock expires only by cluster time, and the next holder gets a higher token."""
         machine = Machine()
 
         def ask(session: str, sequence: int, elapsed_ms: int) -> Any:

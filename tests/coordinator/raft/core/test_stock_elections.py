@@ -46,7 +46,10 @@ class Three:
 
 
 def test_d19_stock_pysyncobj_node_cut_off_from_the_leader_raises_the_term_of_its_peer() -> None:
-    """A node that cannot reach the leader keeps starting elections, and its rising term spreads to the other nodes."""
+    """In the unpatched Raft library pysyncobj, a node that cannot reach the leader disturbs the rest of the cluster.
+
+    It keeps starting elections, and its rising term spreads to the nodes that it can still reach.
+    """
     three = Three()
     leader = three.elect()
     term = three.node(leader).term
@@ -57,11 +60,11 @@ def test_d19_stock_pysyncobj_node_cut_off_from_the_leader_raises_the_term_of_its
 
 
 def test_d20_stock_pysyncobj_resumed_leader_counts_stale_acks_as_quorum() -> None:
-    """Acks that waited in a paused leader's sockets make it believe that it still has a quorum.
+    """In the unpatched Raft library pysyncobj, a leader that resumes after a pause takes old acknowledgements as fresh.
 
-    time 0: the leader is paused.
+    time 0: the leader is paused while acknowledgements from its followers are on their way.
     time 1: five seconds pass, in which another leader could be elected.
-    time 2: the leader resumes and reads the buffered acks.
+    time 2: the leader resumes, reads the acknowledgements, and believes that a majority still follows it.
     """
     three = Three()
     leader = three.elect()
@@ -79,7 +82,10 @@ def test_d20_stock_pysyncobj_resumed_leader_counts_stale_acks_as_quorum() -> Non
 
 
 def test_d25_stock_pysyncobj_starts_election_with_unread_heartbeat() -> None:
-    """pysyncobj's tick checks the election deadline before it reads a heartbeat that may be waiting."""
+    """In the unpatched Raft library pysyncobj, a follower that resumes after a pause starts a needless election.
+
+    It checks its election timeout before it reads the leader's heartbeats that may be waiting in its socket.
+    """
     clock = VirtualClock()
     follower = stock("n1", ("n2", "n3"), clock=clock)
     follower.receive("n2", stock_append(1, 3))
@@ -91,7 +97,11 @@ def test_d25_stock_pysyncobj_starts_election_with_unread_heartbeat() -> None:
 
 
 def test_d27_stock_pysyncobj_omits_prev_log_index_when_next_index_is_beyond_its_log() -> None:
-    """A follower with a longer log than the leader's can move the leader's next index beyond the end of its log."""
+    """In the unpatched Raft library pysyncobj, a follower can ask for entries beyond the end of the leader's log.
+
+    This can happen if the follower's log is longer. The leader then omits the preceding entry's index from its messages,
+    although the follower needs that index to compare their logs.
+    """
     three = Three()
     leader = three.elect()
     follower = next(name for name in NAMES if name != leader)
@@ -111,7 +121,10 @@ def test_d27_stock_pysyncobj_omits_prev_log_index_when_next_index_is_beyond_its_
 
 
 def test_d36_stock_pysyncobj_does_not_transfer_leadership_with_unacked_entries() -> None:
-    """A leader under load always has unacknowledged entries, so pysyncobj's transfer would never succeed there."""
+    """The unpatched Raft library pysyncobj refuses to hand over leadership while the successor lacks a log entry.
+
+    A leader under load always has entries on their way, so its handover would never succeed.
+    """
     three = Three()
     leader = three.elect()
     node = three.node(leader)

@@ -31,7 +31,10 @@ TWO = (Member("n1", ("10.0.0.1", 7701), "http://10.0.0.1:7601", directory="ab" *
 
 
 def test_snapshot_includes_configuration_only_after_membership_change() -> None:
-    """A cluster whose members never changed keeps the snapshot format of older versions."""
+    """Snapshots include a member list only once the cluster's members have changed.
+
+    Until then, they keep the format that older versions of Holdfast can read.
+    """
     assert (
         build_snapshot_payload(None, b"state")
         == build_snapshot_payload(initial_configuration(["n1"]), b"state")

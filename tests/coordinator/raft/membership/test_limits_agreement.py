@@ -142,7 +142,11 @@ async def test_restarted_node_prefers_its_stored_state_machine_limits_to_its_con
 async def test_startup_fails_on_changed_state_machine_limits_if_only_their_hash_was_stored(
     make, copy
 ):
-    """An older version stored only a hash of the limits. One start with the old values stores the values themselves."""
+    """A node must refuse to start with changed capacity limits if its data directory has only a hash of the old limits.
+
+    Older versions stored only that hash. One start with the old limits stores their values, and from then on the node uses
+    the stored values even if its configuration differs.
+    """
     cluster = make("n1")
     await cluster.start("n1", THREE)
     await cluster.commit_on_all()
@@ -184,7 +188,10 @@ async def test_node_with_a_replaced_disk_adopts_and_persists_the_clusters_state_
 async def test_replacement_node_adopts_the_clusters_state_machine_limits_despite_an_early_restart(
     three,
 ):
-    """A replacement node accepts no entries from the leader until it has received the cluster's limits."""
+    """A node with a replaced disk must adopt the cluster's capacity limits before it accepts any Raft log entries.
+
+    This must hold even if its own configuration has other limits and it restarts halfway through joining.
+    """
     three.hosts["n1"].report = three.hosts["n2"].report = False
     host = await three.replace_disk_of_n3(TWO)
     engine = three.engines["n3"]

@@ -155,7 +155,10 @@ class TestD37ALostDiskVotes:
         assert cluster.kernel(follower).last_index == 1
 
     def test_old_data_directory_is_refused_once_its_replacement_is_in_the_raft_log(self) -> None:
-        """If the old data directory turned up again, it and its replacement could otherwise both act as the same voter."""
+        """Once a node's data directory has been replaced, its peers must refuse the old directory if it turns up again.
+
+        Otherwise two processes, one on each directory, could vote as the same node.
+        """
         cluster = Gated()
         leader, follower, third = schedule(cluster)
         cluster.bootstrap = False
@@ -172,7 +175,10 @@ class TestD37ALostDiskVotes:
             assert cluster.books[name].check_peer(follower, old).code == DIRECTORY_MISMATCH
 
     def test_new_cluster_elects_no_leader_until_all_initial_members_have_connected(self) -> None:
-        """Two of three nodes are a majority, but could not tell the third node's original disk from a replacement."""
+        """A new cluster must elect no leader until all its initial nodes have connected, although a majority would suffice.
+
+        Nodes that have never seen a peer's original disk could not later tell it from an empty replacement.
+        """
         cluster = Gated()
         cluster.crash("n3")
         cluster.places = {name: Place(place) for place, name in enumerate(NAMES, 1)}
@@ -245,7 +251,10 @@ class TestWhatAnAdmittedNodeMayDo:
     def test_replacement_node_votes_only_in_terms_after_the_term_it_joined_in(
         self, newcomer: tuple[Kernel, PeerRegistry]
     ) -> None:
-        """The node may already have voted in the term in which it rejoins, before its disk was lost."""
+        """A node that rejoins with a replaced disk must not vote in the Raft term in which it rejoins.
+
+        It may already have voted in that term before its old disk was lost.
+        """
         node, book = newcomer
         entries = ((4, b"\x10E"), (4, encode_directory_admission_entry("n1", directory_id(9))))
         node.receive("n2", Append(4, 3, 1, 0, 1, entries))
@@ -319,7 +328,10 @@ class TestThePeerBook:
         }
 
     def test_replacement_node_gets_higher_boot_ids_than_the_nodes_it_replaces(self) -> None:
-        """Outcomes are matched to callers by (node, boot, sequence), so a new data directory must not reuse a boot id."""
+        """Each start of a node gets an id, and a node with a replaced disk must not reuse the ids of its earlier starts.
+
+        The ids mark the node's operations in the Raft log, so a reused id could give a new client an old operation's result.
+        """
         place = Place(1)
         founder = place.open_registry("n1", bootstrap=True)
         assert [founder.boot_id(1), founder.boot_id(2)] == [1, 2]
@@ -333,7 +345,10 @@ class TestThePeerBook:
     def test_bootstrapping_node_may_vote_only_after_a_handshake_with_all_initial_members(
         self,
     ) -> None:
-        """A voter must know every initial member's data directory, so that it can refuse a wiped or replaced one."""
+        """A node of a new cluster may vote only after it has learned the data directory id of every initial member.
+
+        It needs those ids in order to refuse a member whose disk is later wiped or replaced.
+        """
         books = self.founders()
         assert handshake(books["n1"], books["n2"])
         assert not books["n1"].may_vote(1)
@@ -357,13 +372,19 @@ class TestThePeerBook:
         assert other.check_peer("n3", late.build_introduction()).code == NEW_DIRECTORY
 
     def test_handshake_refuses_a_peer_with_different_state_machine_limits(self) -> None:
-        """Nodes with different limits would compute different states from the same log."""
+        """A node must refuse a peer with different capacity limits, such as the maximum number of stored results.
+
+        The two nodes would compute different states from the same Raft log.
+        """
         books = self.founders()
         other = HandshakeIdentity(bytes.fromhex(directory_id(2)), b"x" * 16, FOUNDER)
         assert books["n1"].check_peer("n2", other).code == LIMITS_MISMATCH
 
     def test_corrupt_peer_registry_file_fails_startup(self) -> None:
-        """Without a valid registry, a node could not tell which peers' data directories to trust."""
+        """A node must refuse to start if the file that lists its peers' data directory ids is corrupt.
+
+        Without that list, it could not recognize a peer whose disk was wiped or replaced.
+        """
         place = Place(1)
         place.open_registry("n1", bootstrap=True)
         data = bytearray(place.disk.file_contents(WHERE, PEERS_FILE_NAME))
@@ -387,7 +408,6 @@ class TestThePeerBook:
     def test_data_directory_is_marked_bootstrapped_only_after_initial_members_handshake(
         self, tmp_path: Path
     ) -> None:
-        """`holdfast up` uses `is_bootstrapped` to decide whether to bootstrap a new cluster."""
         from holdfast_coordinator.raft.storage.disk import OsDisk
 
         assert not is_bootstrapped(tmp_path / "n1")

@@ -81,7 +81,10 @@ class TestALearner:
         assert voters(node) == "n1 n2 n3 n4"
 
     def test_learner_is_not_promoted_while_too_few_voters_are_responsive(self) -> None:
-        """The learner has caught up, but four voters would need a quorum of three, and too few of them are responding."""
+        """A joining node that has caught up must not become a voter while too few of the existing voters respond.
+
+        Going from three voters to four raises the majority to three, which the responding nodes could not provide.
+        """
         node = joining()
         beat(node)
         for _ in range(int(SHORTEST / HEARTBEAT) + 1):
@@ -151,7 +154,10 @@ def test_member_list_from_a_peer_updates_allowed_peers_but_not_voters() -> None:
 
 
 def test_node_learns_data_directory_ids_from_a_member_list_sent_by_a_peer() -> None:
-    """A node that was away while peers were replaced must accept their new data directories."""
+    """A node that was offline while some peers got new disks must learn their new data directory ids from another node.
+
+    Otherwise it would keep refusing those peers.
+    """
     cluster = Gated()
     leader = cluster.elect()
     one, two = (name for name in cluster.names if name != leader)

@@ -147,7 +147,11 @@ def four() -> tuple[Changing, str]:
 
 
 def test_removed_node_receives_removal_entry_only_after_commit() -> None:
-    """Otherwise the removed node could be the only one with the newest log, and no one could succeed a crashed leader."""
+    """A node that is being removed must receive the Raft log entry of its removal only after that entry is committed.
+
+    Otherwise, if the leader crashed, the removed node could be the only one with the newest log. It would neither stand
+    for election nor vote for a node with an older log, which could leave the cluster without a leader.
+    """
     cluster, leader = four()
     removed, *rest = [name for name in cluster.names if name != leader]
     kernel = cluster.kernel(leader)
@@ -214,7 +218,10 @@ def test_membership_change_survives_truncation_of_later_entries() -> None:
 
 
 def test_second_membership_change_waits_for_first() -> None:
-    """Two concurrent membership changes could create two majorities that do not overlap."""
+    """A leader must refuse to add or remove a node while an earlier such change is uncommitted.
+
+    Two concurrent changes could create two majorities that do not overlap.
+    """
     cluster, leader = four()
     kernel = cluster.kernel(leader)
     others = [name for name in cluster.names if name != leader]
@@ -227,7 +234,10 @@ def test_second_membership_change_waits_for_first() -> None:
 
 
 def test_new_leader_changes_no_members_before_committing_in_its_term() -> None:
-    """Until a new leader has committed an entry, other logs may still hold its predecessor's uncommitted membership change."""
+    """A new leader must not add or remove nodes until it has committed a Raft log entry of its own.
+
+    Until then, other nodes' logs may still hold a conflicting, uncommitted membership change from the previous leader.
+    """
     cluster = Changing()
     cluster.run_until(lambda: any(cluster.kernel(n).is_leader for n in NAMES), within=10)
     leader = next(name for name in NAMES if cluster.kernel(name).is_leader)
@@ -254,7 +264,10 @@ def test_removal_that_would_lose_quorum_is_refused() -> None:
 
 
 def test_new_node_joins_existing_cluster_despite_bootstrap_flag() -> None:
-    """The systemd units and Helm charts in the deployment kit always pass the bootstrap flag."""
+    """A node that is started with the flag for creating a new cluster must still be able to join an existing one.
+
+    Holdfast's systemd units and Helm chart always pass that flag.
+    """
     cluster = Changing()
     cluster.join("n4", bootstrap=True)
     cluster.live(1)
@@ -266,7 +279,10 @@ def test_new_node_joins_existing_cluster_despite_bootstrap_flag() -> None:
 
 
 def test_extra_node_in_cluster_yml_does_not_change_quorum() -> None:
-    """An operator may add a new node to every cluster.yml and restart the nodes before adding it to the cluster."""
+    """A node that is listed in cluster.yml but was never added to the cluster must not count toward a majority.
+
+    An operator may edit that file everywhere and restart the nodes before running the command that adds the new node.
+    """
     cluster = Changing()
     cluster.serves(b"A")
     for name in NAMES:
@@ -306,7 +322,10 @@ def test_editing_cluster_yml_changes_the_initial_members_only_before_bootstrap()
 
 
 def test_changed_cluster_yml_during_upgrade_does_not_change_quorum() -> None:
-    """The previous version did not store the initial members in the peer registry."""
+    """An upgraded node must not take its initial member list from cluster.yml, which may have been edited since.
+
+    The previous version did not store that list, so the node must derive it from the peers that it has recorded.
+    """
     place = Place(1)
     book = place.open_registry("n1", bootstrap=True)
     for number, name in ((2, "n2"), (3, "n3")):
@@ -336,7 +355,11 @@ class Ticking(VirtualClock):
 
 
 def test_non_voter_never_campaigns_despite_clock_jumps() -> None:
-    """pysyncobj reads the clock again after the kernel does, so it could see an election deadline that the kernel missed."""
+    """A node that is not a voter must never start an election, even if its clock jumps between two reads.
+
+    The Raft library pysyncobj reads the clock again after Holdfast does, so it could see an election timeout that
+    Holdfast's own check missed.
+    """
     clock = Ticking()
     book = Place(1).open_registry("n1", bootstrap=False)
     kernel = Kernel(

@@ -110,7 +110,11 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 async def test_node_with_a_rolled_back_data_directory_is_refused_until_replaced(
     cluster: Copies, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Only n1 and n3 store the entry, and n2 has merely seen n3 start. Restarting n3 must not hide its rollback."""
+    """A node whose data directory was reset to an older copy must be refused, however often it restarts afterwards.
+
+    Here only n1 and n3 store a committed entry. Then n1 stops and n3 is reset, so n2 and n3 could elect a leader without
+    that entry. n2 must refuse n3, because it has seen a start of n3 that the older copy does not record.
+    """
     await cluster.stop("n3")
     cluster.copy("n3")
     await cluster.start("n3")
@@ -152,7 +156,10 @@ async def test_node_with_a_rolled_back_data_directory_is_refused_until_replaced(
 async def test_stale_copy_of_running_node_is_refused_after_cluster_restart(
     cluster: Copies, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The copy was taken while n3 ran, so it records the run that its peers know, but lacks the later entries."""
+    """A node must be refused if its data directory is reset to a copy that was taken while the node was running.
+
+    Such a copy does record the node's latest start, so peers can detect the reset only by its missing Raft log entries.
+    """
     await cluster.stop("n2")
     cluster.copy("n3")
     await cluster.commit(b"grant")
@@ -180,7 +187,11 @@ async def test_downgrade_then_upgrade_is_not_detected_as_rollback(cluster: Copie
 
 
 def test_leader_refuses_a_follower_that_lost_entries_it_had_acknowledged() -> None:
-    """The handshake cannot detect this rollback, because only the journal is old. The refusal must survive a restart."""
+    """A leader must refuse a follower that has lost acknowledged Raft log entries, even after the leader restarts.
+
+    Here only the follower's log is reset to an older copy. Its other files are current, so the checks at connection time
+    notice nothing.
+    """
     cluster = Gated()
     leader = cluster.elect()
     follower = next(name for name in NAMES if name != leader)
@@ -215,7 +226,10 @@ FIRST_RUN = Run(1, b"first", Position(0, has_voted=False, last_index=1))
 def test_rollback_is_reported_only_when_a_peer_lost_state_that_raft_must_keep(
     position: tuple[int, bool, int], loss: str | None
 ) -> None:
-    """The verdict must be the same for a node that restarted at `position` and has since caught up from other peers."""
+    """A data directory counts as reset to an older copy only if it lost a term, vote or entry that Raft must keep.
+
+    Such a loss must be detected even if the directory's node has caught up from other peers since it restarted.
+    """
     then, caught_up = Position(*position), Position(9, has_voted=True, last_index=99)
     for found in (
         SEEN.find_loss(RunHistory(1, [FIRST_RUN]), then),

@@ -361,7 +361,6 @@ async def test_compactor_failure_is_logged_and_not_retried_immediately(
 async def test_killed_compactor_is_retried_with_backoff_until_success(
     real: Any, list_process: tuple[str, ...], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The compactor dies by SIGKILL, as it would under the OOM killer. A success resets the backoff."""
     life = real()
     life.propose(*words(10))
     healthy = tmp_path / "healthy"
@@ -395,7 +394,6 @@ async def test_killed_compactor_is_retried_with_backoff_until_success(
 async def test_node_kills_compactor_before_cgroup_memory_limit(
     real: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The fake compactor prints a warning, then makes a fake cgroup report memory use close to its limit."""
     life = real()
     life.propose(*words(10))
     (tmp_path / "memory.stat").write_text(f"anon {300 << 20}\n")
@@ -413,7 +411,10 @@ async def test_node_kills_compactor_before_cgroup_memory_limit(
 async def test_compactor_is_preferred_oom_killer_victim(
     real: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Only Linux has `oom_score_adj`. The test also checks that a cgroup full of page cache does not stop the snapshot."""
+    """If memory runs out, Linux must kill the subprocess that builds a snapshot rather than the node itself.
+
+    The test also checks that a snapshot is still built when page cache fills the container's memory limit.
+    """
     life = real()
     life.propose(*words(10))
     (tmp_path / "memory.stat").write_text(f"anon {700 << 20}\nfile {1348 << 20}\n")
@@ -462,7 +463,10 @@ async def test_snapshot_installed_from_leader_supersedes_running_compaction(
 
 
 def test_d23_compactor_exits_when_parent_dies(real: Any, list_process: tuple[str, ...]) -> None:
-    """The test closes the compactor's stdin, which is what happens when its parent is killed."""
+    """The subprocess that builds a snapshot must exit when its node dies.
+
+    The test closes the subprocess's stdin, which is what happens when the node is killed.
+    """
     life = real()
     life.propose(*words(10))
     script = Path(list_process[1])
@@ -483,7 +487,10 @@ def test_d23_compactor_exits_when_parent_dies(real: Any, list_process: tuple[str
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux signals the death of a parent")
 def test_compactor_dies_with_its_parent_without_having_to_notice(real, list_process):
-    """The compactor's stdin stays open, which simulates a compactor whose stdin-watching thread gets no CPU time."""
+    """The subprocess that builds a snapshot must die with its node, even if it gets no CPU time to notice the death.
+
+    It normally notices that its stdin closes, so the test keeps stdin open.
+    """
     life = real()
     life.propose(*words(10))
     script = Path(list_process[1])

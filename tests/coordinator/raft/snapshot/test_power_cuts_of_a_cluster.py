@@ -178,7 +178,6 @@ def test_simulation_exercises_torn_writes_power_cuts_and_snapshot_recovery() -> 
 def test_simulation_fails_when_the_disk_ignores_fsync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """This test shows that the simulation's checks can fail: without fsync, applied entries are lost."""
     monkeypatch.setattr("holdfast_jepsen.doubles.memory_disk.MemoryFile.sync", lambda _self: None)
 
     def run_them() -> None:

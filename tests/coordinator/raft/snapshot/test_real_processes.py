@@ -176,9 +176,10 @@ async def test_lagging_node_installs_snapshot_and_serves_requests(locks: Locks) 
 
 
 async def test_sigkill_during_compactions_loses_no_acknowledged_operation(locks: Locks) -> None:
-    """Under load, the test alternately kills one random node and all three, while the nodes take snapshots constantly.
+    """No acknowledged operation may be lost when nodes are killed while they constantly take snapshots under load.
 
-    The kills could interrupt every snapshot, so at the end the test waits until each node completes another one.
+    The test alternately kills one random node and all three. The kills could interrupt every snapshot, so at the end it
+    waits until each node completes another one.
     """
     rng = random.Random(1)  # noqa: S311 - a schedule, not a secret
     names = locks.cluster.names

@@ -85,14 +85,14 @@ def test_d1_a_crash_at_any_step_of_taking_a_snapshot_loses_nothing() -> None:
 
 
 def test_d1_orphaned_compactor_does_not_affect_restarted_node() -> None:
-    """A compactor that outlives its node must not affect later starts of that node.
+    """A subprocess that is building a snapshot when its node is killed must not affect later starts of that node.
 
-    time 0: a compactor starts, and the node acknowledges further entries.
+    time 0: the subprocess starts, and the node acknowledges further Raft log entries.
     time 1: the node is killed and restarts.
-    time 2: the orphaned compactor finishes.
-    time 3: the node restarts twice more.
+    time 2: the orphaned subprocess finishes its snapshot.
+    time 3: the node restarts twice more, and must still have every entry.
 
-    In stock pysyncobj, the orphan renames its dump into place, and the second start after that clears the journal.
+    With the unpatched Raft library pysyncobj, the orphan's snapshot is put in place and the second restart clears the log.
     """
     life = alone(MemoryDisk())
     life.propose(*WORDS[:4])
@@ -239,7 +239,11 @@ def flip(life: Life, name: str, at: int) -> None:
 def test_d16_startup_fails_when_the_only_snapshot_is_corrupt_and_the_journal_is_compacted(
     at: int,
 ) -> None:
-    """In this situation, stock pysyncobj starts with an empty state, can become leader, and never applies an entry again."""
+    """A node must refuse to start if its only snapshot is corrupt and the log entries that it covered are deleted.
+
+    The unpatched Raft library pysyncobj instead starts with an empty state, can become leader, and never applies an entry
+    again.
+    """
     life = alone(MemoryDisk())
     life.propose(*WORDS)
     life.take_snapshot()
@@ -277,7 +281,6 @@ def test_gap_between_older_snapshot_and_journal_fails_startup() -> None:
 
 
 def test_d16_compacted_journal_without_snapshot_fails_startup() -> None:
-    """Without the snapshot, the node would replay the rest of its log onto an empty lock table."""
     life = alone(MemoryDisk())
     life.propose(*WORDS)
     life.take_snapshot()
@@ -288,7 +291,10 @@ def test_d16_compacted_journal_without_snapshot_fails_startup() -> None:
 
 
 def test_snapshot_without_journal_fails_startup() -> None:
-    """The node's vote is lost with its journal, so it could vote twice in one term."""
+    """A node that finds a snapshot but neither its Raft log nor its stored vote must refuse to start.
+
+    Having forgotten its vote, it could vote twice in one term.
+    """
     life = alone(MemoryDisk())
     life.propose(*WORDS)
     life.take_snapshot()
@@ -313,7 +319,10 @@ def test_a_snapshot_of_another_cluster_is_not_used() -> None:
 
 
 def test_startup_fails_when_the_journal_ends_before_the_snapshot_taken_from_it() -> None:
-    """The journal once contained the snapshot's last entry, so a shorter journal means that the disk was rolled back."""
+    """A node must refuse to start if its Raft log ends before the last entry of a snapshot that was built from that log.
+
+    The log once contained that entry, so it must have been replaced by an older copy.
+    """
     life = alone(MemoryDisk())
     life.propose(*WORDS[:4])
     old = {

@@ -125,7 +125,11 @@ def test_restored_cluster_keeps_the_backup_state_and_commits_new_entries(
 
 
 def test_restored_cluster_elects_no_leader_until_all_nodes_connect() -> None:
-    """Two of three nodes are a majority, but could not tell the third from a node of the cluster before the restore."""
+    """A cluster that is restored from a backup must elect no leader until all its nodes have connected.
+
+    Two of three nodes are a majority, but could not later tell the restored third node from one left over from the old
+    cluster.
+    """
     cluster = Founding(("n1", "n2"), seeded(), members=THREE)
     cluster.run_for(10)
     assert cluster.leader() is None
@@ -135,7 +139,10 @@ def test_restored_cluster_elects_no_leader_until_all_nodes_connect() -> None:
 
 
 def test_nodes_restored_from_different_backups_do_not_form_a_cluster() -> None:
-    """The seeds have the same index and term, so only their states differ. A shared log would let the replicas diverge."""
+    """Nodes that were restored from different backups must not form a cluster.
+
+    Here both backups end at the same Raft log index and term, so Raft alone would not notice that their contents differ.
+    """
     disks = seeded()
     other = InitialState(SEED.cluster, SEED.index, SEED.term, b"[]")
     disks["n3"] = MemoryDisk()
@@ -148,7 +155,10 @@ def test_nodes_restored_from_different_backups_do_not_form_a_cluster() -> None:
 
 
 def test_restored_node_that_crashed_during_bootstrap_rejoins_the_cluster() -> None:
-    """Node n2 loses its record of the first handshakes, and returns after the others have finished bootstrapping."""
+    """A node that crashes while a restored cluster is forming must be able to join after the others have formed it.
+
+    Here the crash also erases the node's record of having met its peers.
+    """
     disks = seeded()
     before = disks["n2"].copy_after_power_cut()
     cluster = Founding(THREE, disks)
@@ -206,7 +216,11 @@ def test_node_restored_again_from_the_same_backup_catches_up_as_a_replacement_no
 
 
 def test_wiped_node_receives_the_restored_state_even_if_its_snapshot_index_is_1() -> None:
-    """A restore without a backup seeds index 1, which must not be confused with the entry 1 of an empty journal."""
+    """A wiped node that rejoins a restored cluster must receive the restored state, even if that state has log index 1.
+
+    A restore without a backup file starts at index 1. An empty Raft log also has an entry 1, so the wiped node could seem
+    to have that state already.
+    """
     cluster = Founding(THREE, seeded(seed=InitialState(NEW, 1, 1, b'[[1, 1, "old"]]')))
     cluster.elect()
     cluster.crash("n3")
@@ -217,7 +231,6 @@ def test_wiped_node_receives_the_restored_state_even_if_its_snapshot_index_is_1(
 
 
 def test_peers_refuse_a_node_restored_from_a_backup_with_different_state() -> None:
-    """The restored node's log would match the cluster's, but its state would not."""
     cluster = restored_again(InitialState(SEED.cluster, SEED.index, SEED.term, b"[]"))
     assert LIMITS_MISMATCH in cluster.verdicts
     assert cluster.books["n1"].refused == cluster.books["n2"].refused == {}

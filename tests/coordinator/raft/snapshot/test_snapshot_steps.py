@@ -113,7 +113,10 @@ async def test_failed_snapshot_on_request_is_retried_although_none_is_due(life):
 async def test_starved_step_is_restarted_once_at_the_nodes_priority_and_a_stall_is_reported(
     life, tmp_path
 ):
-    """The fake subprocess records its job and then blocks on stdin, which simulates getting no CPU time."""
+    """A low-priority snapshot subprocess that gets no CPU time must be restarted once, at the node's own priority.
+
+    If it still does not finish, the node must report that. The test's fake subprocess simply blocks on stdin.
+    """
     recorded = tmp_path / "jobs"
     recorded.touch()
     script = 'read -r job; printf "%s\\n" "$job" >> "$0"; read more'

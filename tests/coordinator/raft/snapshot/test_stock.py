@@ -130,7 +130,10 @@ def dump_of(stock: Callable[..., Stock], path: Path, last: int) -> bytes:
 def test_d1_stock_pysyncobj_loses_entries_after_a_crash_between_snapshot_and_log_compaction(
     stock, tmp_path
 ) -> None:
-    """pysyncobj renames its dump in one tick and truncates its journal in a later one. The test restarts in between."""
+    """The unpatched Raft library pysyncobj loses acknowledged entries if it crashes just after taking a snapshot.
+
+    It puts the snapshot in place in one step and shortens its log in a later step. The test restarts it between the two.
+    """
     path = tmp_path / "dump"
     node = stock(fullDumpFile=str(path))
     node.tick(2)
@@ -151,7 +154,10 @@ def test_d1_stock_pysyncobj_loses_entries_after_a_crash_between_snapshot_and_log
 def test_d10_stock_pysyncobj_discards_acknowledged_entries_when_a_snapshot_arrives_late(
     stock, tmp_path
 ) -> None:
-    """A delayed snapshot of entry 11 reaches a follower that has acknowledged the entries up to 20."""
+    """In the unpatched Raft library pysyncobj, a delayed snapshot makes a follower discard newer log entries.
+
+    Here a snapshot up to entry 11 reaches a follower that has already acknowledged the entries up to 20.
+    """
     dump = dump_of(stock, tmp_path / "leader", 9)
     node = stock("n1", ("n2", "n3"), fullDumpFile=str(tmp_path / "follower"))
     entries = [(b"\x01", index, 1) for index in range(2, 21)]
@@ -195,7 +201,10 @@ def test_d16_stock_pysyncobj_starts_with_an_empty_state_when_its_snapshot_is_cor
 def test_d31_stock_pysyncobj_clears_journal_when_deserializer_returns_lists(
     stock, tmp_path
 ) -> None:
-    """The deserializer returns log entries as lists instead of tuples, as JSON or msgpack would."""
+    """The unpatched Raft library pysyncobj clears its log if a custom snapshot reader returns lists instead of tuples.
+
+    A reader that uses JSON or msgpack would do just that.
+    """
     journal = MemoryJournal()
     for index in range(1, 22):
         journal.add(b"\x01", index, 1)
@@ -213,7 +222,10 @@ def test_d31_stock_pysyncobj_clears_journal_when_deserializer_returns_lists(
 
 
 def test_d32_stock_pysyncobj_replaces_a_good_snapshot_with_a_stale_temporary_file(tmp_path) -> None:
-    """With a custom serializer, pysyncobj renames the temporary file as soon as the serializer returns, written or not."""
+    """The unpatched Raft library pysyncobj can replace a good snapshot with a leftover temporary file.
+
+    It renames that file as soon as a custom snapshot writer returns, even if the writer has not written anything yet.
+    """
     path = tmp_path / "dump"
     path.write_bytes(b"good")
     (tmp_path / "dump.tmp").write_bytes(b"stale")
@@ -230,5 +242,8 @@ def test_d32_stock_pysyncobj_replaces_a_good_snapshot_with_a_stale_temporary_fil
 
 
 def test_d23_stock_pysyncobj_is_configured_to_fork_for_snapshots_by_default() -> None:
-    """A lock that another thread holds during a fork stays locked in the child. Holdfast starts a new program instead."""
+    """By default, the Raft library pysyncobj forks its process to write a snapshot, which can deadlock.
+
+    A mutex that another thread holds during a fork stays locked in the child. Holdfast starts a new interpreter instead.
+    """
     assert SyncObjConf().useFork is True

@@ -105,7 +105,10 @@ def test_cluster_converges_after_snapshot_install_and_leader_changes() -> None:
 
 
 def test_slow_snapshot_transfer_triggers_no_election() -> None:
-    """Snapshot offers and chunks count as heartbeats, for both the follower and the leader."""
+    """A slow transfer of a snapshot from the leader to a follower must not cause an election.
+
+    Both nodes must count the transfer's messages as heartbeats.
+    """
     nodes, leader, away = behind(entries=200)
     other = next(name for name in nodes.names if name not in (leader, away))
     nodes.crash(other)
@@ -120,7 +123,10 @@ def test_slow_snapshot_transfer_triggers_no_election() -> None:
 
 
 def test_transfer_completes_while_leader_takes_newer_snapshots() -> None:
-    """The leader must keep the entries that follow the snapshot in transit, or the peer would never catch up."""
+    """While a leader sends a snapshot to a follower, it must keep the Raft log entries that come after that snapshot.
+
+    If it deleted them whenever it took a newer snapshot, the follower might never catch up.
+    """
     nodes, leader, away = behind(entries=200)
     life = nodes.lives[leader]
     nodes.cluster.LATENCY_SECONDS = 0.05
@@ -300,7 +306,10 @@ def offer(
 
 
 def test_d10_follower_ahead_of_snapshot_refuses_it_and_keeps_log_suffix() -> None:
-    """A follower must keep the entries that it acknowledged after the snapshot's index (Raft paper, section 7)."""
+    """A follower whose Raft log already extends past a snapshot that the leader offers must keep its later entries.
+
+    It has acknowledged them, so they may count toward a commit (Raft paper, section 7).
+    """
     life = follower()
     life.kernel.receive("n2", Append(1, 60, 1, 0, 1, own(2, 63)))
     life.kernel.tick()
@@ -342,7 +351,10 @@ def test_d11_snapshot_with_corrupt_chunk_is_never_acked() -> None:
 
 
 def test_snapshot_that_the_state_machine_cannot_load_stops_the_node_and_is_discarded() -> None:
-    """The unreadable snapshot stands for one written by a newer version. After a restart the node has its previous state."""
+    """A follower that receives a snapshot that it cannot read, as from a newer version, must stop and discard it.
+
+    After a restart, the follower must have its previous state.
+    """
     life = follower()
     unreadable = b"not json"
     life.kernel.receive("n2", offer(payload=unreadable))
@@ -366,7 +378,10 @@ def reading() -> Life:
 
 
 def test_follower_answers_leader_while_loading_snapshot() -> None:
-    """Loading a state of 100,000 locks takes half a second, which is long enough for an election timeout."""
+    """A follower must keep answering the leader while it loads a snapshot.
+
+    Loading 100,000 locks takes half a second, and such a silence is long enough to cause an election.
+    """
     life = reading()
     assert life.kernel.next_deadline() == 0.0
     life.kernel.receive("n2", offer(stamp=4))
@@ -380,10 +395,12 @@ def test_follower_answers_leader_while_loading_snapshot() -> None:
 def test_follower_discards_a_snapshot_when_its_log_passes_the_snapshot_index_during_loading() -> (
     None
 ):
-    """Installing the snapshot would roll the log back over acknowledged entries (deviation D10).
+    """A follower must discard a snapshot if its Raft log grows past the snapshot while the snapshot is being loaded.
 
-    time 0: the host is loading the snapshot of entry 50.
-    time 1: n3 is elected and sends all entries up to 60, which the follower acknowledges.
+    Installing it would drop acknowledged entries, as the Raft library pysyncobj does (D10 in docs/internals/engine.md).
+
+    time 0: the follower is loading a snapshot that ends at entry 50.
+    time 1: a new leader sends all entries up to 60, which the follower acknowledges.
     """
     life = reading()
     life.kernel.receive("n3", Append(2, 20, 20, 1, 9, own(21, 60)))
@@ -410,7 +427,10 @@ def test_newer_snapshot_supersedes_snapshot_being_loaded() -> None:
 
 
 def test_snapshot_from_former_leader_is_installed_without_ack() -> None:
-    """A snapshot holds only committed entries, so it stays valid. Its ack would belong to an earlier term."""
+    """If the leader changes while a follower loads a snapshot, the follower installs it but sends no acknowledgement.
+
+    A snapshot holds only committed entries, so it stays valid. An acknowledgement would belong to the old leader's term.
+    """
     life = reading()
     life.kernel.receive("n3", Append(2, 1, 55, 1, 9, ()))
     say(life)
@@ -439,7 +459,10 @@ def test_leader_with_corrupt_snapshot_file_sends_the_copy_in_its_memory() -> Non
 
 
 def test_follower_is_not_caught_up_until_snapshot_is_installed() -> None:
-    """The follower has applied its whole local log, which must not make its node report that it is ready."""
+    """A follower that still needs a snapshot from the leader must not count as caught up.
+
+    It has applied its whole local Raft log, but that must not make it report that it is ready for clients.
+    """
     nodes, _, away = behind()
     nodes.crash(away)
     nodes.cluster.heal_all()

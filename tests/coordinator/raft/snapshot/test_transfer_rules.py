@@ -144,7 +144,11 @@ class TestTheLeader:
         assert leader.sends(30, stamp=1) == [30, 40, 50, 60]
 
     def test_leader_resends_chunks_lost_by_peer(self) -> None:
-        """Only the response to an offer made after the chunks were sent proves a loss. Older responses cause no resend."""
+        """A leader must resend parts of a snapshot only when it is certain that the follower has not received them.
+
+        The leader periodically asks how much has arrived. Only the answer to a question that it asked after sending a part can
+        prove that the part was lost.
+        """
         leader = Leader()
         leader.offer()
         leader.sends(0, stamp=1)
@@ -267,7 +271,10 @@ class TestTheFollower:
 
 
 def test_follower_fsyncs_incoming_snapshot_incrementally() -> None:
-    """A single sync at the end would block the event loop for as long as writing the whole snapshot takes."""
+    """A follower must flush an incoming snapshot to disk piece by piece.
+
+    A single fsync at the end would block its event loop for as long as writing the whole snapshot takes.
+    """
     disk = MemoryDisk()
     store = SnapshotStore(disk.open_directory(PATH), cluster="c", life=1)
     piece = bytes(SYNC_BYTES // 2)

@@ -75,7 +75,10 @@ def test_corrupt_journal_is_left_unmodified(filled) -> None:
 
 
 def test_truncated_or_zeroed_synced_tail_is_detected(filled) -> None:
-    """The vote file records which group was synced, so a shorter log cannot be mistaken for a torn tail."""
+    """A node must refuse to start if data that it had flushed is missing from the end of its Raft log.
+
+    A separate file records how far the log was flushed, so this loss cannot be mistaken for a write cut short by a crash.
+    """
     data = filled.disk.file_contents(filled.path, SEGMENT)
     second = data.index(segments.GROUP_MAGIC, data.index(segments.GROUP_MAGIC) + 1)
     for left, why in (
@@ -147,7 +150,10 @@ def test_corruption_in_an_older_segment_is_refused_instead_of_truncated(store) -
 
 
 def test_corrupt_copy_of_the_vote_is_repaired_from_the_other_copy(filled) -> None:
-    """Both slots of the vote file hold the current vote, so repairing from either cannot restore an older vote."""
+    """A node stores its Raft vote in two copies, and must repair a corrupt copy from the other one.
+
+    Both copies hold the current vote, so the repair cannot bring back an older vote.
+    """
     good = filled.disk.file_contents(filled.path, "vote")
     for offset in (0, 40, 511, 4096, 4140, 4607):
         flip(filled, "vote", offset)
@@ -169,7 +175,7 @@ def test_corrupt_copy_of_the_vote_is_repaired_from_the_other_copy(filled) -> Non
     ],
 )
 def test_corrupt_vote_file_stops_node(filled, damage) -> None:
-    """A node that guessed its lost vote could vote twice in one term."""
+    """A node whose stored Raft vote is unreadable must refuse to start, because it could otherwise vote twice in a term."""
     data = filled.disk.file_contents(filled.path, "vote")
     filled.disk.corrupt_file(filled.path, "vote", damage(data))
     message = refused(filled)
@@ -178,7 +184,10 @@ def test_corrupt_vote_file_stops_node(filled, damage) -> None:
 
 
 def test_vote_file_whose_second_copy_is_newer_than_the_first_is_refused(filled) -> None:
-    """Slot 0 is always written first, so no crash can leave slot 1 ahead of it."""
+    """A node stores its Raft vote in two copies, and must refuse to start if the second is newer than the first.
+
+    The first copy is always written first, so no crash can explain that state.
+    """
     good = filled.disk.file_contents(filled.path, "vote")
     again = filled.killed()
     again.journal.setCurrentTerm(200, "n3")
@@ -194,7 +203,6 @@ def test_a_missing_vote_file_stops_the_node(filled) -> None:
 
 
 def test_a_vote_file_older_than_the_log_stops_the_node(big_store) -> None:
-    """The test simulates an operator who restores only the vote file from a backup."""
     old = big_store.disk.file_contents(big_store.path, "vote")
     big_store.add(b"a", term=4)
     big_store.journal.sync()
@@ -203,7 +211,10 @@ def test_a_vote_file_older_than_the_log_stops_the_node(big_store) -> None:
 
 
 def test_recovery_does_not_mistake_an_entry_payload_for_a_record_header(big_store) -> None:
-    """Recovery searches for later groups after a torn tail, and must not find a forged one inside an entry's payload."""
+    """After a crash in the middle of a Raft log write, a starting node searches the rest of the file for intact records.
+
+    It must not be fooled by an entry whose payload looks like such a record.
+    """
     group = segments.GroupHeader(9, 1, 9, 1)
     forged, _ = segments.encode_group(group, [], 0, bytes(16))
     big_store.add(b"a")
@@ -223,7 +234,10 @@ def test_recovery_does_not_mistake_an_entry_payload_for_a_record_header(big_stor
 
 
 def test_records_from_a_diverged_copy_of_the_data_directory_are_refused(big_store) -> None:
-    """The foreign group has the right directory id and group number, but does not continue this copy's previous group."""
+    """A node must refuse a Raft log that mixes records from two copies of its data directory that have diverged.
+
+    The foreign record has the right directory id and sequence number, but was written after a different previous record.
+    """
     big_store.add(b"a")
     big_store.journal.sync()
     other = big_store.killed()
@@ -262,7 +276,10 @@ def unsealed(store, payload: bytes) -> tuple[int, bytes]:
 
 
 def test_bit_flip_in_the_last_synced_write_is_refused(big_store) -> None:
-    """A complete group may hold acknowledged entries, so it must not be dropped as a torn tail."""
+    """A node must refuse to start if a bit has flipped in the last complete write to its Raft log.
+
+    That write may hold acknowledged entries, so it must not be dropped as if a crash had cut it short.
+    """
     begins, data = unsealed(big_store, b"payload" * 20)
     ends = len(data.rstrip(b"\0"))
     for offset in range(begins, ends):
@@ -279,7 +296,10 @@ def test_bit_flip_in_the_last_synced_write_is_refused(big_store) -> None:
 
 
 def test_torn_unsynced_write_is_dropped_on_recovery(big_store) -> None:
-    """Dropping a torn write is safe because its sync never returned, so its entries were never acknowledged."""
+    """A starting node must drop a write to its Raft log that a crash left incomplete.
+
+    This is safe because the write's fsync never returned, so its entries were never acknowledged.
+    """
     begins, data = unsealed(big_store, b"payload" * 400)
     ends = len(data.rstrip(b"\0"))
     for at in range(begins - begins % 512, ends, 512):

@@ -96,7 +96,10 @@ def test_unreadable_boot_counter_is_refused(content) -> None:
 
 
 def test_a_flipped_bit_in_the_boot_counter_is_refused() -> None:
-    """A reused boot number would let a restarted node mistake an earlier run's outcomes for its own."""
+    """A node must refuse to start if the file that counts its starts is corrupt.
+
+    The count marks the node's operations in the Raft log, so a reused value could give a new client an old result.
+    """
     disk = MemoryDisk()
     for _ in range(3):
         opened(disk).close()

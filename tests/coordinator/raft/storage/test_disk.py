@@ -27,7 +27,10 @@ def remove(files: OsDirectory, name: str) -> None:
 
 
 def test_removed_large_file_stays_intact_for_open_readers(tmp_path: Path) -> None:
-    """A leader may still be sending a snapshot to a peer when a newer snapshot replaces it."""
+    """Deleting a large file must not damage its contents for a reader that still has it open.
+
+    A leader may still be sending a snapshot file to a follower when a newer snapshot replaces that file.
+    """
     files = OsDirectory(tmp_path)
     file = files.create("snapshot")
     file.write(SIZE - 3, b"end")
@@ -38,7 +41,10 @@ def test_removed_large_file_stays_intact_for_open_readers(tmp_path: Path) -> Non
 
 
 def test_removed_large_file_stays_intact_under_hard_link(tmp_path: Path) -> None:
-    """An operator may keep copies of the data directory as hard links."""
+    """Deleting a large file must not damage another hard link to it, such as an operator's copy of a data directory.
+
+    A node frees the space of large files by truncating them step by step, which would empty the linked copy too.
+    """
     files = OsDirectory(tmp_path)
     file = files.create("segment")
     file.write(SIZE - 3, b"end")

@@ -37,7 +37,10 @@ def stopped_by_a_failed_sync(store, change, *, after: int = 0):
 
 
 def test_entries_recovered_after_failed_fsync_survive_power_cut(store) -> None:
-    """A restarted node acknowledges the entries that it finds at startup, so they must really be on disk."""
+    """After a failed fsync, a restarted node may find Raft log entries that exist only in the page cache.
+
+    It must write them to disk at startup, because it goes on to acknowledge them.
+    """
     store.add(b"a")
     store.journal.sync()
     again = stopped_by_a_failed_sync(store, lambda journal: journal.add(b"b", 2, 1))
@@ -64,7 +67,10 @@ def test_journal_recovers_from_second_fsync_failure_during_startup(store) -> Non
 
 @pytest.mark.parametrize("slot", [0, 1])
 def test_vote_recovered_after_failed_fsync_survives_power_cut(store, slot: int) -> None:
-    """A restarted node acts on the vote that it finds, so the vote must be on disk, whichever slot's sync failed."""
+    """After a failed fsync, a restarted node may find a Raft vote that exists only in the page cache.
+
+    It must write that vote to disk at startup, because it goes on to act on it.
+    """
 
     def vote(journal) -> None:
         journal.setCurrentTerm(7, "n2")

@@ -40,7 +40,10 @@ def test_synced_entries_and_vote_survive_power_cut(store) -> None:
 
 
 def test_durable_index_counts_only_synced_untruncated_entries(store) -> None:
-    """A follower acknowledges entries only up to `durable_index`, so the index must drop when entries are deleted."""
+    """A Raft log's `durable_index`, its last entry that is safely on disk, must go down when entries are deleted.
+
+    A follower acknowledges entries up to that index, and would otherwise acknowledge replacements before their fsync.
+    """
     journal = store.journal
     store.add(b"a", b"b", b"c")
     assert journal.durable_index == 0
@@ -104,7 +107,10 @@ def test_vote_change_is_synced_even_without_new_entries(store) -> None:
 
 
 def test_appending_an_entry_of_a_later_term_raises_the_term_and_clears_the_vote(store) -> None:
-    """If an entry reached the disk without its term, the node could vote again in that term."""
+    """Storing a Raft log entry from a later term must also store that term as the node's current term.
+
+    Otherwise, after a crash, the node could return to an older term than its own log contains.
+    """
     store.journal.setCurrentTerm(3, "n2")
     store.add(b"a", term=5)
     store.journal.sync()
@@ -113,7 +119,6 @@ def test_appending_an_entry_of_a_later_term_raises_the_term_and_clears_the_vote(
 
 
 def test_an_entry_that_leaves_a_gap_is_refused(store) -> None:
-    """Entries are looked up by position, so a gap would shift every later entry."""
     store.add(b"a")
     with pytest.raises(JournalError, match="entry 3 cannot follow entry 1"):
         store.journal.add(b"c", 3, 1)
@@ -249,7 +254,10 @@ def test_clearing_the_journal_and_appending_at_a_new_index_is_atomic(store) -> N
 @pytest.mark.parametrize("call", ["write", "sync", "reserve", "create", "rename", "sync directory"])
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 def test_journal_never_reports_durability_after_disk_error(store, call, code) -> None:
-    """After a failed fsync, a second fsync can succeed without writing the lost data, so the journal must stay failed."""
+    """After a disk error, a node's Raft log must refuse all further writes and flushes.
+
+    After a failed fsync, a second fsync can report success without writing the lost data.
+    """
     store.add(b"a")
     store.journal.sync()
 
@@ -326,7 +334,6 @@ def test_journal_on_a_real_disk_keeps_its_entries_and_vote_across_a_restart(tmp_
 
 
 def test_unsynced_entries_can_be_compacted_away(store) -> None:
-    """After the compaction, the first remaining entry does not continue any entry on disk."""
     store.add(b"a", b"b", b"c", b"d")
     store.journal.deleteEntriesTo(3)
     store.journal.sync()

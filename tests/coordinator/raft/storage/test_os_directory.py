@@ -119,7 +119,10 @@ class TestADirectory:
     def test_unsupported_file_locking_raises_error(
         self, tmp_path: Path, system: System, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Some network file systems do not support locks. The directory must not be treated as unlocked in that case."""
+        """A node must fail with an error if it cannot lock its data directory because file locks are unsupported.
+
+        Some network file systems lack them, and carrying on would let two processes use the same directory.
+        """
 
         def fails(*_: object) -> None:
             raise OSError(errno.ENOLCK, "no locks available")
@@ -149,7 +152,10 @@ class TestADirectory:
     def test_removed_file_is_not_truncated_without_file_lease_support(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Only Linux has file leases, which show whether a file has other readers. Elsewhere the OS frees the space itself."""
+        """A node frees a large deleted file by truncating it step by step, but only if nobody else has the file open.
+
+        Only Linux can tell that, through `F_SETLEASE`. On other systems, the node must not truncate the file.
+        """
         monkeypatch.delattr(fcntl, "F_SETLEASE", raising=False)
         failed: list[object] = []
         monkeypatch.setattr(threading, "excepthook", failed.append)
@@ -233,7 +239,10 @@ class TestAFile:
     def test_failed_preallocation_leaves_file_unchanged(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """A failed `posix_fallocate` may already have extended the file partway."""
+        """If reserving disk space for a file fails, the file must be left at its original size.
+
+        A failed `posix_fallocate` may already have extended it partway.
+        """
 
         def fails(descriptor: int, offset: int, length: int) -> None:
             assert (offset, length) == (3, 7)

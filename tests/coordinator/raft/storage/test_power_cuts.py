@@ -214,9 +214,10 @@ def test_startup_fsyncs_vote_left_in_page_cache_by_killed_process(store) -> None
 
 
 def test_power_cut_during_crash_recovery_never_loses_a_synced_vote(store) -> None:
-    """After a kill, one slot holds the new vote only in the page cache.
+    """A power cut while a node recovers from being killed must not lose its last flushed Raft vote.
 
-    Recovery must not overwrite the other slot, the last durable vote, until the new vote is on disk too.
+    The vote is stored in two copies. After a kill, the first may hold a new vote that is only in the page cache. Recovery
+    must flush that copy before it overwrites the second, which holds the last vote that is safely on disk.
     """
 
     class Killed(Exception):

@@ -134,7 +134,10 @@ class TestReadingWhatIsCommitted:
                 assert self.read(store, after, through) == list(range(after + 1, through + 1))
 
     def test_reader_opens_only_needed_segments(self, store, monkeypatch) -> None:
-        """A journal may have gigabytes of other segments, and the node may delete the oldest ones at any moment."""
+        """Reading a range of Raft log entries must not open the log files that hold only older entries.
+
+        Those files may amount to gigabytes, and the running node may delete them at any moment.
+        """
         for number in range(12):
             store.add(b"%d" % number * 20)
             store.journal.sync()

@@ -97,7 +97,10 @@ def test_d5_holdfast_keeps_acknowledged_entries_after_power_cut(store) -> None:
 def test_d6_stock_pysyncobj_forgets_its_vote_when_its_metadata_file_is_empty(
     stock, tmp_path
 ) -> None:
-    """A rename without fsync can leave an empty file after a power cut. The node could then vote twice in term 7."""
+    """The unpatched Raft library pysyncobj forgets its vote if its metadata file is empty, and so could vote twice.
+
+    It replaces that file without fsync, so a power cut can leave the file empty.
+    """
     stock().setCurrentTerm(7, "n2")
     (tmp_path / "stock.meta").write_bytes(b"")
     assert stock().getCurrentTerm() == 0
@@ -113,7 +116,10 @@ def test_d6_holdfast_refuses_to_start_without_its_vote(store) -> None:
 
 
 def test_d7_stock_pysyncobj_accepts_commit_index_beyond_its_log(stock) -> None:
-    """The test simulates a power cut that keeps the metadata file but loses log pages: 30 entries committed, 10 present."""
+    """The unpatched Raft library pysyncobj accepts a stored commit index that lies beyond the end of its log.
+
+    A power cut can cause that by losing log pages. Here 30 entries count as committed, but only 10 exist.
+    """
     journal = stock()
     for index in range(1, 11):
         journal.add(b"x", index, 1)
@@ -132,7 +138,10 @@ def test_d7_holdfast_clamps_commit_index_to_log_end(big_store) -> None:
 def test_d8_stock_pysyncobj_loses_entries_when_compaction_is_interrupted(
     stock, monkeypatch
 ) -> None:
-    """pysyncobj rewrites its log in place. The test kills it while it writes back the last 60 of 100 entries."""
+    """The unpatched Raft library pysyncobj loses log entries if it is killed while it deletes older ones.
+
+    It rewrites its log file in place. The test interrupts it while it writes back the 60 entries that it should keep.
+    """
     journal = stock()
     for index in range(1, 101):
         journal.add(b"x", index, 1)
@@ -192,7 +201,10 @@ def test_d9_holdfast_rejects_bit_flip_and_index_gap(store) -> None:
 
 
 def test_d24_stock_pysyncobj_maps_journal_space_without_allocating_it(tmp_path) -> None:
-    """Writing to a memory-mapped page for which the disk has no space kills the process with SIGBUS."""
+    """The unpatched Raft library pysyncobj maps its log file into memory without reserving disk space for it.
+
+    On a full disk, a write to such memory kills the process with SIGBUS.
+    """
     file = pysyncobj.journal.ResizableFile(str(tmp_path / "stock"), defaultContent=b"header")
     file.write(1 << 20, b"one entry")
     found = (tmp_path / "stock").stat()
@@ -202,7 +214,10 @@ def test_d24_stock_pysyncobj_maps_journal_space_without_allocating_it(tmp_path) 
 
 
 def test_d24_holdfast_preallocates_space_before_writing(tmp_path) -> None:
-    """With preallocation, a full disk fails the reserving call instead of a partly completed write."""
+    """A node must reserve disk space for its Raft log before writing to it.
+
+    A full disk then makes the reservation fail, instead of leaving an entry half written.
+    """
     directory = DataDirectory.open(tmp_path / "n1", cluster="c", node="n1")
     journal = Journal(directory, reserve_bytes=1 << 20)
     journal.add(b"one entry", 1, 0)
@@ -215,7 +230,10 @@ def test_d24_holdfast_preallocates_space_before_writing(tmp_path) -> None:
 
 
 def test_d24_stock_pysyncobj_journal_offset_overflows_at_4_gib(stock, monkeypatch) -> None:
-    """pysyncobj stores the end offset in 32 bits, and writes it only after adding the entry in memory."""
+    """The unpatched Raft library pysyncobj fails when its log file reaches 4 GiB, because it stores the size in 32 bits.
+
+    The entry that crosses that limit stays in memory, but is missing after a restart.
+    """
     journal = stock()
     journal.add(b"x", 1, 0)
     monkeypatch.setattr(
@@ -243,7 +261,10 @@ class _Sparse:
 
 
 def test_d33_stock_pysyncobj_loses_its_commit_index_when_killed_within_a_second(stock) -> None:
-    """Without its commit index, a pysyncobj leader has to walk its whole log in its first tick."""
+    """The unpatched Raft library pysyncobj saves its commit index only once a second, so a kill can lose the index.
+
+    A leader that has lost the index must scan its whole log in one blocking step.
+    """
     journal = stock()
     for index in range(1, 1001):
         journal.add(b"x", index, 1)

@@ -17,7 +17,10 @@ PINGS_PER_TIMEOUT = round(IDLE_TIMEOUT_SECONDS / PING_SECONDS)
 
 
 async def test_corrupt_oversized_length_prefix_closes_connection(pair: Pair, time: Time) -> None:
-    """Later frames keep arriving, so the idle timeout never fires, but they only count toward the corrupt length."""
+    """A node must close a peer connection on which a corrupt length prefix announces a message that never completes.
+
+    Later messages keep arriving and are read as part of that message, so a timeout for idle connections would never fire.
+    """
     pair.one.network.send_application_messages("n2", [b"x"])
     frame = pair.one.wire.written.pop()
     pair.one.wire.written.append(LENGTH_PREFIX.pack(2**20) + frame[LENGTH_BYTES:])

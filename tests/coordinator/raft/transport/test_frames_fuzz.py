@@ -463,7 +463,10 @@ _bodies = st.one_of(
 def test_arbitrary_peer_frames_are_delivered_in_order_until_first_bad_frame(
     bodies: list[bytes], cuts: list[int]
 ) -> None:
-    """The frames come from a peer that knows the cluster secret, but is broken or hostile."""
+    """A node must deliver a peer's messages in order up to the first invalid one, and then close the connection.
+
+    The test imitates a peer that knows the cluster's shared secret, but is broken or hostile.
+    """
 
     def scene(door: Door) -> None:
         door.shake_hands()
@@ -559,7 +562,10 @@ def test_oversized_length_prefix_closes_connection_before_buffering(is_peer: boo
 
 
 def test_closed_connection_buffers_no_data() -> None:
-    """An event loop may still deliver data that it read before the connection was closed."""
+    """A closed connection to a peer must discard any further data instead of buffering it.
+
+    An event loop may still deliver data that it read before the connection was closed.
+    """
 
     def scene(door: Door) -> None:
         door.feed(framed(b"no hello"))

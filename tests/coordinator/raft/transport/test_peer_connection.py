@@ -207,7 +207,11 @@ class TestSilence:
     async def test_stalled_incomplete_frame_closes_connection(
         self, pair: Pair, time: Time, piece: int, is_closed: bool
     ) -> None:
-        """After a corrupt length prefix, heartbeats trickle in but no frame completes. A merely slow link must stay open."""
+        """A node must close a connection to another node if a message on it arrives too slowly to ever complete.
+
+        This happens when a corrupt length prefix announces a huge message, and only small heartbeats follow it. A connection
+        that is slow but delivers a large message at a steady rate must stay open.
+        """
         pair.one.connection.data_received((1_000_000).to_bytes(4, "little"))
         for _ in range(20):
             pair.one.connection.data_received(bytes(piece))
@@ -224,7 +228,10 @@ class TestSilence:
     async def test_local_process_stall_does_not_trigger_the_idle_timeout_at_once(
         self, pair: Pair, time: Time
     ) -> None:
-        """After this process stalls, the peer's messages may still be unread in the socket, so silence proves nothing."""
+        """A node whose own process was paused must not immediately close its connections to other nodes as idle.
+
+        Messages that the other nodes sent during the pause may still be waiting unread in its sockets.
+        """
         time.now += 10 * IDLE_TIMEOUT_SECONDS
         time.pass_by(0)
         assert not pair.one.wire.is_aborted
@@ -244,7 +251,10 @@ class TestTheHandshake:
         assert two.ears.events == []
 
     async def test_handshake_with_wrong_secret_is_aborted_by_dialer(self, time: Time) -> None:
-        """The dialer detects the wrong secret first, because the acceptor sends its proof first."""
+        """When two nodes have different cluster secrets, the node that opened the connection must abort it.
+
+        That node notices the mismatch first, because the accepting node is the first to send proof of its secret.
+        """
         del time
         pair = Pair(secret=b"another")
         pair.carry()

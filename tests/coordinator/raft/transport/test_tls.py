@@ -132,7 +132,7 @@ def without_connections(ears: Ears) -> list[tuple[str, Any]]:
 
 
 def test_tls_works_on_uvloop(tmp_path: Path) -> None:
-    """uvloop has its own transport implementation, so TLS needs a separate test on it."""
+    """TLS between nodes must also work on the uvloop event loop, which does not use asyncio's networking code."""
     authority = Authority(tmp_path)
 
     async def run() -> None:
@@ -197,10 +197,6 @@ async def test_node_with_wrong_certificate_is_rejected(
     reason: str,
     wrong: str,
 ) -> None:
-    """The node with the wrong certificate has the correct secret, and is either the dialer (n1) or the listener (n2).
-
-    The other node counts every rejection, but logs the reason only once.
-    """
     right = "n2" if wrong == "n1" else "n1"
     judge, ears = make(right, PeerCertificates(authority.issue(right), right))
     other, other_ears = make(wrong, Shown(shows(authority, stranger)))
@@ -307,7 +303,10 @@ async def test_stalled_tls_handshake_times_out(
 async def test_rejected_connection_left_open_is_closed_after_timeout(
     make: Make, authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A rejected connection stays open so that the client can read the reason, but only for the handshake timeout."""
+    """A node that rejects a connection without TLS leaves it open so that the client can read the error.
+
+    If the client never disconnects, the node must close the connection when the handshake timeout expires.
+    """
     monkeypatch.setattr(peer_connection, "HANDSHAKE_SECONDS", 0.5)
     network, _ = make("n2", PeerCertificates(authority.issue("n2"), "n2"))
     await network.start()

@@ -301,7 +301,7 @@ async def test_d18_unauthenticated_connections_are_closed_and_counted(
 async def test_http_client_on_peer_port_gets_wrong_port_error(
     two: tuple[PeerNetwork, Ears],
 ) -> None:
-    """A client that uses the peer port by mistake should fail immediately instead of retrying until its timeout."""
+    """A client that sends HTTP to a node's Raft port by mistake must fail at once, not retry until its timeout."""
     network, ears = two
     host, port = network.config.members["n2"]
     async with holdfast.connect(f"http://{host}:{port}", timeout=60.0) as client:
@@ -314,7 +314,10 @@ async def test_http_client_on_peer_port_gets_wrong_port_error(
 
 
 async def test_replayed_handshake_proof_is_rejected(two: tuple[PeerNetwork, Ears]) -> None:
-    """A recorded proof is invalid on a new connection, because the acceptor chooses a new nonce."""
+    """Replaying a recorded handshake between two nodes must not authenticate a new connection.
+
+    The accepting node picks a new random value for each connection, and proof of the cluster secret must cover that value.
+    """
     network, ears = two
     mine = frames.encode_hello("c", "n1", "n2", bytes(32))
     first = await Stranger.connect(network)

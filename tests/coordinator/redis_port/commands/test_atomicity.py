@@ -43,7 +43,10 @@ async def test_a_script_does_not_act_on_an_outdated_read(say, node, condition, c
 async def test_script_reads_ttl_at_current_cluster_time_when_node_clock_lags(
     say, node, monkeypatch
 ):
-    """A node's cluster time advances only with log entries, so it lags on an idle node or on one that is behind."""
+    """A Redis script must see a lock's current remaining time, even on a node whose view of the time is outdated.
+
+    A node's view of the time advances only when it applies a Raft log entry, so it lags while the node is idle or behind.
+    """
     await say("SET", "held", "me", "PX", 900)
     apply = node.apply
     times = iter([500])

@@ -129,7 +129,6 @@ async def test_holdfast_clients_and_redis_clients_exclude_each_other(
 async def test_conditional_write_fails_if_holder_changed_after_read(
     say: Speaker, node: OneNode
 ) -> None:
-    """Another client takes over the lock between the port's read of the lock table and the resulting write."""
     await say("SET", "k", "me", "PX", 5_000)
     another = set_elsewhere("k", "you", 5_000)
     node.before = [ForceRelease("k", None, "test", "test"), another]
@@ -263,7 +262,10 @@ async def test_connection_handshake_commands_are_supported(say: Speaker) -> None
 async def test_blpop_waiter_is_woken_when_lock_is_freed(
     say: Speaker, connect: Callable[..., Speaker], node: OneNode
 ) -> None:
-    """python-redis-lock waits with BLPOP. The first waiter is woken on release, and the next one if the lock stays free."""
+    """The python-redis-lock library waits for a lock with the Redis command BLPOP, which a node must support.
+
+    A release must wake the first waiting client. If that client does not take the lock, the next one must be woken.
+    """
     await say("SET", "lock:k", "me", "NX", "EX", 5)
     first = asyncio.create_task(connect()("BLPOP", "lock-signal:k", 0))
     second = asyncio.create_task(connect()("BLPOP", "lock-signal:k", 60))

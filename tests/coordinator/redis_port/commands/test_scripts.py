@@ -156,7 +156,10 @@ MISTAKES = [
 async def test_forbidden_or_runaway_script_is_refused_with_reason(
     say: Speaker, script: str, reason: str
 ) -> None:
-    """The CPU time bound is generous, for busy machines. `bench/redis_keys.py` measures the actual time."""
+    """A node must refuse a forbidden or endless Lua script without spending much CPU time on it.
+
+    The limit of one second is generous so that the test passes on busy machines. `bench/redis_keys.py` measures the time.
+    """
     began = time.thread_time()
     assert reason in said(await say("EVAL", script, 1, "k"))
     assert time.thread_time() - began < 1

@@ -117,7 +117,10 @@ async def test_headers_trickled_byte_by_byte_time_out_connection(
 async def test_header_timeout_does_not_close_idle_connections_or_waiting_acquires(
     serve: Callable[..., Any], node: Any
 ) -> None:
-    """The timeout covers only reading headers. A lock wait, or the pause between two renewals, may last longer."""
+    """A node's timeout for receiving HTTP request headers must not close idle connections or end waiting acquires.
+
+    A wait for a lock, or the pause between two lease renewals, may last longer than that timeout.
+    """
     caller: Caller = await serve(node, http_limits=HttpLimits(head_read_ms_max=300))
     await caller.acquire("k")
     waiting = asyncio.ensure_future(caller.acquire("k", wait_ms=30_000))
@@ -131,7 +134,10 @@ async def test_header_timeout_does_not_close_idle_connections_or_waiting_acquire
 async def test_header_timeout_does_not_close_connection_whose_requests_were_all_refused(
     serve: Callable[..., Any], node: Any
 ) -> None:
-    """An overloaded node refuses acquires early, but their headers arrived in time, so the connection must stay open."""
+    """An overloaded node refuses acquires before it processes them, but must keep their HTTP connection open.
+
+    Such requests did arrive in time, so the timeout for receiving request headers must not fire.
+    """
     caller: Caller = await serve(node, http_limits=HttpLimits(head_read_ms_max=300))
     body = b'{"key":"k","ttl_ms":10000}'
     head = b"POST /v1/locks/acquire HTTP/1.1\r\nHost: n\r\nContent-Length: %d\r\n\r\n" % len(body)
@@ -151,7 +157,11 @@ async def test_header_timeout_does_not_close_connection_whose_requests_were_all_
 async def test_body_arriving_after_response_does_not_start_header_timeout(
     serve: Callable[..., Any], node: Any
 ) -> None:
-    """Many clients send headers and body separately, so a refusal can be sent before the body arrives."""
+    """Many HTTP clients send headers and body separately, so a node may refuse a request before its body arrives.
+
+    If the node mistook the late body for the start of a new request, it would time out waiting for that request's headers
+    and close a healthy connection.
+    """
     caller: Caller = await serve(node, http_limits=HttpLimits(head_read_ms_max=100))
     reader, writer = await connect(caller.port)
     writer.write(b"POST /no/such/path HTTP/1.1\r\nHost: n\r\nContent-Length: 2\r\n\r\n")
@@ -210,10 +220,6 @@ async def test_connections_beyond_connections_max_are_refused(
 async def test_renewals_succeed_during_flood_of_slow_connections(
     serve: Callable[..., Any], node: Any
 ) -> None:
-    """One peer address uses up its 300 connections with unfinished headers, and reconnects whenever one is closed.
-
-    Meanwhile another peer renews its session, over both a kept-alive connection and new connections.
-    """
     limits = HttpLimits(head_read_ms_max=1_000, connections_max=400, connections_per_peer_max=300)
     caller: Caller = await serve(node, http_limits=limits)
     session = "session-of-another"
@@ -305,7 +311,10 @@ async def test_closing_connection_is_aborted_if_client_never_reads_the_rest_of_t
     left: asyncio.Event,
     ends: str,
 ) -> None:
-    """A small unsent remainder never pauses the writer, so only the timeout on closing can detect the stuck client."""
+    """A node must abort a connection that it is closing if the client never reads the rest of the last response.
+
+    A small remainder fits in the node's write buffer, so no write blocks or times out. Closing needs its own timeout.
+    """
     monkeypatch.setattr(connections, "RESPONSE_WRITE_TIMEOUT_SECONDS", 0.05)
     monkeypatch.setattr(app, "KEEPALIVE_SECONDS", 0.05)
     connection_made = connections.HttpConnection.connection_made
@@ -388,7 +397,10 @@ async def test_closed_tls_connection_frees_its_slot(
 async def test_plain_http_on_tls_port_gets_400_advising_https(
     secure: tuple[HttpServer, ssl.SSLContext],
 ) -> None:
-    """Without a helpful response, a URL with `http://` instead of `https://` would look like a node that is down."""
+    """A node that serves HTTPS must answer a plain HTTP request with an error that says to use `https://`.
+
+    Otherwise a mistyped URL would look like a node that is down.
+    """
     server, _ = secure
     url = f"http://{HERE}:{server.port}/v1/locks/acquire"
     async with aiohttp.ClientSession() as http, http.post(url, json={"key": "k"}) as response:
@@ -444,7 +456,10 @@ def test_connection_limits_are_never_exceeded_under_random_opens_and_closes() ->
 
 
 def test_ipv6_network_counts_as_one_peer() -> None:
-    """A client that has one address of an IPv6 /64 network can usually use all of them."""
+    """A node's limit on connections per client must count a whole IPv6 /64 network as one client.
+
+    A client that has one address of such a network can usually use all of them.
+    """
     assert normalize_peer_address(("2001:db8:1:2::1", 1, 0, 0)) == normalize_peer_address(
         ("2001:db8:1:2:ffff::9", 2, 0, 0)
     )

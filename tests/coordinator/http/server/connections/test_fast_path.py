@@ -125,7 +125,7 @@ async def test_pipelined_requests_are_answered_in_their_order(wire, node):
 
 
 async def test_request_body_resembling_acquire_is_not_parsed_as_request(caller, wire, node):
-    """A body that arrives in its own packet can look like a new request, and the fast path must not treat it as one."""
+    """An HTTP body that arrives in its own packet and looks like an acquire request must not be executed as one."""
     inner = request(ACQUIRE, BODY)
     node.is_full = True
     whole = request("/v1/locks/read", inner)
@@ -330,11 +330,11 @@ async def test_disconnected_callers_request_is_abandoned(serve, node):
 
 
 async def test_grant_for_closing_connection_is_abandoned(serve, node, monkeypatch):
-    """A grant that arrives while its connection is closing must be abandoned.
+    """If a lock is granted while its client's HTTP connection is closing, the node must give the lock up again.
 
-    time 0: the node aborts the connection.
-    time 1: the grant arrives.
-    time 2: the event loop reports that the connection is lost.
+    time 0: the node aborts the connection of a client that has requested a lock.
+    time 1: the lock is granted.
+    time 2: only now does the event loop report that the connection is lost.
     """
     pensive = _Pensive(node)
     caller = await serve(pensive)

@@ -162,11 +162,6 @@ async def test_client_ca_is_reloaded_without_restart(
 async def test_client_certificate_authenticates_identity(
     secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
-    """A client certificate identifies its caller by a DNS name or URI.
-
-    A certificate that matches no identity, or two, gets a 401. One from an unknown CA fails the TLS handshake. A bearer
-    token takes precedence over the certificate.
-    """
     access = access_of(
         identity("worker", grant("read"), certificate_names=[WORKER, SPIFFE], bearer_sha256=[]),
         identity("other", certificate_names=["other.example"]),
@@ -278,7 +273,10 @@ def test_unusable_server_certificate_is_refused_at_startup(
 def test_server_certificate_for_another_hostname_produces_a_warning(
     ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
-    """A host name mismatch is only a warning, because callers may connect through a load balancer's name."""
+    """An HTTPS certificate that does not name its node's host causes only a warning.
+
+    Clients may connect through a load balancer, whose name the certificate has instead.
+    """
     assert find_certificate_warnings(files, "127.0.0.1") == []
     assert find_certificate_warnings(files, "LocalHost".lower()) == []
     (warning,) = find_certificate_warnings(files, "n1.example")
