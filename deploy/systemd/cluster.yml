@@ -8,7 +8,7 @@ nodes:
   - {name: n1, http: n1.example:7601, raft: 10.0.0.1:7701}
   - {name: n2, http: n2.example:7601, raft: 10.0.0.2:7701}
   - {name: n3, http: n3.example:7601, raft: 10.0.0.3:7701}
-secret_file: cluster.secret   # commands read this file; the systemd unit gives the node its own copy
+secret_file: cluster.secret   # readable only by root; systemd passes the secret to the node as a credential
 
 raft_tls:
   ca: /etc/holdfast/tls/nodes-ca.pem
