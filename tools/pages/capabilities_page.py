@@ -23,7 +23,8 @@ def render_reference_page() -> str:
         "",
         "The address in `connect` selects the store of the locks. The stores differ in what they guarantee. A "
         "guarantee holds after a",
-        'crash and a restart of the store. `connect(..., require="fencing=global")` refuses a store that guarantees less.',
+        "crash and a restart of the store, if its server is configured as recommended.",
+        '`connect(..., require="fencing=global")` refuses a store that guarantees less.',
         "`holdfast capabilities URL` shows one store, with all its notes. "
         "[Crash tests](../internals/testing.md#what-you-use-today) measure the effects.",
         "",
@@ -55,6 +56,10 @@ def render_reference_page() -> str:
             for name, note in each.notes.items()
             if name != "fairness"
         ),
+        "",
+        "After a loss of data, tokens that follow a clock rise only if that clock was not set back. A counter that an earlier",
+        "version began at 1 does not follow the clock. If Redis forbids `INFO`, its eviction policy cannot be checked, and the",
+        "client only warns.",
     ]
     return "\n".join(lines) + "\n" + _ONCE_IN_SQL
 
@@ -66,14 +71,16 @@ _ONCE_IN_SQL: Final = """
 | --- | --- |
 | room | Only the disk limits the records. On a full disk `once` raises `LimitReached` before the body runs. \
 If the disk fills while the body runs, the key is left in doubt. |
-| retention | Measured by the database's wall clock. Each `complete` deletes a few expired records. A key in doubt never expires. |
+| retention | Measured by the database's wall clock. The clients delete expired records in the background. \
+A key in doubt never expires. |
 | ages | The age of a doubt and the time at which a pending key is due are measured by that clock too. \
 After a crash, the age counts from the end of the lease. |
 | `resolve` | There is no history. The client logs the operator, the reason, the key, \
 and its results before and after at level INFO. |
 | a PostgreSQL role without DDL rights | Plain locks work. Without `holdfast_records`, `once` raises `Unsuitable`. \
-Without `holdfast_generations`, only `resolve(new_idempotency_key=True)` does. \
-The owner adds them with [`holdfast sql-schema`](../operations/postgresql.md#roles-and-grants). No restart is needed. |
+Without `holdfast_generations`, only `resolve(new_idempotency_key=True)` does, \
+but `once` does too if that table exists and the role may not use it. \
+The owner adds the tables with [`holdfast sql-schema`](../operations/postgresql.md#roles-and-grants). No restart is needed. |
 | roles without access to the records | They share the locks and cannot damage a record. \
 They are granted keys that are done or in doubt. |
 """

@@ -24,7 +24,7 @@ from holdfast import wire
 from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_LEVEL
 from holdfast.table.incarnations import INCARNATION_MAX
 from holdfast.table.limits.definitions import KEYS_PER_ACQUIRE_CEILING, Limits
-from holdfast_coordinator import config
+from holdfast_coordinator import access, config
 from holdfast_coordinator.config import bounds, setting_paths
 from holdfast_coordinator.config.exposure import INSECURE
 from holdfast_coordinator.config.nodes import NODES_MAX
@@ -140,6 +140,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
         "ms",
         _TIMING_RANGE,
         "A node without a heartbeat for a random time between this value and `election_ms_max` starts an election. "
+        "Slow disks and repeated elections lengthen that time. "
         "The value should exceed the longest pause of a machine or disk.",
     ),
     "timing.election_ms_max": SettingDoc(
@@ -164,7 +165,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
         "s",
         ValueRange(1, bounds.SCRUB_SECONDS_MAX),
         "Time between two [scrubs](../internals/storage.md#damage) of the node's record store. "
-        "Each finishes within half of this interval.",
+        "Each is paced to finish within half of this interval.",
     ),
     "history": SettingDoc(
         "section", None, "How much [history](../guide/watch-and-history.md) a node keeps on disk. May differ by node."
@@ -184,7 +185,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     "quotas[]": SettingDoc(
         "list",
         f"at most {QUOTAS_MAX}",
-        "Each quota limits one tenant. "
+        "Each quota sets at least one limit for one tenant. "
         "Quotas are [replicated](#replicated-limits), except for `acquires_per_second`.",
     ),
     "quotas[].prefix": SettingDoc(
@@ -197,7 +198,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     ),
     "quotas[].name": SettingDoc(
         "name",
-        "as `cluster`",
+        "as `cluster`, but not only digits",
         "The quota's label in metrics, which never show prefixes or owners. Default: the quota's position in the list, from 1.",
     ),
     "quotas[].sessions": SettingDoc("sessions", POSITIVE_RANGE, "Maximum open sessions. Allowed only in a quota with `owner`."),
@@ -246,19 +247,24 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
         "true or false", None, "Refuses connections without a client certificate. Needs `ca`."
     ),
     "access": SettingDoc("section", None, "[Identities and rights](../operations/security.md). Default: no access control."),
-    "access.identities[]": SettingDoc("list", None, "Callers and their rights."),
+    "access.identities[]": SettingDoc("list", f"at most {access.IDENTITIES_MAX:,}", "Callers and their rights."),
     "access.metrics_open": SettingDoc("true or false", None, "Serves `/metrics` without an identity."),
-    "access.identities[].name": SettingDoc("name", None, "The identity's name in the audit log. Its sessions belong to this name."),
+    "access.identities[].name": SettingDoc(
+        "name", "as `cluster`", "The identity's name in the audit log. Its sessions belong to this name."
+    ),
     "access.identities[].bearer_sha256[]": SettingDoc(
-        "list", "64 hexadecimal digits each", "SHA-256 digests of the identity's bearer tokens. "
+        "list", f"at most {access.DIGESTS_MAX}, of 64 hexadecimal digits each", "SHA-256 digests of the identity's bearer tokens. "
         "`holdfast credential new` generates a token and its digest."
     ),
     "access.identities[].certificate_names[]": SettingDoc(
-        "list", None, "DNS names or URIs in the identity's client certificate. Needs `http_tls.ca`."
+        "list", f"at most {access.CERTIFICATE_NAMES_MAX}",
+        "DNS names or URIs in the identity's client certificate. Needs `http_tls.ca`."
     ),
     "access.identities[].may[]": SettingDoc("list", None, "The rights that the identity is granted."),
     "access.identities[].may[].rights[]": SettingDoc("list", "`acquire`, `read`, `force`, `admin`", "What the identity may do."),
-    "access.identities[].may[].prefixes[]": SettingDoc("list", None, "Limits the rights to these key prefixes. Default: all keys."),
+    "access.identities[].may[].prefixes[]": SettingDoc(
+        "list", f"at most {access.PREFIXES_MAX} for each right", "Limits the rights to these key prefixes. Default: all keys."
+    ),
 }  # fmt: skip
 """The documentation of each setting, keyed by its path in cluster.yml."""
 

@@ -14,7 +14,7 @@ All nodes read the same YAML file, `cluster.yml` (`--config`, or `HOLDFAST_CONFI
 Unknown settings and duplicate keys are refused. Numbers are in the unit at the end of the name (`heartbeat_ms: 150`), and are
 integers, except `retention_days`.
 
-`holdfast config check [FILE]` checks the file without starting a node, and exits with 2 if a node cannot start with it.
+`holdfast config check [FILE]` checks the file without starting a node, and exits with 2 if it is invalid or missing.
 
 ## Number of nodes
 
@@ -28,7 +28,7 @@ An even number of nodes tolerates no more losses than the odd number below it, a
 | `HOLDFAST_SECRET_FILE` | `secret` and `secret_file`: a file with the cluster secret, such as a systemd credential |
 | `HOLDFAST_SECRET` | the same, with the secret itself. Set only one of the two; the other may be empty |
 | `HOLDFAST_SECONDARY_SECRET_FILE`, `HOLDFAST_SECONDARY_SECRET` | `secondary_secret` and `secondary_secret_file`, in the same way |
-| `HOLDFAST_CONFIG` | `--config` of every command that has it |
+| `HOLDFAST_CONFIG` | `--config` of every command that has it, except `replace-node` |
 | `HOLDFAST_LOG_FORMAT` | `log.format` |
 
 With `HOLDFAST_LISTEN_ON_LOOPBACK=1`, a node also opens its HTTP and Redis ports on 127.0.0.1, with the same TLS and access rules.
@@ -52,7 +52,7 @@ Prefixes and the owners of quotas are compared literally: write `payments/`, not
 
 | setting | takes effect |
 |---|---|
-| `access`, the secrets, `acquires_per_second` and `name` of a quota, addresses of other nodes | on reload |
+| `access`, the secrets, `acquires_per_second` and `name` of a quota, `epoch`, addresses of other nodes | on reload |
 | [replicated limits](#replicated-limits) and the rest of `quotas` | with `holdfast limits` |
 | all others | when the node restarts |
 
@@ -79,6 +79,8 @@ leader has died, but cause needless elections when the leader is only slow.""",
     "log": "See the [list of log events](../operations/operators.md#the-log).",
     "limits": """\
 A request beyond a limit gets 429 `limit_reached` (413 if it is too large, 400 for a single value) with the name of the limit.
+The exceptions: `requests_in_flight_max` gives 503 `overloaded`, a connection beyond a limit is closed, and a limit on the
+event log, on ended holds and sessions, or on the waiters shown drops entries instead.
 Each limit is at least 1, unless its row says otherwise.
 """,
     "limits.machine": """\
@@ -87,6 +89,7 @@ Each limit is at least 1, unless its row says otherwise.
 These limits and the quotas are part of the cluster's state. The file sets them for a new or restored cluster, whose nodes refuse
 each other unless their values are equal. After that, [`holdfast limits`](../operations/operators.md#change-a-limit) changes them
 while the cluster serves. A node whose file has other values uses the cluster's, and logs `limits_differ_from_file`.
+Below format level 7, `done_max` defaults to 100,000 and `done_bytes_max` to 64 MiB.
 """,
     "limits.http": """\
 ### Limits of the HTTP server

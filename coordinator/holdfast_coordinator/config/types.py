@@ -110,7 +110,7 @@ class HttpLimits:
     list_limit_max: int = wire.LIST_LIMIT_MAX
     """Maximum locks per page of a listing. Building a page blocks the event loop, for a few milliseconds per 1,000 locks."""
     requests_in_flight_max: int = 20_000
-    """Maximum concurrent requests, including waiting ones. Each needs about 20 KiB, so 400 MiB at the default."""
+    """Maximum concurrent requests, including waiting ones but not the calls on a stream. Each needs about 20 KiB."""
     waiters_shown_max: int = 100
     """Maximum waiters listed in a response. `queue_length` has the total."""
     header_bytes_max: int = 8_190
@@ -124,11 +124,11 @@ class HttpLimits:
     packet.
     """
     connections_max: int = 20_000
-    """Maximum connections per node. Each needs a file descriptor and about 10 KiB."""
+    """Maximum connections per node. Each needs about 10 KiB and a file descriptor; a node with too few lowers the limit."""
     connections_per_peer_max: int = 5_000
     """Maximum connections from one IPv4 address or IPv6 /64 network.
 
-    A client opens up to about 1,200. Clients behind a proxy share its address.
+    A Python client opens up to about 1,200. Clients behind a proxy share its address.
     """
     watchers_max: int = 1_000
     """Maximum watches per node. A thousand use a tenth of the node's CPU time and receive events within a second."""

@@ -96,7 +96,7 @@ class Limits:
     keys_held_max: int = 1_000_000
     """Maximum number of keys that are held or waited for, except those of the Redis port. Each needs less than 1 KiB."""
     waiters_max: int = 100_000
-    """Maximum number of waiting requests over all keys. Each keeps a connection open."""
+    """Maximum number of waiting requests over all keys. Over plain HTTP, each keeps a connection open."""
     waiters_per_key_max: int = 10_000
     """Maximum number of waiting requests per key. Further requests are refused, since a longer queue would hide an outage."""
     request_ids_per_session_max: int = 10_000
@@ -126,7 +126,10 @@ class Limits:
     quotas: tuple[Quota, ...] = ()
     """Per-tenant quotas, checked in order. A refusal names the first exhausted quota."""
     in_doubt_max: int = 1_000_000
-    """Maximum number of keys in doubt or delayed, in memory. At the limit, new attempts and `on_unclean` locks are refused."""
+    """Maximum number of keys in doubt, pending or delayed, in memory.
+
+    At the limit, new attempts and `on_unclean` locks are refused. Kept arguments may take 256 bytes times this number.
+    """
     unclean_max: int = 10_000_000
     """Maximum number of keys whose unresolved unclean end is retained, on disk. At the limit, the oldest is dropped."""
 
