@@ -89,7 +89,6 @@ Each limit is at least 1, unless its row says otherwise.
 These limits and the quotas are part of the cluster's state. The file sets them for a new or restored cluster, whose nodes refuse
 each other unless their values are equal. After that, [`holdfast limits`](../operations/operators.md#change-a-limit) changes them
 while the cluster serves. A node whose file has other values uses the cluster's, and logs `limits_differ_from_file`.
-Below format level 7, `done_max` defaults to 100,000 and `done_bytes_max` to 64 MiB.
 """,
     "limits.http": """\
 ### Limits of the HTTP server
