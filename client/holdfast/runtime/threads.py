@@ -82,7 +82,7 @@ class DaemonThreadPool:
         self._has_greenlets = has_greenlets()
         standard = queue_class or (queue.Queue if self._has_greenlets else queue.SimpleQueue)
         self.queue: WorkQueue[tuple[Callable[[], Any], _Reply] | None] = new_work_queue(standard)
-        self.started = 0
+        self.started: int = 0
         self._is_closed = False
 
     def submit(self, work: Callable[[], T]) -> asyncio.Future[T]:
