@@ -241,7 +241,7 @@ class KillLoop:
         self._options, self._api, self._cluster = options, api, api.cluster
         self._rng = random.Random(options.seed)  # noqa: S311 - a schedule, not a secret
         self._clients = [
-            Client(number, api, self._acked, random.Random(f"{options.seed}/{number}"))  # noqa: S311
+            Client(number, api, self._acked, random.Random(f"{options.seed}/{number}"))  # noqa: S311 - a seeded load
             for number in range(CLIENTS)
         ]
 
@@ -303,12 +303,12 @@ class KillLoop:
 
     async def _wait_until_compacting(self, name: str) -> None:
         end = now() + COMPACTING_SECONDS_MAX
-        while not self._is_compacting(name) and now() < end:  # noqa: ASYNC110
+        while not self._is_compacting(name) and now() < end:  # noqa: ASYNC110 - polls another process
             await asyncio.sleep(0.005)
         await asyncio.sleep(self._rng.uniform(0, 0.05))
 
     async def _wait_for_snapshots(self) -> None:
-        while not all(self._has_snapshot(name) for name in self._cluster.names):  # noqa: ASYNC110
+        while not all(self._has_snapshot(name) for name in self._cluster.names):  # noqa: ASYNC110 - polls another process
             await asyncio.sleep(0.05)
 
     def _has_snapshot(self, name: str) -> bool:

@@ -94,7 +94,7 @@ class DaemonThreadPool:
         return done
 
     def enqueue(self, work: Callable[[], T], done: asyncio.Future[T] | Future[T]) -> None:
-        """Queue `work`, whose outcome resolves `done`."""
+        """Queue `work` for a pool thread, which sets its result or exception on the future `done`."""
         self._unfinished.add(done)  # first, so that two callers cannot count on one idle thread
         if not self._is_on_demand or len(self._unfinished) > self.started:
             self.add_thread()

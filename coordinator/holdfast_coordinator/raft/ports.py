@@ -246,7 +246,7 @@ class EnginePort(Protocol):
 
     @property
     def admin(self) -> AdminPort:
-        """The operator commands."""
+        """The commands with which an operator moves the leadership, changes the members, or takes a backup."""
 
     @property
     def boot_number(self) -> int:

@@ -19,7 +19,7 @@ def encode_entry(entry: Entry) -> bytes:
 
 
 def decode_operation(encoded: codec.EncodedOperation | bytes) -> Operation:
-    """Decode an operation with the codec's two decoders, returning `Malformed` for invalid bytes."""
+    """Decode one lock table operation as a node does within a log entry. Invalid bytes give `Malformed`."""
     try:
         return codec._decode_operation(encoded)
     except codec._DECODE_ERRORS:

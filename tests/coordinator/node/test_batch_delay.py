@@ -27,7 +27,7 @@ AN_HOUR_NS = 3_600 * 10**9
 
 def outcomes(
     count: int,
-    outcome: TableOutcome = Passed(),  # noqa: B008
+    outcome: TableOutcome = Passed(),  # noqa: B008 - frozen
 ) -> Sequence[tuple[Origin, TableOutcome]]:
     return [(Origin("n1", 1, number), outcome) for number in range(count)]
 
