@@ -125,6 +125,19 @@ def test_file_format_and_encoding_are_detected_from_content(
     assert (tuple(intake.messages), intake.malformed) == (IN_TABLE, ())
 
 
+@pytest.mark.parametrize("separator", ",;\t")
+@pytest.mark.parametrize("title", ['"Report', 'Report,"March', 'sep=,\n"Report\n'])
+def test_a_title_may_leave_a_quotation_mark_open(
+    tmp_path: Path, title: str, separator: str
+) -> None:
+    path = tmp_path / "m.csv"
+    table = TABLE.replace("Ben", '"Ben"').replace(",", separator)
+    path.write_text(f"{title}\n{table}bad\n", encoding="utf-8")
+    intake = read_messages(path)
+    assert tuple(intake.messages) == IN_TABLE
+    assert [bad.line for bad in intake.malformed] == [title.count("\n") + 5]
+
+
 def test_unused_csv_columns_may_use_any_encoding(tmp_path: Path) -> None:
     """The demo must accept a CSV file of payments that has non-UTF-8 text in columns that the demo does not use.
 

@@ -9,7 +9,7 @@ import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Collection, Iterator
 
 HEADER_ROW_MAX: Final = 50
 """The last row in which the header is looked for, below titles and empty rows."""
@@ -39,16 +39,27 @@ def find_header(text: str, required: Collection[str], normalize: Callable[[str],
     # A wrong separator may make one cell of the rest.
     head = text[skipped : skipped + csv.field_size_limit()]
     closest = CsvHeader(",", 1, [], list(required), [])
-    for separator in separators:
-        rows = csv.reader(io.StringIO(head, newline=""), delimiter=separator, skipinitialspace=True)
+    # Reading each line alone finds a header below a title that never closes its quotation mark.
+    for split, separator in itertools.product((_split_rows, _split_lines), separators):
         above: list[list[str]] = []
-        for cells in itertools.islice(rows, HEADER_ROW_MAX):
+        for line, cells in itertools.islice(split(head, separator), HEADER_ROW_MAX):
             titles = list(map(normalize, cells))
             missing = [name for name in required if name not in titles]
             if len(missing) < len(closest.missing) or not any(closest.titles):
-                line = rows.line_num + bool(skipped)
-                closest = CsvHeader(separator, line, titles, missing, above.copy())
+                closest = CsvHeader(separator, line + bool(skipped), titles, missing, above.copy())
             if not missing:
                 return closest
             above.append(cells)
     return closest
+
+
+def _split_rows(text: str, separator: str) -> Iterator[tuple[int, list[str]]]:
+    """Yield the number of each row's last line, and its cells. A quoted cell may span lines."""
+    rows = csv.reader(io.StringIO(text, newline=""), delimiter=separator, skipinitialspace=True)
+    return ((rows.line_num, cells) for cells in rows)
+
+
+def _split_lines(text: str, separator: str) -> Iterator[tuple[int, list[str]]]:
+    """Yield the number and the cells of each line. A quoted cell ends with its line."""
+    for number, line in enumerate(io.StringIO(text, newline=""), start=1):
+        yield number, next(_split_rows(line, separator))[1]

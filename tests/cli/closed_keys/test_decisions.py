@@ -51,6 +51,7 @@ SAVED = {
     "reordered and extra columns": save([["amount", *row[::-1]] for row in ROWS]),
     "retyped header": save([[f" {each.title()}\u00a0" for each in ROWS[0]], *ROWS[1:]]),
     "title, empty rows and total": save([["Outage"], [], *ROWS, [""] * 6, ["Total", "", "4"]]),
+    "title with an open quotation mark": b'"Outage\r\n' + save(ROWS),
     "pasted twice": save(ROWS, "utf-8-sig") + save(ROWS[:-1], "utf-8-sig"),
 }
 
