@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 import os
 import random
-import secrets
 import socket
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum
@@ -23,6 +22,7 @@ from holdfast.protocol.bearer import find_bearer_token_error
 from holdfast.reading.small_files import read_env_variable
 from holdfast.runtime.clock import BootClock, Clock
 from holdfast.runtime.durations import Duration, to_seconds
+from holdfast.runtime.session_ids import new_session_id
 from holdfast.sessions.hold import Hooks
 from holdfast.sessions.known_cluster import KnownCluster, recall_cluster
 from holdfast.stores import capabilities
@@ -37,8 +37,6 @@ TTL_SECONDS: Final = 10.0
 """The default lease: long enough for a leader election or a GC pause, and short enough to wait out after a crash."""
 TIMEOUT_SECONDS: Final = 15.0
 """The default request timeout, which outlasts a leader election, a hung node or a restart of a local cluster."""
-SESSION_ID_BYTES: Final = 16
-"""The random bytes in a session id. It must be unguessable, because it authorizes requests for the session."""
 HOST_BYTES_MAX: Final = 200
 """The length of the host name in a default owner, which must fit `wire.OWNER_BYTES_MAX`."""
 ENV_ENDPOINTS: Final = "HOLDFAST_ENDPOINTS"
@@ -124,9 +122,7 @@ class Ports:
 
     clock: Clock = field(default_factory=BootClock)
     draw: Callable[[], float] = field(default_factory=lambda: random.SystemRandom().random)
-    new_session_id: Callable[[], str] = field(
-        default_factory=lambda: lambda: secrets.token_hex(SESSION_ID_BYTES)
-    )
+    new_session_id: Callable[[], str] = field(default_factory=lambda: new_session_id)
     transport: Transport | None = None
 
 

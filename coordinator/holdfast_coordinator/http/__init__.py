@@ -5,11 +5,11 @@ serves the WebSocket protocol. Request and response types are in `holdfast.proto
 through `NodePort` and has no dependency on Raft.
 """
 
+from holdfast.runtime.session_ids import new_session_id
 from holdfast_coordinator.http.server.app import (
     HttpListenError,
     HttpServer,
     create_app,
-    new_session_id,
     read_openapi_document,
     start_http,
 )

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import os
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from holdfast.runtime.session_ids import new_session_id
 from holdfast.table.formats.levels import REDIS_KEYS_LEVEL
 from holdfast.table.operations import RenewSession
 from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast.table.table import remaining_lease_ms
 from holdfast_coordinator.http.server import connections
-from holdfast_coordinator.http.server.app import SESSION_ID_BYTES
 from holdfast_coordinator.redis.connection import CommandDispatcher
 from holdfast_coordinator.redis.databases import DatabaseMode
 from holdfast_coordinator.redis.handshake import ClientConnectionState
@@ -128,7 +127,7 @@ async def start_redis(
     clock for absolute expiry times, and `databases` is the mode to propose to the cluster.
     """
     context = SharedRequestServices(
-        node, http.metrics, http.rates, DatabaseMode(node, databases), _generate_session_id, unix_ms
+        node, http.metrics, http.rates, DatabaseMode(node, databases), new_session_id, unix_ms
     )
     server = RedisServer(context, http.access, nodes)
     try:
@@ -140,10 +139,6 @@ async def start_redis(
             f"cannot listen for Redis clients on {host}:{port}: {reason}"
         ) from error
     return server
-
-
-def _generate_session_id() -> str:
-    return os.urandom(SESSION_ID_BYTES).hex()
 
 
 async def run_renewal_loop(node: NodePort) -> None:

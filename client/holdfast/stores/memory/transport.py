@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -47,6 +46,7 @@ from holdfast.protocol.problems import Problem
 from holdfast.protocol.requests import ListPeriodsBody, StatusBody
 from holdfast.protocol.views import RecordPageView
 from holdfast.results.parsing import parse_event_record
+from holdfast.runtime.session_ids import new_session_id
 from holdfast.stores.base import WAITERS_SHOWN_MAX, session_ref
 from holdfast.stores.memory.node import NODE_NAME, ExpiryTimer, MemoryNode, QueuedAcquire, Wakeup
 from holdfast.stores.transport import (
@@ -72,8 +72,6 @@ if TYPE_CHECKING:
     from holdfast.table.outcomes import LockView
 
 T = TypeVar("T")
-
-SESSION_ID_BYTES: Final = 16
 
 RECORDS_PER_STEP_MAX: Final = 256
 """The maximum number of events read while the table is locked; about two milliseconds of work."""
@@ -148,7 +146,7 @@ class MemoryTransport:
     ) -> ResponseBody:
         """Submit a request that changes the table and await its result; may raise `Problem` or `TimeoutError`."""
         node = self._node
-        operation = call.operation(request, _new_session_id, node.limits)
+        operation = call.operation(request, new_session_id, node.limits)
         outcome = node.submit(operation)
         if isinstance(outcome, QueuedAcquire):
             async with self._clock.timeout(seconds):
@@ -222,10 +220,6 @@ def _query_table(request: Request, machine: Machine) -> msgspec.Struct | dict[st
         case StatusBody():
             return single_node_status(NODE_NAME, machine.cluster_time_ms)
     raise Problem(Code.NOT_FOUND, "this call needs the nodes of a cluster; memory:// has none")
-
-
-def _new_session_id() -> str:
-    return secrets.token_hex(SESSION_ID_BYTES)
 
 
 class MemoryFeed:

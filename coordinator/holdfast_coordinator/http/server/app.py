@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import importlib.resources
-import os
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
@@ -17,6 +16,7 @@ from aiohttp import web
 
 from holdfast import wire
 from holdfast.protocol.problems import Problem
+from holdfast.runtime.session_ids import new_session_id
 from holdfast.wire import Code
 from holdfast_coordinator.access import AccessRules
 from holdfast_coordinator.config import HistorySettings, HttpLimits, TenantRateLimit
@@ -58,9 +58,6 @@ if TYPE_CHECKING:
     from holdfast_coordinator.node.types import NodePort
     from holdfast_coordinator.process.server_certificates import ReloadingServerTlsContext
 
-SESSION_ID_BYTES: Final = 16
-"""Random bytes in a session id: 128 bits rule out guessing and collisions."""
-
 LISTEN_BACKLOG: Final = 1024
 """Size of the kernel's accept queue, large enough for the burst of connections after a failover."""
 
@@ -95,11 +92,6 @@ FAST_PATH_APP_KEY: Final = web.AppKey("direct", HttpFastPath)
 
 class HttpListenError(Exception):
     """Failure to bind the HTTP port, with a message meant for the operator."""
-
-
-def new_session_id() -> str:
-    """Generate a random, unguessable session id."""
-    return os.urandom(SESSION_ID_BYTES).hex()
 
 
 def read_openapi_document() -> bytes:
