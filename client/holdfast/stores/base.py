@@ -21,9 +21,7 @@ from holdfast.table.rules import refusals
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
-    from holdfast.table.operations import (
-        Attempt,
-    )
+    from holdfast.table.operations import Attempt
     from holdfast.table.outcomes import Ended, Previous, Refused
 
 REQUESTS_REMEMBERED_MAX: Final = 10_000

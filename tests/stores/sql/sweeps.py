@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 from sqlalchemy import update
 
 from holdfast.runtime.clock import BootClock
@@ -17,8 +19,8 @@ def create_sweeper(connection, clock=None):
         with connection.begin_nested():
             return work(connection, *args)
 
-    thread = DaemonThreadPool("unused", 1)
-    return sweeping.Sweeper(transact, thread, clock or BootClock(), "the store")
+    database, thread = SimpleNamespace(transact=transact), DaemonThreadPool("unused", 1)
+    return sweeping.Sweeper(database, thread, clock or BootClock(), "the store")
 
 
 def make_due(connection):

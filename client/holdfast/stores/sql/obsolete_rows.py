@@ -16,11 +16,12 @@ from holdfast.stores.base import ENDED_SESSION_SECONDS
 from holdfast.stores.sql.calls import attempts
 from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialects import get_dialect
-from holdfast.stores.sql.rows import due_rows, generations, key_rows, once_codec
-from holdfast.stores.sql.rows.access import can_use
+from holdfast.stores.sql.rows import due_rows, key_rows, once_codec
+from holdfast.stores.sql.rows.access import can_use, has_table
+from holdfast.stores.sql.rows.generations import extend_generations
 from holdfast.stores.sql.rows.once_rows import build_page_start
 from holdfast.stores.sql.rows.statements import IS_LIVE_HOLD, IS_UNSETTLED, select_unsettled
-from holdfast.stores.sql.schema.tables import locks, queue, records, requests, sessions
+from holdfast.stores.sql.schema.tables import generations, locks, queue, records, requests, sessions
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
@@ -264,9 +265,10 @@ def date_doubts(connection: Connection, keys: list[str]) -> None:
 
 
 def _find_expired_generations(connection: Connection, batch: Batch, _after: str) -> Found:
-    if not can_use(connection, records):
+    if not (can_use(connection, records) and has_table(connection, generations)):
         return Found([], None)
-    keys = generations.list_expired_generations(connection, batch.now_ms, KEYS_PER_BATCH)
+    expired = select(generations.c.key).where(generations.c.expires_ms <= batch.now_ms)
+    keys = list(connection.scalars(expired.limit(KEYS_PER_BATCH)))
     return Found(keys, "" if len(keys) == KEYS_PER_BATCH else None)
 
 
@@ -275,8 +277,9 @@ def _delete_expired_generations(connection: Connection, batch: Batch, keys: list
     rows = key_rows.create_and_lock_rows(connection, keys)
     _, free, found = attempts.read_locked_keys(connection, rows)
     in_use = [key for key in keys if key in found or key not in free]
-    generations.extend_generations(connection, in_use)
-    generations.delete_expired_generations(connection, keys, batch.now_ms)
+    extend_generations(connection, in_use)
+    expired = generations.c.key.in_(keys), generations.c.expires_ms <= batch.now_ms
+    connection.execute(delete(generations).where(*expired))
 
 
 def _find_token_rows(connection: Connection, _batch: Batch, _after: str) -> Found:

@@ -95,7 +95,7 @@ class SqlStore(Store):
             "renew", RENEWAL_THREADS_MAX, self._on_pool_closed, is_on_demand=True
         )
         sweep_thread = DaemonThreadPool("sweep", 1, self._on_pool_closed)
-        self._sweeper = sweeping.Sweeper(self._transact, sweep_thread, clock, address.shown)
+        self._sweeper = sweeping.Sweeper(self._database, sweep_thread, clock, address.shown)
         self._pools_left = itertools.count(2, -1)  # counts down as each of the three ends
         self._notify_closed: Callable[[], object] = lambda: None
         self._marking: asyncio.Future[None] | None = None

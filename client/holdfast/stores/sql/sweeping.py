@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
 
 import msgspec
 from sqlalchemy import select, update
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
     from holdfast.runtime.clock import Clock
     from holdfast.runtime.threads import DaemonThreadPool
+    from holdfast.stores.sql.connections.database import Database
 
 log = logging.getLogger("holdfast")
 
@@ -71,16 +72,6 @@ _PASSES: Final = (_SURVEY, *obsolete_rows.KINDS)
 _IDLE_PASSES: Final = tuple(each for each in _PASSES if each not in (_SURVEY, "ended holds"))
 
 
-class Transact(Protocol):
-    """The signature of `Database.transact`."""
-
-    def __call__(
-        self, work: Callable[[Connection, *Arguments], T], *args: *Arguments, read_only: bool = ...
-    ) -> T:
-        """Run `work` in a transaction."""
-        ...
-
-
 class Progress(msgspec.Struct):
     """The progress of the background deletion of obsolete rows. It is stored in the database, so any client can continue the work.
 
@@ -110,10 +101,10 @@ class Sweeper:
     """One client's worker for deleting obsolete rows. Store calls start a batch when it is due, and never wait for it."""
 
     def __init__(
-        self, transact: Transact, thread: DaemonThreadPool, clock: Clock, shown: str
+        self, database: Database, thread: DaemonThreadPool, clock: Clock, shown: str
     ) -> None:
         """Create a sweeper that runs its batches on `thread`. `shown` names the store in the log."""
-        self._transact = transact
+        self._transact = database.transact
         self._thread = thread
         self._clock = clock
         self._shown = shown

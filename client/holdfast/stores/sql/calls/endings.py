@@ -158,11 +158,7 @@ def complete_hold(
 
 
 def resolve_closed_key(
-    connection: Connection,
-    key: str,
-    token: int,
-    done: DoneResult | None,
-    new_idempotency_key: bool = False,
+    connection: Connection, key: str, token: int, done: DoneResult | None, new_idempotency_key: bool
 ) -> Resolution | None:
     """Reopen an in-doubt or done key, or store `done` as its result. Return None if `token` matches nothing to resolve.
 

@@ -22,12 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, TypeVarTuple, 
 
 from sqlalchemy import Connection, event
 from sqlalchemy.engine import make_url
-from sqlalchemy.exc import (
-    DBAPIError,
-    IntegrityError,
-    InvalidRequestError,
-    SQLAlchemyError,
-)
+from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError, SQLAlchemyError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 from sqlalchemy.util import memoized_property
 
@@ -35,12 +30,7 @@ from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
 from holdfast.stores import base
 from holdfast.stores.base import Refusal
-from holdfast.stores.sql.connections import (
-    deadlines,
-    driver_errors,
-    engines,
-    pipeline,
-)
+from holdfast.stores.sql.connections import deadlines, driver_errors, engines, pipeline
 from holdfast.stores.sql.connections.driver_errors import describe_driver_error
 from holdfast.stores.sql.connections.engines import PLACE, READ_ONLY_OPTION
 from holdfast.stores.sql.dialects import DIALECTS

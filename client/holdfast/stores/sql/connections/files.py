@@ -12,10 +12,7 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from typing import Final
 
 MOUNTS: Final = Path("/proc/self/mountinfo")
 """The Linux mount table. Systems without it cannot mount single files."""
@@ -39,7 +36,7 @@ def read_inode(path: str) -> tuple[int, int] | None:
     return found.st_dev, found.st_ino
 
 
-def diagnose_unsafe_sharing(file: str, read_mounts: Callable[[], str] | None = None) -> str | None:
+def diagnose_unsafe_sharing(file: str) -> str | None:
     """Return why other processes could use a SQLite file without seeing this one's locks, or None."""
     path = Path(os.path.realpath(file))  # where SQLite puts the files beside it
     if path.is_file() and (names := path.stat().st_nlink) > 1:
@@ -47,7 +44,7 @@ def diagnose_unsafe_sharing(file: str, read_mounts: Callable[[], str] | None = N
             f"{path} has {names} names (hard links), so two processes could hold the same lock: remove the others (find "
             f"them with: find {path.parent} -samefile {path}), or make copies of them"
         )
-    mounts = _parse_filesystem_types(_read_mounts() if read_mounts is None else read_mounts())
+    mounts = _read_filesystem_types()
     if str(path) in mounts:
         return (
             f"{path} is mounted by itself, so {path.name}-wal and {path.name}-shm are not shared and two processes "
@@ -76,15 +73,12 @@ def diagnose_open_failure(file: str) -> str | None:
     return None
 
 
-def _read_mounts() -> str:
+def _read_filesystem_types() -> dict[str, str]:
+    """Read the file system type of each mount point. The last mount on a point wins."""
     try:
-        return MOUNTS.read_text(errors="surrogateescape")
+        text = MOUNTS.read_text(errors="surrogateescape")
     except OSError:
-        return ""
-
-
-def _parse_filesystem_types(text: str) -> dict[str, str]:
-    """Parse mountinfo into the file system type of each mount point. The last mount on a point wins."""
+        return {}
     found = {}
     for line in text.splitlines():
         before, _, after = line.partition(" - ")

@@ -52,7 +52,6 @@ END_OF_TRANSACTION: Final = f"SET wait_timeout = {POOLED_SECONDS_MAX}"
 
 _FOREIGN_SOCKET: Final = "Not connected"
 """How PyMySQL describes a connection on a socket that it was given, as by a tunnel. No parameters can open an equal one."""
-_IDLE_SECONDS: Final = "holdfast_idle_seconds"
 _BEGIN: Final = text("SET wait_timeout = :idle").bindparams(bindparam("idle"))
 _BEGIN_READ: Final = text("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
 _OWN_OPTIONS: Final = {
@@ -147,7 +146,6 @@ def open_mysql(
             named = named | {"password": named["password"].encode()}
         opened = connect(named) if open_given is None else connect_like_given(open_given)
         connection, entry.info[engines.PLACE] = opened
-        entry.info[_IDLE_SECONDS] = idle
         return connection
 
     @event.listens_for(engine, "reset")
@@ -156,15 +154,15 @@ def open_mysql(
             with watchdog.get_watch(connection), connection.cursor() as cursor:
                 _execute_all(cursor, f"ROLLBACK; {END_OF_TRANSACTION}")
 
-    event.listen(engine, "begin", begin_transaction)
+    event.listen(engine, "begin", partial(_begin_transaction, idle))
     watchdog.install(engine)
     event.listen(engine, "handle_error", driver_errors.disconnect_if_read_only)
     return engine
 
 
-def begin_transaction(connection: Connection) -> None:
+def _begin_transaction(idle_seconds: int, connection: Connection) -> None:
     """Apply the settings of a transaction, which its first statement then begins."""
-    pipeline.send(connection, _BEGIN, {"idle": connection.info[_IDLE_SECONDS]})
+    pipeline.send(connection, _BEGIN, {"idle": idle_seconds})
     if connection.get_execution_options().get(engines.READ_ONLY_OPTION):
         pipeline.send(connection, _BEGIN_READ, {})
 

@@ -60,6 +60,9 @@ class Dialect(ABC):
 
     def __init__(self) -> None:
         self._built: dict[object, Any] = {}
+        values = statements.bind_all_columns(records)
+        self.record_upsert: Final = self.build_upsert(records, values, *statements.RECORD_VALUES)
+        """The statement that replaces a row of `holdfast_records`. Its parameters are named like the columns."""
 
     def _build_once(self, name: object, build: Callable[[], Any]) -> Any:
         """Return the statement called `name`, which is built at its first use. Compiled SQL is cached for each object."""
@@ -123,16 +126,6 @@ class Dialect(ABC):
     def delete_rows(self, connection: Connection, key: sa.Column[str], keys: Sequence[str]) -> None:
         """Delete the rows whose primary key `key` is one of `keys`, without waiting for any other row."""
         connection.execute(sa.delete(key.table).where(self.is_listed(key, keys)))
-
-    @property
-    def record_upsert(self) -> Any:
-        """The statement that replaces a row of `holdfast_records`. Its parameters are named like the columns."""
-        return self._build_once(
-            "record",
-            lambda: self.build_upsert(
-                records, statements.bind_all_columns(records), *statements.RECORD_VALUES
-            ),
-        )
 
     def write_many_records(
         self, connection: Connection, rows: Sequence[Mapping[str, object]]

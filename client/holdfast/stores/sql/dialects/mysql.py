@@ -167,7 +167,7 @@ class MysqlDialect(Dialect):
     def release_holds(
         self, connection: Connection, session: str, token: int | None, *, has_records: bool
     ) -> list[Row[Any]]:
-        locking, reading = _RELEASE_QUERIES[token is None]
+        locking, reading = _RELEASE_ALL_HOLDS if token is None else _RELEASE_ONE_HOLD
         hold = {"a_session": session, "a_token": token}
         locked, found = send(connection, locking, hold), send(connection, reading, hold)
         keys = {each.key for each in locked}
@@ -190,11 +190,18 @@ class MysqlDialect(Dialect):
         send(connection, _INSERT_TOKEN, {})
 
     def send_token_draw(self, connection: Connection) -> Rows:
-        return _draw_token(connection, _READ_TOKEN, {})
+        return self.send_early_token_draw(connection, None)
 
     def send_early_token_draw(self, connection: Connection, keys: Sequence[str] | None) -> Rows:
-        query = _READ_TOKEN_IF_UNUSED if keys else _READ_TOKEN
-        return _draw_token(connection, query, {"some_keys": keys})
+        """Draw a token and send the query that reads it. Raise `LossSuspected` if a review finds `holdfast_records` replaced."""
+        send(connection, _INSERT_TOKEN, {})
+        rows = send(connection, _READ_TOKEN_IF_UNUSED if keys else _READ_TOKEN, {"some_keys": keys})
+        info, now = connection.info, BootClock.now()
+        if _CHECKED_FILE in info and now - info.get(_REVIEWED_AT, -math.inf) >= REVIEW_SECONDS:
+            if first_value(send(connection, _RECORDS, {})) != info[_CHECKED_FILE]:
+                raise markers.LossSuspected
+            info[_REVIEWED_AT] = now
+        return rows
 
     def draw_tokens(self, connection: Connection, count: int) -> Sequence[int]:
         first, salt = self.draw_waiter_number(connection), -secrets.randbits(62) - 1
@@ -281,17 +288,6 @@ def _identify_records(connection: Connection, marker: Marker) -> Marker:
     return replace(marker, records=1, records_file=created, records_path=str(state))
 
 
-def _draw_token(connection: Connection, query: sa.Select[Any], values: dict[str, Any]) -> Rows:
-    """Draw a token and send the `query` that reads it. Raise `LossSuspected` if a review finds `holdfast_records` replaced."""
-    send(connection, _INSERT_TOKEN, {})
-    rows, info, now = send(connection, query, values), connection.info, BootClock.now()
-    if _CHECKED_FILE in info and now - info.get(_REVIEWED_AT, -math.inf) >= REVIEW_SECONDS:
-        if first_value(send(connection, _RECORDS, {})) != info[_CHECKED_FILE]:
-            raise markers.LossSuspected
-        info[_REVIEWED_AT] = now
-    return rows
-
-
 def _build_release_queries(which: sa.ColumnElement[bool]) -> tuple[sa.Select[Any], sa.Select[Any]]:
     """Build the query that locks the holds that match `which`, and the one that reads how their release leaves them."""
     reading = sa.select(
@@ -302,8 +298,5 @@ def _build_release_queries(which: sa.ColumnElement[bool]) -> tuple[sa.Select[Any
     )
 
 
-_RELEASE_QUERIES: Final = {
-    True: _build_release_queries(statements.IS_HELD_BY_SESSION),
-    False: _build_release_queries(statements.IS_THE_HOLD),
-}
-"""The queries of a release, by whether it releases all holds of the session."""
+_RELEASE_ALL_HOLDS: Final = _build_release_queries(statements.IS_HELD_BY_SESSION)
+_RELEASE_ONE_HOLD: Final = _build_release_queries(statements.IS_THE_HOLD)

@@ -66,7 +66,7 @@ class _Findings:
     """The inputs of a check for lost data. `stored` is the database identity saved earlier, and `here` is the current identity."""
 
     def __init__(self, connection: Connection, witnesses: Witnesses) -> None:
-        self._connection = connection
+        self.connection = connection
         self.dialect = get_dialect(connection)
         self.file = witnesses.file = self.dialect.find_witness_file(connection)
         self.witnesses = witnesses.read()  # first, because other threads may go on granting
@@ -77,7 +77,7 @@ class _Findings:
     @memoized_property
     def last_token(self) -> int:
         """Read the highest token so far. This is done on demand, because a role that only reads may lack access to the counter."""
-        return self.dialect.read_last_token(self._connection)
+        return self.dialect.read_last_token(self.connection)
 
 
 class LossDetector:
@@ -136,10 +136,10 @@ class LossDetector:
             is_displaced: Whether the address may have led to tables in another schema, which were dropped.
         """
         found = _Findings(connection, self._witnesses)
-        loss = _find_loss(connection, found, is_new=is_new, created=created)
+        loss = _find_loss(found, is_new=is_new, created=created)
         if is_new and is_displaced:
             loss = loss or _DISPLACED
-        marker, warning = _raise_tokens(connection, found, is_new=is_new, is_lost=loss is not None)
+        marker, warning = _raise_tokens(found, is_new=is_new, is_lost=loss is not None)
         if denial := found.dialect.raise_token_floor(connection, self._fence_floor):
             raise Unsuitable(denial)
         if loss is not None:
@@ -182,14 +182,14 @@ def read_token_ceiling(connection: Connection) -> int:
     found, loss = _predict_loss(connection)
     if loss is None and (found.stored is None or found.stored.marker == found.here):
         return found.last_token
-    last = _find_highest_token(connection, found)
+    last = _find_highest_token(found)
     return max(last + FENCES_LOST_MAX, next_fence(last, read_clock_ms(connection)))
 
 
 def _predict_loss(connection: Connection) -> tuple[_Findings, Loss | None]:
     found = _Findings(connection, Witnesses())
     is_new = tables.read_version(connection) is None
-    return found, _find_loss(connection, found, is_new=is_new, created=frozenset())
+    return found, _find_loss(found, is_new=is_new, created=frozenset())
 
 
 def _start_period(loss: Loss, running: Periods, number: int, now_ms: int) -> Periods:
@@ -207,12 +207,10 @@ def _record_loss(marker: Marker, loss: Loss, token: int, now_ms: int) -> Marker:
     return marker if loss.is_unlikely else replace(marker, loss_token=token, skipped=(0, 0))
 
 
-def _find_loss(
-    connection: Connection, found: _Findings, *, is_new: bool, created: frozenset[str]
-) -> Loss | None:
+def _find_loss(found: _Findings, *, is_new: bool, created: frozenset[str]) -> Loss | None:
     """Return the first likely sign of lost data, or else an unlikely one, with the longest pause that any sign calls for."""
-    found.dialect.tune_for(connection, "scans")
-    signs = list(_list_losses(connection, found, is_new=is_new, created=created))
+    found.dialect.tune_for(found.connection, "scans")
+    signs = list(_list_losses(found, is_new=is_new, created=created))
     is_paused = any(each.renewable_until_ms for each in signs)
     if not is_paused and (step_back := _find_step_back(found, is_new=is_new)):
         signs.append(step_back)
@@ -222,10 +220,9 @@ def _find_loss(
     return min(signs, key=lambda each: each.is_unlikely)._replace(renewable_until_ms=until_ms)
 
 
-def _list_losses(
-    connection: Connection, found: _Findings, *, is_new: bool, created: frozenset[str]
-) -> Iterator[Loss]:
+def _list_losses(found: _Findings, *, is_new: bool, created: frozenset[str]) -> Iterator[Loss]:
     """Yield the signs of lost data in the database. It has no marker if it is new, was emptied, or is of an early release."""
+    connection = found.connection
     lacked_tables = is_new or bool(created & tables.metadata.tables.keys())
     if found.stored is not None:
         yield from found.dialect.list_losses(connection, found.stored, found.here)
@@ -270,20 +267,18 @@ def _find_step_back(found: _Findings, *, is_new: bool) -> Loss | None:
     return None
 
 
-def _find_highest_token(connection: Connection, found: _Findings) -> int:
-    has_records = bool(can_use(connection, tables.records))
-    stored = inspection.read_highest_stored_token(connection, has_records=has_records)
+def _find_highest_token(found: _Findings) -> int:
+    has_records = bool(can_use(found.connection, tables.records))
+    stored = inspection.read_highest_stored_token(found.connection, has_records=has_records)
     return max(found.last_token, stored, *[each.token for each in found.witnesses])
 
 
-def _raise_tokens(
-    connection: Connection, found: _Findings, *, is_new: bool, is_lost: bool
-) -> tuple[Marker, str | None]:
+def _raise_tokens(found: _Findings, *, is_new: bool, is_lost: bool) -> tuple[Marker, str | None]:
     """Advance the fencing token counter past any tokens that the database may have issued and then forgotten.
 
     Return the updated `Marker`, and a warning if the database role lacks the privilege to advance the counter far enough.
     """
-    dialect, here, last = found.dialect, found.here, found.last_token
+    connection, dialect, here, last = found.connection, found.dialect, found.here, found.last_token
     before = None if found.stored is None else found.stored.marker.server
     is_new_run = here.server is not None and (before is None or before.run != here.server.run)
     if not (is_lost or is_new_run or is_new):
@@ -295,7 +290,7 @@ def _raise_tokens(
         may_lack_tokens |= known not in (0, here.server.started_us)
         connection.execute(sa.update(store).values(token=here.server.started_us, number=1))
     if is_lost:
-        last = _find_highest_token(connection, found)
+        last = _find_highest_token(found)
     is_skipping = may_lack_tokens and here.server is not None and last > 0
     least = last + FENCES_LOST_MAX * is_skipping
     by_clock = next_fence(last, read_clock_ms(connection)) - 1

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from sqlalchemy import bindparam, delete, select, update
+from sqlalchemy import bindparam, select, update
 
 from holdfast.stores.sql.connections.pipeline import Rows, send
 from holdfast.stores.sql.dialects import get_dialect
@@ -60,17 +60,3 @@ def extend_generations(connection: Connection, keys: Collection[str]) -> None:
     """Postpone the expiry of any idempotency key versions stored for `keys` until `RETAIN_MS` from now."""
     if keys and has_table(connection, generations):
         send(connection, _EXTEND, {"some_keys": list(keys)})
-
-
-def list_expired_generations(connection: Connection, now: int, count: int) -> list[str]:
-    """Return up to `count` lock keys whose stored idempotency key version has expired by `now`."""
-    if not has_table(connection, generations):
-        return []
-    query = select(generations.c.key).where(generations.c.expires_ms <= now).limit(count)
-    return list(connection.execute(query).scalars())
-
-
-def delete_expired_generations(connection: Connection, keys: Collection[str], now: int) -> None:
-    """Delete the stored idempotency key version of each of `keys`, if that version has expired by `now`."""
-    expired = generations.c.key.in_(keys), generations.c.expires_ms <= now
-    connection.execute(delete(generations).where(*expired))
