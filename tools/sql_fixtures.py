@@ -8,7 +8,8 @@ Run it once with the release whose tables you want to keep, and never edit the o
 
 It writes the lock store and the payment ledger, each as a SQLite file (`*.db.gz`) and as the text
 that pg_dump writes (`*.sql`). The locks are held by a session that practically never expires.
-`--ledger-only` omits the store, and also dumps the ledger on MySQL and MariaDB. (`0.3.0` was made this way by commit 24f6d67d.)
+`--ledger-only` omits the store, and also dumps the ledger on MySQL and MariaDB. (Each folder in tests/fixtures/ledger was made
+this way, by the release whose name it has.)
 """
 
 from __future__ import annotations

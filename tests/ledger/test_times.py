@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 ROOT = Path(__file__).parents[2]
-RELEASE = ROOT / "tests" / "fixtures" / "ledger" / "0.3.0"
+FIXTURES = ROOT / "tests" / "fixtures" / "ledger"
 ORDER: dict[str, Any] = {"customer": "größe", "amount": 5, "currency": "EUR", "fence": 20}
 NOON = datetime(2020, 1, 31, 12, tzinfo=UTC)
 POSTGRES = pytest.param("postgres", marks=pytest.mark.needs("postgres_server"))
@@ -71,16 +71,17 @@ class Site:
                 )
             return list(result) if result.returns_rows else []
 
-    def restore_old_ledger(self) -> None:
-        """Load the ledger of 0.3.0: p-1 and p-2 captured with 1999 each, and 999 of p-1 refunded."""
+    def restore_old_ledger(self, release: str = "0.3.0") -> None:
+        """Load the ledger of `release`: p-1 and p-2 captured with 1999 each, and 999 of p-1 refunded."""
+        folder = FIXTURES / release
         if self.kind == "sqlite":
             Path(str(self.engine.url.database)).write_bytes(
-                gzip.decompress((RELEASE / "ledger.db.gz").read_bytes())
+                gzip.decompress((folder / "ledger.db.gz").read_bytes())
             )
         elif self.kind == "postgres":
-            self.execute((RELEASE / "ledger.sql").read_text(encoding="utf-8"))
+            self.execute((folder / "ledger.sql").read_text(encoding="utf-8"))
         else:
-            self.server.run_script(self.url, (RELEASE / f"ledger.{self.kind}.sql").read_bytes())
+            self.server.run_script(self.url, (folder / f"ledger.{self.kind}.sql").read_bytes())
 
 
 @pytest.fixture(params=["sqlite", POSTGRES, *BOTH])
@@ -260,6 +261,18 @@ def test_page_of_a_migrated_ledger_reads_no_more_at_ten_times_the_rows(site: Sit
                 small,
                 large,
             )
+
+
+@pytest.mark.slow
+def test_ledger_of_0_4_opens_with_its_bookings_and_their_times(site: Site) -> None:
+    site.restore_old_ledger("0.4.0")
+    with Ledger(site.url) as ledger:
+        listed = ledger.bookings(since=NOON)
+        assert names(listed) == ["capture p-1", "capture p-2", "refund p-1"]
+        assert {each.booked_at.date() for each in listed} == {date(2026, 12, 30)}
+        assert ledger.balances()["revenue", "EUR"] == 2 * 1999 - 999
+        ledger.capture("k", **ORDER, payment="new")
+        assert ledger.check_balanced().captures == 3
 
 
 def test_running_and_restarted_workers_of_0_3_get_times_after_the_migration(

@@ -10,6 +10,7 @@ import pytest
 import redis
 
 import holdfast
+from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
 from holdfast.stores.redis.functions import PREFIX
 from holdfast_jepsen.raw_calls import RawResponse, raw_call
 
@@ -95,18 +96,17 @@ async def test_acquire_retried_after_an_upgrade_gets_the_response_stored_by_the_
 
 
 @pytest.mark.parametrize("ended", ["expired", "closed", "released"])
-async def test_grant_after_an_upgrade_reports_the_previous_holder_and_gets_the_next_token(
+async def test_grant_after_an_upgrade_reports_the_previous_holder_and_gets_a_higher_token(
     kept: dict[str, Any], client: holdfast.AsyncClient, ended: str
 ) -> None:
-    """After an upgrade, the Redis store must continue its fencing tokens from the older version's counter.
-
-    A jump to much larger tokens could overflow the small integer columns in which applications store them.
-    """
+    """A small counter must continue by one, because a jump could overflow the columns in which applications store tokens."""
+    last = int(kept["keys"][f"{PREFIX}token"]["value"])
     before = kept["told"][ended]["token"]
     async with client.lock(f"kept/{ended}") as grant:
         how = "expired" if ended == "expired" else "released"
         assert grant.previous == holdfast.Previous(before, how)
-        assert grant.fence == int(kept["keys"][f"{PREFIX}token"]["value"]) + 1
+        assert grant.fence > last
+        assert grant.fence == last + 1 or last >= FOLLOWS_CLOCK_FROM
 
 
 async def test_a_session_that_ended_cannot_be_opened_again(
