@@ -181,4 +181,5 @@ $(VENV)/.ready-for-newest: $(VENV)/.ready-with-servers tools/newest_python.py
 $(VENV)/.ready-to-measure: $(VENV)/.ready-with-servers pyproject.toml constraints.txt
 	@echo "Installing what the benchmarks compare with into $(VENV)"
 	@$(PIP_INSTALL) --group bench
+	@VENV=$(VENV) tools/install/get_mysql.sh || echo "MySQL could not be installed, so the parts that measure it will fail" >&2
 	@touch $@
