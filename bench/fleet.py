@@ -46,11 +46,12 @@ from peers import (
 from rounds import Contender, Shape, compare, start_workers
 
 SHAPES: Final = {
+    "single": Shape("1 process", 1, 1),
     "processes": Shape("32 processes", 32, 1),
     "threads": Shape("32 threads", 1, 32),
     "tasks": Shape("256 tasks", 1, 256, is_async=True),
-    "single": Shape("1 process", 1, 1),
 }
+"""The lightest load runs first, because the nodes' snapshots of a heavy load would take both cores during its rounds."""
 TASKS_64: Final = Shape("64 tasks", 1, 64, is_async=True)
 PROCESSES_8: Final = Shape("8 processes", 8, 1)
 PROCESSES_16: Final = Shape("16 processes", 16, 1)
