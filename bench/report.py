@@ -130,11 +130,11 @@ def render_shapes(part: Part) -> str:
         for label, ours, *peers in list_shape_rows(part)
     ]
     table = format_table(["workers", *SYSTEMS.values(), "to etcd", "to Redis"], rows)
-    shape, row = next(iter(part["comparisons"].items()))
+    row = next(iter(part["comparisons"].values()))
     memory = ", ".join(
         f"{row[name]['client_mib']:.0f} MiB for {title}" for name, title in SYSTEMS.items()
     )
-    return f"{table}\n\nWith {shape}, a client process uses {memory}."
+    return f"{table}\n\nA client process uses {memory}."
 
 
 def render_production(part: Part) -> str:

@@ -127,7 +127,7 @@ def test_file_format_and_encoding_are_detected_from_content(
 
 @pytest.mark.parametrize("separator", ",;\t")
 @pytest.mark.parametrize("title", ['"Report', 'Report,"March', 'sep=,\n"Report\n'])
-def test_a_title_may_leave_a_quotation_mark_open(
+def test_csv_header_is_found_below_a_title_with_an_unclosed_quotation_mark(
     tmp_path: Path, title: str, separator: str
 ) -> None:
     path = tmp_path / "m.csv"

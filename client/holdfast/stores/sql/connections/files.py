@@ -74,7 +74,7 @@ def diagnose_open_failure(file: str) -> str | None:
 
 
 def _read_filesystem_types() -> dict[str, str]:
-    """Read the file system type of each mount point. The last mount on a point wins."""
+    """Read the file system type of each mount point. If several file systems are mounted at one path, the last counts."""
     try:
         text = MOUNTS.read_text(errors="surrogateescape")
     except OSError:

@@ -193,7 +193,7 @@ class MysqlDialect(Dialect):
         return self.send_early_token_draw(connection, None)
 
     def send_early_token_draw(self, connection: Connection, keys: Sequence[str] | None) -> Rows:
-        """Draw a token and send the query that reads it. Raise `LossSuspected` if a review finds `holdfast_records` replaced."""
+        """Draw a fencing token. Raise `LossSuspected` if a periodic check finds that the table `holdfast_records` was replaced."""
         send(connection, _INSERT_TOKEN, {})
         rows = send(connection, _READ_TOKEN_IF_UNUSED if keys else _READ_TOKEN, {"some_keys": keys})
         info, now = connection.info, BootClock.now()
