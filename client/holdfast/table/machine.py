@@ -72,6 +72,7 @@ HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | N
     operations.Resolve: operator_rules.resolve,
     operations.ResolveDone: operator_rules.resolve_done,
     operations.ResolveWithNewIdempotencyKey: operator_rules.resolve,
+    operations.ResolveIfUnchanged: operator_rules.resolve_if_unchanged,
     operations.SetVerification: import_rules.set_verification,
     operations.ImportRecords: import_rules.import_records,
     operations.SetLease: lease_rules.set_lease,

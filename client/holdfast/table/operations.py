@@ -275,6 +275,13 @@ class ResolveWithNewIdempotencyKey(Resolve, tag=27, frozen=True):
     """An operator's request to reopen a key, and to give its later attempts a new provider idempotency key."""
 
 
+class ResolveIfUnchanged(_ArrayEncodedStruct, tag=33, frozen=True):
+    """An operator's `request`, which applies only if the key still has the outcome `recorded`. An empty text means no outcome."""
+
+    request: Resolve | ResolveDone | ResolveWithNewIdempotencyKey
+    recorded: str
+
+
 class SetVerification(_ArrayEncodedStruct, tag=28, frozen=True):
     """An operator's request to start or end the period in which missing `once` records under `prefix` are not trusted.
 
@@ -446,6 +453,7 @@ Operation = (
     | Resolve
     | ResolveDone
     | ResolveWithNewIdempotencyKey
+    | ResolveIfUnchanged
     | SetVerification
     | ImportRecords
     | SetLease

@@ -22,6 +22,9 @@ data of a level that it does not know.
     10     no limit on records refuses an attempt whose key already has a record (`attempts.py`);
            a leader announces commits that its own disk still lacks (raft/core/replication.py);
            a stray client of another cluster is refused alone (`succession.py`)
+    11     the refusal of an acquire that would have made its own session is remembered (`refused_acquires.py`);
+           expiries and the holds of ended sessions are cleaned up over several entries (`cleanup.py`);
+           a `resolve` can expect a recorded outcome (`resolution.py`)
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
 an entry (`peer_levels.py`); docs/operations/upgrading.md gives the release of each level.
@@ -43,7 +46,7 @@ if TYPE_CHECKING:
 LOWEST_LEVEL: Final = 1
 """The oldest format level that this version supports."""
 
-HIGHEST_LEVEL: Final = 10
+HIGHEST_LEVEL: Final = 11
 """The newest format level that this version supports."""
 
 LEVEL_MAX: Final = 100
@@ -85,6 +88,15 @@ UNSTORED_COMMITS_LEVEL: Final = 10
 STRAY_CLIENTS_LEVEL: Final = 10
 """The format level from which a cluster tells a stray client from a client of a cluster that it has replaced."""
 
+REFUSED_ACQUIRES_LEVEL: Final = 11
+"""The format level from which an acquire without an open session gets the same refusal when it is repeated."""
+
+GRADUAL_CLEANUP_LEVEL: Final = 11
+"""The format level from which one entry cleans up a bounded number of ended holds and expired records."""
+
+GUARDED_RESOLVE_LEVEL: Final = 11
+"""The format level from which a `resolve` can name the recorded outcome that it expects."""
+
 OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.ForceReleaseWithin: 3,
     operations.SetLease: 3,
@@ -105,6 +117,7 @@ OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.MarkWithNote: PAYMENTS_LEVEL,
     operations.ReopenSession: CLUSTER_ID_LEVEL,
     operations.ReopenWithSilence: STRAY_CLIENTS_LEVEL,
+    operations.ResolveIfUnchanged: GUARDED_RESOLVE_LEVEL,
 }
 """The minimum format level of each operation type that was added after level 1."""
 

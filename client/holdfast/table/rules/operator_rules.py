@@ -23,6 +23,7 @@ from holdfast.table.operations import (
     Origin,
     Resolve,
     ResolveDone,
+    ResolveIfUnchanged,
     ResolveWithNewIdempotencyKey,
 )
 from holdfast.table.outcomes import Ended, ForceReleased, Refused, Resolved
@@ -202,6 +203,21 @@ def resolve_done(
     done = Closure(key, "done", state.last_token, "completed", deadline_ms, result, digest)
     unbooked = doubts.record_operator_result(state, closure, result, done.token)
     return run_first_steps(_close_key_as_done(state, unbooked or done, out))
+
+
+def resolve_if_unchanged(
+    state: State, origin: Origin, operation: ResolveIfUnchanged, out: OutcomeList
+) -> Steps | None:
+    """Apply an operator's request, unless its key has recorded another outcome than the one that the operator saw."""
+    request = operation.request
+    closure = state.find_closure(request.key)
+    is_named = closure is not None and closure.token == request.token
+    if closure and is_named and (closure.result or closure.note or "") != operation.recorded:
+        out.append((origin, Resolved(False)))
+        return None
+    if type(request) is ResolveDone:
+        return resolve_done(state, origin, request, out)
+    return resolve(state, origin, request, out)
 
 
 def _decide(

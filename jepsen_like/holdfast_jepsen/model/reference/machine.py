@@ -35,6 +35,7 @@ from holdfast.table.operations import (
     ReplaceHold,
     Resolve,
     ResolveDone,
+    ResolveIfUnchanged,
     ResolveWithNewIdempotencyKey,
     SetLease,
     SetLimits,
@@ -92,6 +93,8 @@ ATTEMPTS_LEVEL = 5
 def required_format_level(op: Operation) -> int:
     """Return the lowest format level (the cluster-wide version of the log format) that supports the operation."""
     attempt = op.terms.attempt if isinstance(op, Acquire) else None
+    if isinstance(op, ResolveIfUnchanged):
+        return resolve.GUARD_LEVEL
     if isinstance(op, ReopenWithSilence):
         return succession.STRAY_LEVEL
     if isinstance(op, MarkWithNote | ReopenSession) or (
@@ -309,6 +312,8 @@ class ReferenceModel(Table):
                 self.emit(origin, self.checkpoint(operation))
             case ForceRelease():
                 self.force_release(origin, operation)
+            case ResolveIfUnchanged():
+                self.emit(origin, resolve.apply_if_unchanged(self, operation))
             case ResolveDone():
                 self.emit(origin, resolve.mark_done(self, operation))
             case Resolve():

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from holdfast.table.event_log import EventRecord
-from holdfast.table.operations import Resolve, ResolveWithNewIdempotencyKey
+from holdfast.table.operations import Resolve, ResolveDone, ResolveWithNewIdempotencyKey
 from holdfast.table.outcomes import Resolved
 from holdfast.wire import NOTE_BYTES_MAX
 from holdfast_jepsen.model.reference import doubts
@@ -17,9 +17,20 @@ from holdfast_jepsen.model.reference.records import ModelClosure, refused
 from holdfast_jepsen.model.reference.table import STORE_LEVEL
 
 if TYPE_CHECKING:
-    from holdfast.table.operations import ResolveDone
+    from holdfast.table.operations import ResolveIfUnchanged
     from holdfast.table.outcomes import TableOutcome
     from holdfast_jepsen.model.reference.table import Table
+
+GUARD_LEVEL = 11
+
+
+def apply_if_unchanged(table: Table, op: ResolveIfUnchanged) -> TableOutcome:
+    """Apply an operator's request, unless the record that it names has another outcome than the operator saw."""
+    request = op.request
+    named = [c for c in table.closures if (c.key, c.token) == (request.key, request.token)]
+    if any((each.result or each.note or "") != op.recorded for each in named):
+        return Resolved(False)
+    return mark_done(table, request) if isinstance(request, ResolveDone) else reopen(table, request)
 
 
 def reopen(table: Table, op: Resolve) -> TableOutcome:
