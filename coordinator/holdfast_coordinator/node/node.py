@@ -367,6 +367,15 @@ class Node:
         return self.leader is not None and lag_ms is not None and lag_ms <= LAG_MS_MAX
 
     @property
+    def follows_log(self) -> bool:
+        """Whether this node is an undamaged member that had applied all of a leader's commits a moment ago.
+
+        Unlike `is_ready`, this outlasts an election, during which no other node has newer entries either.
+        """
+        lag_ms = self.lag_ms if self._members.includes_this_node and not self.is_damaged else None
+        return lag_ms is not None and lag_ms <= LAG_MS_MAX + self.engine.timing.election_ms_max
+
+    @property
     def is_connected_to_quorum(self) -> bool:
         """Whether this node is ready, and connected to its leader and to a majority of the voters."""
         connected = self.engine.connected_peers | {self.name}

@@ -204,6 +204,10 @@ class NodePort(Protocol):
         """Whether this node knows a leader and has applied nearly all committed entries."""
 
     @property
+    def follows_log(self) -> bool:
+        """Whether this node learns of new entries in time, so that clients may wait here for them. An election leaves it true."""
+
+    @property
     def is_connected_to_quorum(self) -> bool:
         """Whether this node is ready, and connected to its leader and to a majority of the voters."""
 

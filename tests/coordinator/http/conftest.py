@@ -52,6 +52,7 @@ class FakeNode:
     def __init__(self, limits: Limits | None = None, *, waits_end_at_once: bool = False) -> None:
         self.machine = Machine(limits or Limits())
         self.is_ready = True
+        self.follows_log = True
         self.is_damaged = False
         self.is_full = False
         self.with_room: set[str] = set()

@@ -101,3 +101,23 @@ async def test_caught_up_node_is_ready_as_soon_as_new_leader_is_known(
     started.log.elect("n2")
     assert started.engine.leader_commit_index is None
     assert started.node.is_ready
+
+
+@pytest.mark.parametrize("leader", [None, "n2"], ids=["without a leader", "behind its leader"])
+async def test_node_follows_log_through_an_election_timeout_but_no_longer(
+    started: Started, leader: str | None
+) -> None:
+    assert not started.node.follows_log
+    started.engine.leader_commit_index = 0
+    began_ns = started.now_ns
+    started.run_housekeeping()
+    started.log.elect(leader)
+    started.engine.leader_commit_index = None if leader is None else 1
+    patience_ms = LAG_MS_MAX + started.engine.timing.election_ms_max
+    while started.now_ns - began_ns <= patience_ms * 1_000_000:
+        assert started.node.follows_log
+        started.run_housekeeping()
+    assert not started.node.follows_log
+    started.log.elect("n2")
+    started.engine.leader_commit_index = started.engine.applied_index = 1
+    assert started.node.follows_log

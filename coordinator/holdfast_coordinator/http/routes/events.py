@@ -5,8 +5,8 @@
     data: {"revision":1041,"kind":"granted",...}
 
 The id is the revision after which `Last-Event-ID` resumes. Events arrive in log order without gaps; if a gap is
-unavoidable, the stream sends `gone` and ends. The node stores only a revision per client, and disconnects clients that
-stop reading.
+unavoidable, or the node no longer follows the log, the stream sends `gone` and ends. The node stores only a revision per
+client, and disconnects clients that stop reading.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from aiohttp import web
 from holdfast.protocol import fields, queries
 from holdfast.protocol.history.history_views import StreamEndEvent, StreamStartEvent
 from holdfast.protocol.history.watching import filter_events_by_prefix, validate_start_revision
+from holdfast.protocol.problems import Problem
 from holdfast.table.event_log import NoLongerKept
 from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.auth.rights import ReadableKeys, select_readable_keys
@@ -71,11 +72,13 @@ class EventHandlers:
         )
         after = queries.parse_after_revision(values)
         resumed = queries.parse_last_event_id(request.headers.get(queries.LAST_EVENT_ID))
-        # A reconnecting client repeats its original URL, so Last-Event-ID takes precedence.
-        after = await resolve_start_revision(self._context, after if resumed is None else resumed)
         watchers = self._watchers
         watchers.register(self._context.limits.watchers_max)
         try:
+            # A reconnecting client repeats its original URL, so Last-Event-ID takes precedence.
+            after = await resolve_start_revision(
+                self._context, after if resumed is None else resumed
+            )
             return await self._serve_event_stream(request, readable, after)
         finally:
             watchers.unregister()
@@ -114,6 +117,8 @@ class EventHandlers:
             except NoLongerKept:
                 detail = "unread events were dropped from the event log; read the locks again and start a new watch"
                 return await self._build_final_event("no_longer_kept", detail)
+            except Problem as problem:
+                return await self._build_final_event(problem.code.value, problem.detail)
             if records:
                 after = records[-1].revision
                 for data in _encode_chunks(records, readable):

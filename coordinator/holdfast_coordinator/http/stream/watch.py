@@ -72,7 +72,7 @@ class EventWatch:
         The caller must call `watchers.unregister` later, even if `run` never starts.
 
         Raises:
-            Problem: The window is invalid, or the node has too many watchers.
+            Problem: The window is invalid, or the node has too many watchers or does not follow the log.
         """
         self.call: Final = entry.call
         self._readable = readable
@@ -118,7 +118,11 @@ class EventWatch:
         """
         watchers = self._watchers
         while not watchers.stopping:
-            records = await watchers.read_events_after(after)
+            try:
+                records = await watchers.read_events_after(after)
+            except Problem as problem:
+                self._connection.queue_error(self.call, problem)
+                return problem.code.value
             events: list[Any] = []
             for record in records:
                 keys = list(filter(self._readable.includes, record.keys))

@@ -1,8 +1,11 @@
 """The registry of a node's event watchers, which wakes them when the event log grows.
 
 A watcher stores only a revision and reads from the event log, so a slow watcher costs no memory, and gets an error if
-the log drops unread records. The node reports each applied entry, so there is no polling. Watchers see this node's
-applied state in log order, which is the same on every node.
+the log drops unread records. The node reports each applied entry. Watchers see this node's applied state in log
+order, which is the same on every node.
+
+A node that does not follow the log ends its watches and accepts none. Time 0: the node is cut off from its peers, but not
+from its clients. Time 1: the others commit a release. Time 2: a heartbeat would tell the watcher that nothing has happened.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.protocol.problems import Problem
 from holdfast.wire import Code
+from holdfast_coordinator.node import batcher
 
 if TYPE_CHECKING:
     from holdfast.table.event_log import EventRecord
@@ -46,24 +50,32 @@ class WatcherRegistry:
         self._is_waking = False
         self._unsubscribe = node.on_applied(self._on_entry_applied)
         self._unpack_lock = asyncio.Semaphore(1)
+        self._log_check: asyncio.TimerHandle | None = None
         self.count = 0
         self.stopping = False
 
     def register(self, count_max: int) -> None:
-        """Register an event watcher, raising `Problem` if the node already has `count_max` of them."""
+        """Register an event watcher, raising `Problem` if the node does not follow the log or has `count_max` watchers."""
+        self._require_current_log()
         if self.count >= count_max:
             detail = f"this node has its maximum of {count_max} event watchers; try another node"
             raise Problem(Code.LIMIT_REACHED, detail, limit="watchers_max")
         self.count += 1
+        if self._log_check is None:
+            self._check_log_periodically()
 
     def unregister(self) -> None:
         """Release the slot of an event watcher that has ended."""
         self.count -= 1
+        if not self.count and self._log_check is not None:
+            self._log_check.cancel()
+            self._log_check = None
 
     async def wait_for_events(self, after: int) -> None:
-        """Wait until the event log has a record newer than revision `after`, or the node is stopping."""
+        """Wait until the event log has a record newer than revision `after`, or the watch must end."""
         while (
             not self.stopping
+            and self._node.follows_log
             and (await self._node.readable_table()).event_log.last_revision <= after
         ):
             woken = asyncio.get_running_loop().create_future()
@@ -82,7 +94,9 @@ class WatcherRegistry:
 
         Raises:
             NoLongerKept: The event log has dropped the requested records.
+            Problem: The node does not follow the log.
         """
+        self._require_current_log()
         event_log = (await self._node.readable_table()).event_log
         if after + 1 >= event_log.open_first:
             return event_log.read(after, RECORDS_PER_READ_MAX)
@@ -98,6 +112,19 @@ class WatcherRegistry:
         self.stopping = True
         self._unsubscribe()
         self._wake_watchers(len(self._waiting))
+
+    def _require_current_log(self) -> None:
+        if not self._node.follows_log:
+            detail = "this node does not follow the cluster's log, so it would miss events; watch on another node"
+            raise Problem(Code.NO_LEADER, detail)
+
+    def _check_log_periodically(self) -> None:
+        """Wake all watchers if the node no longer follows the log, which no applied entry would report."""
+        if not self._node.follows_log:
+            self._wake_watchers(len(self._waiting))
+        self._log_check = asyncio.get_running_loop().call_later(
+            batcher.TICK_INTERVAL_MS / 1000, self._check_log_periodically
+        )
 
     def _on_entry_applied(self) -> None:
         """Schedule a wake-up of the watchers if the event log grew; runs after every log entry, so must be cheap."""
