@@ -58,7 +58,7 @@ class PortableDoubt(
 
     @property
     def is_of_payment(self) -> bool:
-        """Whether this record sets `first_age_ms` or `note`. These payment fields need log format level 9."""
+        """Whether this record sets `first_age_ms` or `note`. Only a payment has them."""
         return self.first_age_ms is not None or self.note is not None
 
 

@@ -3,12 +3,12 @@
 Each operation has a unique origin. It therefore takes effect once however often it is forwarded, and the originating node can
 match the outcome to its waiting caller.
 
-The tags and the field order of these structs are the log format. `codec.py` explains how to extend it.
+The tags and the field order of these structs are the log format. `formats/levels.py` lists every field with its level.
 """
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal, NamedTuple
+from typing import Annotated, Final, Literal, NamedTuple, final
 
 from msgspec import Meta, Struct
 
@@ -71,11 +71,6 @@ class Attempt(_ArrayEncodedStruct, frozen=True):
     verify: bool = False
     payment: bool = False
     reopen: bool = False
-
-    @property
-    def is_extended(self) -> bool:
-        """Whether the attempt uses an option that requires log format level 8."""
-        return self.arguments is not None or self.lookup or self.any_digest or self.verify
 
     def matches(self, digest: str | None) -> bool:
         """Return whether this attempt's arguments are compatible with the stored argument hash `digest`. None always matches."""
@@ -147,12 +142,15 @@ class CloseSession(_ArrayEncodedStruct, tag=3, frozen=True):
     session: str
 
 
+@final
 class Acquire(_ArrayEncodedStruct, tag=4, frozen=True):
     """An operation that acquires all of `keys` or none.
 
     With `ttl_ms`, it creates `session` as an implicit session whose lease starts at the grant; otherwise the session must be
     open. `request_id` makes retries idempotent. Integer request ids at or below `settled` are never executed again. `context`
     names a task or thread of the session, for deadlock detection.
+
+    Extend it with a field, never with a subclass: rights and rate limits recognize an acquire by its exact type.
     """
 
     keys: tuple[str, ...]

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import get_args
 
 import msgpack
-import msgspec
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -329,20 +328,3 @@ def test_verify_is_encoded_only_when_it_is_set(verify: bool, rest: list[bool]) -
     fields = codec.encode_lock_options(terms)
     assert fields[-1] == ["k", "d1", False, None, True, False, *rest]
     assert codec.decode_lock_options(fields) == terms
-
-
-def test_a_new_lock_option_is_encoded_only_when_it_is_set() -> None:
-    extended = msgspec.defstruct("Terms", [("priority", int, 0)], bases=(Terms,))
-    assert codec.encode_lock_options(extended("shared")) == codec.encode_lock_options(
-        Terms("shared")
-    )
-    assert msgspec.convert(codec.encode_lock_options(extended(priority=7)), extended).priority == 7
-
-
-def test_field_added_to_the_acquire_operation_round_trips_without_codec_changes(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    extended = msgspec.defstruct("Acquire", [("priority", int, 0)], bases=(Acquire,))
-    monkeypatch.setattr(codec, "Acquire", extended)
-    operation = extended(("a",), "s", priority=7)
-    assert msgspec.msgpack.decode(codec.encode_operation(operation), type=extended) == operation

@@ -5,8 +5,8 @@ one, on all replicas alike. The structs in `operations.py` check types and integ
 Encoding passes lone surrogates through, for the machine to refuse.
 
 An entry is `[level, term, elapsed_ms, [[node, boot, sequence, operation], ...], wall_ms]`, and an operation is `[tag, field,
-...]`. A version cannot read entries of a format level that it does not support. Append new fields at the end, so that older
-entries stay readable. A change of meaning needs a new tag and a new level.
+...]`. A version cannot read entries of a format level that it does not support. Append a new field with a default, and list it in
+`FIELD_LEVELS`: it is then encoded only when it is set. A change of meaning needs a new tag and a new level.
 
 The receiving node encodes an operation once, the leader validates and copies its bytes, and each replica decodes it once. A
 valid entry is decoded in a single call; otherwise its operations are decoded one by one.
@@ -21,13 +21,18 @@ from typing import Annotated, Any, Final, Generic, TypeVar
 import msgspec
 from msgspec.structs import astuple
 
-from holdfast.table.formats.levels import HIGHEST_LEVEL, LEVEL_MAX, LOWEST_LEVEL
+from holdfast.table.formats.levels import (
+    HIGHEST_LEVEL,
+    LEVEL_MAX,
+    LOWEST_LEVEL,
+    OPERATION_LEVELS,
+    derive_layout,
+)
 from holdfast.table.formats.packing import MalformedData, pack, unpack
 from holdfast.table.operations import (
     DEFAULT_TERMS,
     REASON_CHARS_MAX,
     Acquire,
-    Attempt,
     Entry,
     Integer,
     Malformed,
@@ -74,12 +79,12 @@ _DECODE_ERRORS: Final = (ValueError, RecursionError)
 
 
 def encode_operation(operation: Operation) -> EncodedOperation:
-    """Encode an operation as msgpack, omitting default lock terms."""
+    """Encode an operation as msgpack, without the trailing defaults that earlier format levels cannot decode."""
     fields: Operation | tuple[Any, ...] = operation
-    if type(operation) is Acquire and (values := astuple(operation))[-1] is operation.terms:
+    if type(operation) is Acquire and (values := astuple(operation))[-1] is DEFAULT_TERMS:
         fields = (_ACQUIRE_TAG, *values[:-1])
-        if (terms := operation.terms) is not DEFAULT_TERMS and terms != DEFAULT_TERMS:
-            fields += (encode_lock_options(terms),)
+    elif type(operation) not in OPERATION_LEVELS:
+        fields = _omit_later_defaults(operation)
     try:
         return EncodedOperation(_encode(fields))
     except UnicodeEncodeError:
@@ -87,9 +92,19 @@ def encode_operation(operation: Operation) -> EncodedOperation:
 
 
 _ACQUIRE_TAG: Final = Acquire.__struct_config__.tag
-_LEVEL_1_TERMS_FIELDS: Final = 5
-_LEVEL_5_ATTEMPT_FIELDS: Final = 3
-_LEVEL_8_ATTEMPT_FIELDS: Final = 7
+
+
+def _omit_later_defaults(value: Any) -> Any:
+    """Return a struct, or each struct of a tuple, as a list without the later groups of fields that it does not use."""
+    if type(value) is tuple:
+        return [_omit_later_defaults(each) for each in value]
+    if value is None or not (layout := derive_layout(type(value))).is_array:
+        return value  # a struct that is encoded as a map omits its defaults by itself
+    fields = [*layout.select_fields(value)[0]]
+    for index in layout.nested:
+        if index < len(fields):
+            fields[index] = _omit_later_defaults(fields[index])
+    return fields if layout.tag is None else [layout.tag, *fields]
 
 
 def replace_undecodable_operation(encoded: EncodedOperation) -> EncodedOperation:
@@ -118,20 +133,8 @@ def _operation_from_primitives(raw: Any) -> Operation:
 
 def encode_lock_options(terms: Terms) -> list[Any]:
     """Return the fields of `terms`, omitting trailing defaults that earlier format levels cannot decode."""
-    fields, defaults = list(astuple(terms)), terms.__struct_defaults__
-    while len(fields) > _LEVEL_1_TERMS_FIELDS and fields[-1] == defaults[len(fields) - 1]:
-        fields.pop()
-    if (attempt := terms.attempt) is not None:
-        fields[_LEVEL_1_TERMS_FIELDS] = list(astuple(attempt)[: _count_attempt_fields(attempt)])
+    fields: list[Any] = _omit_later_defaults(terms)
     return fields
-
-
-def _count_attempt_fields(attempt: Attempt) -> int | None:
-    if attempt.payment or attempt.reopen:
-        return None
-    if attempt.verify:
-        return _LEVEL_8_ATTEMPT_FIELDS
-    return _LEVEL_8_ATTEMPT_FIELDS - 1 if attempt.is_extended else _LEVEL_5_ATTEMPT_FIELDS
 
 
 def decode_lock_options(raw: object) -> Terms:

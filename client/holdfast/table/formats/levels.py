@@ -32,16 +32,20 @@ an entry (`peer_levels.py`); docs/operations/upgrading.md gives the release of e
 
 from __future__ import annotations
 
+import functools
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from itertools import groupby
+from typing import TYPE_CHECKING, Any, Final, get_args
 
+from msgspec import Struct
+from msgspec.structs import astuple, fields
+
+from holdfast import portable
 from holdfast.table import operations
-from holdfast.table.operations import Acquire, ImportRecords
+from holdfast.table.operations import DEFAULT_TERMS, Acquire
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from holdfast.table.operations import Operation
+    from collections.abc import Iterator, Mapping
 
 LOWEST_LEVEL: Final = 1
 """The oldest format level that this version supports."""
@@ -97,29 +101,66 @@ GRADUAL_CLEANUP_LEVEL: Final = 11
 GUARDED_RESOLVE_LEVEL: Final = 11
 """The format level from which a `resolve` can name the recorded outcome that it expects."""
 
-OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
-    operations.ForceReleaseWithin: 3,
-    operations.SetLease: 3,
-    operations.ReplaceHold: 3,
-    operations.ReleaseWithOutcome: ATTEMPTS_LEVEL,
-    operations.CompleteKeys: ATTEMPTS_LEVEL,
-    operations.ResolveDone: ATTEMPTS_LEVEL,
-    operations.RedisTransaction: REDIS_KEYS_LEVEL,
-    operations.LoadRedisScript: REDIS_KEYS_LEVEL,
-    operations.FlushRedisScripts: REDIS_KEYS_LEVEL,
-    operations.SetRedisDatabases: REDIS_KEYS_LEVEL,
-    operations.SetLimits: STORED_RECORDS_LEVEL,
-    operations.ReleaseWithError: DOUBT_DETAILS_LEVEL,
-    operations.MarkAttempt: DOUBT_DETAILS_LEVEL,
-    operations.ResolveWithNewIdempotencyKey: DOUBT_DETAILS_LEVEL,
-    operations.SetVerification: DOUBT_DETAILS_LEVEL,
-    operations.ImportRecords: DOUBT_DETAILS_LEVEL,
-    operations.MarkWithNote: PAYMENTS_LEVEL,
-    operations.ReopenSession: CLUSTER_ID_LEVEL,
-    operations.ReopenWithSilence: STRAY_CLIENTS_LEVEL,
-    operations.ResolveIfUnchanged: GUARDED_RESOLVE_LEVEL,
+FIELD_LEVELS: Final[Mapping[type[Struct], Mapping[str, int]]] = {
+    operations.OpenSession: {"session ttl_ms owner": 1},
+    operations.ReopenSession: {"session ttl_ms owner cluster_id prefixes": 9},
+    operations.ReopenWithSilence: {"session ttl_ms owner cluster_id prefixes silence_ms": 10},
+    operations.RenewSession: {"session": 1},
+    operations.CloseSession: {"session": 1},
+    operations.Acquire: {
+        "keys session ttl_ms wait_ms request_id settled owner context": 1,
+        "terms": 1,
+    },
+    operations.Terms: {"mode limit on_unclean delay_ms require_clean": 1, "attempt": 5},
+    operations.Attempt: {
+        "key digest recover": 5,
+        "arguments lookup any_digest": 8,
+        "verify": 8,
+        "payment reopen": 9,
+    },
+    operations.Release: {"session token": 1},
+    operations.ReleaseWithOutcome: {"session token outcome": 5},
+    operations.ReleaseWithError: {"session token outcome error": 8},
+    operations.MarkAttempt: {"session token mark check_after_ms": 8},
+    operations.MarkWithNote: {"session token mark check_after_ms note": 9},
+    operations.Complete: {"session token result retain_ms": 1},
+    operations.CompleteKeys: {"session token result retain_ms keys": 5},
+    operations.Checkpoint: {"session token value number": 1},
+    operations.ForceRelease: {"key token reason operator": 1},
+    operations.ForceReleaseWithin: {"key token reason operator prefixes": 3},
+    operations.Resolve: {"key token reason operator": 1},
+    operations.ResolveDone: {"key token reason operator result retain_ms": 5},
+    operations.ResolveWithNewIdempotencyKey: {"key token reason operator": 8},
+    operations.ResolveIfUnchanged: {"request recorded": GUARDED_RESOLVE_LEVEL},
+    operations.SetVerification: {"action prefix duration_ms reason operator": 8},
+    operations.ImportRecords: {"records floor prefix operator": 8},
+    portable.PortableRecord: {"key digest result retain_ms doubt generation": 8},
+    portable.PortableDoubt: {
+        "ended age_ms owner context ended_wall_ms error arguments check_after_ms "
+        "later_attempts later_age_ms later_wall_ms later_error": 8,
+        "first_age_ms note": 9,
+    },
+    operations.SetLease: {"session token ttl_ms deadline_ms": 3},
+    operations.ReplaceHold: {"session token successor ttl_ms owner context": 3},
+    operations.RedisTransaction: {"writes reads owner epoch listing": 6},
+    operations.RedisWrite: {"key value ttl_ms kind is_new": 6},
+    operations.RedisRead: {"key version free_since_token": 6},
+    operations.RedisListing: {"prefix revision": 6},
+    operations.LoadRedisScript: {"source": 6},
+    operations.FlushRedisScripts: {"": 6},
+    operations.SetRedisDatabases: {"separate": 6},
+    operations.SetLimits: {"revision values quotas": 7},
+    operations.QuotaValues: {"prefix owner sessions holds waiters": 7},
+    operations.Cancel: {"session request_id": 1},
+    operations.Withdraw: {"node boot sequence": 1},
+    operations.Barrier: {"": 1},
+    operations.Malformed: {"reason": 1},
 }
-"""The minimum format level of each operation type that was added after level 1."""
+"""The fields of every operation and of every struct in one, in order and in groups, with the format level that added each group.
+
+The first group is always encoded. Later groups are left out from the end while their fields have the default values, and then they
+require no level. Never change a released group: append a new one. A type or field that is missing here requires `HIGHEST_LEVEL`.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,14 +197,91 @@ class FormatLevelRange:
 SUPPORTED_LEVELS: Final = FormatLevelRange()
 
 
-def required_level(operation: Operation) -> int:
-    """Return the minimum format level that supports an operation."""
-    if type(operation) is Acquire and (attempt := operation.terms.attempt) is not None:
-        if attempt.payment or attempt.reopen:
-            return PAYMENTS_LEVEL
-        return DOUBT_DETAILS_LEVEL if attempt.is_extended else ATTEMPTS_LEVEL
-    if type(operation) is ImportRecords and any(
-        each.doubt is not None and each.doubt.is_of_payment for each in operation.records
-    ):
-        return PAYMENTS_LEVEL
-    return OPERATION_LEVELS.get(type(operation), LOWEST_LEVEL)
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """What `FIELD_LEVELS` implies for one struct type.
+
+    Attributes:
+        level: The level of the type itself.
+        optional: For each later group, last first: the index of its first field, its default values, and its level.
+        nested: The indexes of the fields whose structs may have later groups or a higher level.
+        is_array: Whether the type is encoded as an array rather than as a map.
+        tag: The first item of that array, if the type is an operation.
+    """
+
+    level: int
+    optional: tuple[tuple[int, tuple[Any, ...], int], ...]
+    nested: tuple[int, ...]
+    is_array: bool
+    tag: int | str | None
+
+    @property
+    def is_fixed(self) -> bool:
+        """Whether all values of the type have the same level, and are encoded with all their fields."""
+        return not (self.optional or self.nested)
+
+    def select_fields(self, value: Struct) -> tuple[tuple[Any, ...], int]:
+        """Return the field values that must be encoded, and the level of their last group."""
+        values = astuple(value)
+        for start, defaults, level in self.optional:
+            if values[start:] != defaults:
+                return values, level
+            values = values[:start]
+        return values, self.level
+
+
+_UNLISTED: Final = "?"
+"""The group of the fields that are missing in `FIELD_LEVELS`."""
+
+
+def list_struct_types(annotation: Any) -> Iterator[type[Struct]]:
+    """Yield the struct types that a type annotation names."""
+    if isinstance(annotation, type) and issubclass(annotation, Struct):
+        yield annotation
+    for each in get_args(annotation):
+        yield from list_struct_types(each)
+
+
+@functools.cache
+def derive_layout(kind: type[Struct]) -> Layout:
+    """Derive the layout of a struct type from `FIELD_LEVELS`."""
+    groups, members = FIELD_LEVELS.get(kind, {}), fields(kind)
+    group_of = {name: group for group in groups for name in group.split()}
+    first = next(iter(groups), _UNLISTED)
+    level, start, optional = groups.get(first, HIGHEST_LEVEL), 0, []
+    for group, grouped in groupby(members, lambda each: group_of.get(each.name, _UNLISTED)):
+        defaults = tuple(each.default for each in grouped)
+        if group != first:
+            optional.append((start, defaults, groups.get(group, HIGHEST_LEVEL)))
+        start += len(defaults)
+    nested = {
+        index
+        for index, member in enumerate(members)
+        for inner in map(derive_layout, list_struct_types(member.type))
+        if inner.level > level or not inner.is_fixed
+    }
+    config = kind.__struct_config__
+    return Layout(
+        level, tuple(optional[::-1]), tuple(sorted(nested)), config.array_like, config.tag
+    )
+
+
+OPERATION_LEVELS: Final[Mapping[type[Struct], int]] = {
+    kind: layout.level for kind in FIELD_LEVELS if (layout := derive_layout(kind)).is_fixed
+}
+"""The level of each type whose level does not depend on its values."""
+
+
+def required_level(operation: Struct) -> int:
+    """Return the minimum format level that supports an operation, or a struct in one."""
+    if (level := OPERATION_LEVELS.get(type(operation))) is not None:
+        return level
+    if type(operation) is Acquire and astuple(operation)[-1] is DEFAULT_TERMS:
+        return LOWEST_LEVEL  # the usual acquire, unless a field has been appended after its terms
+    layout = derive_layout(type(operation))
+    values, level = layout.select_fields(operation)
+    for index in layout.nested:
+        if index < len(values) and (inner := values[index]) is not None:
+            for each in inner if type(inner) is tuple else (inner,):
+                level = max(level, required_level(each))
+    return level

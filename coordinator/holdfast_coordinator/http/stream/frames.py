@@ -21,11 +21,11 @@ from holdfast.protocol.problems import Problem
 from holdfast.protocol.routes import PATHS
 from holdfast.protocol.stream_entries import (
     ENTRY_TYPES,
-    AcquireEntry,
     AnyOperationEntry,
     AnyRequestEntry,
     Entry,
     ReleasedEntry,
+    ShortAcquireEntry,
     ShortGrantEntry,
     ShortPreviousItem,
 )
@@ -152,7 +152,7 @@ _ENTRY_FIELD_DEFAULTS: Final = {
 
 def get_requested_keys(entry: AnyOperationEntry) -> Sequence[str] | None:
     """Return the lock keys of an acquire entry, or None for other entries."""
-    if type(entry) is not AcquireEntry:
+    if not isinstance(entry, ShortAcquireEntry):
         return None
     return (entry.names,) if isinstance(entry.names, str) else entry.names
 

@@ -24,7 +24,7 @@ def test_websocket_request_has_the_same_fields_as_the_equivalent_http_body(entry
     expected = {field.name: field for field in msgspec.structs.fields(body)}
     actual = {field.name: field for field in msgspec.structs.fields(entry)}
     del actual["call"]
-    if entry is stream_entries.AcquireEntry:
+    if issubclass(entry, stream_entries.ShortAcquireEntry):
         # `names` replaces `key` and `keys`, and the stream has no implicit sessions.
         del actual["names"], expected["key"], expected["keys"], expected["ttl_ms"]
     assert actual.keys() == expected.keys()

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 import pytest
 
 from holdfast.protocol import stream_wire as numbers
+from holdfast.protocol.stream_entries import AcquireEntry, OpenSessionEntry
+from holdfast_coordinator.http.stream import frames
 
 from ..access import access_of, bearer, grant, identity
 from .test_stream import acquire, connected
@@ -54,6 +57,22 @@ async def test_websocket_request_requires_the_same_permission_as_the_http_reques
     assert told[2][0] == 1
     assert [told[call][0] for call in (3, 4)] == [403, 403]
     assert told[3][1]["code"] == told[4][1]["code"] == "forbidden"
+
+
+async def test_prefix_rights_hold_for_an_acquire_entry_with_a_new_field(guarded, monkeypatch):
+    newer = msgspec.defstruct(
+        "PriorityEntry", [("priority", int, 0)], bases=(AcquireEntry,), tag=numbers.ACQUIRE
+    )
+    decoder = msgspec.msgpack.Decoder(list[OpenSessionEntry | newer])
+    monkeypatch.setattr(frames, "_decode_frame", decoder.decode)
+    for table in (frames.ENTRY_ROUTES, frames._OPERATIONS):
+        monkeypatch.setitem(table, newer, table[AcquireEntry])
+    async with connected(guarded, headers=bearer("worker")) as worker:
+        await worker.ask(numbers.OPEN, 1, SESSION, 10_000)
+        assert (await worker.ask(*acquire(2, SESSION, 1, "mine/k")))[0] == numbers.ACQUIRE
+        for keys in ("other/k", ["mine/a", "other/b"]):
+            refusal = await worker.ask(numbers.ACQUIRE, 3, SESSION, 2, keys)
+            assert refusal[:3] == [numbers.REFUSED, 3, 403]
 
 
 async def test_read_only_identity_gets_403_for_stream_operations(guarded):
