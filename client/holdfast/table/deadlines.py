@@ -85,22 +85,22 @@ class DeadlineHeap:
             record.scheduled_ms = record.deadline_ms
             self.heap.push((record.deadline_ms, REDIS_KEY, record.key))
 
-    def pop_due(self, now_ms: int) -> Expiring | None:
-        """Pop the next record that is due at cluster time `now_ms`, or return None. The caller expires the record."""
+    def find_due(self, now_ms: int) -> Expiring | None:
+        """Return the first record that is due at cluster time `now_ms`, or None. It stays first until it is removed or extended."""
         heap = self.heap
         items = heap.items
         if not heap.aside and (not items or items[0][0] > now_ms):
             return None  # the common case, checked once per entry
         while (first := heap.first()) is not None and first[0] <= now_ms:
-            scheduled_ms, kind, name = heap.pop()
+            scheduled_ms, kind, name = first
             record = self._lookup_by_kind[kind](name)
-            if record is None or record.scheduled_ms != scheduled_ms:
-                continue
-            if record.deadline_ms is not None and record.deadline_ms > scheduled_ms:
+            is_current = record is not None and record.scheduled_ms == scheduled_ms
+            if record is not None and is_current and (record.deadline_ms or 0) <= scheduled_ms:
+                return record
+            heap.pop()
+            if record is not None and is_current and record.deadline_ms is not None:
                 record.scheduled_ms = record.deadline_ms
                 heap.push((record.deadline_ms, kind, name))
-                continue
-            return record
         return None
 
     def sweep(self, count: int = SWEEP_ITEMS_PER_ENTRY) -> None:

@@ -1,4 +1,4 @@
-"""Bookkeeping at the end of a hold: the `previous` record and the checkpoint that the next holder receives.
+"""Bookkeeping at the end of a hold: the `previous` record, the checkpoint and the closed keys that the next holder finds.
 
 A failed hold is recorded as `released` with a flag, because clients of earlier versions know only four ways for a hold to end.
 """
@@ -6,10 +6,14 @@ A failed hold is recorded as `released` with a flag, because clients of earlier 
 from __future__ import annotations
 
 from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint_for_next_holder
-from holdfast.table.entities import Hold
-from holdfast.table.once.doubts import leaves_key_as_found
+from holdfast.table.entities import Closure, Hold
+from holdfast.table.once.doubts import (
+    describe_hold_end,
+    find_doubt_after_attempt,
+    leaves_key_as_found,
+)
 from holdfast.table.operations import ReleaseOutcome
-from holdfast.table.outcomes import UNCLEAN, Ended, Previous
+from holdfast.table.outcomes import UNCLEAN, Ended, Previous, StoredClosedBy
 from holdfast.table.state import State
 
 
@@ -68,6 +72,34 @@ def record_hold_end(
                 keep_checkpoint_for_next_holder(state, key, evictable=ending.failed)
             else:
                 drop_checkpoint(state, key)
+
+
+def predict_hold_end(state: State, hold: Hold, key: str, ended: Ended) -> Previous | None:
+    """Return what `record_hold_end` will store for `key` when the hold of an ended session is cleaned up, or None if nothing."""
+    attempt = hold.terms.attempt
+    if attempt is not None and key == attempt.key and leaves_key_as_found(state, hold, None):
+        return None
+    ending = Previous(hold.token, ended, None, False, has_holder_abandoned_work(hold, ended, None))
+    is_unfinished = ending.failed or ended in UNCLEAN
+    return (
+        _build_unfinished_hold_record(state, hold, key, ending, None) if is_unfinished else ending
+    )
+
+
+def list_closures_after_hold(
+    state: State, hold: Hold, ended: Ended, outcome: ReleaseOutcome | None = None
+) -> list[Closure]:
+    """Return the records with which a hold that ends without a result closes its keys, by its attempt or its `on_unclean`."""
+    terms = hold.terms
+    if terms.attempt is not None:
+        doubt = find_doubt_after_attempt(state, hold, ended, outcome)
+        return [] if doubt is None else [doubt]
+    if (ended not in UNCLEAN and outcome != "unclean") or terms.on_unclean == "grant":
+        return []
+    is_delay, details = terms.on_unclean == "delay", describe_hold_end(state, hold)
+    by: StoredClosedBy = "delay" if is_delay else "in_doubt"
+    deadline_ms = state.cluster_time_ms + terms.delay_ms if is_delay else None
+    return [Closure(key, by, hold.token, ended, deadline_ms, details=details) for key in hold.keys]
 
 
 def _build_unfinished_hold_record(

@@ -230,6 +230,9 @@ class Session(Struct, eq=False):
 
     `waiters`, `requests` and the rest are made on first use: most sessions of a plain HTTP caller never need them. `tasks` counts
     the holds by context; `forced` are the tokens of holds that an operator ended, until the client releases them.
+
+    A session whose deadline has passed has ended, but stays until its holds are cleaned up (`cleanup.py`). `ended` is set when that
+    cleanup begins. `remains` lists its waiters and holds in reverse order of cleanup; it is derived, and may be outdated.
     """
 
     id: str
@@ -244,6 +247,8 @@ class Session(Struct, eq=False):
     tasks: dict[str, int] | None = None
     forced: list[int] | None = None
     is_stray: bool = False  # see `succession.py`
+    ended: Ended | None = None
+    remains: list[Hold | Waiter] | None = None
 
 
 Queue = OrderedDict[int, Waiter]

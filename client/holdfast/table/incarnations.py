@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from holdfast.table.cleanup import clean_up_everything
 from holdfast.table.containers.steps import run_all_steps
 from holdfast.table.entities import SharedHoldGroup
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
@@ -58,13 +59,13 @@ def begin_incarnation(machine: Machine, incarnation: int, *, keep_holds: bool) -
     state.event_log.reset_to_revision(first + 1)
     out: OutcomeList = []
     withdraw_all_waiters(state, out)
+    run_all_steps(clean_up_everything(state, out))
     state.history.forget_clean_ends(first)
     if keep_holds:
         _restart_leases(state)
         _raise_shared_hold_fences(state, first)
     else:
         for session in list(state.sessions.values()):
-            state.totals.expired_sessions += 1
             run_all_steps(end_session(state, session, "expired", out))
         for record in list(state.redis):
             end_key(state, record, "expired")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.table.deadlines import CLOSURE, REDIS_KEY, SESSION, WAIT
+from holdfast.table.deadlines import CLOSURE, REDIS_KEY, SESSION, WAIT, Expiring
 from holdfast.table.entities import (
     Closure,
     Hold,
@@ -75,6 +75,11 @@ def _assert_invariant(condition: bool, message: str) -> None:
         raise InvariantViolation(message)
 
 
+def _is_on_time(state: State, record: Expiring) -> bool:
+    """Return whether a record is before its deadline, or the table knows that it has records to clean up."""
+    return state.is_behind or not state.is_overdue(record)
+
+
 def _check_holds(state: State) -> None:
     last = 0
     for token, hold in state.holds.items():
@@ -118,8 +123,7 @@ def _check_redis_keys(state: State) -> None:
             recounted.add(record)
             is_live = key == record.key and record.token <= state.last_token
             _assert_invariant(is_live, "a Redis key is misindexed or has a future token (G2)")
-            is_due = record.deadline_ms is not None and record.deadline_ms <= state.cluster_time_ms
-            _assert_invariant(not is_due, "a Redis key failed to expire (G4)")
+            _assert_invariant(_is_on_time(state, record), "a Redis key failed to expire (G4)")
     _assert_invariant(found.buckets == recounted.buckets, "the index of Redis keys is wrong")
     _assert_invariant(
         (found.count, found.size, found.prefixed)
@@ -151,10 +155,7 @@ def _check_closed_keys(state: State) -> None:
         _assert_invariant(
             timeless == (closure.by == "in_doubt"), "closed key: deadline does not match kind"
         )
-        if closure.deadline_ms is not None:
-            _assert_invariant(
-                closure.deadline_ms > state.cluster_time_ms, "a closed key failed to reopen"
-            )
+        _assert_invariant(_is_on_time(state, closure), "a closed key failed to reopen")
         done = closure.by == "done"
         _assert_invariant(
             done == (closure.ended == "completed"), "done keys and completed holds differ"
@@ -300,9 +301,7 @@ def _check_waiters(state: State) -> None:
         for key in waiter.keys:
             queued = key in state.queues and state.queues[key].get(number) is waiter
             _assert_invariant(queued, f"waiter {number} is missing from one of its queues")
-        _assert_invariant(
-            waiter.deadline_ms > state.cluster_time_ms, f"waiter {number} failed to time out"
-        )
+        _assert_invariant(_is_on_time(state, waiter), f"waiter {number} failed to time out")
     _assert_invariant(
         len(state.attachments) == len(state.waiters), "origins and waiters differ in number"
     )
@@ -324,7 +323,7 @@ def _check_no_grantable_waiter(state: State) -> None:
     if state.last_token & INCARNATION_TOKENS_MAX == INCARNATION_TOKENS_MAX:
         return
     for number, waiter in state.waiters.items():
-        blocked = any(
+        blocked = state.find_open_session(waiter.session) is None or any(
             next(iter(state.queues[key])) != number
             or (
                 (occupant := state.occupants.get(key)) is not None
@@ -341,13 +340,14 @@ def _check_session(state: State, session: Session) -> None:
     _assert_invariant(
         session.id not in state.history.ended_sessions, f"{name} is both open and ended"
     )
+    _assert_invariant(
+        not session.ended or state.is_overdue(session), f"{name} has ended but has a lease"
+    )
     if session.deadline_ms is None:
         waits = session.implicit and len(session.waiters or {}) == 1 and not session.holds
         _assert_invariant(waits, f"{name} has no lease but is not a waiting implicit session")
     else:
-        _assert_invariant(
-            session.deadline_ms > state.cluster_time_ms, f"{name} failed to expire (G4)"
-        )
+        _assert_invariant(_is_on_time(state, session), f"{name} failed to expire (G4)")
         if session.implicit:
             _assert_invariant(
                 len(session.holds) == 1, f"{name} is implicit and must have exactly one hold"

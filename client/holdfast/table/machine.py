@@ -7,15 +7,15 @@ The order of work within one entry is:
 0. **Level.** An entry of a higher format level raises the state to it (`levels.py`).
 1. **Time.** `elapsed_ms`, at most 500, counts only if the previous entry had the same term.
 2. **Origins.** One scan in order decides which operations are live (`OriginDeduplicator`). The others have no effect.
-3. **Renewals**, in order: every live renewal whose session exists at the start of this entry. Its deadline may have passed in
-   step 1; the renewal saves it. A renewal of a session that does not exist (yet) stays in its place.
+3. **Renewals**, in order: every live renewal whose session is open at the start of this entry. Its deadline may have passed in
+   step 1; the renewal saves it. A renewal of a session that has ended, or does not exist (yet), stays in its place.
 4. **Newer boots.** Waiters without an idempotency key from older boots of a node are withdrawn, before an expiry could grant to
    one.
 5. **Expiries** of sessions, waits, closures and Redis keys, by deadline, then id. After step 3, everything past its
-   deadline ends in this entry. A closure that an expiry of this step makes counts from now, so it outlives the entry. From
-   format level 7 on, done records follow the others, a bounded number in each entry (`done_records.py`),
-   and then generations (`generations.py`).
-6. **Everything else**, in order.
+   deadline has ended; from format level 11 on, later entries may clean it up (`cleanup.py`). A closure that an expiry makes
+   counts from now, so it outlives the entry. From format level 7 on, done records follow the others, a bounded number in each
+   entry (`done_records.py`), and then generations (`generations.py`).
+6. **Everything else**, in order. Each operation first cleans up the ended records that it touches.
 
 So a renewal acts before operations that stand ahead of it in the entry, also before those of its own node. That is safe: no
 caller has seen the outcome of any of these operations, so none can rely on their order. Sequence numbers are not affected,
@@ -33,7 +33,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final
 
-from holdfast.table import operations
+from holdfast.table import cleanup, operations
 from holdfast.table.containers.steps import Steps, empty_steps_for_work_done, run_all_steps
 from holdfast.table.event_log import EventLog
 from holdfast.table.formats import levels, snapshot
@@ -156,15 +156,12 @@ class Machine:
             yield from quotas.rebuild_usage(state)  # which keys a quota counts depends on the level
         before_ms = state.cluster_time_ms
         self._advance_time(entry)
-        rest, newer_boots = self._deduplicate_and_renew_sessions(entry, out)
+        rest, newer_boots = self._deduplicate_and_renew_sessions(entry, before_ms, out)
         if newer_boots and state.waiters:
             yield from lock_rules.withdraw_waiters_of_restarted_nodes(state, newer_boots, out)
-        deadlines = state.deadlines
-        while (record := deadlines.pop_due(state.cluster_time_ms)) is not None:
-            yield from lock_rules.expire_due_record(state, record, out) or ()
-            yield
+        elapsed_ms = state.cluster_time_ms - before_ms
+        yield from cleanup.clean_up_for_entry(state, elapsed_ms, out)
         if state.records.counts[DONE]:
-            elapsed_ms = state.cluster_time_ms - before_ms
             yield from done_records.forget_expired_records(state, len(entry.operations), elapsed_ms)
         if state.generations:
             generations.forget_expired_generations(state)
@@ -176,13 +173,15 @@ class Machine:
                 # Refuse the operation exactly as an older version would.
                 lock_rules.refuse_malformed(state, origin, Malformed("unknown operation"), out)
                 continue
+            if state.is_behind:
+                yield from cleanup.clean_up_for_operation(state, operation, out)
             steps = HANDLERS[type(operation)](state, origin, operation, out)
             if steps is not None:
                 yield from steps
             if state.effort:
                 yield from empty_steps_for_work_done(state)
             # No pause after each operation: an entry has at most 64, and a long one pauses by itself.
-        deadlines.sweep()
+        state.deadlines.sweep()
         state.shard_if_large()
 
     def _advance_time(self, entry: Entry) -> None:
@@ -199,9 +198,9 @@ class Machine:
         state.wall_ms = entry.wall_ms
 
     def _deduplicate_and_renew_sessions(
-        self, entry: Entry, out: OutcomeList
+        self, entry: Entry, before_ms: int, out: OutcomeList
     ) -> tuple[Sequence[tuple[Origin, Operation]], Sequence[Origin]]:
-        """Filter out duplicate and out-of-order operations, and apply session renewals.
+        """Filter out duplicate and out-of-order operations, and renew the sessions that were open at cluster time `before_ms`.
 
         Returns the remaining operations, and the origins that reveal a node restart.
         """
@@ -216,8 +215,11 @@ class Machine:
                 if admitted is False:
                     continue
                 newer_boots.append(origin)
-            if type(operation) is RenewSession and operation.session in state.sessions:
-                lock_rules.renew_session(state, origin, operation, out)
+            session = (
+                state.sessions.get(operation.session) if type(operation) is RenewSession else None
+            )
+            if session and (session.deadline_ms is None or session.deadline_ms > before_ms):
+                lock_rules.restart_lease(state, origin, session, out)
             else:
                 rest.append(addressed)
         return rest, newer_boots
@@ -352,7 +354,7 @@ class Machine:
 
     def has_session_ended(self, session: str) -> bool:
         """Return whether a session is recorded as ended. Unknown and evicted sessions give False."""
-        return session in self.state.history.ended_sessions
+        return self.state.find_session_end(session) is not None
 
     def unacknowledged_forced_tokens(self, session: str) -> tuple[int, ...]:
         """Return the force-released tokens of a session that its client has not yet acknowledged by releasing them."""

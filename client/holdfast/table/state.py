@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from holdfast import wire
 from holdfast.table.containers import sharded_dict
-from holdfast.table.deadlines import DeadlineHeap
+from holdfast.table.deadlines import DeadlineHeap, Expiring
 from holdfast.table.entities import (
     Closure,
     Hold,
@@ -29,8 +29,9 @@ from holdfast.table.history import HoldAndSessionEndHistory
 from holdfast.table.limits.definitions import NODE_CHARS_MAX, ORIGINS_MAX, Limits
 from holdfast.table.once.open_keys import OpenKeyIndex
 from holdfast.table.operations import Origin
-from holdfast.table.outcomes import StoredCheckpoint, StoredClosedBy, TableOutcome
+from holdfast.table.outcomes import Ended, StoredCheckpoint, StoredClosedBy, TableOutcome
 from holdfast.table.redis.redis_keys import RedisKeyspace
+from holdfast.table.refused_acquires import RefusedAcquires
 
 OutcomeList = list[tuple[Origin, TableOutcome]]
 
@@ -108,6 +109,7 @@ class State:
     __slots__ = (
         "attachments",
         "checkpoints",
+        "cleanup_allowance",
         "closures",
         "cluster_id",
         "cluster_time_ms",
@@ -120,6 +122,7 @@ class State:
         "generations",
         "history",
         "holds",
+        "is_behind",
         "last_term",
         "last_token",
         "level",
@@ -135,11 +138,13 @@ class State:
         "records",
         "recoveries",
         "redis",
+        "refused",
         "sessions",
         "stray_sessions",
         "tally",
         "totals",
         "waiters",
+        "waiters_examined",
         "wall_ms",
     )
 
@@ -153,6 +158,9 @@ class State:
         self.next_waiter = 1
         self.wall_ms = 0
         self.effort = 0  # records that the current operation has visited without pausing
+        self.is_behind = False  # whether records past their deadline may remain; see `cleanup.py`
+        self.cleanup_allowance = 0  # the keys that the current entry may still clean up
+        self.waiters_examined = 0  # where the cleanup continues in `waiters`
         self.sessions: dict[str, Session] = {}
         self.holds: MutableMapping[int, Hold] = {}
         self.occupants: MutableMapping[str, Occupant] = {}
@@ -178,6 +186,7 @@ class State:
             self.sessions, self.waiters, self.closures, self.occupants, self.redis
         )
         self.history = HoldAndSessionEndHistory(limits, self.records)
+        self.refused = RefusedAcquires()
         self.origins = OriginDeduplicator()
         self.totals = LifetimeEventCounters()
         self.event_log = EventLog(limits.trail_blocks_max, limits.trail_bytes_max)
@@ -219,6 +228,21 @@ class State:
         """The usage of `done_bytes_max`: stored results, and the room reserved for held attempts."""
         reserved = self.tally.attempts_held * wire.RESULT_BYTES_MAX
         return self.tally.done_bytes + self.records.result_bytes + reserved
+
+    def is_overdue(self, record: Expiring) -> bool:
+        """Return whether the deadline of a record has passed. Such a record has ended, even if it is not yet cleaned up."""
+        return record.deadline_ms is not None and record.deadline_ms <= self.cluster_time_ms
+
+    def find_open_session(self, name: str) -> Session | None:
+        """Return the session with this id unless it has ended, or None."""
+        session = self.sessions.get(name)
+        return None if self.is_behind and session and self.is_overdue(session) else session
+
+    def find_session_end(self, name: str) -> Ended | None:
+        """Return how a session has ended, or None if it is open or unknown."""
+        if (session := self.sessions.get(name)) is None:
+            return self.history.ended_sessions.get(name)
+        return (session.ended or "expired") if self.is_overdue(session) else None
 
     def note_changed_closure(self, key: str) -> None:
         """Tell the index of open keys, if there is one, that `key` has entered or left `closures` or `recoveries`."""

@@ -22,15 +22,17 @@ from holdfast.table.containers.steps import STEPS_BEFORE_PAUSE, Steps, run_first
 from holdfast.table.endings import has_holder_abandoned_work, record_hold_end
 from holdfast.table.entities import (
     Closure,
+    Fingerprint,
     Hold,
     Occupant,
     RedisKey,
+    RequestId,
     Session,
     SharedHoldGroup,
     Waiter,
     build_stored_grant,
 )
-from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL, REFUSED_ACQUIRES_LEVEL
 from holdfast.table.limits import quotas
 from holdfast.table.limits.definitions import INCARNATION_TOKENS_MAX
 from holdfast.table.once import attempts, done_records, verification
@@ -46,6 +48,7 @@ from holdfast.table.outcomes import (
     Refused,
     StoredCheckpoint,
 )
+from holdfast.table.overdue import read_occupant
 from holdfast.table.redis.redis_keys import describe_as_hold
 from holdfast.table.rules.refusals import closed_key_refusal, limit_reached, tokens_exhausted
 from holdfast.table.state import OutcomeList, State
@@ -77,8 +80,8 @@ def can_share_or_recover_key(occupant: Occupant, terms: Terms) -> bool:
 
 
 def holds_on(state: State, key: str) -> Collection[Hold]:
-    """Return the holds of a key that belong to sessions."""
-    occupant = state.occupants.get(key)
+    """Return the holds of a key that belong to open sessions."""
+    occupant = read_occupant(state, key) if state.is_behind else state.occupants.get(key)
     if type(occupant) is Hold:
         return (occupant,)
     return occupant.holds.values() if type(occupant) is SharedHoldGroup else ()
@@ -87,7 +90,9 @@ def holds_on(state: State, key: str) -> Collection[Hold]:
 def visible_holds_on(state: State, key: str) -> Collection[Hold]:
     """Return the holds of a key for views, in which a Redis key appears as a hold."""
     occupant = state.occupants.get(key)
-    return (describe_as_hold(occupant),) if type(occupant) is RedisKey else holds_on(state, key)
+    if type(occupant) is RedisKey:
+        return () if state.is_overdue(occupant) else (describe_as_hold(occupant),)
+    return holds_on(state, key)
 
 
 def read_visible_lease(state: State, hold: Hold) -> tuple[int, int]:
@@ -411,12 +416,26 @@ def refuse_waiter(state: State, waiter: Waiter, refusal: Refused, out: OutcomeLi
     """Remove a waiter and send it a refusal. The caller promotes the waiters behind it."""
     dequeue(state, waiter)
     session = state.sessions[waiter.session]
-    if session.implicit:
-        del state.sessions[session.id]
-    elif waiter.request_id is not None and session.requests is not None:
+    if waiter.request_id is not None and session.requests is not None:
         request = session.requests.by_id[waiter.request_id]
         request.waiter, request.refused = None, refusal
+        if session.implicit:
+            remember_refusal(state, session.id, waiter.request_id, request.fingerprint, refusal)
+    if session.implicit:
+        del state.sessions[session.id]
     out.append((waiter.attachment, refusal))
+
+
+def remember_refusal(
+    state: State,
+    session: str,
+    request_id: RequestId,
+    fingerprint: Fingerprint | None,
+    refusal: Refused,
+) -> None:
+    """Remember the refusal of an acquire that has no session in which to store it, if the format level allows that."""
+    if state.level >= REFUSED_ACQUIRES_LEVEL:
+        state.refused.remember(session, request_id, fingerprint, refusal)
 
 
 def grant_unblocked_waiters(state: State, keys: Collection[str], out: OutcomeList) -> Steps | None:
@@ -489,10 +508,9 @@ def find_unclean_key(state: State, keys: tuple[str, ...]) -> str | None:
 def _is_grantable(state: State, waiter: Waiter) -> bool:
     """Return whether a waiter heads all its queues, its keys are available, and its session is alive.
 
-    A session past its deadline expires later in the same entry, which then promotes the waiters behind this one.
+    The cleanup of a session past its deadline promotes the waiters behind this one.
     """
-    deadline_ms = state.sessions[waiter.session].deadline_ms
-    if deadline_ms is not None and deadline_ms <= state.cluster_time_ms:
+    if state.is_overdue(state.sessions[waiter.session]):
         return False
     number = waiter.number
     for key in waiter.keys:

@@ -494,6 +494,8 @@ class Node:
             log.info("format_level_raised", format_level=self._table.level, index=index)
         if self.leader == self.name:
             self._batcher.batch_delay.expect_follow_up_requests(outcomes)
+            if self._table.machine_in_any_state.state.is_behind:
+                self._batcher.schedule_cleanup_entry()
         if self.hooks.on_outcomes is not None:
             self.hooks.on_outcomes(outcomes)
         awaiting_peers = self._awaiting_peers = set()

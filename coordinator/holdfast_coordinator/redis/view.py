@@ -24,6 +24,7 @@ from holdfast.table.operations import (
     RedisTransaction,
     RedisWrite,
 )
+from holdfast.table.overdue import read_occupant
 from holdfast.table.redis import redis_keys, redis_reads
 from holdfast.table.redis.redis_migration import convert_legacy_hold, is_legacy_hold
 from holdfast_coordinator.access import Right
@@ -215,7 +216,10 @@ class KeyspaceView:
         for key in keys:
             name = redis_keys.strip_database_prefix(key) if is_separate else key
             is_deleted = key in self._written and self._keys[key] is None
-            if is_deleted or self._resolve(name) != key:
+            is_expired = (
+                key not in self._written and state.is_behind and not read_occupant(state, key)
+            )
+            if is_deleted or is_expired or self._resolve(name) != key:
                 continue
             if caller.can_access_all_keys or _can_read(caller.identity, name):
                 names.append(name.encode())
@@ -379,7 +383,7 @@ class KeyspaceView:
 
     def _read_from_table(self, key: str) -> KeyState | None:
         state = self.state
-        record = state.find_occupant(key)
+        record = read_occupant(state, key)
         if record is None and key not in state.queues:
             return None
         if type(record) is Hold and is_legacy_hold(state, record):

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 
 def all_holds(state: State) -> list[Hold]:
     """Return all current holds: those of sessions, and one for each key that was set through the Redis-compatible API."""
-    return [*state.holds.values(), *map(describe_as_hold, state.redis)]
+    held = [each for each in state.holds.values() if state.find_open_session(each.session)]
+    return [*held, *(describe_as_hold(each) for each in state.redis if not state.is_overdue(each))]
 
 
 def list_keys_in_use(state: State) -> list[str]:
@@ -72,7 +73,11 @@ def check_top_queries(state: State, limit: int, per_step: int) -> Iterator[str]:
     busy = dict.fromkeys(
         chain((hold.session for hold in state.holds.values()), waiters, state.sessions)
     )
-    ranked = {session: (0, 0, number) for number, session in enumerate(busy)}
+    ranked = {
+        session: (0, 0, number)
+        for number, session in enumerate(busy)
+        if state.find_open_session(session)
+    }
     yield from _compare_ranking("the first sessions", list(sessions.found), ranked, limit)
 
 

@@ -177,7 +177,8 @@ def _find_restore_errors(before: State, after: State, *, keep_holds: bool) -> It
     """Yield a message for each piece of state that the restore wrongly kept or wrongly dropped."""
     if after.waiters:
         yield "callers wait who have gone"
-    if after.holds.keys() != (before.holds.keys() if keep_holds else set()):
+    live = {token for token, hold in before.holds.items() if before.find_open_session(hold.session)}
+    if after.holds.keys() != (live if keep_holds else set()):
         yield f"tokens {list(after.holds)} hold their keys, and {list(before.holds)} did before"
     for session in after.sessions.values():
         if session.deadline_ms != after.cluster_time_ms + session.ttl_ms:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast.connection import admission, retry
 from holdfast.protocol.history import history_search
 from holdfast.sessions import session
-from holdfast.table import deadlines, event_log, history
+from holdfast.table import cleanup, deadlines, event_log, history, refused_acquires
 from holdfast.table.containers import steps, swept_heap
 from holdfast.table.formats import snapshot as table_snapshot
 from holdfast.table.formats import stored_records
@@ -92,6 +92,10 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((admission,), "WAITERS_PER_KEY_MAX", (SHIPPED,)),
     ((retry,), "REPEATS_BURST", (SHIPPED,)),
     ((retry,), "REPEATS_PER_SECOND", (SHIPPED,)),
+    ((cleanup,), "KEYS_PER_ENTRY_MAX", (1, 1, 3, SHIPPED)),
+    ((cleanup,), "WAITED_KEYS_PER_KEY", (1, SHIPPED)),
+    # Clients rely on this one, so only the walks of `sim.table` shrink it.
+    ((refused_acquires,), "REFUSALS_MAX", (SHIPPED,)),
 )
 """For each threshold: the modules that read it, its name, and the values to draw from (minimal, small and shipped)."""
 LIMIT_CHOICES: Final[dict[str, tuple[int, ...]]] = {

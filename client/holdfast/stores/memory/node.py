@@ -211,7 +211,12 @@ class MemoryNode:
         last_revision = machine.event_log.last_revision
         own: TableOutcome | None = None
         entry = Entry(TERM, elapsed_ms, operations, self._wall_ms(), HIGHEST_LEVEL)
-        for origin, outcome in machine.apply(entry):
+        outcomes = machine.apply(entry)
+        while (
+            machine.state.is_behind
+        ):  # no leader would append the entries that continue the cleanup
+            outcomes += machine.apply(Entry(TERM, 0, (), entry.wall_ms, HIGHEST_LEVEL))
+        for origin, outcome in outcomes:
             if operation is not None and origin.sequence == sequence:
                 own = outcome
             elif (waiting := self._waiting.pop(origin.sequence, None)) is not None:

@@ -29,6 +29,7 @@ from holdfast.table.formats.levels import (
     DOUBT_DETAILS_LEVEL,
     LEVEL_MAX,
     REDIS_KEYS_LEVEL,
+    REFUSED_ACQUIRES_LEVEL,
     STORED_RECORDS_LEVEL,
     SUPPORTED_LEVELS,
 )
@@ -41,6 +42,7 @@ from holdfast.table.limits.limit_rules import build_set_limits, read_new_limits
 from holdfast.table.operations import DEFAULT_TERMS, Origin, RedisKind, SetLimits, Terms
 from holdfast.table.redis import redis_rules
 from holdfast.table.redis.redis_keys import share_number, share_text
+from holdfast.table.refused_acquires import decode_refusal, encode_refusal
 from holdfast.table.state import State
 from holdfast.table.table import (
     index_hold,
@@ -60,7 +62,6 @@ STEP_ITEMS: Final = 1_000
 
 _CLOSURE_FIELDS: Final = 7  # those before the details
 _DETAILS_FIELDS: Final = 11  # those before `is_imported`
-_REFUSAL_VIEW_FIELDS: Final = 6
 
 
 StoredPart = Literal["all", "changes", "checksum"]
@@ -112,6 +113,7 @@ def encode_state(state: State, stored: StoredPart = "all") -> bytes:
             *(_encode_redis_sections(state) if state.level >= REDIS_KEYS_LEVEL else ()),
             *(_encode_record_sections(state.records, stored) if has_store else ()),
             *((_encode_generations(state),) if state.level >= DOUBT_DETAILS_LEVEL else ()),
+            *(_encode_level_11_sections(state) if state.level >= REFUSED_ACQUIRES_LEVEL else ()),
             *((_encode_periods(state),) if state.periods else ()),
         ]
     )
@@ -198,6 +200,7 @@ def _decode_sections_in_steps(
     readers += _RECORD_READERS if has_store else ()
     if level >= DOUBT_DETAILS_LEVEL:
         readers += (_restore_generation,)
+        readers += _LEVEL_11_READERS if level >= REFUSED_ACQUIRES_LEVEL else ()
         readers += (_restore_period,) if sections.count > 3 + has_store + len(readers) else ()
     if sections.count != 3 + has_store + len(readers):
         raise ValueError(f"unexpected number of snapshot sections: {sections.count}")
@@ -225,9 +228,10 @@ def _restore_session(
     deadline_ms: int | None,
     forced: list[int] | None,
     is_stray: bool = False,
+    ended: outcomes.Ended | None = None,
 ) -> None:
     session = state.sessions[name] = entities.Session(name, ttl_ms, owner, implicit, deadline_ms)
-    session.forced, session.is_stray = forced, is_stray
+    session.forced, session.is_stray, session.ended = forced, is_stray, ended
     state.deadlines.schedule_session_expiry(session)
     if state.limits.quotas:
         quotas.adjust_session_usage(state, session, 1)
@@ -276,19 +280,7 @@ def _restore_request_cache(state: State, session: str, settled: int, by_id: list
             request.hold = state.holds[fields[0]] if ended is None else _decode_hold(*fields)
             request.hold.ended = ended
         if refused is not None:
-            code, detail, field, limit, ended, holders, queue_length, closed, cycle, *more = refused
-            request.refused = outcomes.Refused(
-                code,
-                detail,
-                field,
-                limit,
-                ended,
-                tuple(outcomes.Holder(*holder) for holder in holders),
-                queue_length,
-                None if closed is None else outcomes.ClosedView(*closed),
-                tuple(outcomes.DeadlockEdge(*step) for step in cycle),
-                *more,
-            )
+            request.refused = decode_refusal(*refused)
         request.previous = tuple(
             None if before is None else outcomes.Previous(*before) for before in previous
         )
@@ -441,6 +433,22 @@ def _restore_generation(state: State, key: str, generation: int, deadline_ms: in
     state.generations[key] = (generation, deadline_ms)
 
 
+def _encode_level_11_sections(state: State) -> list[Any]:
+    return [list(state.refused.by_name.items()), [[state.is_behind, state.waiters_examined]]]
+
+
+def _restore_refused_acquire(state: State, name: str, data: bytes) -> None:
+    state.refused.add(name, data)
+
+
+def _restore_cleanup_progress(state: State, is_behind: bool, waiters_examined: int) -> None:
+    state.is_behind, state.waiters_examined = is_behind, waiters_examined
+
+
+_LEVEL_11_READERS: Final = (_restore_refused_acquire, _restore_cleanup_progress)
+"""The decoders of the sections that format level 11 adds before the optional one of the verification periods."""
+
+
 def _encode_periods(state: State) -> list[Any]:
     return [[prefix, *astuple(period)] for prefix, period in state.periods.items()]
 
@@ -458,6 +466,7 @@ def _encode_hold_end_records(history: HoldAndSessionEndHistory) -> list[tuple[An
 
 
 def _encode_session(session: entities.Session) -> list[Any]:
+    later = (session.is_stray, session.ended) if session.ended else (True,) * session.is_stray
     return [
         session.id,
         session.ttl_ms,
@@ -465,7 +474,7 @@ def _encode_session(session: entities.Session) -> list[Any]:
         session.implicit,
         session.deadline_ms,
         session.forced or None,
-        *((True,) if session.is_stray else ()),
+        *later,
     ]
 
 
@@ -585,7 +594,7 @@ def _encode_stored_outcome(request: entities.StoredAcquireOutcome) -> list[Any]:
         None if request.fingerprint is None else _encode_fingerprint(request.fingerprint),
         None if request.waiter is None else request.waiter.number,
         None if hold is None else [*_encode_hold(hold), hold.ended],
-        None if refused is None else _encode_refused(refused),
+        None if refused is None else encode_refusal(refused),
         [
             None if before is None else _encode_last_hold_record(before)
             for before in request.previous
@@ -598,19 +607,3 @@ def _encode_stored_outcome(request: entities.StoredAcquireOutcome) -> list[Any]:
 def _encode_fingerprint(fingerprint: entities.Fingerprint) -> list[Any]:
     keys, ttl_ms, owner, context, terms = fingerprint
     return [keys, ttl_ms, owner, context, _encode_nondefault_lock_options(terms)]
-
-
-def _encode_refused(refused: outcomes.Refused) -> list[Any]:
-    holders = [astuple(holder) for holder in refused.holders]
-    return [
-        str(refused.code),
-        refused.detail,
-        refused.field,
-        refused.limit,
-        refused.ended,
-        holders,
-        refused.queue_length,
-        None if refused.closed is None else astuple(refused.closed)[:_REFUSAL_VIEW_FIELDS],
-        [astuple(step) for step in refused.cycle],
-        *((refused.more_holders,) if refused.more_holders else ()),
-    ]

@@ -22,8 +22,9 @@ from holdfast.table.state import State
 
 def adjust_session_usage(state: State, session: Session, by: int) -> None:
     """Add a session to (`by` = 1) or remove it from (`by` = -1) the usage of matching quotas."""
+    is_counted = not (session.implicit or session.ended)
     for index, quota in enumerate(state.limits.quotas):
-        if quota.owner is not None and quota.owner == session.owner and not session.implicit:
+        if quota.owner is not None and quota.owner == session.owner and is_counted:
             state.tally.quota_sessions[index] += by
 
 
@@ -74,7 +75,7 @@ def rebuild_usage(state: State) -> Steps:
 def recount_usage(state: State) -> tuple[list[int], list[int], list[int]]:
     """Recount the sessions, holds and waiters of each quota from the records, to verify the cached counts."""
     holds, waiters = state.holds.values(), state.waiters.values()
-    sessions = [each for each in state.sessions.values() if not each.implicit]
+    sessions = [each for each in state.sessions.values() if not (each.implicit or each.ended)]
     found = state.limits.quotas
     return (
         [sum(q.owner is not None and each.owner == q.owner for each in sessions) for q in found],

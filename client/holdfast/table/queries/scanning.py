@@ -19,6 +19,7 @@ from holdfast.table.formats.record_store import DONE, read_record_kind
 from holdfast.table.once.closed_views import classify_closed_key
 from holdfast.table.once.open_keys import GROUPS_BY_FILTER, Group, OpenKeyIndex, classify_open_key
 from holdfast.table.outcomes import ClosedBy
+from holdfast.table.overdue import read_occupant
 from holdfast.table.state import State
 from holdfast.wire import Due
 
@@ -46,7 +47,7 @@ class KeyFilter(NamedTuple):
 
 def is_key_held_or_awaited(state: State, key: str) -> bool:
     """Return whether a key is held or waited for."""
-    occupant = state.occupants.get(key)
+    occupant = read_occupant(state, key) if state.is_behind else state.occupants.get(key)
     return (occupant is not None and type(occupant) is not Closure) or key in state.queues
 
 

@@ -134,7 +134,9 @@ class TopKeysSearch(_IncrementalTopSearch):
         ages = (
             (each.token, each.key)
             for each in batch
-            if each.key.startswith(self._prefixes) and self._permits(each.key)
+            if each.key.startswith(self._prefixes)
+            and self._permits(each.key)
+            and not state.is_overdue(each)
         )
         self._oldest_redis_keys = nsmallest(self._limit, chain(self._oldest_redis_keys, ages))
         return not self._redis_buckets
@@ -144,7 +146,8 @@ class TopKeysSearch(_IncrementalTopSearch):
 
     def _names(self, state: State, record: _Record) -> Iterator[str]:
         assert type(record) is Hold
-        return (key for key in record.keys if key.startswith(self._prefixes) and self._permits(key))
+        keys = record.keys if state.find_open_session(record.session) else ()
+        return (key for key in keys if key.startswith(self._prefixes) and self._permits(key))
 
 
 class TopSessionsSearch(_IncrementalTopSearch):
@@ -161,7 +164,7 @@ class TopSessionsSearch(_IncrementalTopSearch):
 
     def _names(self, state: State, record: _Record) -> Iterator[str]:
         name = record.id if type(record) is Session else record.session
-        session = state.sessions.get(name)
+        session = state.find_open_session(name)
         if session is not None and name not in self.found and self._matches(session):
             yield name
 

@@ -8,10 +8,13 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
-from holdfast.table.entities import Queue, Waiter
+from msgspec.structs import replace
+
+from holdfast.table.entities import Closure, Queue, Waiter
 from holdfast.table.once.closed_views import build_closed_key_view
 from holdfast.table.once.generations import find_generation
-from holdfast.table.outcomes import Blocker, Explanation, LockView, WaiterView
+from holdfast.table.outcomes import Blocker, ClosedView, Explanation, LockView, WaiterView
+from holdfast.table.overdue import read_checkpoint, read_last_hold, read_occupant
 from holdfast.table.rules.deadlocks import blocking_holds
 from holdfast.table.state import State
 from holdfast.table.table import list_holders
@@ -27,20 +30,30 @@ _EMPTY_QUEUE: Final = Queue()
 
 def lock_view(state: State, key: str, shown_max: int | None) -> LockView:
     """Return the state of one key, listing at most `shown_max` holders and waiters each."""
-    closure, queue = state.find_closure(key), state.queues.get(key, _EMPTY_QUEUE)
+    queue = state.queues.get(key, _EMPTY_QUEUE)
     found, more = list_holders(state, (key,), shown_max)
     waiters = [_waiter_view(state, each) for each in islice(queue.values(), shown_max)]
     return LockView(
         key,
         found,
         tuple(waiters),
-        None if closure is None else build_closed_key_view(state, closure),
-        state.checkpoints.get(key),
-        state.history.last_hold(key),
+        _closed_view(state, key),
+        read_checkpoint(state, key),
+        read_last_hold(state, key),
         more,
         len(queue) - len(waiters),
         find_generation(state, key),
     )
+
+
+def _closed_view(state: State, key: str) -> ClosedView | None:
+    closure = read_occupant(state, key)
+    if type(closure) is not Closure:
+        return None
+    view = build_closed_key_view(state, closure)
+    if view.doubt and view.doubt.recovering:  # by an attempt whose session has ended
+        return replace(view, doubt=replace(view.doubt, recovering=False))
+    return view
 
 
 def _waiter_view(state: State, waiter: Waiter) -> WaiterView:

@@ -11,6 +11,7 @@ from typing import Final
 from holdfast.table.entities import Closure, Hold, RedisKey, SharedHoldGroup
 from holdfast.table.event_log import NoLongerKept
 from holdfast.table.operations import RedisListing, RedisRead
+from holdfast.table.overdue import read_last_hold, read_occupant
 from holdfast.table.redis.redis_keys import add_database_prefix, strip_database_prefix
 from holdfast.table.state import State
 
@@ -28,7 +29,7 @@ LISTING_EVENTS_MAX: Final = 2_048
 
 def read_version(state: State, key: str) -> Version:
     """Return the current version of a key."""
-    occupant = state.find_occupant(key)
+    occupant = read_occupant(state, key)
     if occupant is None:
         return RESERVED if key in state.queues else FREE
     if type(occupant) is RedisKey:
@@ -39,7 +40,7 @@ def read_version(state: State, key: str) -> Version:
 
 def read_deadline_ms(state: State, key: str) -> int | None:
     """Return the cluster time at which an unavailable key expires, or None if it does not."""
-    occupant = state.find_occupant(key)
+    occupant = read_occupant(state, key)
     if occupant is None:
         return 0
     if isinstance(occupant, RedisKey | Closure):
@@ -57,7 +58,7 @@ def is_read_current(state: State, read: RedisRead) -> bool:
         return False
     if read.free_since_token is None:
         return True
-    previous = state.history.last_hold(read.key)
+    previous = read_last_hold(state, read.key)
     return (state.history.horizon if previous is None else previous.token) <= read.free_since_token
 
 
@@ -92,7 +93,7 @@ def resolve_key(state: State, database: int, name: str) -> str:
 
 def predates_separation(state: State, key: str) -> bool:
     """Return whether a key has been unavailable without interruption since before the databases were separated."""
-    occupant = state.find_occupant(key)
+    occupant = read_occupant(state, key)
     if occupant is None:
         return False
     if isinstance(occupant, RedisKey):

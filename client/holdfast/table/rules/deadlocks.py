@@ -25,6 +25,7 @@ from holdfast.table.entities import Hold, RedisKey, Session, SharedHoldGroup, Wa
 from holdfast.table.limits.definitions import DEADLOCK_STEPS_MAX
 from holdfast.table.operations import Acquire, Origin, Terms
 from holdfast.table.outcomes import DeadlockEdge
+from holdfast.table.overdue import read_occupant
 from holdfast.table.redis.redis_keys import describe_as_hold
 from holdfast.table.state import State
 from holdfast.table.table import holds_on
@@ -71,6 +72,8 @@ def _search_for_cycle(
     stack: list[tuple[Waiter, tuple[DeadlockEdge, ...]]] = [(candidate, ())]
     while stack and search.steps < DEADLOCK_STEPS_MAX:
         waiter, path = stack.pop()
+        if search.state.find_open_session(waiter.session) is None:
+            continue
         for key, hold in search.visit_blocking_holds(waiter):
             if hold.context is None:
                 continue
@@ -169,7 +172,7 @@ class _QueueSummary:
 def blocking_holds(state: State, waiter: Waiter) -> Iterator[tuple[str, Hold]]:
     """Yield (key, hold) for each hold that must end before `waiter` can be granted."""
     for key in waiter.keys:
-        occupant = state.occupants.get(key)
+        occupant = read_occupant(state, key)
         if type(occupant) is Hold:
             yield key, occupant
         elif type(occupant) is RedisKey:

@@ -6,13 +6,14 @@ return remaining `Steps` for the caller to run. `machine.py` decides the order o
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import cast
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final, cast
 
 from holdfast import wire
 from holdfast.table import outcomes
 from holdfast.table.containers.steps import Steps, run_first_steps
 from holdfast.table.deadlines import Expiring
+from holdfast.table.endings import list_closures_after_hold
 from holdfast.table.entities import (
     AcquireOutcomeCache,
     Closure,
@@ -23,7 +24,12 @@ from holdfast.table.entities import (
     Waiter,
     build_stored_grant,
 )
-from holdfast.table.formats.levels import ATTEMPTS_LEVEL, BOUNDED_REFUSALS_LEVEL, REDIS_KEYS_LEVEL
+from holdfast.table.formats.levels import (
+    ATTEMPTS_LEVEL,
+    BOUNDED_REFUSALS_LEVEL,
+    REDIS_KEYS_LEVEL,
+    REFUSED_ACQUIRES_LEVEL,
+)
 from holdfast.table.formats.record_store import DONE
 from holdfast.table.limits import quotas
 from holdfast.table.limits.definitions import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX
@@ -44,7 +50,7 @@ from holdfast.table.operations import (
     RenewSession,
     Withdraw,
 )
-from holdfast.table.outcomes import UNCLEAN, Ended, Queued, Refused, Released, Renewed
+from holdfast.table.outcomes import Ended, Queued, Refused, Released, Renewed
 from holdfast.table.redis import redis_rules
 from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast.table.rules import refusals
@@ -56,6 +62,7 @@ from holdfast.table.rules.repeats import (
     delete_request_outcome,
     is_request_acknowledged,
     replay_outcome,
+    replay_refusal,
     store_request_outcome,
 )
 from holdfast.table.rules.validation import (
@@ -81,8 +88,11 @@ from holdfast.table.table import (
     longest_queue_length,
     refuse_waiter,
     remaining_lease_ms,
+    remember_refusal,
     reopen_key,
 )
+
+_CANCELLED_EARLY: Final = refusals.wait_ended_refusal("cancelled by its client before it arrived")
 
 # --- sessions ---------------------------------------------------------------------------------------------------------
 
@@ -90,7 +100,7 @@ from holdfast.table.table import (
 def open_session(state: State, origin: Origin, operation: OpenSession, out: OutcomeList) -> None:
     """Open a session, or confirm one that is already open with the same TTL."""
     refusal = check_open_session(operation, state.limits)
-    session = state.sessions.get(operation.session)
+    session = state.find_open_session(operation.session)
     if refusal is not None and session is not None and state.limits_revision:
         refusal = check_open_session(operation, relax_for_retry(state.limits))
     if refusal is None and session is None:
@@ -124,11 +134,16 @@ def open_session(state: State, origin: Origin, operation: OpenSession, out: Outc
 
 
 def renew_session(state: State, origin: Origin, operation: RenewSession, out: OutcomeList) -> None:
-    """Restart the lease of a session. The expiry heap picks up the later deadline lazily."""
-    session = state.sessions.get(operation.session)
+    """Restart the lease of a session, unless it has ended."""
+    session = state.find_open_session(operation.session)
     if session is None:
         out.append((origin, _refuse_missing_session(state, operation.session)))
-        return
+    else:
+        restart_lease(state, origin, session, out)
+
+
+def restart_lease(state: State, origin: Origin, session: Session, out: OutcomeList) -> None:
+    """Restart a lease and answer its renewal. The expiry heap picks up the later deadline lazily."""
     if session.deadline_ms is not None:
         session.deadline_ms = state.cluster_time_ms + session.ttl_ms
     cluster_id = succession.tell_cluster_id(state, session)
@@ -139,37 +154,67 @@ def close_session(
     state: State, origin: Origin, operation: CloseSession, out: OutcomeList
 ) -> Steps | None:
     """Close a session and release its holds. Closing it again succeeds without effect."""
-    session = state.sessions.get(operation.session)
+    session = state.find_open_session(operation.session)
     if session is not None:
         released = tuple(session.holds)
         out.append((origin, outcomes.Closed(released)))
         if session.implicit and len(released) == 1 and not session.waiters:
             return _release_hold(state, session.holds[released[0]], out)
         return run_first_steps(end_session(state, session, "released", out))
-    if state.history.ended_sessions.get(operation.session) == "released":
+    if state.find_session_end(operation.session) == "released":
         out.append((origin, outcomes.Closed(())))
     else:
         out.append((origin, _refuse_missing_session(state, operation.session)))
     return None
 
 
-def end_session(state: State, session: Session, ended: Ended, out: OutcomeList) -> Steps:
-    """End a session with its waiters and holds.
+def end_session(
+    state: State,
+    session: Session,
+    ended: Ended,
+    out: OutcomeList,
+    records: Iterable[Hold | Waiter] | None = None,
+) -> Steps:
+    """End a session unless it has ended before, and clean up `records`, or else as many as the entry's allowance covers.
 
-    Waiters are removed first, so that the freed keys are not granted to the same session. Holds end in token order.
+    A session that has more records stays overdue, and `cleanup.py` continues with it after the other overdue records.
     """
+    if session.ended is None:
+        quotas.adjust_session_usage(state, session, -1)
+        state.totals.expired_sessions += ended == "expired"
+    ended = session.ended = session.ended or ended
+    session.deadline_ms, session.requests = state.cluster_time_ms, None
     changed: dict[str, None] = {}
-    for waiter in list((session.waiters or {}).values()):
-        dequeue(state, waiter)
-        changed.update(dict.fromkeys(waiter.keys))
-        out.append((waiter.attachment, refusals.session_ended(ended)))
+    for record in _take_remains(state, session) if records is None else records:
+        state.cleanup_allowance -= len(record.keys)
+        if type(record) is Hold:
+            end_hold(state, session, record, ended)
+            yield from close_keys_after_hold(state, record, ended, changed, out)
+        else:
+            dequeue(state, record)
+            changed.update(dict.fromkeys(record.keys))
+            out.append((record.attachment, refusals.session_ended(ended)))
         yield
-    for hold in list(session.holds.values()):
-        end_hold(state, session, hold, ended)
-        yield from close_keys_after_hold(state, hold, ended, changed, out)
-        yield
-    remove_session(state, session, ended)
+    if not (session.holds or session.waiters):
+        remove_session(state, session, ended)
+    else:
+        state.is_behind = True
+        if session.scheduled_ms > state.cluster_time_ms:
+            state.deadlines.schedule_session_expiry(session)
     yield from grant_unblocked_waiters(state, changed, out) or ()
+
+
+def _take_remains(state: State, session: Session) -> Iterator[Hold | Waiter]:
+    """Yield the waiters and then the holds of an ended session, oldest first: at least one, and more while the allowance lasts."""
+    waiters = session.waiters or {}
+    if session.remains is None:  # finding the first item of a dict is slow after many deletions
+        session.remains = [*reversed(session.holds.values()), *reversed(waiters.values())]
+    while session.remains:
+        record = session.remains.pop()
+        if record.ended is None if type(record) is Hold else record.number in waiters:
+            yield record
+            if state.cleanup_allowance <= 0:
+                return
 
 
 def close_keys_after_hold(
@@ -185,22 +230,10 @@ def close_keys_after_hold(
     Keys whose waiters may now be grantable are added to `changed`.
     """
     changed.update(dict.fromkeys(hold.keys))
-    terms = hold.terms
-    if terms.attempt is not None:
-        doubt = doubts.find_doubt_after_attempt(state, hold, ended, outcome)
+    closures = list_closures_after_hold(state, hold, ended, outcome)
+    if hold.terms.attempt is not None:
         doubts.erase_kept_arguments(state, hold)
-        if doubt is not None:
-            yield from close_key(state, doubt, changed, out)
-        return
-    if (ended not in UNCLEAN and outcome != "unclean") or terms.on_unclean == "grant":
-        return
-    for key in hold.keys:
-        if terms.on_unclean == "delay":
-            deadline_ms = state.cluster_time_ms + terms.delay_ms
-            closure = Closure(key, "delay", hold.token, ended, deadline_ms)
-        else:
-            closure = Closure(key, "in_doubt", hold.token, ended, None)
-        closure.details = doubts.describe_hold_end(state, hold)
+    for closure in closures:
         yield from close_key(state, closure, changed, out)
 
 
@@ -213,7 +246,7 @@ def remove_session(state: State, session: Session, ended: Ended) -> None:
 
 
 def _refuse_missing_session(state: State, session: str) -> Refused:
-    ended = state.history.ended_sessions.get(session)
+    ended = state.find_session_end(session)
     return refusals.no_such_session() if ended is None else refusals.session_ended(ended)
 
 
@@ -222,8 +255,8 @@ def _check_can_open_session(state: State, session: str) -> Refused | None:
     refusal = check_new_session_id(session)
     if refusal is not None:
         return refusal
-    if session in state.history.ended_sessions:
-        return refusals.session_ended(state.history.ended_sessions[session])
+    if (ended := state.find_session_end(session)) is not None:
+        return refusals.session_ended(ended)
     if len(state.sessions) >= state.limits.sessions_max:
         return refusals.limit_reached("sessions_max", state.limits.sessions_max, "sessions")
     return None
@@ -234,12 +267,14 @@ def _check_can_open_session(state: State, session: str) -> Refused | None:
 
 def acquire(state: State, origin: Origin, operation: Acquire, out: OutcomeList) -> Steps | None:
     """Validate an acquire, then replay its stored outcome or grant, queue or refuse it."""
-    session = state.sessions.get(operation.session)
+    session = state.find_open_session(operation.session)
     refusal = check_acquire(operation, state.limits)
     if refusal is not None and state.limits_revision and _is_retry(session, operation):
         refusal = check_acquire(operation, relax_for_retry(state.limits))
     if refusal is None and (session is None or operation.ttl_ms is not None):
-        refusal = _check_acquire_session(state, operation, session)
+        refusal = replay_refusal(state, operation)
+        if refusal is None and (refusal := _check_acquire_session(state, operation, session)):
+            _remember_if_sessionless(state, operation, refusal)
     if refusal is not None:
         out.append((origin, refusal))
         return None
@@ -291,6 +326,7 @@ def _replay_or_acquire(
                 "session", "an implicit session allows only one acquire; use a new id"
             )
         if refusal is not None:
+            _remember_if_sessionless(state, operation, refusal)
             out.append((origin, refusal))
             return
     refusal = _grant_or_enqueue(state, origin, operation, session, out)
@@ -298,7 +334,17 @@ def _replay_or_acquire(
         if request_id is not None and session is not None:
             request = StoredAcquireOutcome(acquire_retry_fingerprint(operation), refused=refusal)
             store_request_outcome(session, request_id, request)
+        else:
+            _remember_if_sessionless(state, operation, refusal)
         out.append((origin, refusal))
+
+
+def _remember_if_sessionless(state: State, operation: Acquire, refusal: Refused) -> None:
+    """Remember the refusal of a repeatable acquire that would have created its session. An ended session refuses by itself."""
+    request_id = operation.request_id
+    if operation.ttl_ms is not None and request_id is not None and refusal.ended is None:
+        fingerprint = acquire_retry_fingerprint(operation)
+        remember_refusal(state, operation.session, request_id, fingerprint, refusal)
 
 
 def _check_acquire_session(
@@ -460,7 +506,7 @@ def _acknowledge_forced_token(state: State, session_id: str, token: int) -> bool
 
     The session keeps the token until this call, even if the history has evicted the hold.
     """
-    session = state.sessions.get(session_id)
+    session = state.find_open_session(session_id)
     if session is None or session.forced is None or token not in session.forced:
         return False
     session.forced.remove(token)
@@ -492,31 +538,31 @@ def cancel(state: State, origin: Origin, operation: Cancel, out: OutcomeList) ->
 
     An unknown id is stored as cancelled: the acquire may still be in flight and must have no effect when it arrives.
     """
-    session = state.sessions.get(operation.session)
-    refusal = check_cancel(operation)
-    if refusal is not None or session is None:
-        out.append((origin, refusal or _refuse_missing_session(state, operation.session)))
+    session, request_id = state.find_open_session(operation.session), operation.request_id
+    if refusal := check_cancel(operation):
+        out.append((origin, refusal))
         return None
-    request_id = operation.request_id
+    if session is None:
+        if state.find_session_end(operation.session) is None:
+            remember_refusal(state, operation.session, request_id, None, _CANCELLED_EARLY)
+        out.append((origin, _refuse_missing_session(state, operation.session)))
+        return None
     cache = session.requests or AcquireOutcomeCache()
     request = cache.by_id.get(request_id)
     if request is None:
         is_over = is_request_acknowledged(cache, request_id)
         refusal = None if is_over else check_outcome_cache_capacity(state, cache)
         if refusal is None and not is_over:
-            cancelled = refusals.wait_ended_refusal("cancelled by its client before it arrived")
-            store_request_outcome(
-                session, request_id, StoredAcquireOutcome(None, refused=cancelled)
-            )
+            stored = StoredAcquireOutcome(None, refused=_CANCELLED_EARLY)
+            store_request_outcome(session, request_id, stored)
+        if refusal is None and session.implicit:  # it leaves no trace if its wait ends
+            remember_refusal(state, session.id, request_id, None, _CANCELLED_EARLY)
         out.append((origin, refusal or outcomes.Cancelled(None)))
-    elif request.waiter is not None:
-        waiter, request.waiter = request.waiter, None
-        request.refused = refusals.wait_ended_refusal("cancelled by its client")
+    elif (waiter := request.waiter) is not None:
         out.append((origin, outcomes.Cancelled(None)))
-        out.append((waiter.attachment, request.refused))
-        dequeue(state, waiter)
-        if session.implicit:
-            remove_session(state, session, "released")
+        refuse_waiter(state, waiter, refusals.wait_ended_refusal("cancelled by its client"), out)
+        if session.implicit and state.level < REFUSED_ACQUIRES_LEVEL:
+            state.history.session_ended(session.id, "released")
         return grant_unblocked_waiters(state, waiter.keys, out)
     elif request.hold is not None and request.hold.ended is None:
         out.append((origin, outcomes.Cancelled(request.hold.token)))
@@ -592,8 +638,9 @@ def refuse_malformed(_state: State, origin: Origin, operation: Malformed, out: O
 def expire_due_record(state: State, record: Expiring, out: OutcomeList) -> Steps | None:
     """Expire a session or Redis key, time out a waiter, or reopen a closed key whose deadline has passed."""
     if type(record) is Session:
-        state.totals.expired_sessions += 1
+        state.cleanup_allowance -= not (record.holds or record.waiters)
         return run_first_steps(end_session(state, record, "expired", out))
+    state.cleanup_allowance -= len(record.keys) if type(record) is Waiter else 1
     if type(record) is Waiter:
         state.totals.wait_timeouts += 1
         refuse_waiter(state, record, refusals.wait_ended_refusal("waited in vain"), out)

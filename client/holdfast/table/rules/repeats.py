@@ -2,12 +2,13 @@
 
 Invariant: a repeated request never acts twice and gets the same outcome. A request id is deleted when its client has
 acknowledged up to it (integers), when its session ends, or when its wait was withdrawn because the caller had disconnected. In
-the last case the caller had no outcome, and a repeat queues again.
+the last case the caller had no outcome, and a repeat queues again. Refusals that have no session are in `refused_acquires.py`.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
+from typing import Final
 
 from holdfast.table.containers.steps import Steps, run_first_steps
 from holdfast.table.entities import (
@@ -35,6 +36,11 @@ from holdfast.table.table import (
     grant_unblocked_waiters,
     queue_position,
     remaining_lease_ms,
+    remember_refusal,
+)
+
+_ID_REUSED: Final = field_conflict_refusal(
+    "request_id", "the request id was already used for a different request"
 )
 
 
@@ -116,19 +122,27 @@ def _cancel_abandoned_waiters(
     state: State, session: Session, waiters: list[Waiter], out: OutcomeList
 ) -> Steps:
     changed: dict[str, None] = {}
+    refusal = wait_ended_refusal("the client abandoned the request by settling its id")
     for waiter in waiters:
         dequeue(state, waiter)
-        if session.implicit:  # without a lease, the session would never expire
-            del state.sessions[session.id]
-        out.append(
-            (
-                waiter.attachment,
-                wait_ended_refusal("the client abandoned the request by settling its id"),
-            )
-        )
+        if session.implicit and waiter.request_id is not None:
+            del state.sessions[session.id]  # without a lease, the session would never expire
+            remember_refusal(state, session.id, waiter.request_id, None, refusal)
+        out.append((waiter.attachment, refusal))
         changed.update(dict.fromkeys(waiter.keys))
         yield
     yield from grant_unblocked_waiters(state, changed, out) or ()
+
+
+def replay_refusal(state: State, operation: Acquire) -> Refused | None:
+    """Return the answer to a repeat of a refused acquire that would have created its session, or None for any other acquire."""
+    if operation.ttl_ms is None or operation.request_id is None:
+        return None
+    fingerprint = acquire_retry_fingerprint(operation)
+    if (known := state.refused.find(operation.session, operation.request_id, fingerprint)) is None:
+        return None
+    refusal, is_same_request = known
+    return refusal if is_same_request else _ID_REUSED
 
 
 def replay_outcome(
@@ -143,14 +157,7 @@ def replay_outcome(
     if request.fingerprint is not None and request.fingerprint != acquire_retry_fingerprint(
         operation
     ):
-        out.append(
-            (
-                origin,
-                field_conflict_refusal(
-                    "request_id", "the request id was already used for a different request"
-                ),
-            )
-        )
+        out.append((origin, _ID_REUSED))
     elif request.waiter is not None:
         _redirect_waiter_to_retry(state, request.waiter, origin, operation.wait_ms, out)
     elif request.hold is not None:

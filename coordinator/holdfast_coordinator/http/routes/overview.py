@@ -167,7 +167,7 @@ class OverviewHandlers:
         builder = OverviewBuilder(state, identity, self._context.node.session_ref)
         rows = []
         for name in names:
-            session = state.sessions.get(name)
+            session = state.find_open_session(name)
             if session is not None and _can_see_session(identity, session):
                 rows.append(builder.describe_session(session, shown_max))
                 self._refs[rows[-1].session_ref] = name

@@ -24,33 +24,44 @@ def acquire(table: Table, origin: Origin, op: Acquire) -> None:
     if op.ttl_ms is None and session is None:
         table.emit(origin, table.build_missing_session_refusal(op.session))
         return
-    if op.ttl_ms is not None and session is None and op.session in table.gone:
-        table.emit(origin, table.build_missing_session_refusal(op.session))
-        return
-    is_full = len(table.sessions) >= table.limits.sessions_max
-    if op.ttl_ms is not None and session is None and is_full:
-        table.emit(origin, refused("limit_reached", limit="sessions_max"))
-        return
-    implicit_repeat = session and session.implicit and op.request_id is not None
-    if op.ttl_ms is not None and session is not None and not implicit_repeat:
-        table.emit(origin, refused("conflict"))
+    terms = op.terms
+    if terms.attempt is not None:  # a retry is recognized without its kept arguments
+        terms = replace(terms, attempt=replace(terms.attempt, arguments=None))
+    body = (op.keys, op.ttl_ms, op.owner, op.context, terms)
+    if op.ttl_ms is not None and (refusal := check_implicit_session(table, op, body)):
+        table.emit(origin, refusal)
         return
     known = find_request(table, op.session, op.request_id) if session else None
     if session is not None and op.settled is not None:
         acknowledge_requests(table, session, op.settled)
         known = None if is_request_acknowledged(session, op.request_id) else known
-    terms = op.terms
-    if terms.attempt is not None:  # a retry is recognized without its kept arguments
-        terms = replace(terms, attempt=replace(terms.attempt, arguments=None))
-    body = (op.keys, op.ttl_ms, op.owner, op.context, terms)
     if known is not None:
         apply_retry(table, origin, op, known, body)
     elif session and (session.implicit or is_request_acknowledged(session, op.request_id)):
+        if op.ttl_ms is not None:
+            table.remember_refusal(op.session, op.request_id, body, refused("conflict"))
         table.emit(origin, refused("conflict"))
     elif session and op.request_id is not None and is_request_cache_full(table, session):
         table.emit(origin, refused("limit_reached", limit="request_ids_per_session_max"))
     else:
         apply_new_request(table, origin, op, session, body)
+
+
+def check_implicit_session(table: Table, op: Acquire, body: object) -> Refused | None:
+    """Return the refusal of an acquire with a TTL that was refused before, or that can neither create nor use its session."""
+    if op.request_id is not None and (known := table.refusals.get((op.session, op.request_id))):
+        table.count("refusal without a session repeated")
+        return known[1] if known[0] in (None, body) else refused("conflict")
+    if table.find_session_end(op.session):
+        return table.build_missing_session_refusal(op.session)
+    session, refusal = table.session(op.session), None
+    if session is None and len(table.sessions) >= table.limits.sessions_max:
+        refusal = refused("limit_reached", limit="sessions_max")
+    elif session is not None and not (session.implicit and op.request_id is not None):
+        refusal = refused("conflict")
+    if refusal is not None:
+        table.remember_refusal(op.session, op.request_id, body, refusal)
+    return refusal
 
 
 def find_request(table: Table, session: str, name: int | str | None) -> ModelRequest | None:
@@ -81,6 +92,7 @@ def acknowledge_requests(table: Table, session: ModelSession, settled: int) -> N
         if ours and is_request_acknowledged(session, request.name):
             request.forgotten = True
             if request.status == "waiting":
+                request.body = None
                 table.refuse(request, refused("wait_timeout"))
     table.grant_waiters()
 
@@ -144,6 +156,8 @@ def apply_new_request(
         table.emit(origin, refusal)
         if session is not None:
             table.requests.append(request)
+        else:
+            table.remember_refusal(op.session, op.request_id, body, refusal)
         return
     if session is None:
         assert op.ttl_ms is not None
@@ -226,7 +240,7 @@ def find_exceeded_limit(table: Table, asked: ModelRequest, is_grantable: bool) -
 def find_exceeded_session_quota(table: Table, owner: str | None) -> str | None:
     """Return the name of the quota that another session of `owner` would exceed, or None."""
     for quota in table.limits.quotas:
-        used = sum(not s.implicit and s.owner == owner for s in table.sessions)
+        used = sum(not (s.implicit or s.ended) and s.owner == owner for s in table.sessions)
         applies = quota.owner is not None and quota.owner == owner
         if applies and quota.sessions is not None and used >= quota.sessions:
             return f"quota.sessions:{quota.name}"

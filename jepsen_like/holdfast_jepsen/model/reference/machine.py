@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any
 
 from holdfast.table.entities import VerificationPeriod
 from holdfast.table.operations import (
@@ -61,6 +60,7 @@ from holdfast.table.outcomes import (
 )
 from holdfast_jepsen.model.reference import (
     attempts,
+    cleanup,
     doubts,
     limits,
     periods,
@@ -83,7 +83,7 @@ from holdfast_jepsen.model.reference.records import (
     ModelSession,
     refused,
 )
-from holdfast_jepsen.model.reference.table import STORE_LEVEL, Table
+from holdfast_jepsen.model.reference.table import REFUSALS_LEVEL, STORE_LEVEL, Table
 from holdfast_jepsen.model.reference.validation import is_wellformed
 
 LEASES_LEVEL = 3
@@ -132,6 +132,7 @@ class ReferenceModel(Table):
     """The further expired done records that a log entry deletes for each millisecond by which it advances cluster time."""
     generations_per_entry: int = 16
     """The number of expired generations that a log entry examines."""
+    cleanup_sizes: cleanup.CleanupSizes = field(default_factory=cleanup.CleanupSizes.of_product)
     unverifiable: frozenset[Origin] = frozenset()
     """Redis transactions in the next entry that the real table refused because their key listing predates its event log."""
 
@@ -161,19 +162,23 @@ class ReferenceModel(Table):
             ]
             self.closures = [each for each in self.closures if each not in self.lapsed]
         live, newer = self.deduplicate(entry)
+        open_before = {
+            s.name: s for s in self.sessions if s.deadline is None or s.deadline > before
+        }
         first = [
             (origin, operation)
             for origin, operation in live
-            if isinstance(operation, RenewSession) and self.session(operation.session)
+            if isinstance(operation, RenewSession) and operation.session in open_before
         ]
-        for origin, operation in first:
-            self.apply_operation(origin, operation)
+        for origin, renewal in first:
+            renewed = self.restart_lease(open_before[renewal.session])
+            self.emit(origin, succession.add_cluster_id(self, renewal, renewed))
         for request in self.waiting():
             assert request.origin is not None
             if request.name is None and request.origin.boot < newer.get(request.origin.node, 0):
                 self.withdraw(request)
         self.grant_waiters()
-        self.expire()
+        cleanup.clean_up_for_entry(self, self.cleanup_sizes, self.now - before)
         allowed = self.deletions_per_entry + len(entry.operations)
         allowed += self.deletions_per_ms * (self.now - before)
         for closure in sorted(self.lapsed, key=lambda c: (c.deadline, c.key))[: max(0, allowed)]:
@@ -208,37 +213,6 @@ class ReferenceModel(Table):
             live.append((origin, operation))
         return live, newer
 
-    def expire(self) -> None:
-        """Expire all sessions, queued requests, blocks on keys and Redis keys whose deadline has passed, earliest first."""
-        while True:
-            order = {id(r): number for number, r in enumerate(self.requests)}
-            everything: list[tuple[int | None, int, Any, Any]] = [
-                *((s.deadline, 0, s.name, s) for s in self.sessions),
-                *((r.wait_until, 1, order[id(r)], r) for r in self.waiting()),
-                *((c.deadline, 2, c.key, c) for c in self.closures),
-                *((r.redis.deadline, 3, r.keys[0], r) for r in self.held() if r.redis),
-            ]
-            due = [each for each in everything if each[0] is not None and each[0] <= self.now]
-            if not due:
-                return
-            record = min(due, key=lambda item: item[:3])[3]
-            if isinstance(record, ModelSession):
-                self.count("sessions expired")
-                self.end_session(record, "expired")
-            elif isinstance(record, ModelRequest) and record.redis:
-                self.end(record, "expired")
-                self.grant_waiters()
-            elif isinstance(record, ModelRequest):
-                self.count("wait timeouts")
-                self.refuse(record, refused("wait_timeout"))
-                self.grant_waiters()
-            else:
-                self.closures.remove(record)
-                if record.by == "done":
-                    self.lapsed.append(record)
-                    self.delete_done_record(record)
-                self.grant_waiters()
-
     def expire_generations(self) -> None:
         """Drop the expired idempotency key generations of free keys. Extend the generations of held or closed keys."""
         due = [each for each in self.generations if each.deadline <= self.now]
@@ -268,6 +242,8 @@ class ReferenceModel(Table):
 
     def apply_operation(self, origin: Origin, operation: Operation) -> None:
         """Validate and apply one operation, then grant the waiting requests that it unblocks."""
+        if self.is_behind:
+            cleanup.clean_up_for_operation(self, operation)
         bounds = self.limits
         if (
             self.limits_revision
@@ -351,7 +327,7 @@ class ReferenceModel(Table):
             if session.implicit or session.ttl != ttl:
                 return refused("conflict")
             return SessionOpened(name, ttl, self.remaining(name), False)
-        if name in self.gone:
+        if self.find_session_end(name):
             return self.build_missing_session_refusal(name)
         if len(self.sessions) >= self.limits.sessions_max:
             return refused("limit_reached", limit="sessions_max")
@@ -365,6 +341,10 @@ class ReferenceModel(Table):
         session = self.session(name)
         if session is None:
             return self.build_missing_session_refusal(name)
+        return self.restart_lease(session)
+
+    def restart_lease(self, session: ModelSession) -> Renewed:
+        """Restart the lease of a session, if it has begun."""
         if session.deadline is not None:
             session.deadline = self.now + session.ttl
         return Renewed(session.ttl, tuple(session.forced))
@@ -375,8 +355,11 @@ class ReferenceModel(Table):
         if session is not None:
             held = tuple(r.token for r in self.held() if r.session == name)
             self.emit(origin, Closed(held))
-            self.end_session(session, "released")
-        elif self.gone.get(name) == "released":
+            if session.implicit and held:
+                self.release(name, held[0])
+            else:
+                self.end_session(session, "released")
+        elif self.find_session_end(name) == "released":
             self.emit(origin, Closed(()))
         else:
             self.emit(origin, self.build_missing_session_refusal(name))
@@ -553,7 +536,7 @@ class ReferenceModel(Table):
         )
         if not is_wellformed(following, self.limits):
             return refused("bad_request")
-        if self.session(op.successor) is not None or op.successor in self.gone:
+        if self.session(op.successor) or self.find_session_end(op.successor):
             return refused("conflict")
         self.end(request, "released")
         self.remove_if_implicit(request, "released")
@@ -614,7 +597,10 @@ class ReferenceModel(Table):
     def cancel(self, origin: Origin, name: str, request_id: int | str) -> None:
         """Cancel an acquire: release it if granted, dequeue it if waiting, or block its request id if it has not arrived."""
         session = self.session(name)
+        never = refused("wait_timeout")
         if session is None:
+            if self.find_session_end(name) is None:
+                self.remember_refusal(name, request_id, None, never)
             self.emit(origin, self.build_missing_session_refusal(name))
             return
         request = find_request(self, name, request_id)
@@ -628,10 +614,14 @@ class ReferenceModel(Table):
             if is_request_cache_full(self, session):
                 self.emit(origin, refused("limit_reached", limit="request_ids_per_session_max"))
                 return
-            never = refused("wait_timeout")
             self.requests.append(ModelRequest(name, request_id, None, (), "refused", refused=never))
+        if request is None and session.implicit:
+            self.remember_refusal(name, request_id, None, never)
         self.emit(origin, Cancelled(None))
         if request is not None and request.status == "waiting":
-            request.status, request.refused = "refused", refused("wait_timeout")
-            self.emit(request.origin, request.refused)
+            if self.level >= REFUSALS_LEVEL:
+                self.refuse(request, never)
+                return
+            request.status, request.refused = "refused", never
+            self.emit(request.origin, never)
             self.remove_if_implicit(request, "released")

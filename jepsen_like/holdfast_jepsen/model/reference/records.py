@@ -11,7 +11,7 @@ from holdfast.table.outcomes import Previous, Refused, StoredCheckpoint
 
 @dataclass(eq=False)
 class ModelSession:
-    """A live session in the reference model. Times are milliseconds.
+    """A session in the reference model. Times are milliseconds.
 
     An implicit session is one created for a single acquire. It has no deadline until that acquire is granted.
     """
@@ -24,6 +24,8 @@ class ModelSession:
     settled: int = -1
     forced: list[int] = field(default_factory=list)
     is_stray: bool = False
+    ended: str | None = None
+    """How the session ended, once the cleanup of its requests has begun."""
 
 
 @dataclass(eq=False)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING
 from zlib import crc32
 
 from holdfast.table.redis.redis_keys import BUCKETS
-from holdfast_jepsen.model.reference import doubts
+from holdfast_jepsen.model.reference import cleanup, doubts
 from holdfast_jepsen.model.reference.transfer import TOKENS_PER_INCARNATION
 
 if TYPE_CHECKING:
@@ -24,6 +25,8 @@ def begin_incarnation(model: ReferenceModel, incarnation: int, *, keep_holds: bo
     model.cluster_id = model.first_done = None
     for request in model.waiting():
         model.withdraw(request)
+    model.allowance = math.inf
+    cleanup.clean_up_oldest(model)
     model.last_ends = {key: end for key, end in model.last_ends.items() if model.is_unfinished(key)}
     if keep_holds:
         _keep_holds(model, first)
@@ -47,7 +50,6 @@ def _keep_holds(model: ReferenceModel, fence: int) -> None:
 
 def _expire_holds(model: ReferenceModel) -> None:
     for session in list(model.sessions):
-        model.count("sessions expired")
         model.end_session(session, "expired")
     # Only Redis keys are left. They end in the order of a SCAN.
     for hold in sorted(model.held(), key=lambda each: crc32(each.keys[0].encode()) % BUCKETS):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -35,6 +36,7 @@ from holdfast_jepsen.model.reference.records import (
 UNCLEAN = ("expired", "forced")
 FAILURES = ("failed", "unclean")
 STORE_LEVEL = 7
+REFUSALS_LEVEL = 11
 
 
 def is_unresolved(end: Previous) -> bool:
@@ -95,6 +97,15 @@ class Table:
     not_searched: frozenset[Origin] = frozenset()
     """Requests in the next entry that skip deadlock detection, because the real table's bounded search may have given up."""
 
+    is_behind: bool = False
+    """Whether the last cleanup has left overdue records."""
+    allowance: float = math.inf
+    """The keys that the current entry may still clean up."""
+    waiters_examined: int = 0
+    refusals: dict[tuple[str, int | str], tuple[object, Refused]] = field(default_factory=dict)
+    """The body and the refusal of acquires that have no session, by session and request id, oldest first."""
+    refusals_max: int = 100_000
+
     # --- queries ------------------------------------------------------------------------------------------------------
 
     @property
@@ -129,21 +140,47 @@ class Table:
         """Increment the named statistics counter."""
         self.totals[what] = self.totals.get(what, 0) + 1
 
+    def has_passed(self, deadline: int | None) -> bool:
+        """Return whether there is a deadline, and the time has reached it."""
+        return deadline is not None and deadline <= self.now
+
+    def has_ended(self, r: ModelRequest) -> bool:
+        """Return whether the lease of a waiting or granted request is over."""
+        return self.has_passed(r.redis.deadline if r.redis else self.session_of(r).deadline)
+
     def session(self, name: str) -> ModelSession | None:
-        """Return the live session with this name, or None."""
-        return next((s for s in self.sessions if s.name == name), None)
+        """Return the open session with this name, or None."""
+        found = (s for s in self.sessions if s.name == name and not self.has_passed(s.deadline))
+        return next(found, None)
+
+    def find_session_end(self, name: str) -> str | None:
+        """Return how a session has ended, or None if it is open or not remembered."""
+        over = (s for s in self.sessions if s.name == name and self.has_passed(s.deadline))
+        return next((each.ended or "expired" for each in over), self.gone.get(name))
 
     def build_missing_session_refusal(self, name: str) -> Refused:
-        """Return the refusal for a session that is not live: `session_expired` if it is remembered, else `no_such_session`."""
-        if name in self.gone:
-            return refused("session_expired", self.gone[name])
+        """Return the refusal for a session that is not open: `session_expired` if it is remembered, else `no_such_session`."""
+        if (ended := self.find_session_end(name)) is not None:
+            return refused("session_expired", ended)
         return refused("no_such_session")
 
     def session_of(self, request: ModelRequest) -> ModelSession:
-        """Return the session that a request belongs to. The session must be live."""
-        session = self.session(request.session)
-        assert session is not None
-        return session
+        """Return the session of a waiting or granted request. The session may have ended."""
+        return next(s for s in self.sessions if s.name == request.session)
+
+    def requests_of(self, session: ModelSession) -> list[ModelRequest]:
+        """Return the waiting requests of a session, and then its holds."""
+        return [r for r in [*self.waiting(), *self.held()] if r.session == session.name]
+
+    def remember_refusal(
+        self, session: str, name: int | str | None, body: object, refusal: Refused
+    ) -> None:
+        """Remember the first refusal of a request that has no session to store it. Above `refusals_max`, forget the oldest."""
+        if name is not None and self.level >= REFUSALS_LEVEL:
+            self.refusals.setdefault((session, name), (body, refusal))
+        if len(self.refusals) > self.refusals_max:
+            self.count("refusal forgotten")
+            del self.refusals[next(iter(self.refusals))]
 
     def waiting(self) -> list[ModelRequest]:
         """Return all waiting requests in arrival order."""
@@ -181,8 +218,7 @@ class Table:
 
     def remaining(self, name: str) -> int:
         """Return the milliseconds left on the named session's lease."""
-        session = self.session(name)
-        assert session is not None
+        session = next(s for s in self.sessions if s.name == name)
         return session.ttl if session.deadline is None else session.deadline - self.now
 
     def lease_left(self, r: ModelRequest) -> int:
@@ -348,8 +384,7 @@ class Table:
     def grant_waiters(self) -> None:
         """Scan all waiting requests, and grant or refuse each that is first in its queues and whose keys are available."""
         for request in self.waiting():
-            deadline = self.session_of(request).deadline
-            if deadline is not None and deadline <= self.now:
+            if self.has_ended(request):
                 continue
             heads = all(self.queue(key)[0] is request for key in request.keys)
             if not heads or not all(self.is_available(key, request.terms) for key in request.keys):
@@ -660,13 +695,14 @@ class Table:
                 self.refuse(request, refusal)
 
     def refuse(self, request: ModelRequest, refusal: Refused) -> None:
-        """Refuse a waiting acquire. If its session was created for this acquire alone, delete the session without a record."""
+        """Refuse a waiting acquire. If its session is implicit, delete the session and remember the refusal."""
         request.status, request.refused = "refused", refusal
         self.emit(request.origin, refusal)
         session = self.session_of(request)
         if session.implicit:
             self.sessions.remove(session)
             self.forget_requests(session.name)
+            self.remember_refusal(session.name, request.name, request.body, refusal)
 
     def forget_requests(self, session: str) -> None:
         """Mark all requests of a session as forgotten, so that retries no longer match them."""
@@ -674,16 +710,27 @@ class Table:
             if request.session == session:
                 request.forgotten = True
 
-    def end_session(self, session: ModelSession, how: str) -> None:
-        """End a session: refuse its waiting requests, end its holds, and grant the freed keys."""
-        for request in self.waiting():
-            if request.session == session.name:
+    def end_session(
+        self, session: ModelSession, how: str, only: list[ModelRequest] | None = None
+    ) -> None:
+        """End a session. Refuse or end the requests `only`, or else as many as the allowance covers, and grant the freed keys."""
+        if session.ended is None and how == "expired":
+            self.count("sessions expired")
+        how = session.ended = session.ended or how
+        session.deadline = self.now
+        for request in only or self.requests_of(session):
+            self.allowance -= len(request.keys)
+            if request.status == "waiting":
                 request.status = "refused"
                 self.emit(request.origin, refused("session_expired", how))
-        for request in self.held():
-            if request.session == session.name:
+            else:
                 self.end(request, how)
-        self.remove_session(session, how)
+            if self.allowance <= 0:
+                break
+        if self.requests_of(session):
+            self.is_behind = True
+        else:
+            self.remove_session(session, how)
         self.grant_waiters()
 
     def remove_session(self, session: ModelSession, how: str) -> None:

@@ -18,6 +18,7 @@ from holdfast.table.outcomes import (
     TableOutcome,
     WaiterView,
 )
+from holdfast_jepsen.model.reference.cleanup import preview_key
 from holdfast_jepsen.model.reference.doubts import find_kept_arguments
 from holdfast_jepsen.model.reference.redis_keys import measure_sizes
 
@@ -96,23 +97,24 @@ def lock(model: ReferenceModel, key: str) -> LockView:
 
     It has the holders, the waiters, the checkpoint, the previous hold, and why the key is closed to acquires, if it is.
     """
-    closure = model.closure(key)
-    view: ClosedView | None = None if closure is None else model.build_closed_key_view(closure)
+    shown = preview_key(model, key)
+    closure = shown.closure(key)
+    view: ClosedView | None = None if closure is None else shown.build_closed_key_view(closure)
     waiters = tuple(
         WaiterView(
             r.session,
             r.owner,
             r.keys,
             r.terms.mode,
-            r.wait_until - model.now,
+            max(0, r.wait_until - model.now),
             r.terms.limit,
             r.context,
             model.now - r.since,
         )
         for r in model.queue(key)
     )
-    holders = tuple(model.holder(r) for r in model.holding(key))
-    note, previous = model.notes.get(key), model.last_ends.get(key)
+    holders = tuple(shown.holder(r) for r in shown.holding(key))
+    note, previous = shown.notes.get(key), shown.last_ends.get(key)
     return LockView(key, holders, waiters, view, note, previous, generation=model.generation(key))
 
 
@@ -163,6 +165,7 @@ def blockers(model: ReferenceModel, waiter: ModelRequest) -> tuple[Blocker, ...]
         found += [
             Blocker(key, r.token, r.session, r.owner, r.context)
             for r in model.holding(key)
-            if alone or r.terms.mode == "exclusive" or r.terms.limit == 1
+            if (alone or r.terms.mode == "exclusive" or r.terms.limit == 1)
+            and not model.has_ended(r)
         ]
     return tuple(found)

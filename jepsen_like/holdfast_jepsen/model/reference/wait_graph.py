@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 def build_wait_edges(table: Table, asked: ModelRequest) -> list[WaitEdge]:
     """Return all edges of the wait-for graph as it would be if the new request `asked` joined the queues of its keys."""
-    waiting = [*table.waiting(), asked]
+    waiting = [*(each for each in table.waiting() if not table.has_ended(each)), asked]
     found = []
     for place, who in enumerate(waiting):
         for key in who.keys:
@@ -26,7 +26,7 @@ def build_wait_edges(table: Table, asked: ModelRequest) -> list[WaitEdge]:
             found += [WaitEdge(who, key, None, other) for other in ahead]
             for hold in table.holding(key):
                 exclusive = "exclusive" in (who.terms.mode, hold.terms.mode)
-                if exclusive or hold.terms.limit == 1:
+                if (exclusive or hold.terms.limit == 1) and not table.has_ended(hold):
                     found.append(WaitEdge(who, key, hold.token, hold))
     return found
 

@@ -10,6 +10,7 @@ import msgspec
 
 from holdfast import wire
 from holdfast.portable import PortableRecord
+from holdfast.table import refused_acquires
 from holdfast.table.entities import VerificationPeriod
 from holdfast.table.formats.codec import decode_entry
 from holdfast.table.incarnations import begin_incarnation, incarnation_of
@@ -134,6 +135,7 @@ class Pair:
             kept_bytes_min=attempts.KEPT_BYTES_MIN,
             kept_bytes_per_key=attempts.KEPT_BYTES_PER_KEY,
             periods_max=verification.PERIODS_MAX,
+            refusals_max=refused_acquires.REFUSALS_MAX,
         )
         self.built: MemoryRecordStore | None = None
         """A record store that is built and not yet attached."""
@@ -301,7 +303,8 @@ class Pair:
             expect("an explanation", machine.explain(key), explanation(model, key))
             named = [each for each in events if key in each.keys]
             expect("the events of a key", list(log.events_of_key(key, dropped)), named)
-        used = sorted({key for r in [*model.held(), *model.waiting()] for key in r.keys})
+        held = [each for each in model.held() if not model.has_ended(each)]
+        used = sorted({key for r in [*held, *model.waiting()] for key in r.keys})
         expect("the locks", machine.locks("", None, 10), ([lock(model, key) for key in used], None))
         counts = dataclasses.asdict(machine.counts())
         expect("the statistics", counts, counts | compute_statistics(model))

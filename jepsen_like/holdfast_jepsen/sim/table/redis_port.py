@@ -13,6 +13,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, Final, cast
 from unittest import mock
 
+from holdfast.table import cleanup
 from holdfast.table.entities import Hold, RedisKey
 from holdfast.table.invariants import check_invariants
 from holdfast.table.limits.definitions import Limits
@@ -27,6 +28,7 @@ from holdfast.table.operations import (
     SetRedisDatabases,
 )
 from holdfast.table.outcomes import Applied
+from holdfast.table.overdue import read_occupant
 from holdfast_coordinator.redis import request_batcher
 from holdfast_jepsen.checker import redis_requests
 from holdfast_jepsen.history.redis_requests import Key, Observation, Request
@@ -63,6 +65,7 @@ def check_runs(seed: int, runs: int = RUNS) -> list[str]:
         with (
             contextlib.closing(World()) as world,
             mock.patch.object(request_batcher, "BATCH_SIZE_MIN", rng.choice((1, 2, 8))),
+            mock.patch.object(cleanup, "KEYS_PER_ENTRY_MAX", rng.choice((0, 1, 100))),
         ):
             if violation := catch_violation(
                 _Run(world, rng, THEMES[number % len(THEMES)]).simulate
@@ -145,7 +148,8 @@ class _Run:
 
     def _observe(self, operation: Operation | None, outcomes: list[TableOutcome]) -> None:
         state, keys = self.log.machine.state, {}
-        for name, each in state.occupants.items():
+        for name in state.occupants:
+            each = read_occupant(state, name)
             if isinstance(each, RedisKey):
                 kind = cast("Any", each.kind)
                 keys[name] = Key(each.value.decode(), kind, each.deadline_ms, each.token)

@@ -88,6 +88,7 @@ def check_walks(focus: Focus, seed: int, walks: int = WALKS) -> list[str]:
             # A negative allowance leaves expired records in place, as a large backlog would.
             "EXPIRIES_PER_ENTRY": rng.choice((sizes.SHIPPED, 0, -3, -6)),
             "RETAIN_MS": rng.choice((sizes.SHIPPED, 100, 1_200)),
+            "REFUSALS_MAX": rng.choice((sizes.SHIPPED, 2)),
             "KEPT_BYTES_MIN": rng.choice((sizes.SHIPPED, 6, 7)),
             "KEPT_BYTES_PER_KEY": rng.choice((sizes.SHIPPED, 0, 3)),
         }
