@@ -175,6 +175,7 @@ class BlockingClusterCalls(ABC):
         result: str | None = None,
         retain: Duration | None = None,
         new_idempotency_key: bool = False,
+        recorded: str | None = None,
     ) -> bool:
         """Reopen a key that is in doubt, delayed or done, or mark it as done with `result`."""
         thread = self._ensure_loop_thread()
@@ -186,6 +187,7 @@ class BlockingClusterCalls(ABC):
             result=result,
             retain=retain,
             new_idempotency_key=new_idempotency_key,
+            recorded=recorded,
         )
         return thread.run_coroutine(work)
 

@@ -532,6 +532,7 @@ class ClusterCalls:
         result: str | None = None,
         retain: Duration | None = None,
         new_idempotency_key: bool = False,
+        recorded: str | None = None,
     ) -> bool:
         """Reopen a key that is in doubt, delayed or done, or mark it as done with `result`.
 
@@ -544,9 +545,12 @@ class ClusterCalls:
             retain: Seconds to keep `result`; the default is 30 days.
             new_idempotency_key: Give the reopened work a new `idempotency_key`, so that the provider does not replay its old
                 response. A request under the old one that is still on its way would then take effect too.
+            recorded: The `Closure.recorded` that the operator saw. If the key has recorded another outcome since, nothing
+                changes. A cluster needs format level 11 for it.
 
         Returns:
-            False if the key is not closed under `token`. After a lost response, this same call may have reopened it.
+            False if the key is not closed under `token`, or its outcome is not `recorded`. After a lost response, this same call
+            may have reopened it; with `recorded`, that gives True until the key is acquired again.
 
         Raises:
             Refused: The request is invalid or not allowed.
@@ -557,9 +561,11 @@ class ClusterCalls:
         check_key(key)
         if result is not None:
             require_string("a result", result)
+        if recorded is not None:
+            require_string("a recorded outcome", recorded)
         retain_ms = None if retain is None else retention_to_ms(retain)
         request = bodies.ResolveClosedKeyBody(
-            key, token, reason, operator, result, retain_ms, new_idempotency_key
+            key, token, reason, operator, result, retain_ms, new_idempotency_key, recorded
         )
         return decode_response(await self._request_or_raise(request), ResolvedView).resolved
 

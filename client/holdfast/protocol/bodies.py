@@ -209,6 +209,11 @@ class ResolveClosedKeyBody(msgspec.Struct, forbid_unknown_fields=True, frozen=Tr
     """How long `result` is kept. Only with `result`; 30 days if absent."""
     new_idempotency_key: bool = False
     """Give later attempts a new `generation`, so that the provider does not replay its old response. Not with `result`."""
+    recorded: Annotated[str, document(maxLength=wire.RECORDED_BYTES_MAX)] | None = None
+    """The recorded outcome that the operator saw: the key's `result`, or else its `doubt.note`, or else an empty text.
+
+    If the key has another one, nothing changes. From format level 11 on.
+    """
 
 
 class SetVerificationBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

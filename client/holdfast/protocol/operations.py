@@ -302,8 +302,18 @@ def parse_force_release_request(body: bodies.ForceReleaseBody) -> operations.For
     )
 
 
-def parse_resolve_request(body: bodies.ResolveClosedKeyBody) -> operations.Resolve:
-    """Build a validated `Resolve` from a request body, or a `ResolveDone` if the body has a result."""
+def parse_resolve_request(
+    body: bodies.ResolveClosedKeyBody,
+) -> operations.Resolve | operations.ResolveIfUnchanged:
+    """Build a validated `Resolve` from a request body, with a guard if the body names a recorded outcome."""
+    request = _parse_resolution(body)
+    if body.recorded is None:
+        return request
+    recorded = fields.validate_payload_size("recorded", body.recorded, wire.RECORDED_BYTES_MAX)
+    return operations.ResolveIfUnchanged(request, recorded)
+
+
+def _parse_resolution(body: bodies.ResolveClosedKeyBody) -> operations.Resolve:
     key, token = fields.validate_key("key", body.key), fields.validate_token(body.token)
     reason, operator = _validate_reason_and_operator(body.reason, body.operator)
     if body.result is None:

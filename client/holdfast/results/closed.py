@@ -80,6 +80,11 @@ class Closure:
         return None if self.doubt is None else self.doubt.error
 
     @property
+    def recorded(self) -> str:
+        """The recorded outcome, for `resolve`: the result, or else a payment's note, or else an empty string."""
+        return self.result or (None if self.doubt is None else self.doubt.note) or ""
+
+    @property
     def failed(self) -> bool:
         """Whether the key was closed by a hold that was released after an error."""
         return self.ended == "released"

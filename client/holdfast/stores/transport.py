@@ -40,6 +40,7 @@ from holdfast.table.operations import (
     Release,
     RenewSession,
     Resolve,
+    ResolveIfUnchanged,
     SetVerification,
     Terms,
 )
@@ -59,7 +60,7 @@ LIMITS: Final = Limits()
 STILL_HELD_MESSAGE: Final = "nothing was recorded, and the lock is still held"
 _RECORD_CALLS: Final[dict[Any, str]] = {
     MarkAttempt | Complete: STILL_HELD_MESSAGE,
-    Resolve: "there is nothing to resolve",
+    Resolve | ResolveIfUnchanged: "there is nothing to resolve",
     bodies.ListClosedKeysBody: "it has no closed keys to list",
     SessionAgesBody: "it has no reconcilers",
     bodies.ReadRecordsBody

@@ -349,10 +349,13 @@ paths:
         closes a free key whose last hold has this token and failed, expired or was forced. The digest of an attempt is kept. A repeat
         with the same result changes nothing, and `resolved` is true again. The done record gets a new token, so that an outdated request
         cannot reopen it; use that token to correct or reopen it.
+
+        A lookup can record a payment's outcome without changing the token. Send `recorded`, so that such an outcome is not discarded:
+        `resolved` is false if the key's outcome differs. With `recorded`, a repeated reopening is true again until the key is acquired.
       requestBody: {$ref: "#/components/requestBodies/Resolve"}
       responses:
         "200":
-          description: "`resolved` says whether the token matched."
+          description: "`resolved` says whether the token and `recorded` matched."
           content:
             application/json: {schema: {$ref: "#/components/schemas/Resolved"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/Resolved"}}
@@ -1777,6 +1780,13 @@ components:
         result: {type: [string, 'null'], maxLength: 4096, description: 'The work was done, with this result. At most 4096 bytes of UTF-8. The Python client''s `once` reads it as JSON.'}
         retain_ms: {type: [integer, 'null'], minimum: 1000, maximum: 2592000000, description: How long `result` is kept. Only with `result`; 30 days if absent.}
         new_idempotency_key: {type: [boolean, 'null'], description: 'Give later attempts a new `generation`, so that the provider does not replay its old response. Not with `result`.'}
+        recorded:
+          type: [string, 'null']
+          maxLength: 4096
+          description: |-
+            The recorded outcome that the operator saw: the key's `result`, or else its `doubt.note`, or else an empty text.
+
+            If the key has another one, nothing changes. From format level 11 on.
       anyOf:
       - {properties: {result: {type: 'null'}, retain_ms: {type: 'null'}}}
       - {required: [result], properties: {result: {type: string}, new_idempotency_key: {enum: [false, null]}}}

@@ -13,7 +13,9 @@ import holdfast
 from holdfast.cli.app import command
 from holdfast.cli.formatting import format_closed_key_reason
 from holdfast.payments.description import describe_payment
-from kit.payments import PAID, Payment, Shop
+from kit.cluster import run_in_background
+from kit.payments import OPERATOR, PAID, Payment, Shop
+from kit.waiting import block_until
 
 pytestmark = pytest.mark.slow
 
@@ -102,7 +104,7 @@ def test_outcome_that_is_recorded_while_the_question_is_open_is_not_discarded(
     (file := tmp_path / "list.csv").write_text(
         f"key,token,state,decision\nlate,t{token},pending,reopen\n"
     )
-    at_terminal(lambda: bool(payment.settle(PAID, fail="book")), lambda: False)
+    at_terminal(lambda: bool(payment.settle(PAID, fail="book")))
     done = resolve(*(("--from", file) if is_from_file else ("late", "--token", token)), flags=())
     assert (done.exit_code, payment.closed.token) == (1, token)
     assert "paid but not booked: ch_1" in done.output
@@ -119,17 +121,54 @@ def test_question_says_that_a_finished_payment_loses_its_outcome(site, at_termin
     assert describe_payment(payment.closed).booked == "unknown"
 
 
-def test_outcome_that_is_recorded_just_before_the_request_arrives_is_reported(site, monkeypatch):
+@pytest.mark.parametrize("is_from_file", [False, True])
+@pytest.mark.parametrize("result", ["", "ch_2"])
+def test_outcome_that_is_recorded_just_before_the_request_arrives_is_not_discarded(
+    site, monkeypatch, tmp_path, is_from_file, result
+):
     hf, _, _, resolve = site
     payment, send = Payment(hf, "race").call(fail="response"), holdfast.AsyncClient.resolve
+    token, decision = payment.closed.token, "done" if result else "reopen"
+    (file := tmp_path / "list.csv").write_text(
+        f"key,token,decision,result\nrace,t{token},{decision},{result}\n"
+    )
 
     async def send_late(*arguments, **options):
         await asyncio.to_thread(payment.settle, PAID, fail="book")
         return await send(*arguments, **options)
 
     monkeypatch.setattr(holdfast.AsyncClient, "resolve", send_late)
-    done = resolve("race", "--token", payment.closed.token, "--result", "ch_1")
-    assert "check your books" in done.stderr
+    for_key = ("race", "--token", token, *(("--result", result) if result else ()))
+    done = resolve(*(("--from", file, "--text") if is_from_file else for_key))
+    assert (done.exit_code, "paid but not booked: ch_1" in done.output) == (1, True)
+    assert payment.call().shop.booked == [PAID]
+
+
+def test_list_does_not_reopen_a_key_whose_result_it_did_not_show(site, tmp_path):
+    hf, _, _, resolve = site
+    payment, file = Payment(hf, "paid").call(), tmp_path / "list.csv"
+    for state, exit_code in (("pending", 1), ("done", 0)):
+        file.write_text(f"key,token,state,decision\npaid,t{payment.closed.token},{state},reopen\n")
+        assert resolve("--from", file).exit_code == exit_code
+    assert payment.closed is None
+
+
+def test_command_works_below_the_format_level_of_the_guard(new_cluster, at_terminal):
+    cluster = new_cluster(nodes=1, settings="format_level_max: 10")
+    address = cluster.endpoints
+
+    def reopen(payment):
+        about = ["--token", str(payment.closed.token), "--reason", "checked", "--operator", "ops"]
+        return CliRunner().invoke(command, ["resolve", payment.key, *about, "--endpoints", address])
+
+    with run_in_background(cluster), holdfast.connect_sync(address) as hf:
+        block_until(lambda: '"format_level": 10' in cluster.log(cluster.names[0]))
+        quiet, late = (Payment(hf, key).call(holdfast.Processing()) for key in ("quiet", "late"))
+        with pytest.raises(holdfast.Refused, match="format level 11"):
+            hf.resolve("quiet", token=quiet.closed.token, recorded="", **OPERATOR)
+        at_terminal(lambda: True, lambda: bool(late.settle(PAID, fail="book")))
+        assert (reopen(quiet).exit_code, quiet.closed) == (0, None)
+        assert (reopen(late).exit_code, late.call().shop.booked) == (1, [PAID])
 
 
 def test_no_request_is_sent_while_a_call_that_may_record_an_outcome_holds_the_key(site):

@@ -14,6 +14,7 @@ from coordinator.console.scene import HOSTILE
 from coordinator.console.test_closed_keys import button, confirm, download
 from holdfast.cli.closed_keys import closed_csv
 from kit.payments import CHARGEBACK, PAID, STATES, Payment, leave_every_state
+from kit.waiting import until
 
 pytestmark = [pytest.mark.timeout(240), pytest.mark.asyncio(loop_scope="session")]
 
@@ -80,6 +81,35 @@ async def test_outcome_that_is_recorded_while_the_dialog_is_open_is_kept(cluster
     dialog = await confirm(page, "Record as paid")
     await expect(dialog).to_contain_text('"paid but not booked". Nothing was changed.')
     assert (await to_thread(payment.call)).shop.booked == [PAID]
+
+
+async def test_outcome_that_is_recorded_while_the_request_travels_is_kept(cluster, hf, page):
+    payment = await to_thread(Payment(hf, "raced").call, holdfast.Processing(0))
+
+    async def send_late(route):
+        await to_thread(payment.settle, PAID, fail="book")
+        await route.continue_()
+
+    await page.route("**/v1/locks/resolve", send_late)
+    await page.goto(f"{cluster.url('n1')}/ui/#/lock/raced")
+    await button(page, "Resolve as done").click()
+    await page.get_by_label("The provider's reference").fill("ch_1")
+    dialog = await confirm(page, "Record as paid")
+    await expect(dialog).to_contain_text('"paid but not booked". Nothing was changed.')
+    assert (await to_thread(payment.call)).shop.booked == [PAID]
+
+
+async def test_key_is_resolved_below_the_format_level_of_the_guard(new_cluster, page):
+    async with new_cluster(nodes=1, settings="format_level_max: 10") as old:
+        await until(lambda: '"format_level": 10' in old.log("n1"))
+        with holdfast.connect_sync(old.url("n1")) as hf:
+            await to_thread(Payment(hf, "old", find=None).call, fail="response")
+        await page.goto(f"{old.url('n1')}/ui/#/lock/old")
+        await button(page, "Resolve as done").click()
+        await page.get_by_label("The provider's reference").fill("ch_1")
+        dialog = await confirm(page, "Record as paid")
+        await expect(dialog).to_contain_text("Your decision is recorded.")
+        await page.goto("about:blank")
 
 
 async def test_overriding_an_unbooked_outcome_needs_consent_to_the_loss(cluster, hf, page):

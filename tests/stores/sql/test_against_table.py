@@ -153,7 +153,10 @@ class Walk:
             done = {"result": "by hand", "retain_ms": 30_000}
             how = self.draw.choice(({}, {"new_idempotency_key": True}, done))
             body = {"key": key, "token": closed["token"], "reason": "r", "operator": "o"}
-            await self.call("/locks/resolve", **body, **how)
+            seen = closed["result"] or closed.get("doubt", {}).get("note", "")
+            guard = self.draw.choice(({}, {"recorded": seen}, {"recorded": ""}))
+            for _ in range(1 + len(guard)):
+                await self.call("/locks/resolve", **body, **how, **guard)
 
     async def end(self, _: int) -> None:
         if self.draw.random() < 0.3:

@@ -1,7 +1,8 @@
 """Applies an operator's decisions for `holdfast resolve --from`, skipping the keys that have changed since the export.
 
 Invariants:
-* Each key is read again just before its decision is sent with the exported fencing token. A decision never replaces a result.
+* Each key is read again and compared with its row. The decision is then sent with the exported fencing token and the outcome that
+  was compared, so that it discards no outcome that the list did not show. A decision never replaces a result.
 * A request whose outcome is unknown is repeated only after the same check, so nothing is applied twice.
 """
 
@@ -16,6 +17,7 @@ from typing import Final
 import holdfast
 from holdfast import wire
 from holdfast.cli.closed_keys.decisions import REOPEN, REOPEN_NEW_KEY, Decision, is_same_result
+from holdfast.cli.closed_keys.guarded_resolution import resolve_as_seen
 from holdfast.cli.closed_keys.key_history import CONCURRENT_REQUESTS, KeyHistory
 from holdfast.cli.formatting import describe_state, format_result, is_import_event
 from holdfast.cli.output import Progress
@@ -32,6 +34,7 @@ EVENTS_SEARCHED_MAX: Final = 100
 """The newest events of a changed key that are searched for an earlier run of the same decision."""
 
 _PENDING_STATES: Final = ("pending", "overdue")
+_STATES_WITHOUT_RESULT: Final = ("in_doubt", "delay", *_PENDING_STATES)
 
 
 class Status(StrEnum):
@@ -124,8 +127,8 @@ class Batch:
                 item.status, item.detail = Status.APPLIED, ""
             elif found.status is Status.SKIPPED:
                 item.detail = f"the request may have been applied; {found.detail}"
-            if found.status is Status.READY:
-                await self._send(client, item)
+            if found.status is Status.READY and found.closed is not None:
+                await self._send(client, item, found.closed)
         except (holdfast.Unreachable, holdfast.UnknownOutcome) as error:
             self.outage = error
         except (holdfast.Refused, holdfast.Unsuitable) as error:
@@ -134,13 +137,13 @@ class Batch:
             elif item.status is not Status.UNKNOWN:
                 item.status, item.detail = Status.REFUSED, str(error)
 
-    async def _send(self, client: holdfast.AsyncClient, item: Item) -> None:
+    async def _send(self, client: holdfast.AsyncClient, item: Item, seen: holdfast.Closure) -> None:
         decision, before = item.decision, (item.status, item.detail)
         item.status, item.detail = Status.UNKNOWN, "the request may have been applied"
         try:
-            is_resolved = await client.resolve(
-                decision.key,
-                token=decision.token,
+            is_resolved = await resolve_as_seen(
+                client,
+                seen,
                 reason=decision.reason,
                 operator=self._operator,
                 result=decision.result,
@@ -209,6 +212,9 @@ def _compare_with_same_token(
     state = describe_state(closed)
     if closed.result is not None and decision.result is not None:
         detail = f"it has another result ({format_result(closed.result)}); only `holdfast resolve KEY` replaces one"
+        return Item(decision, Status.SKIPPED, detail, closed)
+    if closed.result is not None and decision.state in _STATES_WITHOUT_RESULT:
+        detail = f"it has got a result since the export ({format_result(closed.result)}); export it again"
         return Item(decision, Status.SKIPPED, detail, closed)
     payment = describe_payment(closed)
     if payment is not None and closed.doubt is not None and closed.doubt.note is not None:

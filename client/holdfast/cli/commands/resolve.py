@@ -14,6 +14,7 @@ from holdfast.cli import exit_codes
 from holdfast.cli.arguments import INPUT_FILE, SecondsRange
 from holdfast.cli.closed_keys import decisions
 from holdfast.cli.closed_keys.batch_resolution import awaits_booking
+from holdfast.cli.closed_keys.guarded_resolution import resolve_as_seen
 from holdfast.cli.closed_keys.resolve_file import FileRequest, list_risks, resolve_file
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.formatting import format_closed_key_reason, format_result
@@ -138,8 +139,8 @@ def resolve(
     \b
     Exit codes:
       0   the key was resolved, or every decision is in effect
-      1   nothing to resolve under that token, rejected, not confirmed,
-          or a row was skipped
+      1   nothing to resolve under that token, the key has changed,
+          rejected, not confirmed, or a row was skipped
       2   invalid arguments or file; nothing was changed
       69  no node responded, or an outcome is unknown; repeat the command
     """
@@ -167,13 +168,8 @@ def resolve(
         raise click.UsageError("--retain needs --result or --declined; omit it to reopen the key")
     must_ask = not yes and has_terminal()
     closed, is_busy = call_client_or_exit(endpoints, lambda client: _read(client, key, token))
-    # The key can gain an outcome under the same token while the question is open.
-    while must_ask and closed is not None and _confirm_or_exit(closed, result, new_idempotency_key):
-        seen = closed.result, closed.doubt and closed.doubt.note
-        closed, is_busy = call_client_or_exit(endpoints, lambda client: _read(client, key, token))
-        if closed is None or seen == (closed.result, closed.doubt and closed.doubt.note):
-            break
-        print_notice("the key has changed in the meantime")
+    if must_ask and closed is not None:
+        _confirm_or_exit(closed, result, new_idempotency_key)
     doubt, payment = (None, None) if closed is None else (closed.doubt, describe_payment(closed))
     if payment is not None and payment.loss and not must_ask:
         if not yes and doubt is not None and doubt.note is not None:
@@ -183,17 +179,19 @@ def resolve(
                 exit_codes.FAILED,
             )
         print_notice(f"warning: {payment.loss}")
-    renewal = {"new_idempotency_key": True} if new_idempotency_key else {}
+    request: dict[str, Any] = {
+        "reason": reason,
+        "operator": operator,
+        "result": result,
+        "retain": retain,
+    }
+    request["new_idempotency_key"] = new_idempotency_key
     resolved = not is_busy and call_client_or_exit(
         endpoints,
-        lambda client: client.resolve(
-            key,
-            token=token,
-            reason=reason,
-            operator=operator,
-            result=result,
-            retain=retain,
-            **renewal,
+        lambda client: (
+            client.resolve(key, token=token, **request)
+            if closed is None
+            else resolve_as_seen(client, closed, **request)
         ),
     )
     is_unbooked = (
@@ -209,6 +207,14 @@ def resolve(
         )
     elif resolved:
         print_line(f"{key} is {_describe_outcome(result, new_idempotency_key=new_idempotency_key)}")
+    if not resolved and closed is not None:
+        now = call_client_or_exit(endpoints, lambda client: client.read_lock(key)).closed
+        if now is not None and now.recorded != closed.recorded:
+            fail(
+                f"{key!r} has recorded another outcome in the meantime, so nothing was changed; it is now "
+                f"{format_closed_key_reason(now)}; check it with `holdfast show`",
+                exit_codes.FAILED,
+            )
     if not resolved:
         fail(
             f"{key!r}: nothing to resolve under token {token}, or a call is recovering the key; check its current state with "
@@ -284,10 +290,10 @@ def _check_file_options(options: decisions.ReadOptions, operator: str) -> None:
 
 def _confirm_or_exit(
     closed: holdfast.Closure, result: str | None, new_idempotency_key: bool
-) -> bool:
-    """Ask before a change that discards an outcome or may repeat work, and return whether it has asked. Exit if unconfirmed."""
+) -> None:
+    """Ask before a change that discards an outcome or may repeat work, and exit if it is not confirmed."""
     if not (risks := list_risks(closed, result, new_idempotency_key)):
-        return False
+        return
     after = _describe_outcome(result, new_idempotency_key=new_idempotency_key)
     if result is not None and wire.read_error_name(result) is None:
         after = f"done: {result}"
@@ -299,7 +305,6 @@ def _confirm_or_exit(
         print_notice(f"warning: {risk}")
     if not click.confirm("Resolve the key?", err=True):
         fail("nothing was changed", exit_codes.FAILED)
-    return True
 
 
 def _describe_outcome(result: str | None, *, new_idempotency_key: bool) -> str:

@@ -52,6 +52,7 @@ from holdfast.table.operations import (
     ReleaseWithOutcome,
     Resolve,
     ResolveDone,
+    ResolveIfUnchanged,
     ResolveWithNewIdempotencyKey,
     SetVerification,
 )
@@ -188,7 +189,9 @@ class SqlStore(Store):
                     token, await self._write_txn(endings.complete_hold, *ending)
                 )
             case Resolve():
-                return outcomes.Resolved(await self._resolve_closed_key(call))
+                return outcomes.Resolved(await self._resolve_closed_key(call, None))
+            case ResolveIfUnchanged(request):
+                return outcomes.Resolved(await self._resolve_closed_key(request, call))
             case SetVerification():
                 await self._write_txn(periods.set_verification, call)
                 return outcomes.VerificationChanged()
@@ -208,11 +211,11 @@ class SqlStore(Store):
                 )
         return await self._read_txn(detection.list_periods)
 
-    async def _resolve_closed_key(self, call: Resolve) -> bool:
+    async def _resolve_closed_key(self, call: Resolve, guard: ResolveIfUnchanged | None) -> bool:
         done = DoneResult(call.result, call.retain_ms) if isinstance(call, ResolveDone) else None
         is_renewed = isinstance(call, ResolveWithNewIdempotencyKey)
         change = await self._write_txn(
-            endings.resolve_closed_key, call.key, call.token, done, is_renewed
+            endings.resolve_closed_key, call.key, call.token, done, is_renewed, guard
         )
         if change is not None:  # a store has no history that could keep this
             reopened = "not done, with a new idempotency key" if is_renewed else "not done"

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from holdfast.table.entities import Closure
 from holdfast.table.once.doubts import repeats_operator_result
+from holdfast.table.operations import ResolveDone, ResolveIfUnchanged, ResolveWithNewIdempotencyKey
 from holdfast.table.outcomes import UNCLEAN, Previous, is_unresolved_unclean_end
 
 
@@ -39,3 +40,43 @@ def decide_resolution(
     is_unfinished = closure is None and named and (named.failed or named.ended in UNCLEAN)
     is_resolvable = is_unclean if result is None else is_unfinished
     return ResolveDecision(named, is_unclean) if is_resolvable else ResolveDecision()
+
+
+def decide_guard(
+    operation: ResolveIfUnchanged,
+    decision: ResolveDecision,
+    closure: Closure | None,
+    last: Previous | None,
+    generation: int | None,
+) -> bool | None:
+    """Return True if `operation` is in effect already, False if the key's recorded outcome differs, and None to apply `decision`.
+
+    `last` is None while the key is held, and `generation` is the version of its idempotency key. The token is not enough:
+
+        time 0  the operator reads a payment in doubt, with token 17 and no outcome
+        time 1  a lookup records `Paid`, and fails to book it; the token stays 17
+        time 2  the operator's request arrives, and would discard `Paid`
+    """
+    if decision.is_repeat:
+        return True
+    if decision.target is None and _is_reopened(operation, closure, last, generation):
+        return True
+    found = "" if closure is None else closure.result or closure.note or ""
+    return None if found == operation.recorded else False
+
+
+def _is_reopened(
+    operation: ResolveIfUnchanged,
+    closure: Closure | None,
+    last: Previous | None,
+    generation: int | None,
+) -> bool:
+    """Return whether the key is as an earlier copy of `operation` would have left it by reopening it."""
+    request = operation.request
+    is_renewed = generation == request.token
+    if type(request) is ResolveWithNewIdempotencyKey:
+        return is_renewed
+    if type(request) is ResolveDone or is_renewed or closure is not None or last is None:
+        return False
+    # An operator's result has a token of its own, above that of the last hold.
+    return last.token == request.token or (last.token < request.token and operation.recorded != "")

@@ -16,7 +16,7 @@ from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.limits.definitions import REPORTED_FORCED_TOKENS_MAX
 from holdfast.table.once import done_records, doubts, generations
 from holdfast.table.once.attempts import check_result_capacity
-from holdfast.table.once.resolution import ResolveDecision, decide_resolution
+from holdfast.table.once.resolution import ResolveDecision, decide_guard, decide_resolution
 from holdfast.table.operations import (
     ForceRelease,
     ForceReleaseWithin,
@@ -30,7 +30,11 @@ from holdfast.table.outcomes import Ended, ForceReleased, Refused, Resolved
 from holdfast.table.redis.redis_rules import end_key
 from holdfast.table.rules.lock_rules import close_keys_after_hold, remove_session
 from holdfast.table.rules.refusals import forbidden_prefix_refusal, limit_reached, not_held
-from holdfast.table.rules.validation import check_operator_request, check_result_and_retention
+from holdfast.table.rules.validation import (
+    check_guarded_resolve,
+    check_operator_request,
+    check_result_and_retention,
+)
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.table import (
     check_tokens_not_exhausted,
@@ -209,11 +213,17 @@ def resolve_if_unchanged(
     state: State, origin: Origin, operation: ResolveIfUnchanged, out: OutcomeList
 ) -> Steps | None:
     """Apply an operator's request, unless its key has recorded another outcome than the one that the operator saw."""
+    if refusal := check_guarded_resolve(operation):
+        out.append((origin, refusal))
+        return None
     request = operation.request
-    closure = state.find_closure(request.key)
-    is_named = closure is not None and closure.token == request.token
-    if closure and is_named and (closure.result or closure.note or "") != operation.recorded:
-        out.append((origin, Resolved(False)))
+    key, result = request.key, request.result if type(request) is ResolveDone else None
+    closure = state.find_closure(key)
+    decision = _decide(state, request, result, closure)
+    last = None if key in state.occupants else state.history.last_hold(key)
+    generation = generations.find_generation(state, key)
+    if (is_resolved := decide_guard(operation, decision, closure, last, generation)) is not None:
+        out.append((origin, Resolved(is_resolved)))
         return None
     if type(request) is ResolveDone:
         return resolve_done(state, origin, request, out)

@@ -154,6 +154,17 @@ def check_operator_request(
     return _check_attribution(operation.reason, operation.operator)
 
 
+def check_guarded_resolve(operation: operations.ResolveIfUnchanged) -> Refused | None:
+    """Return a refusal for the first invalid field of a `resolve` that names a recorded outcome, or None."""
+    request = operation.request
+    refusal = check_operator_request(request)
+    if refusal is None and type(request) is operations.ResolveDone:
+        refusal = check_result_and_retention(request)
+    return refusal or _check_result_or_checkpoint_text(
+        "recorded", operation.recorded, wire.RECORDED_BYTES_MAX
+    )
+
+
 def _check_attribution(reason: str, operator: str) -> Refused | None:
     for field, text, maximum in (
         ("reason", reason, wire.REASON_BYTES_MAX),

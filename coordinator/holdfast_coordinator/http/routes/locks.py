@@ -17,7 +17,12 @@ from holdfast.payments.description import add_payment
 from holdfast.protocol import bodies, grants, operations, queries, views
 from holdfast.protocol.history.history_details import ClosedKeysSearch, HoldEndCache
 from holdfast.protocol.problems import Problem
-from holdfast.table.operations import ForceRelease, ForceReleaseWithin, ResolveDone
+from holdfast.table.operations import (
+    ForceRelease,
+    ForceReleaseWithin,
+    ResolveDone,
+    ResolveIfUnchanged,
+)
 from holdfast.table.outcomes import ForceReleased, Granted, Resolved
 from holdfast.table.queries.scanning import IN_USE, KeyFilter, KeyPageScan, closed_key_filter
 from holdfast.table.table import visible_holds_on
@@ -160,9 +165,10 @@ class LockHandlers:
     async def reopen_key_or_mark_done(self, request: web.Request) -> web.Response:
         """Apply an operator's decision to reopen a blocked key or to mark its work as done."""
         identity, audit_fields = get_identity(request), get_audit_fields(request)
-        operation = operations.parse_resolve_request(
+        parsed = operations.parse_resolve_request(
             await read_body_rejecting_query(request, bodies.decode_resolve)
         )
+        operation = parsed.request if isinstance(parsed, ResolveIfUnchanged) else parsed
         audit_fields.update(
             operator=operation.operator, reason=operation.reason, tokens=[operation.token]
         )
@@ -170,7 +176,12 @@ class LockHandlers:
             audit_fields.update(marked_done=True)
         authorize(identity, "POST /v1/locks/resolve", (operation.key,))
         operation = replace(operation, operator=qualify_operator_name(identity, operation.operator))
-        resolved = await self._context.submit(identity, operation, Resolved)
+        parsed = (
+            replace(parsed, request=operation)
+            if isinstance(parsed, ResolveIfUnchanged)
+            else operation
+        )
+        resolved = await self._context.submit(identity, parsed, Resolved)
         audit_fields.update(resolved=resolved.resolved)
         return build_response(request, views.ResolvedView(resolved.resolved))
 

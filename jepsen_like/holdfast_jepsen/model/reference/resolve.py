@@ -25,12 +25,43 @@ GUARD_LEVEL = 11
 
 
 def apply_if_unchanged(table: Table, op: ResolveIfUnchanged) -> TableOutcome:
-    """Apply an operator's request, unless the record that it names has another outcome than the operator saw."""
-    request = op.request
-    named = [c for c in table.closures if (c.key, c.token) == (request.key, request.token)]
-    if any((each.result or each.note or "") != op.recorded for each in named):
+    """Apply an operator's request, unless it is in effect already, or the key has another outcome than the operator saw."""
+    request, closure = op.request, table.closure(op.request.key)
+    if _is_in_effect(table, op):
+        table.count(f"guarded {type(request).__name__} repeated")
+        return Resolved(True)
+    if op.recorded != ((closure and (closure.result or closure.note)) or ""):
+        table.count("resolve refused for another outcome")
         return Resolved(False)
     return mark_done(table, request) if isinstance(request, ResolveDone) else reopen(table, request)
+
+
+def _is_in_effect(table: Table, op: ResolveIfUnchanged) -> bool:
+    request, key, token = op.request, op.request.key, op.request.token
+    closure, last = table.closure(key), table.last_ends.get(key)
+    if isinstance(request, ResolveDone):
+        return _has_result(closure, request)
+    is_recovering = any(doubt.key == key for doubt in table.doubts_in_recovery())
+    is_unclean = last and last.token == token and table.has_unresolved_unclean_end(key)
+    if (closure and closure.token == token) or (is_unclean and not is_recovering):
+        return False
+    if isinstance(request, ResolveWithNewIdempotencyKey):
+        return table.generation(key) == token
+    if closure or table.holding(key) or last is None or table.generation(key) == token:
+        return False
+    return last.token <= token if op.recorded else last.token == token
+
+
+def _has_result(closure: ModelClosure | None, op: ResolveDone) -> bool:
+    if closure is None:
+        return False
+    if closure.result == op.result:
+        return closure.token >= op.token
+    return closure.note == _build_note(op.result) and closure.token > op.token
+
+
+def _build_note(result: str) -> str:
+    return '{"$holdfast":["$resolved",' + json.dumps(result, ensure_ascii=False) + "]}"
 
 
 def reopen(table: Table, op: Resolve) -> TableOutcome:
@@ -72,11 +103,8 @@ def reopen_as_not_done(table: Table, doubt: ModelClosure, owner: str | None) -> 
 
 def mark_done(table: Table, op: ResolveDone) -> TableOutcome:
     """Mark a key as done with an operator's result, if the hold `op.token` left the key blocked or its work unfinished."""
-    closure = table.closure(op.key)
-    if closure is not None and closure.result == op.result and closure.token >= op.token:
-        return Resolved(True)
-    note = '{"$holdfast":["$resolved",' + json.dumps(op.result, ensure_ascii=False) + "]}"
-    if closure is not None and closure.note == note and closure.token > op.token:
+    closure, note = table.closure(op.key), _build_note(op.result)
+    if _has_result(closure, op):
         return Resolved(True)
     end = closure or (table.last_ends[op.key] if table.is_unfinished(op.key) else None)
     if end is None or end.token != op.token or table.holding(op.key):

@@ -20,6 +20,7 @@ from holdfast.table.operations import (
     Operation,
     Resolve,
     ResolveDone,
+    ResolveIfUnchanged,
     SetVerification,
     Terms,
 )
@@ -61,6 +62,10 @@ def is_wellformed(op: Operation, limits: Limits) -> bool:
                 and is_text(op.reason, 1, wire.REASON_BYTES_MAX)
                 and is_text(op.operator, 1, wire.OPERATOR_BYTES_MAX)
                 and (not isinstance(op, ResolveDone) or is_result_valid(op))
+            )
+        case ResolveIfUnchanged():
+            return is_wellformed(op.request, limits) and is_value(
+                op.recorded, wire.RECORDED_BYTES_MAX
             )
         case MarkWithNote() if not is_note(op.note) or op.mark != "pending":
             return False

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
-from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL, PAYMENTS_LEVEL
+from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL, GUARDED_RESOLVE_LEVEL, PAYMENTS_LEVEL
 from holdfast.table.operations import (
     Acquire,
     Attempt,
@@ -26,6 +26,7 @@ from holdfast.table.operations import (
     ReleaseWithOutcome,
     Resolve,
     ResolveDone,
+    ResolveIfUnchanged,
     ResolveWithNewIdempotencyKey,
     Terms,
 )
@@ -55,10 +56,14 @@ RECOVERY_SHARE: Final = 0.6
 """The share of the steps on a key in doubt that begin or continue its recovery."""
 PAYMENT_SHARE: Final = 0.35
 """The share of the steps that are those of a payment, from format level 9 on."""
+GUARDED_SHARE: Final = 0.1
+"""The share of the steps that are a `resolve` with an expected outcome, from format level 11 on."""
 
 
 def draw_next_step(rng: random.Random, model: ReferenceModel, key: str) -> Operation:
     """Draw an operation that fits the state of `key` (free, held, done or blocked), or a late retry of an earlier operation."""
+    if model.level >= GUARDED_RESOLVE_LEVEL and rng.random() < GUARDED_SHARE:
+        return draw_guarded_resolution(rng, model, key)
     if model.level >= PAYMENTS_LEVEL and rng.random() < PAYMENT_SHARE:
         return draw_payment_step(rng, model, key)
     if rng.random() < RECOVERY_SHARE and (step := _draw_recovery_step(rng, model, key)):
@@ -98,6 +103,19 @@ def draw_payment_step(rng: random.Random, model: ReferenceModel, key: str) -> Op
     if chance < 0.7:
         return Complete(session, token, rng.choice((*VALUES, DECLINES[0])), wire.RETAIN_MS_MIN)
     return _draw_holder_step(rng, holds[0], key)
+
+
+def draw_guarded_resolution(
+    rng: random.Random, model: ReferenceModel, key: str
+) -> ResolveIfUnchanged:
+    """Draw a `resolve` that expects the outcome of `key` or an outdated one. It mostly names the record or the last hold."""
+    closure, last = model.closure(key), model.last_ends.get(key)
+    tokens = [each.token for each in (closure, closure, last) if each is not None]
+    token = rng.choice((*tokens, *tokens, model.generation(key) or model.token))
+    renewal = ResolveWithNewIdempotencyKey(key, token, "it bounced", "olga")
+    request = renewal if rng.random() < 0.25 else _draw_resolution(rng, key, token)
+    outcome = (closure and (closure.result or closure.note)) or ""
+    return ResolveIfUnchanged(request, rng.choice((outcome, outcome, "", rng.choice(VALUES))))
 
 
 def _draw_recovery_step(rng: random.Random, model: ReferenceModel, key: str) -> Operation | None:
@@ -206,7 +224,7 @@ def _draw_retry(rng: random.Random, hold: ModelRequest, key: str) -> Operation:
     return rng.choice((Release(hold.session, hold.token), _draw_resolution(rng, key, hold.token)))
 
 
-def _draw_resolution(rng: random.Random, key: str, token: int) -> Operation:
+def _draw_resolution(rng: random.Random, key: str, token: int) -> Resolve:
     if rng.random() < 0.5:
         return Resolve(key, token, "looked into it", "olga")
     return ResolveDone(key, token, "found it", "olga", rng.choice(VALUES), wire.RETAIN_MS_MIN)

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from holdfast.table.operations import ForceRelease, Resolve, ResolveDone
+from holdfast.table.formats.levels import GUARDED_RESOLVE_LEVEL
+from holdfast.table.operations import ForceRelease, Resolve, ResolveDone, ResolveIfUnchanged
 from holdfast.table.outcomes import ForceReleased, Refused
 from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast.wire import RETAIN_MS_MAX, Code
@@ -70,8 +71,8 @@ class Operator:
             if closure.key.startswith(payments.PREFIX):
                 self._reconcile(server, closure)
             else:
-                self._schedule_request(
-                    server, Resolve(closure.key, closure.token, "looked into", NAME), None
+                self._resolve(
+                    server, Resolve(closure.key, closure.token, "looked into", NAME), closure
                 )
         elif self._rng.chance(self._forces):
             operations = self._cluster.history.operations
@@ -107,9 +108,16 @@ class Operator:
         about = closure.key, closure.token, "asked the provider", NAME
         if reference := payments.backend.look_up_as_operator(order, closure.token):
             result = msgspec.json.encode(orders.Receipt(reference)).decode()
-            self._schedule_request(server, ResolveDone(*about, result, RETAIN_MS_MAX), None)
+            self._resolve(server, ResolveDone(*about, result, RETAIN_MS_MAX), closure)
         else:
-            self._schedule_request(server, Resolve(*about), None)
+            self._resolve(server, Resolve(*about), closure)
+
+    def _resolve(self, server: Server, request: Resolve, seen: Closure) -> None:
+        """Send `request` as the command does: with the outcome that was seen, if the cluster's format level allows it."""
+        assert server.node is not None
+        is_guarded = server.node.machine.level >= GUARDED_RESOLVE_LEVEL
+        operation = ResolveIfUnchanged(request, seen.note or "") if is_guarded else request
+        self._schedule_request(server, operation, None)
 
     def _force(self, server: Server, hold: Hold) -> None:
         now = self._cluster.world.now
@@ -124,7 +132,10 @@ class Operator:
         )
 
     def _schedule_request(
-        self, server: Server, operation: ForceRelease | Resolve, asked: Operation | None
+        self,
+        server: Server,
+        operation: ForceRelease | Resolve | ResolveIfUnchanged,
+        asked: Operation | None,
     ) -> None:
         def begin() -> None:
             if server.actor is not None and server.node is not None:
@@ -133,7 +144,10 @@ class Operator:
         self._cluster.world.at(self._cluster.world.now, begin, actor=server.actor)
 
     async def _submit(
-        self, server: Server, operation: ForceRelease | Resolve, asked: Operation | None
+        self,
+        server: Server,
+        operation: ForceRelease | Resolve | ResolveIfUnchanged,
+        asked: Operation | None,
     ) -> None:
         assert server.node is not None
         outcome: Any = await server.node.submit(operation)

@@ -36,6 +36,7 @@ from holdfast.table.operations import (
     ReplaceHold,
     Resolve,
     ResolveDone,
+    ResolveIfUnchanged,
     ResolveWithNewIdempotencyKey,
     SetLease,
     SetVerification,
@@ -98,6 +99,7 @@ HOLD_OPERATIONS: Final = (
     *("release with error",) * 2,
     *("mark",) * 4,
     *("note",) * 2,
+    "resolve if unchanged",
     "new generation",
     "complete keys",
     *("resolve done",) * 2,
@@ -316,6 +318,14 @@ class RandomOperationsWorkload:
                 )
             case "resolve done":
                 return ResolveDone(key, token, "found it", "olga", value, retain_ms)
+            case "resolve if unchanged":
+                about = key, hold.attempt.recovering or token, "looked into it", "olga"
+                requests = (
+                    Resolve(*about),
+                    ResolveWithNewIdempotencyKey(*about),
+                    ResolveDone(*about, value, retain_ms),
+                )
+                return ResolveIfUnchanged(rng.choice(requests), rng.choice(("", value, *NOTES)))
             case "checkpoint":
                 return Checkpoint(session, token, value, rng.choice((None, 1, 2, 3)))
             case "force":

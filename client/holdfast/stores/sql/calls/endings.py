@@ -32,7 +32,8 @@ from holdfast.stores.sql.schema.tables import records
 from holdfast.table.entities import Closure
 from holdfast.table.once import doubts
 from holdfast.table.once.attempts import check_mark_fits
-from holdfast.table.once.resolution import decide_resolution
+from holdfast.table.once.resolution import decide_guard, decide_resolution
+from holdfast.table.operations import ResolveIfUnchanged
 from holdfast.table.outcomes import Ended, Previous
 from holdfast.wire import Code
 
@@ -158,10 +159,16 @@ def complete_hold(
 
 
 def resolve_closed_key(
-    connection: Connection, key: str, token: int, done: DoneResult | None, new_idempotency_key: bool
+    connection: Connection,
+    key: str,
+    token: int,
+    done: DoneResult | None,
+    new_idempotency_key: bool,
+    guard: ResolveIfUnchanged | None,
 ) -> Resolution | None:
     """Reopen an in-doubt or done key, or store `done` as its result. Return None if `token` matches nothing to resolve.
 
+    `guard` is the request if it names a recorded outcome. None is also returned if the key has another one.
     A stored result gets a new token, so that a second operator who still has the old token cannot reopen finished work.
     """
     require_table(connection, records)
@@ -177,6 +184,10 @@ def resolve_closed_key(
     decision = decide_resolution(
         token, result, record, last, is_held=record is None and key not in free
     )
+    if guard is not None:
+        generation = generations.read_generations(connection, [key]).get(key)
+        if (is_resolved := decide_guard(guard, decision, record, last, generation)) is not None:
+            return Resolution(result) if is_resolved else None
     if decision.target is None:
         return Resolution(result) if decision.is_repeat else None
     if last is not None and decision.marks_last_hold:

@@ -103,16 +103,29 @@ const losses = (keys) => [...new Set(keys.map((each) => each.payment?.loss).filt
 const warnAboutResult = ({ result }) => (result !== undefined && parseJson(result) === undefined ? [NOT_JSON] : []);
 
 // Resolve a key only if it is as the operator saw it, and return { kind, why }. `onSend` is called before the request that changes it.
-// The node compares only the token, so a whole call may still record an outcome between the read and that request.
 async function sendIfUnchanged(closed, body, onSend) {
   const read = () => callApi("locks/read", { key: closed.key });
-  const lock = closed.by && (await read());
-  if (lock && (!lock.closed || !isSameRecord(closed, lock.closed))) return describeChange(closed, lock, body);
+  const findChange = async () => {
+    const lock = closed.by && (await read());
+    return lock && (!lock.closed || !isSameRecord(closed, lock.closed)) && describeChange(closed, lock, body);
+  };
+  const change = await findChange();
+  if (change) return change;
   onSend?.();
-  const { resolved } = await callApi("locks/resolve", { key: closed.key, token: closed.token, ...body });
-  if (!resolved) return { kind: "changed", why: "it was resolved or acquired just now" };
+  const { resolved } = await sendGuarded({ key: closed.key, token: closed.token, ...body }, closed.result ?? closed.doubt?.note ?? "");
+  if (!resolved) return (await findChange()) || { kind: "changed", why: "it was resolved or acquired just now" };
   if (body.result === undefined || !willBook(closed)) return { kind: "resolved" };
   return hasDecision((await read()).closed, body.result) ? { kind: "resolved", awaitsBooking: true } : { kind: "finished", why: NOT_AWAITING };
+}
+
+// Below format level 11, a cluster refuses `recorded` and compares only the token. A call can then record an outcome after the read.
+async function sendGuarded(request, recorded) {
+  try {
+    return await callApi("locks/resolve", { ...request, recorded });
+  } catch (problem) {
+    if (!(problem instanceof ApiError && (problem.problem.field === "recorded" || problem.message.includes("format level")))) throw problem;
+    return callApi("locks/resolve", request);
+  }
 }
 
 const hasDecision = (closed, result) => closed?.payment?.state === "decided" && parseJson(closed.doubt.note).$holdfast[1] === result;
