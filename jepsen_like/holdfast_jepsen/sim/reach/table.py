@@ -15,7 +15,7 @@ from holdfast.table.once import attempts, done_records, doubts, generations
 from holdfast.table.outcomes import Refused
 from holdfast.table.redis import redis_rules
 from holdfast.table.redis.redis_reads import read_version
-from holdfast.table.rules import holder_rules, lock_rules
+from holdfast.table.rules import holder_rules, lock_rules, operator_rules
 from holdfast_coordinator.node import limits_keeper
 from holdfast_coordinator.redis.requests import PendingCommands
 from holdfast_coordinator.redis.view import KeyspaceView
@@ -63,6 +63,8 @@ PROBES: Final[tuple[Probe, ...]] = (
     Probe("a lookup mark arrives after the body mark", holder_rules, "check_mark_fits",
           before=lambda hold, operation: hold.stage == "body" and operation.mark == "lookup"),
     Probe("a lookup ends a doubt", holder_rules, "record_reopening"),
+    Probe("a resolve meets an outcome that its operator did not see", operator_rules, "decide_guard",
+          after=lambda is_resolved, _, decision, *__: is_resolved is False and decision.target is not None),
     Probe("a plain recovery meets a pending key", attempts, "check_closed_key_refusal",
           before=lambda _, closure, terms: closure.is_pending and terms.attempt and not terms.attempt.lookup),
     Probe("the format level rises during a recovery", doubts, "add_details_to_closed_keys",
