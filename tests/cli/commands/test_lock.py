@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 import time
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -16,6 +17,8 @@ from click.testing import CliRunner
 import holdfast
 from holdfast.cli.app import command
 from holdfast.cli.run import child, lock_runner
+from holdfast.runtime.boot_clock import boot_seconds
+from holdfast.sessions.lease import Lease
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -25,6 +28,9 @@ class FakeGrant:
     token = 17
     fence = 17
     previous = None
+
+    def __init__(self) -> None:
+        self._hold = SimpleNamespace(lease=Lease(10.0, boot_seconds(), boot_seconds() + 600))
 
     def mark_failed(self) -> None:
         """Do nothing; test_failed_holds.py tests the effect of `mark_failed` on real stores."""
@@ -115,6 +121,14 @@ def test_lock_returns_command_exit_code_and_releases(client: FakeClient) -> None
     result = holdfast_lock("k", "--", "/bin/sh", "-c", "exit 7")
     assert result.exit_code == 7
     assert client.released
+
+
+def test_command_starts_only_after_the_renewal_of_a_lease_that_the_acquire_used_up(
+    client: FakeClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    readings = [0.5, 3.0, 4.9]
+    monkeypatch.setattr(FakeGrant, "remaining", lambda _: readings.pop(0) if readings else 8.0)
+    assert (holdfast_lock("k", "true").exit_code, readings) == (0, [])
 
 
 def test_command_environment_has_key_token_and_deadline(client: FakeClient, tmp_path: Any) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import signal
 import sys
@@ -11,14 +12,17 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from holdfast.cli import exit_codes
-from holdfast.cli.run import child, process_group, watchdog
+from holdfast.cli.run import child, process_group
 from holdfast.cli.run.child import SignalRelay, run_child
+from holdfast.sessions.lease import Lease
 from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 pytestmark = pytest.mark.slow
+
+ENDLESS = Lease(ttl=10.0, renewed_at=math.inf, deadline=math.inf)
 
 STUBBORN = """
 trap '' TERM
@@ -59,7 +63,9 @@ async def run(
     words = ["/bin/sh", "-c", command] if isinstance(command, str) else command
     environment = line.environment if line is not None else dict(os.environ)
     with SignalRelay(no_interruption) as relay:
-        return await run_child(words, environment, relay, grace=grace, stopping=stopping)
+        return await run_child(
+            words, environment, relay, lease=ENDLESS, grace=grace, stopping=stopping
+        )
 
 
 async def test_child_exit_code_is_returned() -> None:
@@ -157,12 +163,14 @@ async def test_signal_relay_restores_handlers_on_exit() -> None:
 # -- the wrapper itself is killed -----------------------------------------------------------------------------------------
 
 WRAPPER = """
-import asyncio, os, sys
+import asyncio, math, os, sys
 from holdfast.cli.run.child import SignalRelay, run_child
+from holdfast.sessions.lease import Lease
 
 async def main():
     with SignalRelay(lambda number: None) as relay:
-        command = asyncio.ensure_future(run_child(sys.argv[2:], os.environ, relay, grace=float(sys.argv[1])))
+        lease = Lease(10.0, math.inf, math.inf)
+        command = asyncio.ensure_future(run_child(sys.argv[2:], os.environ, relay, lease=lease, grace=float(sys.argv[1])))
         await asyncio.sleep(0)
         print("started", flush=True)
         await command
@@ -266,7 +274,7 @@ async def test_script_that_ends_its_helpers_with_kill_0_is_not_interrupted(line:
     script = """trap '' TERM; echo up > "$SAID"; read go < "$NEVER"; kill 0"""
     with SignalRelay(no_interruption) as relay:
         task = asyncio.ensure_future(
-            run_child(["sh", "-c", script], line.environment, relay, grace=1)
+            run_child(["sh", "-c", script], line.environment, relay, lease=ENDLESS, grace=1)
         )
         assert await line.said() == "up"
         line.never.write_text("go\n")
@@ -282,7 +290,7 @@ async def test_suspended_child_is_resumed_to_handle_a_stop_signal(line: Any) -> 
     assert await task == -signal.SIGTERM
 
 
-async def test_child_runs_with_a_notice_if_the_witness_cannot_start(
+async def test_child_runs_with_a_notice_if_the_helpers_cannot_start(
     line: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "executable", "/nonexistent/python")
@@ -290,11 +298,6 @@ async def test_child_runs_with_a_notice_if_the_witness_cannot_start(
     assert await line.said() == "up"
     line.never.write_text("go\n")
     assert await task == 3
-    assert "Ctrl-C may go unnoticed" in capsys.readouterr().err
-
-
-async def test_child_still_runs_on_a_system_without_a_shell(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(watchdog, "SHELL", "/nonexistent/sh")
-    assert await run([sys.executable, "-c", "raise SystemExit(3)"]) == 3
+    notices = capsys.readouterr().err
+    assert "Ctrl-C may go unnoticed" in notices
+    assert "runs on if holdfast is killed" in notices

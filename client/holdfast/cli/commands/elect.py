@@ -25,7 +25,7 @@ from holdfast.cli.run import lock_runner
     help="Maximum time to wait for leadership.",
 )
 @lock_runner.ttl_option("Lease duration: how long other candidates wait if the leader is killed.")
-@lock_runner.grace_option("Time between SIGTERM and SIGKILL for COMMAND if leadership is lost.")
+@lock_runner.grace_option
 @owner_option
 @endpoints_option
 @click.argument("name")
@@ -47,8 +47,8 @@ def elect(
     The leader holds the lock NAME. COMMAND receives the leadership epoch in HOLDFAST_TOKEN and HOLDFAST_FENCE. The
     epoch is greater than that of every earlier leader, and the systems that COMMAND writes to must reject lower ones.
 
-    Signals and exit codes work as in `holdfast lock`: 75 means that leadership was lost and COMMAND was stopped. Run
-    this command in a loop to campaign again.
+    Signals and exit codes work as in `holdfast lock`: COMMAND is dead when its lease can end, and 75 means that leadership
+    was lost and COMMAND was stopped. Run this command in a loop to campaign again.
     """
     request = lock_runner.LockCommandArguments(
         endpoints=endpoints,

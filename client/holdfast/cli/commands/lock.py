@@ -24,7 +24,7 @@ from holdfast.options import LockKeywords
 @lock_runner.ttl_option(
     "Lease duration: how long the lock outlives this process if it is killed. Renewed while COMMAND runs."
 )
-@lock_runner.grace_option("Time between SIGTERM and SIGKILL for COMMAND if the lock is lost.")
+@lock_runner.grace_option
 @owner_option
 @click.option(
     "--shared", is_flag=True, help="Take a shared (read) lock instead of an exclusive one."
@@ -89,6 +89,10 @@ def lock(
     acquired cancels the wait. The hold is recorded as failed unless COMMAND exits with 0 without having been interrupted
     (Ctrl-C, SIGQUIT, SIGHUP or SIGTERM).
 
+    COMMAND is dead when its lease can end. If renewals fail, its group gets SIGTERM when the smaller of --grace and a third
+    of --ttl is left, and SIGKILL at the lease's end. The lock then counts as lost, however COMMAND exits. If this process
+    is killed, the group gets SIGTERM at once, and SIGKILL after --grace or at the lease's end, whichever comes first.
+
     COMMAND receives these environment variables:
 
     \b
@@ -104,7 +108,7 @@ def lock(
       1          KEY was declined, whatever -E says; COMMAND was not run
       2          invalid arguments, or no permission for KEY; COMMAND was not run
       69         the cluster is unavailable, or a limit is reached; COMMAND was not run
-      75         the lock was lost; COMMAND was stopped (SIGTERM, then SIGKILL after --grace)
+      75         the lock was lost, or not renewed in time; COMMAND was stopped
       126        COMMAND cannot be executed
       127        COMMAND does not exist
       128+n      signal n cancelled the wait; COMMAND was not run

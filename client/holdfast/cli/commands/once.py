@@ -90,7 +90,7 @@ def _check_result(context: click.Context, option: click.Parameter, text: str) ->
 @lock_runner.ttl_option(
     "Lease duration: how long the lock outlives this process if it is killed. Renewed while COMMAND runs."
 )
-@lock_runner.grace_option("Time between SIGTERM and SIGKILL for COMMAND if the lock is lost.")
+@lock_runner.grace_option
 @owner_option
 @endpoints_option
 @click.argument("key")

@@ -1,7 +1,8 @@
 """Runs the child command of `holdfast lock` or `holdfast once` in its own process group and forwards signals to it.
 
 `run_child` returns when the last process of the group has ended, so that the caller holds its lock until then. If the caller
-is cancelled or killed, the group is stopped. A process that leaves the group, as a daemon does, is neither awaited nor stopped.
+is cancelled or killed, or its lease is about to end, the group is stopped. A process that leaves the group, as a daemon does, is
+neither awaited nor stopped.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from holdfast.cli.output import print_notice
 from holdfast.cli.run.process_group import list_running, signal_group, wait_until_ended
 from holdfast.cli.run.watchdog import Watchdog
 from holdfast.runtime.signals import signals_to_handle
+from holdfast.sessions.lease import Lease
 
 FORWARDED_SIGNALS: Final = (
     signal.SIGINT,
@@ -101,6 +103,7 @@ async def run_child(
     environment: Mapping[str, str],
     relay: SignalRelay,
     *,
+    lease: Lease,
     grace: float,
     inherits_input: bool = True,
     stopping: Callable[[], None] = lambda: None,
@@ -110,14 +113,15 @@ async def run_child(
 
     With `inherits_input`, the command gets standard input and all other descriptors that this process has inherited.
     On cancellation, calls `stopping`, sends SIGTERM to the group and SIGKILL after `grace` seconds, then re-raises.
+    If `lease` is about to end, the watchdog stops the group; `stopping` is called then too, and the status is returned.
     Raises OSError if the command cannot be executed; `started` has not been called then.
     """
-    with Watchdog(grace) as watchdog:
+    with Watchdog(lease, grace, stopping) as watchdog:
         process = _start_process(command, environment, watchdog, inherits_input)
         started()
         try:
-            status = await _wait_for_leader(process, relay, grace, stopping)
-            stopped_by = await _wait_for_leftovers(process.pid, relay, grace, stopping)
+            status = await _wait_for_leader(process, relay, watchdog, stopping)
+            stopped_by = await _wait_for_leftovers(relay, watchdog, stopping)
         except BaseException:
             signal_group(process.pid, signal.SIGKILL)
             raise
@@ -125,14 +129,16 @@ async def run_child(
 
 
 async def _wait_for_leader(
-    process: subprocess.Popen[bytes], relay: SignalRelay, grace: float, stopping: Callable[[], None]
+    process: subprocess.Popen[bytes],
+    relay: SignalRelay,
+    watchdog: Watchdog,
+    stopping: Callable[[], None],
 ) -> int:
     """Wait for `process` and return its exit status. Meanwhile, give its process group the terminal and forward signals to it."""
-    group = process.pid
     with (
-        relay.route_to(functools.partial(_forward_signal, group)),
+        relay.route_to(functools.partial(_forward_signal, watchdog)),
         witness_signals(process, relay.stop_signals, relay.record_signal),
-        _give_terminal_to_group(group, relay),
+        _give_terminal_to_group(process.pid, relay),
     ):
         # Waiting in a thread is the only method that works on every platform and event loop.
         ended = asyncio.get_running_loop().run_in_executor(None, process.wait)
@@ -140,19 +146,19 @@ async def _wait_for_leader(
             return await asyncio.shield(ended)
         except asyncio.CancelledError:
             stopping()
-            await _terminate_group(group, ended, grace)
+            await _terminate_group(watchdog, ended)
             await ended
             raise
 
 
 async def _wait_for_leftovers(
-    group: int, relay: SignalRelay, grace: float, stopping: Callable[[], None]
+    relay: SignalRelay, watchdog: Watchdog, stopping: Callable[[], None]
 ) -> signal.Signals | None:
-    """Wait for the processes left in `group` after its leader exits. If a stop signal arrives, kill them and return that signal.
+    """Wait for the processes left in the group after its leader exits. If a stop signal arrives, kill them and return that signal.
 
     Ctrl-C is not merely forwarded, because the background processes of a script ignore it.
     """
-    loop = asyncio.get_running_loop()
+    loop, group, grace = asyncio.get_running_loop(), watchdog.group, watchdog.grace
     stop: asyncio.Future[signal.Signals] = loop.create_future()
 
     def handle_signal(number: signal.Signals) -> None:
@@ -160,7 +166,7 @@ async def _wait_for_leftovers(
         if number in STOP_SIGNALS and number != signal.SIGHUP and not stop.done():
             stop.set_result(number)
         else:
-            _forward_signal(group, number)
+            _forward_signal(watchdog, number)
 
     ended = asyncio.ensure_future(wait_until_ended(group))
     notice_timer = loop.call_later(LEFTOVER_NOTICE_SECONDS, _print_leftover_notice, group)
@@ -172,12 +178,12 @@ async def _wait_for_leftovers(
             notice_timer.cancel()
             if not ended.done():
                 print_notice(f"stopping the leftover processes; SIGKILL follows in {grace:g} s")
-                await _terminate_group(group, ended, grace)
+                await _terminate_group(watchdog, ended)
             await asyncio.shield(ended)
         except asyncio.CancelledError:
             notice_timer.cancel()
             stopping()
-            await _terminate_group(group, ended, grace)
+            await _terminate_group(watchdog, ended)
             raise
         finally:
             ended.cancel()
@@ -192,10 +198,12 @@ def _print_leftover_notice(group: int) -> None:
     )
 
 
-def _forward_signal(group: int, number: signal.Signals) -> None:
-    signal_group(group, number)
+def _forward_signal(watchdog: Watchdog, number: signal.Signals) -> None:
+    if number == signal.SIGTERM:
+        watchdog.note_sigterm()
+    signal_group(watchdog.group, number)
     if number in STOP_SIGNALS:
-        signal_group(group, signal.SIGCONT)  # a suspended process must resume to handle it
+        signal_group(watchdog.group, signal.SIGCONT)  # a suspended process must resume to handle it
 
 
 def _start_process(
@@ -220,12 +228,12 @@ def _start_process(
     return process
 
 
-async def _terminate_group(group: int, ended: asyncio.Future[Any], grace: float) -> None:
-    """Send SIGTERM to a group, and SIGKILL as soon as `ended` is done or `grace` seconds have passed."""
-    _forward_signal(group, signal.SIGTERM)
-    await asyncio.wait([ended], timeout=grace)
+async def _terminate_group(watchdog: Watchdog, ended: asyncio.Future[Any]) -> None:
+    """Send SIGTERM to the watched group, and SIGKILL as soon as `ended` is done or the grace period has passed."""
+    _forward_signal(watchdog, signal.SIGTERM)
+    await asyncio.wait([ended], timeout=watchdog.grace)
     # Kill the group even if the child has exited: its descendants have lost the lock too.
-    signal_group(group, signal.SIGKILL)
+    signal_group(watchdog.group, signal.SIGKILL)
 
 
 @contextlib.contextmanager

@@ -1,7 +1,8 @@
 """Runs a child command while holding a lock, for `holdfast lock` and `holdfast elect`. `holdfast once` reuses the helpers.
 
-The child never runs without the lock: it starts after the grant and is stopped if the lock is lost. Otherwise its own
-exit status is returned. Messages go to standard error, because standard output belongs to the child.
+The child never runs without the lock: it starts after the grant, is dead when its lease can end, and is stopped if the lock is
+lost in another way. Otherwise its own exit status is returned. Messages go to standard error, because standard output belongs
+to the child.
 """
 
 from __future__ import annotations
@@ -12,9 +13,9 @@ import re
 import shlex
 import signal
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import click
 
@@ -28,13 +29,18 @@ from holdfast.cli.formatting import describe_ending, format_resolve_command
 from holdfast.cli.options import CommandFunction
 from holdfast.cli.output import print_notice
 from holdfast.cli.run.child import SignalRelay, run_child
+from holdfast.cli.run.watchdog import RENEWAL_POLL_SECONDS
+from holdfast.grant import hold_of
 from holdfast.options import LockKeywords
 from holdfast.results.refusals import describe_doubt
 from holdfast.runtime.boot_clock import boot_seconds
 
+if TYPE_CHECKING:
+    from holdfast.sessions.session import Session
+
 TTL_SECONDS_DEFAULT: Final = 10.0
 GRACE_SECONDS_DEFAULT: Final = 5.0
-"""Default time between SIGTERM and SIGKILL for a child whose lock is lost, as in `consul lock`."""
+"""Default of the longest time between SIGTERM and SIGKILL for a child that is stopped, as in `consul lock`."""
 GRACE_SECONDS_MAX: Final = 24 * 3600.0
 WAIT_NOTICE_SECONDS: Final = 2.0
 """Delay before a terminal user is notified that the command is waiting for the lock."""
@@ -110,16 +116,17 @@ def ttl_option(help_text: str) -> Callable[[CommandFunction], CommandFunction]:
     )
 
 
-def grace_option(help_text: str) -> Callable[[CommandFunction], CommandFunction]:
-    """Return a decorator that adds `--grace` with the given help text."""
+def grace_option(command: CommandFunction) -> CommandFunction:
+    """Add `--grace`."""
     return click.option(
         "--grace",
         type=SecondsRange(0, GRACE_SECONDS_MAX),
         default=GRACE_SECONDS_DEFAULT,
         show_default=True,
         metavar="SEC",
-        help=help_text,
-    )
+        help="Time between SIGTERM and SIGKILL when COMMAND is stopped. If renewals fail, it is at most a third of --ttl, "
+        "and ends with the lease.",
+    )(command)
 
 
 def parse_child_command(command: tuple[str, ...]) -> tuple[str, ...]:
@@ -184,11 +191,6 @@ async def _acquire_and_run(
     Cancellation during the wait withdraws the request from the queue. The exit code is appended to `ended` as soon as
     it is known, so that a signal during the release cannot change it.
     """
-
-    def stopping() -> None:
-        print_notice(f"lost the lock {request.key!r}; stopping the command")
-        ended.append(exit_codes.LOST)
-
     options: LockKeywords = {**request.options, "wait": request.wait}
     notice_timer = schedule_wait_notice(request)
     try:
@@ -197,10 +199,7 @@ async def _acquire_and_run(
             _untyped_lock_method(client)(request.key, **options) as grant,
         ):
             notice_timer.cancel()
-            environment = build_child_environment(request.key, grant)
-            status = await run_child(
-                request.command, environment, relay, grace=request.grace, stopping=stopping
-            )
+            status = await run_under_grant(request.command, request, grant, relay, ended)
             # A command that is asked to stop may clean up and exit with 0 without having finished its work.
             if status != 0 or relay.stopped_by is not None:
                 grant.mark_failed()
@@ -220,6 +219,48 @@ async def _acquire_and_run(
         return ended[-1] if ended and not isinstance(error, holdfast.LockLost) else code
     finally:
         notice_timer.cancel()
+
+
+async def run_under_grant(
+    command: Sequence[str],
+    request: LockCommandArguments,
+    grant: holdfast.Grant,
+    relay: SignalRelay,
+    ended: list[int],
+    *,
+    variables: Mapping[str, str] | None = None,
+    inherits_input: bool = True,
+    started: Callable[[], None] = lambda: None,
+) -> int:
+    """Run `command` inside the block of `grant`, with the further environment `variables`, and return its exit status.
+
+    If the command is stopped for the lock's sake, the exit code is appended to `ended`, and the block raises `LockLost`.
+    """
+    hold = hold_of(grant)
+
+    def stopping() -> None:
+        if not ended:
+            print_notice(f"lost the lock {request.key!r}; stopping the command")
+            ended.append(exit_codes.LOST)
+
+    # A slow acquire can use up most of a short lease. The watchdog would then stop the command before the renewal arrives.
+    while grant.remaining() < hold.lease.ttl / 2:  # noqa: ASYNC110 - the loss of the lock ends the wait
+        await asyncio.sleep(RENEWAL_POLL_SECONDS)
+    status = await run_child(
+        command,
+        {**_build_child_environment(request.key, grant), **(variables or {})},
+        relay,
+        lease=hold.lease,
+        grace=request.grace,
+        inherits_input=inherits_input,
+        stopping=stopping,
+        started=started,
+    )
+    if ended:
+        # Even if renewals have resumed, the hold must expire. A release would bypass --on-unclean and --require-clean.
+        cast("Session", hold.session).expire_locally()
+        await asyncio.sleep(0)  # delivers the cancellation of the block
+    return status
 
 
 def report_start_failure(request: LockCommandArguments, error: OSError) -> int:
@@ -269,12 +310,13 @@ def _untyped_lock_method(client: holdfast.AsyncClient) -> Callable[..., holdfast
     return client.lock
 
 
-def build_child_environment(key: str, grant: holdfast.Grant) -> Mapping[str, str]:
+def _build_child_environment(key: str, grant: holdfast.Grant) -> Mapping[str, str]:
     """Return a copy of the environment plus the variables that describe the held lock, such as `HOLDFAST_TOKEN`."""
     deadline = boot_seconds() + grant.remaining()
     fence = {} if grant.fence is None else {"HOLDFAST_FENCE": str(grant.fence)}
+    # The fence of an outer command belongs to another key. The idempotency key of an outer `once` still names the work.
     return {
-        **os.environ,
+        **{name: value for name, value in os.environ.items() if name != "HOLDFAST_FENCE"},
         **fence,
         "HOLDFAST_LOCK": key,
         "HOLDFAST_TOKEN": str(grant.token),

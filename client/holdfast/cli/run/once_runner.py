@@ -19,13 +19,14 @@ from holdfast.cli.connection import connect, find_store_kind
 from holdfast.cli.formatting import format_resolve_command
 from holdfast.cli.output import print_notice
 from holdfast.cli.run import lock_runner
-from holdfast.cli.run.child import SignalRelay, run_child
-from holdfast.cli.run.watchdog import SHELL
+from holdfast.cli.run.child import SignalRelay
 from holdfast.grant import hold_of
 from holdfast.locking.flows import run_flow
 from holdfast.once import OnceFunction, OnceKeywords
 from holdfast.once.serialization.results import ResultCodec
 from holdfast.results.refusals import describe_doubt
+
+SHELL: Final = "/bin/sh"
 
 NOT_DONE_EXIT_CODE: Final = 199
 """The exit code by which `--recover` allows another run. Shells, signals, interpreters and common tools do not fail with it."""
@@ -207,7 +208,7 @@ class _OnceRun:
     async def _outwait_previous_command(self, grant: holdfast.Grant) -> None:
         """If the previous holder lost the lock, wait until its command must have stopped. Assume the same `--ttl` and `--grace`.
 
-        time 0   a lease expires; its command gets SIGTERM, and keeps working
+        time 0   a hold is forced, or expires under a release before 0.5.0; its command gets SIGTERM, and keeps working
         time 1   without this wait, `--recover` finds no result, and the command starts again
         time 2   the first command finishes within its grace period
         """
@@ -229,23 +230,15 @@ class _OnceRun:
         inherits_input: bool,
     ) -> int:
         self._notice_timer.cancel()
-        key, grant = self._lock.key, holdfast.current_grant()
-
-        def stopping() -> None:
-            print_notice(f"lost the lock {key!r}; stopping the command")
-            self._ended.append(exit_codes.LOST)
-
-        environment = {
-            **lock_runner.build_child_environment(key, grant),
-            "HOLDFAST_IDEMPOTENCY_KEY": grant.idempotency_key,
-        }
-        return await run_child(
+        grant = holdfast.current_grant()
+        return await lock_runner.run_under_grant(
             command,
-            environment,
+            self._lock,
+            grant,
             self._relay,
-            grace=self._lock.grace,
+            self._ended,
+            variables={"HOLDFAST_IDEMPOTENCY_KEY": grant.idempotency_key},
             inherits_input=inherits_input,
-            stopping=stopping,
             started=started,
         )
 

@@ -1,80 +1,160 @@
-"""Stops the child of `holdfast lock` if `holdfast lock` itself is killed (SIGKILL, out of memory).
+"""Ends the child's process group before its lease can end, even if `holdfast` itself is killed, suspended or blocked.
 
-    time 0   a shell starts and reads from a pipe whose write end only this process holds
-    time 1   the child starts, and the shell receives its process group
-    time 2   either this process reports the end of the group and the shell exits, or this process dies and the pipe closes:
-             the shell then sends SIGTERM to the group, and SIGKILL after the grace period
+A helper process reads the lease's deadline from a pipe after each renewal. With a TTL of 10 s and a grace period of 5 s:
 
-The alternative, PR_SET_PDEATHSIG, works only on Linux, misses grandchildren, is reset by setuid programs, and must be
-set between fork and exec, where a threaded process may hang. A child that moves to another group or session, as daemons
-do, is not covered.
+    0.0 s   the last renewal is sent; the next one is due at 3.3 s, and fails
+    6.6 s   a third of the TTL is left, which is less than the grace period: the helper sends SIGTERM
+    9.9 s   the helper sends SIGKILL; if renewals have resumed, it does so only at the end of the grace period
+    10.0 s  the store may grant the lock to the next holder
+
+If this process dies, the pipe closes, and the helper sends SIGTERM at once. If the group already had a SIGTERM from this
+process, the helper sends SIGKILL instead. A nested command depends on that, because its child is in a group of its own:
+
+    time 0  the outer lease is about to end; the inner `holdfast` gets SIGTERM, and forwards it
+    time 1  the outer lease ends, and the inner `holdfast` gets SIGKILL; its child must not get another grace period
+
+The alternative, PR_SET_PDEATHSIG, works only on Linux, knows no deadline, and misses grandchildren. A child that moves to
+another group or session, as daemons do, is not covered.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
+import signal
 import subprocess
+import sys
+from collections.abc import Callable
 from typing import Final, Self
 
-SHELL: Final = "/bin/sh"
-_SCRIPT: Final = """
-read -r group || exit 0
-read -r ended && exit 0
-kill -s TERM -- "-$group"
-kill -s CONT -- "-$group"
-tenths=$1
-while [ "$tenths" -gt 0 ] && kill -s 0 -- "-$group"; do
-  sleep 0.1
-  tenths=$((tenths - 1))
-done
-kill -s KILL -- "-$group"
+from holdfast.cli.output import print_notice
+from holdfast.cli.run.process_group import signal_group
+from holdfast.runtime.boot_clock import BOOT_CLOCK_ID, boot_seconds
+from holdfast.runtime.clock import BootClock
+from holdfast.sessions.lease import RISK_FRACTION, Lease
+
+RENEWAL_POLL_SECONDS: Final = 0.01
+"""The time between two looks at a lease whose renewal is due. It is 1 % of the shortest TTL."""
+
+_PROGRAM: Final = """
+import os, select, signal, sys, time
+signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+clock, grace, warning = int(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3])
+def attempt(call, *arguments):
+    try:
+        call(*arguments)
+    except (BrokenPipeError, PermissionError):
+        pass
+group, pipes, terminated_at, wait = 0, [0], None, None
+while True:
+    while select.select(pipes, [], [], wait)[0]:
+        wait = 0
+        if words := os.read(0, 65536).split():
+            group, deadline, had_sigterm = int(words[-3]), float(words[-2]), int(words[-1])
+        else:
+            pipes = []
+    if not group:
+        break
+    now = time.clock_gettime(clock)
+    attempt(os.killpg, group, 0)
+    if not pipes and had_sigterm:
+        deadline = now
+    elif terminated_at is None and (not pipes or now >= deadline - warning):
+        terminated_at = now
+        attempt(os.write, 1, b"!")
+        attempt(os.killpg, group, signal.SIGTERM)
+        attempt(os.killpg, group, signal.SIGCONT)
+    kill_at = deadline if terminated_at is None else min(deadline, terminated_at + grace)
+    if now >= kill_at:
+        os.killpg(group, signal.SIGKILL)
+        break
+    wait = min(0.25, (deadline - warning if terminated_at is None else kill_at) - now)
+"""
+"""The helper's source code. It writes to its output before it signals the group, and ends with an error once the group is gone.
+
+It wakes four times a second, because the timeout of `select` does not count a system suspend.
 """
 
 
 class Watchdog:
-    """A helper process that kills the child command if this process dies.
+    """A helper process that stops the child's group when `lease` is about to end, or when this process dies.
 
-    Use it as a context manager around the child's lifetime. `grace` is the time between SIGTERM and SIGKILL, in
-    seconds.
+    Use it as a context manager around the child's lifetime. `grace` is the longest time between SIGTERM and SIGKILL, in seconds.
+    `stopping` is called, at the latest when the block ends, if the group was stopped. It may be called more than once.
     """
 
-    def __init__(self, grace: float) -> None:
-        self._grace_deciseconds = round(grace * 10)
-        self._shell: subprocess.Popen[bytes] | None = None
-        self._is_watching = False
+    def __init__(self, lease: Lease, grace: float, stopping: Callable[[], None]) -> None:
+        self.grace: Final = grace
+        self.group = 0
+        self._lease, self._stopping = lease, stopping
+        self._had_sigterm = False
+        self._helper: subprocess.Popen[bytes] | None = None
+        self._follower: asyncio.Task[None] | None = None
 
     def __enter__(self) -> Self:
-        # In an image without a shell, the child runs without a watchdog.
-        with contextlib.suppress(FileNotFoundError):
-            self._shell = subprocess.Popen(  # noqa: S603 - a fixed script and a number
-                [SHELL, "-c", _SCRIPT, "sh", str(self._grace_deciseconds)],
+        warning = min(self.grace, self._lease.ttl * RISK_FRACTION)
+        # The path of a virtual environment may contain "holdfast", and a kill by that name must miss the helper.
+        python = os.path.realpath(sys.executable)
+        try:
+            self._helper = subprocess.Popen(  # noqa: S603 - a fixed program and numbers
+                [python, "-IS", "-c", _PROGRAM, *map(str, (BOOT_CLOCK_ID, self.grace, warning))],
                 bufsize=0,
                 stdin=subprocess.PIPE,
-                # Do not keep the child's output pipe open.
-                stdout=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
                 stderr=subprocess.DEVNULL,
                 cwd="/",
-                env={"PATH": os.defpath},
-                # The shell must survive a SIGKILL sent to this process's group.
+                # The helper must survive a SIGKILL or SIGSTOP sent to this process's group.
                 start_new_session=True,
             )
+        except OSError as error:
+            print_notice(
+                f"cannot start {python!r} ({error.strerror}), so the command runs on if holdfast is killed"
+            )
+        else:
+            for pipe in filter(None, (self._helper.stdin, self._helper.stdout)):
+                os.set_blocking(pipe.fileno(), False)
         return self
 
     def register_process_group(self, group: int) -> None:
-        """Register the process group to kill if this process dies."""
-        self._is_watching = True
-        self._send_line(f"{group}\n")
+        """Begin to watch the process group `group`."""
+        self.group = group
+        self._send_state()
+        self._follower = asyncio.create_task(self._follow_lease())
+
+    def note_sigterm(self) -> None:
+        """Record that this process sends SIGTERM to the group."""
+        self._had_sigterm = True
+        self._send_state()
 
     def __exit__(self, *_: object) -> None:
-        """Dismiss the watchdog process and wait for it to exit."""
-        if self._is_watching:
-            self._send_line("ended\n")
-        if self._shell is not None:
-            self._shell.communicate()
+        """End the helper process, and call `stopping` if it has signalled the group."""
+        if self._follower is not None:
+            self._follower.cancel()
+        if self._helper is not None:
+            with self._helper:
+                self._helper.kill()
+                self._helper.wait()
+                self._read_report()
 
-    def _send_line(self, line: str) -> None:
-        if self._shell is not None and self._shell.stdin is not None:
-            # The shell was killed: the command continues without it.
+    async def _follow_lease(self) -> None:
+        """Pass each renewal on to the helper. Kill the group at the deadline too, in case the helper is gone."""
+        lease, clock = self._lease, BootClock()
+        while (now := boot_seconds()) < lease.deadline:
+            self._send_state()
+            self._read_report()
+            await clock.sleep_until(max(lease.renewal_due_at(), now + RENEWAL_POLL_SECONDS))
+        signal_group(self.group, signal.SIGKILL)
+        self._stopping()
+
+    def _read_report(self) -> None:
+        if self._helper is not None and self._helper.stdout and self._helper.stdout.read(1):
+            self._stopping()
+
+    def _send_state(self) -> None:
+        if self._helper is not None and self._helper.stdin is not None:
+            # A fixed width, so that no read of the helper ends inside a line.
+            line = f"{self.group} {self._lease.deadline} {self._had_sigterm:d}".ljust(64)
+            # The helper ends with the group. If it was killed instead, `_follow_lease` still keeps the deadline.
             with contextlib.suppress(BrokenPipeError):
-                self._shell.stdin.write(line.encode())
+                self._helper.stdin.write(line.encode())
