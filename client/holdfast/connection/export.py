@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from holdfast.connection.failures import BUSY_CODES
 from holdfast.connection.requester import TRY_SECONDS
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import HoldfastError, Refused, Unreachable
@@ -46,7 +47,7 @@ async def _open_with_failover(source: EventSource, after: int) -> ByteStream:
         except Refused as error:
             if error.status < 429:  # every node would refuse
                 raise
-            failure = error
+            failure = Unreachable(f"{endpoint}: {error}") if error.code in BUSY_CODES else error
         source.endpoints.fail_over_from(endpoint)
         tries += 1
         if not await source.back_off(tries, give_up_at):
