@@ -39,6 +39,7 @@ from holdfast.table.formats.codec import decode_entry, encode_operation
 from holdfast.table.formats.levels import (
     ATTEMPTS_LEVEL,
     DOUBT_DETAILS_LEVEL,
+    GRADUAL_CLEANUP_LEVEL,
     HIGHEST_LEVEL,
     MEMBERSHIP_CHANGES_LEVEL,
     PAYMENTS_LEVEL,
@@ -82,6 +83,7 @@ from holdfast.table.operations import (
     ReopenWithSilence,
     Resolve,
     ResolveDone,
+    ResolveIfUnchanged,
     ResolveWithNewIdempotencyKey,
     SetRedisDatabases,
     SetVerification,
@@ -305,6 +307,31 @@ def stray_operations() -> list[Operation]:
     ]
 
 
+def guarded_resolve_operations(last_token: int) -> list[Operation]:
+    """Return operations of level 11: a `resolve` that expects the wrong outcome, and one that expects the recorded outcome."""
+    session, request = "n" * 32, Resolve("guarded", last_token + 1, "no charge", "on-call")
+    return [
+        Acquire(("guarded",), session, 60_000),
+        Complete(session, last_token + 1, '"ch_4"', DAY_MS),
+        ResolveIfUnchanged(request, ""),
+        ResolveIfUnchanged(request, '"ch_4"'),
+    ]
+
+
+def cleanup_operations() -> list[Operation]:
+    """Return operations of level 11, which leave remembered refusals and a closed session whose cleanup is unfinished."""
+    session = "o" * 32
+    groups = [tuple(f"many/{hold}/{key}" for key in range(64)) for hold in range(16)]
+    return [
+        OpenSession(session, 60_000, "worker-o"),
+        *(Acquire(keys, session) for keys in groups),
+        Acquire(groups[0][:1], "p" * 32, 60_000, request_id=1),
+        Cancel("q" * 32, "order-8"),
+        CloseSession(session),
+        Acquire(groups[-1][:1], "r" * 32, 60_000),
+    ]
+
+
 def redis_operations() -> list[Operation]:
     """Return the operations of level 6, which create every kind of record that this level adds."""
     writes = (
@@ -371,10 +398,17 @@ def entries(level: int) -> list[bytes]:
         numbered = tuple((Origin("n1", 1, number), each) for number, each in further)
         made.append(encode_entry(_entry(level, 7, 25, numbered)))
     made += [encode_entry(_entry(level, 7, 500)) for _ in range(6)]
-    if level >= STRAY_CLIENTS_LEVEL:
-        further = enumerate(stray_operations(), machine_after(made).last_sequence("n1", 1) + 1)
+
+    def append(last: list[Operation]) -> None:
+        further = enumerate(last, machine_after(made).last_sequence("n1", 1) + 1)
         numbered = tuple((Origin("n1", 1, number), each) for number, each in further)
         made.append(encode_entry(_entry(level, 7, 25, numbered)))
+
+    if level >= STRAY_CLIENTS_LEVEL:
+        append(stray_operations())
+    if level >= GRADUAL_CLEANUP_LEVEL:
+        append(guarded_resolve_operations(machine_after(made).last_token))
+        append(cleanup_operations())
     return made
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import os
 import subprocess
@@ -17,7 +18,7 @@ from mixed_versions import MixedCluster
 
 import holdfast
 from holdfast import Declined, Paid, Reversed
-from holdfast.table.formats.levels import HIGHEST_LEVEL, PAYMENTS_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL, PAYMENTS_LEVEL, STRAY_CLIENTS_LEVEL
 from holdfast_jepsen.live.disks import slow_disk
 from holdfast_jepsen.raw_calls import raw_call
 from kit.archives import unpack
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 ROOT: Final = Path(__file__).parents[2]
-COMMITS: Final = {"0.1.0": "cc0b7a0", "0.2.0": "ef995336", "0.3.0": "24f6d67d"}
+COMMITS: Final = {"0.1.0": "cc0b7a0", "0.2.0": "ef995336", "0.3.0": "24f6d67d", "0.4.0": "e8cafdca"}
 AMOUNT: Final = 5
 WORKER_SECONDS_MAX: Final = 120.0
 STORES: Final = (
@@ -338,6 +339,54 @@ async def test_rolling_upgrade_from_0_3_lists_due_keys_throughout_and_then_settl
         assert shop.booked == [("paid", Paid("ch-paid")), ("paid", Reversed())]
         with pytest.raises(holdfast.LimitReached):
             await shop.collect("new", AMOUNT)
+
+
+async def test_rolling_upgrade_from_0_4_serves_older_clients_and_then_makes_refusals_final(
+    node_processes: None, checkout: Callable[[str], Path], tmp_path: Path
+) -> None:
+    """Until the last node is upgraded, newer nodes must follow the rules of 0.4, so that all nodes keep the same state."""
+    cluster = MixedCluster(tmp_path, checkout("0.4.0"), "")
+    numbers = itertools.count()
+
+    async def call(node: str, path: str, **body: Any) -> Any:
+        async with aiohttp.request("POST", f"{cluster.url(node)}/v1/{path}", json=body) as response:
+            return await response.json(content_type=None)
+
+    async def is_late_copy_granted() -> bool:
+        """Close a session with many keys, and repeat on another node an acquire that one of these keys had refused."""
+        number = next(numbers)
+        holder = (await call("n1", "sessions", ttl_ms=60_000))["session"]
+        for hold in range(12):
+            keys = [f"many/{number}/{hold}/{each}" for each in range(64)]
+            await call("n2", "locks/acquire", keys=keys, session=holder)
+        request = {"key": keys[0], "ttl_ms": 60_000, "session": f"{number:032}", "request_id": 1}
+        assert (await call("n1", "locks/acquire", **request))["code"] == "held"
+        await call("n2", "sessions/close", session=holder)
+        return "token" in await call("n3", "locks/acquire", **request)
+
+    async def run_older_clients(order: str) -> None:
+        for release in ("0.3.0", "0.4.0"):
+            older = await run_older_worker(checkout(release), cluster.endpoints, order + release)
+            assert older["sent"] == [order + release]
+
+    async with cluster, holdfast.connect(cluster.endpoints, ttl=60.0, timeout=60.0) as client:
+        await until(lambda: f'"format_level": {STRAY_CLIENTS_LEVEL}' in cluster.log("n1"))
+        grant = await client.lock("held through it all").acquire()
+        for name in cluster.names:
+            await run_older_clients(f"before-{name}-")
+            assert await is_late_copy_granted()
+            await cluster.kill(name, Signals.SIGTERM)
+            cluster.older.remove(name)
+            await cluster.start(name)
+        raised = f'"format_level": {HIGHEST_LEVEL}'
+        await until(lambda: all(raised in cluster.log(name) for name in cluster.names))
+        await run_older_clients("after-")
+        assert not await is_late_copy_granted()
+        for name in cluster.names:
+            async with holdfast.connect(cluster.url(name), timeout=60.0) as reader:
+                holders = (await reader.read_lock(grant.key)).holders
+                assert [each.token for each in holders] == [grant.token]
+                assert len((await reader.list_locks("many/")).locks) == len(cluster.names)
 
 
 class MixedOnSlowDisk(MixedCluster):

@@ -1,6 +1,6 @@
 """Incremental application of log entries to a node's lock table, without blocking the event loop.
 
-Ending a session with 100,000 locks takes a second, and a node that receives no heartbeat for that long starts an
+An entry can answer ten thousand waiters or recount a million holds, and a node that receives no heartbeat for a second starts an
 election. Entries are therefore applied in slices of a few milliseconds.
 
 The table may be read only between entries. Readers await `readable_table`, and the next entry starts after all waiting

@@ -10,11 +10,14 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from holdfast import wire
+from holdfast.table import cleanup
 from holdfast.table.formats import snapshot
 from holdfast.table.once import attempts, doubts, import_rules, portable_records
 from holdfast.table.once.attempts import check_mark_fits
 from holdfast.table.redis import redis_rules
 from holdfast.table.rules import holder_rules, lock_rules
+from holdfast.table.state import State
+from holdfast_coordinator.redis import view as redis_view
 from holdfast_coordinator.redis.view import KeyspaceView
 from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
 
@@ -107,6 +110,14 @@ TABLE_MUTANTS: Final = (
            import_rules, "_find_token_above", lambda last_token, floor: last_token + 1, "attempts"),
     AttributeMutant("retry-under-new-bounds", "a retry is refused because the bounds on its fields have changed",
            lock_rules, "relax_for_retry", lambda limits: limits, "live-limits"),
+    AttributeMutant("ended-session-acts", "a session that has ended can act until its holds are cleaned up",
+           State, "find_open_session", lambda state, name: state.sessions.get(name), "live-limits"),
+    AttributeMutant("ended-hold-blocks", "an operation meets the holds of an ended session that are not yet cleaned up",
+           cleanup, "list_ended_holds", lambda *_: [], "live-limits"),
+    AttributeMutant("waiters-wait-for-cleanup", "a waiter gets the key of an ended session only in the order of the cleanup",
+           cleanup, "_examine_waiters", lambda *_: (), "live-limits"),
+    AttributeMutant("expired-key-visible", "a Redis command sees an expired key that is not yet cleaned up",
+           redis_view, "read_occupant", State.find_occupant, "redis-commands"),
     AttributeMutant("version-kept", "a write that continues a Redis lock keeps its version",
            redis_rules, "_apply_write", _write_under_same_version, "redis-keys"),
     AttributeMutant("stale-ttl", "commands that write read a TTL from a replica that is behind",

@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast.table import cleanup
 from holdfast.table.limits import limit_rules
 from holdfast.table.once import attempts, done_records, doubts, generations
 from holdfast.table.outcomes import Refused
@@ -17,6 +18,7 @@ from holdfast.table.redis import redis_rules
 from holdfast.table.redis.redis_reads import read_version
 from holdfast.table.rules import holder_rules, lock_rules, operator_rules
 from holdfast_coordinator.node import limits_keeper
+from holdfast_coordinator.redis import view as redis_view
 from holdfast_coordinator.redis.requests import PendingCommands
 from holdfast_coordinator.redis.view import KeyspaceView
 from holdfast_jepsen.nemesis.schedule import LIMIT_CHANGE
@@ -77,6 +79,12 @@ PROBES: Final[tuple[Probe, ...]] = (
           before=lambda state, key: state.records.find_done(key) and not state.find_closure(key)),
     Probe("something expires exactly at its deadline", lock_rules, "expire_due_record",
           before=lambda state, record, _: record.deadline_ms == state.cluster_time_ms),
+    Probe("a request meets the hold of an ended session", cleanup, "list_ended_holds", after=lambda ended, *_: ended),
+    Probe("waiters are examined ahead of the cleanup", cleanup, "_examine_waiters", before=lambda state, *_: state.waiters),
+    Probe("an ended session sends a request before its cleanup", lock_rules, "_refuse_missing_session",
+          before=lambda state, session: session in state.sessions),
+    Probe("a Redis command reads an expired key before its cleanup", redis_view, "read_occupant",
+          after=lambda found, state, key: found is None and key in state.occupants),
     Probe("a limit is lowered below its usage", limit_rules, "replace_limits", before=_is_below_usage),
     Probe("quotas change while requests wait", limit_rules, "replace_limits",
           before=lambda state, limits: state.waiters and limits.quotas != state.limits.quotas),

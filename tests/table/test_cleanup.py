@@ -1,0 +1,183 @@
+"""Tests that a session ends at once, while the cleanup of its holds is spread over log entries."""
+
+from __future__ import annotations
+
+import pytest
+from driver import Driver
+
+from holdfast.table import cleanup
+from holdfast.table.formats.levels import GRADUAL_CLEANUP_LEVEL
+from holdfast.table.incarnations import begin_incarnation
+from holdfast.table.limits.definitions import Quota
+from holdfast.table.operations import (
+    Acquire,
+    Attempt,
+    Checkpoint,
+    CloseSession,
+    Complete,
+    OpenSession,
+    RedisTransaction,
+    RedisWrite,
+    Release,
+    RenewSession,
+    Terms,
+)
+from holdfast.table.outcomes import Closed, Granted, Queued, SessionOpened
+
+ALLOWANCE = 3
+KEYS = [f"k{number:02}" for number in range(40)]
+LAST = KEYS[-1]
+
+
+@pytest.fixture(autouse=True)
+def small_allowance(monkeypatch):
+    monkeypatch.setattr(cleanup, "KEYS_PER_ENTRY_MAX", ALLOWANCE)
+
+
+def fill(*more, **options):
+    """Return a table in which the session `dead` holds `KEYS`, and then has sent the acquires `more`."""
+    table = Driver(**options)
+    table.apply(OpenSession("dead", 1_000, "batch"), OpenSession("live", 60_000))
+    table.apply(*(Acquire((key,), "dead") for key in KEYS), *more)
+    return table
+
+
+def fill_with_sessions():
+    table = Driver()
+    table.apply(OpenSession("live", 60_000), *(Acquire((key,), key, 1_000) for key in KEYS))
+    return table
+
+
+def fill_with_redis_keys():
+    table, writes = Driver(), tuple(RedisWrite(key, b"v", 1_000) for key in KEYS)
+    table.apply(OpenSession("live", 60_000), RedisTransaction(writes))
+    return table
+
+
+EVERY_KIND = pytest.mark.parametrize("build", [fill, fill_with_sessions, fill_with_redis_keys])
+
+
+@EVERY_KIND
+def test_keys_end_together_at_their_deadline_and_each_entry_cleans_up_its_allowance(build):
+    table = build()
+    table.pass_time(999)
+    assert len(table.machine.locks("", None, 100)[0]) == len(KEYS)
+    table.pass_time(1)
+    assert table.machine.locks("", None, 100) == ([], None)
+    view = table.machine.lock(LAST)
+    assert (view.holders, view.previous.ended) == ((), "expired")
+    assert not table.machine.is_key_held_by_token(LAST, len(KEYS))
+    for left in range(len(KEYS) - ALLOWANCE, 0, -ALLOWANCE):
+        assert table.machine.counts().holds == left
+        table.apply()
+    assert (table.machine.counts().expired_total, table.machine.state.is_behind) == (40, False)
+
+
+@EVERY_KIND
+def test_waiter_is_granted_by_the_entry_that_ends_the_holder(build):
+    table = build()
+    waiter = table.apply(Acquire((LAST,), "live", wait_ms=5_000))
+    table.pass_time(1_000)
+    assert table.answers[waiter].previous[0].ended == "expired"
+
+
+@EVERY_KIND
+def test_acquire_gets_a_key_that_is_not_cleaned_up_yet(build):
+    table = build()
+    table.pass_time(1_000)
+    assert type(table.ask(Acquire((LAST,), "live"))) is Granted
+
+
+def test_waiter_behind_many_other_waiters_is_reached_before_the_cleanup_ends():
+    table = fill(Acquire(("busy",), "live"))
+    table.apply(*[Acquire(("busy",), "live", wait_ms=9_000)] * 30)
+    waiter = table.apply(Acquire((LAST,), "live", wait_ms=9_000))
+    table.pass_time(2_000)
+    assert (type(table.answers[waiter]), table.machine.state.is_behind) == (Granted, True)
+
+
+def test_wait_times_out_on_time_behind_a_mass_expiry():
+    table = fill_with_redis_keys()
+    waiter = table.apply(Acquire(("busy",), "live"), Acquire(("busy",), "live", wait_ms=1_200))
+    table.pass_time(1_200)
+    assert table.answers[waiter].code == "wait_timeout"
+
+
+@pytest.mark.parametrize("how", ["expired", "released"])
+def test_ended_session_can_do_nothing(how):
+    table = fill()
+    if how == "expired":
+        table.pass_time(1_000)
+    else:
+        assert table.ask(CloseSession("dead")) == Closed(tuple(range(1, 41)))
+        assert table.ask(CloseSession("dead")) == Closed(())
+    assert table.machine.has_session_ended("dead")
+    for operation in (RenewSession("dead"), OpenSession("dead", 1_000), Acquire(("x",), "dead")):
+        refusal = table.ask(operation)
+        assert (refusal.code, refusal.ended) == ("session_expired", how)
+    for operation in (Complete("dead", 40, "paid", 60_000), Checkpoint("dead", 39, "half")):
+        refusal = table.ask(operation)
+        assert (refusal.code, refusal.ended) == ("not_held", how)
+    assert table.machine.state.is_behind
+
+
+def test_session_behind_other_expiries_is_neither_renewed_nor_granted():
+    table = fill_with_redis_keys()
+    table.apply(OpenSession("dead", 1_001), Acquire(("b",), "dead", context="task"))
+    token = table.ask(Acquire(("a",), "live", context="task")).token
+    table.apply(*[Acquire(("b",), "live", wait_ms=9_000)] * 40)
+    waiter = table.apply(Acquire(("a",), "dead", wait_ms=9_000, context="task"))
+    table.pass_time(1_001)
+    table.apply(RenewSession("dead"), Release("live", token))
+    assert table.answers[waiter + 1].code == "session_expired"
+    assert type(table.answers[waiter]) is Queued
+    assert type(table.ask(Acquire(("a",), "live"))) is Granted
+    assert table.answers[waiter].code == "session_expired"
+
+
+@pytest.mark.parametrize(
+    ("terms", "code", "closed"),
+    [
+        (Terms(on_unclean="refuse"), "in_doubt", ["a", "b"]),
+        (Terms(on_unclean="delay", delay_ms=5_000), "closed", ["a", "b"]),
+        (Terms(attempt=Attempt("a", "digest")), "in_doubt", ["a"]),
+    ],
+)
+def test_touch_ends_the_whole_hold_and_closes_its_keys_as_a_read_has_shown(terms, code, closed):
+    table = fill(Acquire(("a", "b"), "dead", terms=terms))
+    table.pass_time(1_000)
+    shown = [table.machine.lock(key).closed for key in "ab"]
+    assert [each.key for each in shown if each] == closed
+    assert table.ask(Acquire(("a",), "live")).code == code
+    assert list(table.machine.state.closures) == closed
+    assert 41 not in table.machine.state.holds
+
+
+def test_semaphore_counts_only_the_permits_of_open_sessions():
+    terms = Terms("shared", limit=2)
+    table = fill(Acquire(("pool",), "dead", terms=terms), Acquire(("pool",), "live", terms=terms))
+    table.pass_time(1_000)
+    assert [each.session for each in table.machine.lock("pool").holders] == ["live"]
+    assert type(table.ask(Acquire(("pool",), "live", terms=terms))) is Granted
+    assert table.ask(Acquire(("pool",), "live", terms=terms)).code == "held"
+
+
+def test_ended_session_leaves_room_under_the_limits_and_quotas():
+    quota = Quota(owner="batch", sessions=1, holds=len(KEYS))
+    table = fill(keys_held_max=len(KEYS), quotas=(quota,))
+    table.apply(CloseSession("dead"))
+    assert type(table.ask(OpenSession("restarted", 1_000, "batch"))) is SessionOpened
+    assert type(table.ask(Acquire(tuple(f"new/{each}" for each in KEYS), "restarted"))) is Granted
+
+
+def test_restore_that_keeps_holds_revives_no_ended_session():
+    table = fill()
+    table.pass_time(1_000)
+    begin_incarnation(table.machine, 1, keep_holds=True)
+    assert (list(table.machine.state.sessions), table.machine.counts().holds) == (["live"], 0)
+
+
+def test_older_format_level_cleans_up_in_one_entry_as_its_older_nodes_do():
+    table = fill(level=GRADUAL_CLEANUP_LEVEL - 1)
+    table.pass_time(1_000)
+    assert table.machine.counts().holds == 0
