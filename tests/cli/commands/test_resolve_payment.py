@@ -171,6 +171,20 @@ def test_command_works_below_the_format_level_of_the_guard(new_cluster, at_termi
         assert (reopen(late).exit_code, late.call().shop.booked) == (1, [PAID])
 
 
+def test_command_works_with_a_node_that_does_not_know_the_guard(site, monkeypatch):
+    hf, _, _, resolve = site
+    send = holdfast.AsyncClient.resolve
+
+    async def send_to_old_node(*arguments, **options):
+        if "recorded" in options:
+            raise holdfast.BadRequest("recorded: there is no such field", field="recorded")
+        return await send(*arguments, **options)
+
+    monkeypatch.setattr(holdfast.AsyncClient, "resolve", send_to_old_node)
+    done = resolve(KEY, "--token", hf.read_lock(KEY).closed.token)
+    assert (done.exit_code, hf.read_lock(KEY).closed) == (0, None)
+
+
 def test_no_request_is_sent_while_a_call_that_may_record_an_outcome_holds_the_key(site):
     hf, _, _, resolve = site
     token, runs = Payment(hf, "held").call(fail="response").closed.token, []

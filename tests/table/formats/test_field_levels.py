@@ -37,7 +37,10 @@ def find_struct_types(annotation):
 def extend(kind, monkeypatch=None):
     """Return `kind` with one more field. With `monkeypatch`, `FIELD_LEVELS` has the new type, but lacks the field."""
     extended = msgspec.defstruct(
-        "Extended", [("priority", int, 0)], bases=(kind,), tag=kind.__struct_config__.tag
+        "Extended",
+        [("field_of_a_later_release", int, 0)],
+        bases=(kind,),
+        tag=kind.__struct_config__.tag,
     )
     if monkeypatch is not None:
         monkeypatch.setitem(FIELD_LEVELS, extended, FIELD_LEVELS[kind])
@@ -85,9 +88,9 @@ def test_unlisted_field_needs_the_newest_level_and_is_encoded_only_when_it_is_se
 
 
 def test_new_lock_option_raises_the_level_of_its_acquire(monkeypatch):
-    terms = extend(Terms, monkeypatch)(priority=7)
+    terms = extend(Terms, monkeypatch)(field_of_a_later_release=7)
     assert required_level(Acquire(("k",), "s", terms=terms)) == HIGHEST_LEVEL
-    assert encode_lock_options(terms) == ["exclusive", None, "grant", 0, False, None, 7]
+    assert encode_lock_options(terms) == [*astuple(Terms()), 7]
 
 
 def test_unlisted_operation_needs_the_newest_level():

@@ -98,7 +98,8 @@ def _omit_later_defaults(value: Any) -> Any:
     """Return a struct, or each struct of a tuple, as a list without the later groups of fields that it does not use."""
     if type(value) is tuple:
         return [_omit_later_defaults(each) for each in value]
-    if value is None or not (layout := derive_layout(type(value))).is_array:
+    kind: type = type(value)
+    if value is None or not (layout := derive_layout(kind)).is_array:
         return value  # a struct that is encoded as a map omits its defaults by itself
     fields = [*layout.select_fields(value)[0]]
     for index in layout.nested:

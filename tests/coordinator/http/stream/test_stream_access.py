@@ -8,7 +8,8 @@ import msgspec
 import pytest
 
 from holdfast.protocol import stream_wire as numbers
-from holdfast.protocol.stream_entries import AcquireEntry, OpenSessionEntry
+from holdfast.protocol.bodies import AcquireBody
+from holdfast.protocol.stream_entries import ENTRY_TYPES, OpenSessionEntry
 from holdfast_coordinator.http.stream import frames
 
 from ..access import access_of, bearer, grant, identity
@@ -60,13 +61,14 @@ async def test_websocket_request_requires_the_same_permission_as_the_http_reques
 
 
 async def test_prefix_rights_hold_for_an_acquire_entry_with_a_new_field(guarded, monkeypatch):
+    longest = ENTRY_TYPES[AcquireBody]
     newer = msgspec.defstruct(
-        "PriorityEntry", [("priority", int, 0)], bases=(AcquireEntry,), tag=numbers.ACQUIRE
+        "LaterEntry", [("field_of_a_later_release", int, 0)], bases=(longest,), tag=numbers.ACQUIRE
     )
     decoder = msgspec.msgpack.Decoder(list[OpenSessionEntry | newer])
     monkeypatch.setattr(frames, "_decode_frame", decoder.decode)
     for table in (frames.ENTRY_ROUTES, frames._OPERATIONS):
-        monkeypatch.setitem(table, newer, table[AcquireEntry])
+        monkeypatch.setitem(table, newer, table[longest])
     async with connected(guarded, headers=bearer("worker")) as worker:
         await worker.ask(numbers.OPEN, 1, SESSION, 10_000)
         assert (await worker.ask(*acquire(2, SESSION, 1, "mine/k")))[0] == numbers.ACQUIRE
