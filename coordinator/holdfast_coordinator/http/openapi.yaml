@@ -2445,18 +2445,19 @@ components:
       description: The data of the event `at`, which is the first message of an event stream.
       type: object
       additionalProperties: false
-      required: [revision, first_revision, node]
+      required: [revision, first_revision, node, heartbeat_ms]
       properties:
         revision: {$ref: '#/components/schemas/Count', description: The stream starts after this revision.}
         first_revision: {$ref: '#/components/schemas/Count', description: The oldest retained revision.}
         node: {type: string}
+        heartbeat_ms: {$ref: '#/components/schemas/Milliseconds', description: 'The time without an event after which the node sends a heartbeat. Older nodes omit the field, and wait 10 s.'}
     EventGone:
       description: The data of the event `gone`, which is the last message of an event stream that the server ends.
       type: object
       additionalProperties: false
       required: [reason, detail, first_revision]
       properties:
-        reason: {type: string, enum: [no_longer_kept, slow_reader, stopping]}
+        reason: {type: string, enum: [no_longer_kept, no_leader, slow_reader, stopping]}
         detail: {type: string}
         first_revision: {$ref: '#/components/schemas/Count'}
     HolderLease:

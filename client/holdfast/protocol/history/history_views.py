@@ -171,12 +171,16 @@ class StreamStartEvent(msgspec.Struct, frozen=True):
     first_revision: wire.Count = 0
     """The oldest retained revision."""
     node: str = ""
+    heartbeat_ms: wire.Milliseconds = 10_000
+    """The time without an event after which the node sends a heartbeat. Older nodes omit the field, and wait 10 s."""
 
 
 class StreamEndEvent(msgspec.Struct, frozen=True):
     """The data of the event `gone`, which is the last message of an event stream that the server ends."""
 
-    reason: Annotated[str, document(enum=("no_longer_kept", "slow_reader", "stopping"))] = ""
+    reason: Annotated[
+        str, document(enum=("no_longer_kept", "no_leader", "slow_reader", "stopping"))
+    ] = ""
     detail: str = ""
     first_revision: wire.Count = 0
 
