@@ -3,6 +3,9 @@
 No list is stored. A waiter is woken when the lock is free in the local table, whether it was released, expired or was
 forced. Waiters are woken one at a time in arrival order; the next one follows if the lock is still free shortly afterwards.
 A client may therefore push to a signal key only if the same request frees the lock, or the lock is already free.
+
+A node that does not follow the log would miss the release, so it wakes its waiters as if the lock were free. They ask again, and
+get an answer from another node or `LOADING` from this one.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from holdfast.table.redis.redis_reads import FREE, read_version, resolve_key
+from holdfast_coordinator.node import batcher
 from holdfast_coordinator.redis.errors import RequestRefused
 
 if TYPE_CHECKING:
@@ -111,12 +115,13 @@ class ReleaseNotifier:
             self._watch_task.cancel()
 
     async def _watch_locks(self) -> None:
-        """Check for freed locks after each applied entry, as long as any client waits."""
+        """Check for freed locks after each applied entry and at each tick, as long as any client waits."""
+        tick_seconds = batcher.TICK_INTERVAL_MS / 1000
         while self._waiters:
             await self._wake_waiters()
             await asyncio.sleep(CHECK_INTERVAL_SECONDS)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(WAKE_GRACE_SECONDS if self._woken_at else None):
+                async with asyncio.timeout(WAKE_GRACE_SECONDS if self._woken_at else tick_seconds):
                     await self._applied.wait()
             self._applied.clear()
 
@@ -125,13 +130,14 @@ class ReleaseNotifier:
         cutoff = now - WAKE_GRACE_SECONDS
         self._woken_at = {key: at for key, at in self._woken_at.items() if at > cutoff}
         state = (await self._node.readable_table()).state
+        follows_log = self._node.follows_log
         for key, queue in self._waiters.items():
             database, names = key
             held = {
                 n for n in names if read_version(state, resolve_key(state, database, n)) != FREE
             }
             seen = self._seen_held[key] = held.union(self._seen_held.get(key, ()))
-            is_free = not held or held != seen
+            is_free = not held or held != seen or not follows_log
             if queue and is_free and key not in self._woken_at:
                 queue.popleft().set_result(None)
                 self._woken_at[key], self._seen_held[key] = now, held

@@ -53,6 +53,7 @@ class OneNode:
     """
 
     is_connected_to_quorum = True
+    follows_log = True
 
     def __init__(self, limits: Limits = Limits(), level: int = HIGHEST_LEVEL) -> None:  # noqa: B008 - frozen
         self._machine = Machine(limits)

@@ -285,6 +285,18 @@ async def test_blpop_waiter_is_woken_when_lock_is_freed(
         assert "not lists" in said(await say(*words))
 
 
+@pytest.mark.slow
+async def test_blpop_waiter_is_woken_when_its_node_stops_following_the_log(
+    say: Speaker, connect: Callable[..., Speaker], node: OneNode
+) -> None:
+    await say("SET", "lock:k", "me", "NX")
+    waiting = asyncio.create_task(connect()("BLPOP", "lock-signal:k", 0))
+    assert await say("BLPOP", "lock-signal:k", "0.05") == NULL_ARRAY
+    assert not waiting.done()
+    node.follows_log = False
+    assert await waiting == [b"lock-signal:k", b"1"]
+
+
 async def test_disconnect_ends_blpop_wait(say: Speaker) -> None:
     await say("SET", "lock:k", "me", "NX")
     waiting = asyncio.create_task(say("BLPOP", "lock-signal:k", 0))
