@@ -1,16 +1,18 @@
 """Watches, which deliver lock events in log order, once each and without gaps.
 
-* If a node fails, or drops a slow reader, the watch resumes after its last revision. All nodes have the same revisions.
+* If a node fails, falls silent, is cut off or drops a slow reader, the watch resumes after its last revision. All nodes have
+  the same revisions.
 * If the next events are no longer retained, the watch raises `NoLongerKept`, or yields `Restarted` on request. `Restarted`
   follows the start of the new feed, so state that is read afterwards misses nothing.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from holdfast import errors
+from holdfast import errors, wire
 from holdfast.connection import retry
 from holdfast.connection.failures import unreachable_error
 from holdfast.connection.requester import TRY_SECONDS
@@ -29,7 +31,13 @@ if TYPE_CHECKING:
 Event: TypeAlias = Record | Restarted
 
 IDLE_TIMEOUT_SECONDS: Final = 25.0
-"""The silence after which a feed counts as dead: two missed heartbeats of 10 s, and a margin."""
+"""The silence after which any feed counts as dead. A node's feed ends sooner, when it misses a heartbeat."""
+
+RESUME_TRY_SECONDS: Final = 1.0
+"""The time for each of the first tries to resume a watch, which a proxy may give to the same frozen node."""
+
+SHORT_TRIES_MAX: Final = 4
+"""The consecutive failures after which a try gets the full `TRY_SECONDS`, because the network may be slow."""
 
 
 class NoEvents(errors.Unsuitable, errors.Refused):
@@ -99,7 +107,7 @@ class Watch:
     """An asynchronous iterator of lock events, created by `AsyncClient.watch`. Only one task may read at a time.
 
     Iteration raises `NoLongerKept` if unread events were dropped, `Refused` for other refusals, and `Unreachable` if no
-    node responds within the client's `timeout`. Iterating again after `Unreachable` loses no events.
+    node with a quorum responds within the client's `timeout`. Iterating again after `Unreachable` loses no events.
 
     With asyncio, cancelling a read loses no events either.
     """
@@ -203,7 +211,12 @@ class Watch:
         give_up_at = source.clock.now() + source.request_timeout
         while True:
             endpoint = source.endpoints.current
-            problem = await self._try_open_feed(endpoint)
+            try:
+                problem = await self._try_open_feed(endpoint)
+            except asyncio.CancelledError:
+                # A caller that polls would otherwise ask the same frozen node every time.
+                source.endpoints.fail_over_from(endpoint)
+                raise
             if problem is None:
                 return
             source.endpoints.fail_over_from(endpoint)
@@ -213,9 +226,11 @@ class Watch:
 
     async def _try_open_feed(self, endpoint: str) -> errors.HoldfastError | None:
         """Open a feed at one endpoint; return an error that allows failover, and raise one that does not."""
+        is_short = self._has_begun and self._failures <= SHORT_TRIES_MAX
+        seconds = RESUME_TRY_SECONDS if is_short else TRY_SECONDS
         try:
             feed = await self._source.transport.open_feed(
-                endpoint, self._prefix, self._received, seconds=TRY_SECONDS
+                endpoint, self._prefix, self._received, seconds=seconds
             )
         except (NotSent, NoResponse) as failed:
             return self._source.record_failure(failed)
@@ -224,6 +239,8 @@ class Watch:
         except errors.Refused as error:
             if self._has_begun and isinstance(error, errors.BadRequest):  # restored from a backup
                 self._handle_lost_events("the cluster's revisions restarted, as after a restore", 0)
+            elif error.code == wire.Code.NO_LEADER:
+                return self._source.record_failure(NoResponse(f"{endpoint}: {error}"))
             elif error.status >= 429:
                 return error
             else:

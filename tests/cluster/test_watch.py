@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 from typing import TYPE_CHECKING, Any
 
 import aiohttp
 import pytest
 
+import holdfast
 from holdfast_coordinator.local_cluster import LocalCluster
 from kit.cluster import ClusterFactory
 from kit.nodes import acquire_with_retries, leader_of
@@ -20,6 +22,9 @@ pytestmark = pytest.mark.timeout(300)
 
 SECONDS_MAX = 60.0
 """For one election and what follows it, with room for a busy machine."""
+
+RESUME_SECONDS_MAX = 10.0
+"""Twice the promised time for leaving a frozen node, for a busy machine."""
 
 
 @pytest.fixture
@@ -79,6 +84,32 @@ async def test_watch_resumes_on_another_node_after_node_is_killed(
         assert [await seen.get() for _ in range(8)] == [str(id) for id in range(2, 10)]
     watching.cancel()
     await asyncio.wait([watching])
+
+
+async def test_watches_leave_a_frozen_node_and_raise_without_a_quorum(
+    cluster: LocalCluster, http: aiohttp.ClientSession
+) -> None:
+    frozen, killed, last = cluster.names
+    async with (
+        asyncio.timeout(SECONDS_MAX),
+        holdfast.connect(cluster.endpoints, timeout=3.0) as on_stream,
+        holdfast.connect(cluster.endpoints, timeout=3.0, stream=False) as on_http,
+    ):
+        watches = [on_stream.watch(after=0), on_http.watch(after=0)]
+        for watch in watches:
+            watch._source.endpoints.switch_to(cluster.url(frozen))
+            await watch.begin()
+        cluster.signal(frozen, signal.SIGSTOP)
+        try:
+            await _acquired(http, cluster.url(last), "k")
+            async with asyncio.timeout(RESUME_SECONDS_MAX):
+                events = await asyncio.gather(*map(anext, watches))
+        finally:
+            await cluster.kill(frozen)
+        assert [each.revision for each in events] == [1, 1]
+        await cluster.kill(killed)
+        errors = await asyncio.gather(*map(anext, watches), return_exceptions=True)
+        assert [type(each) for each in errors] == [holdfast.Unreachable] * 2
 
 
 async def test_history_export_is_identical_on_all_nodes_and_survives_full_restart(

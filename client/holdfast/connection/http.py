@@ -173,7 +173,7 @@ class HttpTransport:
         if after is not None:
             headers["Last-Event-ID"] = str(after)
         path = f"/events?prefix={quote(prefix, safe='')}"
-        feed = SseFeed(await self._open_download(endpoint, path, headers, seconds))
+        feed = SseFeed(await self._open_download(endpoint, path, headers, seconds), self._clock)
         try:
             await feed.wait_until_started(seconds)
         except BaseException:

@@ -6,10 +6,12 @@ Only the events of the last chunk are buffered. They are delivered before the en
 from __future__ import annotations
 
 import json
+import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import wire
+from holdfast.connection.silence import SilenceTimer
 from holdfast.connection.transport import NoResponse
 from holdfast.errors import NoLongerKept
 from holdfast.protocol.decoding import decode_response
@@ -19,6 +21,7 @@ from holdfast.results.parsing import parse_event_record
 if TYPE_CHECKING:
     from holdfast.connection.transport import ByteStream
     from holdfast.results.records import Record
+    from holdfast.runtime.clock import Clock
 
 EVENT_BYTES_MAX: Final = 1024 * 1024
 """The maximum size of a server-sent event; over four times the largest that a node can produce."""
@@ -85,9 +88,10 @@ def _parse_event(lines: list[bytes]) -> SseEvent:
 class SseFeed:
     """An event feed that reads server-sent events from an HTTP response."""
 
-    def __init__(self, stream: ByteStream) -> None:
+    def __init__(self, stream: ByteStream, clock: Clock) -> None:
         self.revision: int = -1
         self._stream = stream
+        self._silence = SilenceTimer(clock)
         self._parser = SseParser()
         self._records: list[Record] = []
         self._received_revision = 0
@@ -113,7 +117,10 @@ class SseFeed:
     async def _read_chunk(self, seconds: float) -> None:
         if self._error is not None:
             raise self._error
-        chunk = await self._stream.read(seconds)
+        try:
+            chunk = await self._silence.wait_for(lambda: self._stream.read(math.inf), seconds)
+        except TimeoutError as error:
+            raise NoResponse("the node sent no event or heartbeat in time") from error
         if not chunk:
             raise NoResponse("the node ended the stream")
         try:
@@ -131,6 +138,7 @@ class SseFeed:
             elif frame.event == "at":
                 start = decode_response(data, StreamStartEvent)
                 self.revision = self._received_revision = start.revision
+                self._silence.heartbeat_ms = start.heartbeat_ms
             else:
                 self._records.append(parse_event_record(data))
         if frame.id is not None and frame.id.isdecimal():

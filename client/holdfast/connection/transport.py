@@ -155,8 +155,8 @@ class EventFeed(Protocol):
     async def read(self, seconds: float) -> list[Record]:
         """Return the next batch of events, which is empty if only `revision` advanced.
 
-        Raises `NoResponse` if the feed breaks or stays idle for `seconds`, and `Refused` if the node ends it with an error.
-        A cancelled read loses no events.
+        Raises `NoResponse` if the feed breaks, misses a heartbeat or stays idle for `seconds`, and `Refused` if the node
+        ends it with an error. A cancelled read loses no events.
         """
 
     def close(self) -> None:

@@ -491,9 +491,9 @@ async def test_watch_without_heartbeats_raises_no_response(serve, transport):
     reading = asyncio.ensure_future(feed.read(0.5))
     await asyncio.sleep(0)
     await node.push([numbers.LEADER, 0, "n1", node.url])
-    with pytest.raises(NoResponse, match="sent no event or heartbeat for"):
+    with pytest.raises(NoResponse, match="sent no event or heartbeat in time"):
         await reading
-    with pytest.raises(NoResponse, match="sent no event or heartbeat for"):
+    with pytest.raises(NoResponse, match="sent no event or heartbeat in time"):
         await feed.read(0.1)
     with pytest.raises(NoResponse, match="ended"):
         await feed.read(5)

@@ -14,7 +14,6 @@ from aiohttp import web
 
 import holdfast
 from holdfast.connection.sse_feed import EVENT_BYTES_MAX, MalformedEventStream, SseParser
-from holdfast.watch import IDLE_TIMEOUT_SECONDS
 from kit.waiting import until
 
 EVENTS = "events"
@@ -25,8 +24,8 @@ def event(kind: str, data: dict[str, Any], revision: int | None) -> str:
     return f"{head}event: {kind}\ndata: {json.dumps(data)}\n\n"
 
 
-def at(revision: int) -> str:
-    return event("at", {"revision": revision, "first_revision": 1, "node": "n1"}, revision)
+def at(revision: int, **more: Any) -> str:
+    return event("at", {"revision": revision, "first_revision": 1, "node": "n1", **more}, revision)
 
 
 def fields(
@@ -106,13 +105,18 @@ async def test_heartbeat_advances_watch_revision(kit: Any, step: Any) -> None:
         assert watch.revision == 90
 
 
-async def test_watch_fails_over_when_its_node_stops_sending_heartbeats(kit: Any, step: Any) -> None:
+@pytest.mark.parametrize(
+    ("announced", "seconds"), [({"heartbeat_ms": 1_500}, 3.0), ({}, 11.5)], ids=["new", "0.4.0"]
+)
+async def test_watch_fails_over_when_its_node_misses_a_heartbeat_and_no_sooner(
+    kit: Any, step: Any, announced: dict[str, int], seconds: float
+) -> None:
     never = kit.cluster.gate()
 
     async def silent(request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         await response.prepare(request)
-        await response.write(at(4).encode())
+        await response.write(at(4, **announced).encode())
         await never.wait()
         return response
 
@@ -120,9 +124,24 @@ async def test_watch_fails_over_when_its_node_stops_sending_heartbeats(kit: Any,
     async with kit.client().watch() as watch:
         taking = asyncio.create_task(take(watch, 1))
         await until(lambda: any(kit.clock._timeouts))
-        kit.clock.advance(IDLE_TIMEOUT_SECONDS)
+        began = kit.clock.now()
+        await kit.drive(lambda: watch._feed is None)
+        assert seconds <= kit.clock.now() - began <= seconds + 1.0
         await until(taking.done)
         assert await taking == [5]
+
+
+async def test_cancelled_try_to_connect_continues_at_the_next_node(kit: Any, step: Any) -> None:
+    kit.cluster.script(EVENTS, step(gate=kit.cluster.gate()), stream(step, at(4), record(5)))
+    watch = kit.client().watch()
+    polling = asyncio.create_task(anext(watch))
+    await until(lambda: kit.cluster.calls(EVENTS))
+    polling.cancel()
+    await asyncio.wait({polling})
+    assert await take(watch, 1) == [5]
+    watch.close()
+    frozen, healthy = kit.cluster.calls(EVENTS)
+    assert frozen.node != healthy.node
 
 
 @pytest.mark.parametrize("how", ["410", "gone"])
@@ -157,7 +176,7 @@ async def test_watch_with_restart_yields_restarted_marker_when_events_were_compa
     assert asked_after(kit) == ["4", None]
 
 
-@pytest.mark.parametrize("reason", ["slow_reader", "stopping"])
+@pytest.mark.parametrize("reason", ["slow_reader", "stopping", "no_leader"])
 async def test_watch_dropped_by_the_node_resumes_after_the_last_received_event(
     kit: Any, step: Any, reason: str
 ) -> None:

@@ -99,7 +99,8 @@ class StreamConnection:
         """The watch listeners by watch number; None for a cancelled watch until the node confirms its end."""
         self._watch_messages: list[bytes] = []
         """The encoded watch control messages that are still unsent."""
-        self._has_watch_heartbeats = False
+        self.heartbeat_ms: float = math.inf
+        """The period of the node's watch heartbeats."""
         self._slot_waiters: deque[asyncio.Future[None]] = deque()
         self._window = 1
         self._pending_max = 0
@@ -251,7 +252,7 @@ class StreamConnection:
     @property
     def can_watch(self) -> bool:
         """Whether the connection can carry another watch. Older nodes cannot, because they send no watch heartbeats."""
-        return self._has_watch_heartbeats and len(self._listeners) < stream_wire.WATCHES_MAX
+        return self.heartbeat_ms < math.inf and len(self._listeners) < stream_wire.WATCHES_MAX
 
     @property
     def has_watches(self) -> bool:
@@ -389,7 +390,7 @@ class StreamConnection:
         self._pending_max = max(1, self._window - WINDOW_RESERVE)
         self._outbox.operations_max = greeting.frame_operations_max
         self._outbox.bytes_max = greeting.frame_bytes_max
-        self._has_watch_heartbeats = greeting.heartbeat_ms is not None
+        self.heartbeat_ms = greeting.heartbeat_ms or math.inf
         for entry in pushed:
             self._handle_push(entry)
 

@@ -10,6 +10,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from holdfast.connection.error_responses import error_from_response, response_from_http
+from holdfast.connection.silence import HEARTBEAT_LATE_SECONDS_MAX, SilenceTimer
 from holdfast.connection.transport import NoResponse
 from holdfast.protocol import stream_entries, stream_wire
 from holdfast.results.parsing import parse_event_record
@@ -36,6 +37,8 @@ class StreamFeed:
         self._consumed = 0  # events read since the last credit
         self._error: Exception | None = None
         self._message_arrived = asyncio.Event()
+        self._silence = SilenceTimer(clock)
+        self._silence.heartbeat_ms = connection.heartbeat_ms
 
     async def start_watch(self, prefix: str, after: int | None, seconds: float) -> None:
         """Start the watch and wait until the node reports its starting revision."""
@@ -87,16 +90,13 @@ class StreamFeed:
 
     async def _wait_for_message(self, seconds: float) -> None:
         """Wait for the next watch message; raise `NoResponse` or `Refused` if the feed has ended."""
-        since = self._clock.now()
-        self._message_arrived.clear()
+        began = self._clock.now()
         try:
-            async with self._clock.timeout(seconds):
-                while self._error is None and not self._message_arrived.is_set():
-                    await self._message_arrived.wait()
+            await self._silence.wait_for(self._message_arrived.wait, seconds)
         except TimeoutError as error:
-            self._connection.close_if_silent_since(since)
-            raise NoResponse(
-                f"{self._endpoint} sent no event or heartbeat for {seconds:.3g} s"
-            ) from error
+            due_at = self._clock.now() - HEARTBEAT_LATE_SECONDS_MAX
+            self._connection.close_if_silent_since(max(began, due_at))
+            raise NoResponse(f"{self._endpoint} sent no event or heartbeat in time") from error
         if self._error is not None:
             raise self._error
+        self._message_arrived.clear()

@@ -21,8 +21,9 @@ from holdfast.connection.stream.stream_connection import StreamConnection
 from holdfast.connection.stream.stream_feed import StreamFeed
 from holdfast.connection.stream.stream_frames import encode_request
 from holdfast.connection.transport import EventFeed, NoResponse, NotSent
-from holdfast.errors import ClientClosed
+from holdfast.errors import ClientClosed, Refused
 from holdfast.protocol import stream_wire
+from holdfast.wire import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -126,7 +127,13 @@ class StreamTransport:
         if connection is None or not connection.can_watch:
             return await self._plain.open_feed(endpoint, prefix, after, seconds=seconds)
         feed = StreamFeed(connection, self._clock, endpoint)
-        await feed.start_watch(prefix, after, seconds)
+        try:
+            await feed.start_watch(prefix, after, seconds)
+        except Refused as refusal:
+            if refusal.code == Code.NO_LEADER:
+                # The endpoint may be a proxy, which gives a new connection to another node.
+                self.distrust_connection(endpoint, self._clock.now())
+            raise
         return feed
 
     def subscribe_session(

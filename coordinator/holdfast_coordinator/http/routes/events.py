@@ -89,7 +89,10 @@ class EventHandlers:
         stream = ChunkedResponse(request, _RESPONSE_HEADERS, self._timeouts.slow_reader_seconds)
         await stream.send_headers()
         event_log = (await self._node.readable_table()).event_log
-        at = StreamStartEvent(after, event_log.first_revision, self._node.status().node)
+        heartbeat_ms = round(self._timeouts.heartbeat_seconds * 1000)
+        at = StreamStartEvent(
+            after, event_log.first_revision, self._node.status().node, heartbeat_ms
+        )
         try:
             await stream.send(encode_event("at", at, after))
             gone = await self._send_events(stream, readable, after)

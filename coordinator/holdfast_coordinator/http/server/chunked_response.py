@@ -34,8 +34,8 @@ WRITE_CHUNK_BYTES: Final = 32 * 1024
 class StreamTimeouts:
     """Heartbeat interval and slow-reader timeout of streaming responses; only tests override them."""
 
-    heartbeat_seconds: float = 10.0
-    """Idle time before a heartbeat is sent, so that proxies and clients know that the connection is alive."""
+    heartbeat_seconds: float = 1.5
+    """Idle time before a heartbeat is sent. A client leaves a frozen node when one is late, which must take under 5 s."""
     slow_reader_seconds: float = 10.0
     """Time allowed for a client to read pending data, and again to read the final error message."""
 

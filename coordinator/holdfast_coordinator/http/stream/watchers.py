@@ -116,7 +116,8 @@ class WatcherRegistry:
     def _require_current_log(self) -> None:
         if not self._node.follows_log:
             detail = "this node does not follow the cluster's log, so it would miss events; watch on another node"
-            raise Problem(Code.NO_LEADER, detail)
+            # Behind a TCP proxy, only a new connection reaches another node.
+            raise Problem(Code.NO_LEADER, detail, headers={"Connection": "close"})
 
     def _check_log_periodically(self) -> None:
         """Wake all watchers if the node no longer follows the log, which no applied entry would report."""

@@ -152,7 +152,7 @@ async def test_stream_starts_with_current_revision_then_sends_events_in_order(ca
     await _cycle(node)
     async with watching(caller) as watch:
         assert await watch.next() == Event(
-            "2", "at", {"revision": 2, "first_revision": 1, "node": "n1"}
+            "2", "at", {"revision": 2, "first_revision": 1, "node": "n1", "heartbeat_ms": 1_500}
         )
         await caller.acquire("k", session=ALICE, owner="worker 7")
         granted = await watch.next()
@@ -387,6 +387,21 @@ async def test_stopping_node_ends_streams_immediately_with_reason(node):
     assert 'event: gone\ndata: {"reason":"stopping"' in rest
     assert rest.endswith("0\r\n\r\n")
     node.tell()  # nobody listens any more, and nothing happens
+
+
+async def test_node_that_stops_following_the_log_ends_streams_and_accepts_none(serve, node):
+    caller = await serve(node, timeouts=StreamTimeouts(heartbeat_seconds=10 * WAIT_SECONDS))
+    async with watching(caller) as watch:
+        await watch.next()
+        node.follows_log = False
+        gone = await watch.next()
+        assert (gone.kind, gone.data["reason"]) == ("gone", "no_leader")
+        assert await watch.next() is None
+    async with caller.http.get(caller.url + "/v1/events") as refusal:
+        assert (refusal.status, refusal.headers["Connection"]) == (503, "close")
+    node.follows_log = True
+    async with watching(caller) as watch:
+        assert (await watch.next()).kind == "at"
 
 
 async def test_head_request_for_events_returns_405(caller):

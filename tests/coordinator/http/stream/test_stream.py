@@ -94,7 +94,7 @@ async def test_node_sends_hello_with_its_limits_first(caller):
             "window": numbers.WINDOW,
             "frame_operations_max": numbers.FRAME_OPERATIONS_MAX,
             "frame_bytes_max": numbers.FRAME_BYTES_MAX,
-            "heartbeat_ms": 10_000,
+            "heartbeat_ms": 1_500,
         },
     ]
 

@@ -75,6 +75,48 @@ async def test_watch_resumes_at_another_node_without_gap_or_duplicate(node, serv
             assert await sample(callers[1], "holdfast_watchers") == 1
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("stream", [True, False])
+async def test_watch_leaves_a_node_that_does_not_follow_the_log(node, serve, make_node, stream):
+    await happen(node)
+    other = make_node()
+    other.machine, other._sequence = Machine.restore(node.machine.snapshot()), node._sequence
+    callers = [await serve(each) for each in (node, other)]
+    async with holdfast.connect([each.url for each in callers], stream=stream) as hf:
+        watch = hf.watch(after=0)
+        watch._source.endpoints.switch_to(callers[0].url)
+        async with watch:
+            assert await take(watch, 2) == [1, 2]
+            node.follows_log = False
+            await happen(other)
+            assert await take(watch, 2) == [3, 4]
+    assert await sample(callers[0], 'holdfast_watches_ended_total{reason="no_leader"}') == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stream", [True, False])
+async def test_watch_raises_unreachable_while_no_node_follows_the_log(caller, node, stream):
+    async with holdfast.connect(caller.url, stream=stream, timeout=1.0) as hf, hf.watch() as watch:
+        node.follows_log = False
+        with pytest.raises(holdfast.Unreachable):
+            await take(watch, 1)
+        await happen(node)
+        node.follows_log = True
+        assert await until(lambda: take(watch, 2), ignoring=(holdfast.Unreachable,)) == [1, 2]
+
+
+@pytest.mark.slow
+async def test_refused_watch_closes_its_stream_so_that_a_proxy_can_choose_again(caller, node):
+    async with holdfast.connect(caller.url) as hf, hf.watch() as watch:
+        connection = watch._feed._connection
+        node.follows_log = False
+        taking = asyncio.create_task(take(watch, 1))
+        await until(lambda: connection.is_closed)
+        node.follows_log = True
+        await happen(node)
+        assert await taking == [1]
+
+
 async def test_idle_watch_advances_its_revision(node, serve):
     """A client that watches a quiet key prefix must keep learning the number of the cluster's latest lock event.
 
