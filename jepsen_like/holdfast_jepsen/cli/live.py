@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast_jepsen.checker import payments
 from holdfast_jepsen.exit_codes import EXIT_CODES
 from holdfast_jepsen.nemesis.live_schedule import GROUPS
-from holdfast_jepsen.workload.catalog import WORKLOADS
+from holdfast_jepsen.workload.catalog import LIVE_WORKLOADS
 
 if TYPE_CHECKING:
     from holdfast_jepsen.live.run import LiveResult
@@ -62,7 +62,7 @@ def add_to(commands: Any) -> None:
     live.add_argument("--nodes", type=int, default=3, choices=(3, 5))
     live.add_argument(
         "--workload",
-        choices=WORKLOADS,
+        choices=LIVE_WORKLOADS,
         help="as in the simulator; many-keys if not given, and hot-key for a store",
     )
     live.add_argument("--seed", type=int, help="of the schedule; a new one each time if not given")

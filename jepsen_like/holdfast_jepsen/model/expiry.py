@@ -72,7 +72,16 @@ class ExpiryBounds:
                     if other.result == "unknown" or other.token > each.token:
                         until = min(until, other.called)
                 timeline.done[each.token] = min(timeline.done.get(each.token, NEVER), until)
+        _end_implicit_sessions(history, sessions)
         return timeline
+
+
+def _end_implicit_sessions(history: History, ends: dict[str, int]) -> None:
+    """Lower the bound of each implicit session in `ends` to the first request that may have ended its only hold."""
+    implicit = {it.session for it in history.operations if it.kind == "acquire" and it.ttl_ns}
+    for each in history.operations:
+        if each.kind in ("release", "complete", "cancel", "force") and each.session in implicit:
+            ends[each.session] = min(ends.get(each.session, 0), each.called)
 
 
 @dataclass(slots=True)

@@ -30,6 +30,7 @@ from holdfast_jepsen.sim.node import redis_adapter
 from holdfast_jepsen.sim.node.http_adapter import CALL_ID, encode_plain_request
 from holdfast_jepsen.sim.world import Actor
 from holdfast_jepsen.units import SECOND
+from holdfast_jepsen.workload.catalog import PLAIN_HTTP
 from holdfast_jepsen.workload.client import Client
 from holdfast_jepsen.workload.recorded_transport import record_transport
 
@@ -84,6 +85,9 @@ class SimTransport:
     Otherwise the connection counts as shared, and the node does not learn that the caller has gone.
     """
 
+    is_plain = False
+    """Whether every request is a plain HTTP body, even if a frame of the stream could express it."""
+
     def __init__(
         self, actor: Actor, clock: ClientClock, gateway: Gateway, pace: int, *, hangs_up: bool
     ) -> None:
@@ -99,7 +103,7 @@ class SimTransport:
             name: value * self._pace if name in REQUEST_DURATION_FIELDS else value
             for name, value in request_fields(request).items()
         }
-        entry = stream_frames.encode_request(type(request)(**body))
+        entry = None if self.is_plain else stream_frames.encode_request(type(request)(**body))
         if entry is not None:
             entry.call = CALL_ID
         sent_at = self._clock.now()
@@ -217,6 +221,7 @@ class SimClient(Client):
         self._transport = self.transport_class(
             self.actor, clock, gateway, mix.pace, hangs_up=rng.chance(0.5)
         )
+        self._transport.is_plain = mix.name == PLAIN_HTTP
         self._tcp = tcp
         endpoints = tuple(gateway.servers)
         if tcp is not None:
@@ -277,10 +282,11 @@ class SimClient(Client):
         self._world.at(self._world.now, self._begin, work, actor=self.actor)
 
     def _begin(self, work: Callable[[Any], Coroutine[Any, Any, None]]) -> None:
-        self.actor.create_task(work(self)).add_done_callback(self._raise_task_error)
+        self.actor.create_task(work(self)).add_done_callback(self.raise_task_error)
 
     @staticmethod
-    def _raise_task_error(task: asyncio.Task[Any]) -> None:
+    def raise_task_error(task: asyncio.Task[Any]) -> None:
+        """End the run with the exception of a finished task, if it has one."""
         if not task.cancelled() and (error := task.exception()) is not None:
             raise error
 

@@ -15,6 +15,7 @@ from holdfast_jepsen.sim.net.tcp import TcpNetwork
 from holdfast_jepsen.sim.node.server import SESSION_REF_KEY, Server
 from holdfast_jepsen.sim.nodes import CLOCK_DRIFT_MAX, Nodes
 from holdfast_jepsen.sim.workload.payments import SimPayments
+from holdfast_jepsen.sim.workload.plain_http.worker import PlainHttpWorkload
 from holdfast_jepsen.sim.workload.reader import Reader
 from holdfast_jepsen.sim.workload.watcher import Watcher
 from holdfast_jepsen.workload import catalog as workloads
@@ -63,6 +64,10 @@ class Cluster(Nodes):
             SimPayments(self, seed, self.replace_client) if mix.name in once.NAMES else None
         )
         self._work = workloads.run_workload if self.payments is None else self.payments.work
+        self.plain_http: PlainHttpWorkload | None = None
+        if mix.name == workloads.PLAIN_HTTP:
+            self.plain_http = PlainHttpWorkload(self, Rng(seed, "provider"))
+            self._work = self.plain_http.work
         self.liveness = LivenessChecker(self)
         self.invariants.on_deposed = self.liveness.on_deposed
         self.leaks = LeakedHoldChecker(self, self._majority)

@@ -507,6 +507,8 @@ def _check_run(
     history.set_queue_times(invariants.waited_since)
     end_force_released_beliefs(history)
     found = invariants.violations + history.client_violations
+    if cluster.plain_http is not None:
+        found += cluster.plain_http.check()
     if (payments := cluster.payments) is not None:
         payments.backend.close()
         found += payments.audit.violations

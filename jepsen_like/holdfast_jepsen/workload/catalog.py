@@ -43,7 +43,10 @@ LEDGER_KEYS = {ledger.FENCED: 3, ledger.UNFENCED: 3}
 RENEW_STORM = "renew-storm"
 RARE_WORKLOADS = (RENEW_STORM, CARELESS)
 """The workloads that are drawn rarely, from a separate random stream. A renewal storm costs several normal runs."""
-WORKLOADS = (*BASIC_WORKLOADS, *RARE_WORKLOADS, REDIS_PORT, *LEDGER_KEYS, *once.NAMES)
+LIVE_WORKLOADS = (*BASIC_WORKLOADS, *RARE_WORKLOADS, REDIS_PORT, *LEDGER_KEYS, *once.NAMES)
+PLAIN_HTTP = "plain-http"
+"""The workload of `sim.workload.plain_http`. It runs only in the simulator, because its checker reads the log."""
+WORKLOADS = (*LIVE_WORKLOADS, PLAIN_HTTP)
 STORE_WORKLOADS = (
     "hot-key",
     "many-keys",
@@ -94,6 +97,8 @@ WITH_OPERATOR_SHARE = 0.3
 """The share of the runs with a `once` workload in which an operator, instead of reconcilers, resolves keys in doubt."""
 PAYMENT_SHARE = 0.4
 """The share of the runs with reconcilers that use a `payment` handler."""
+PLAIN_HTTP_SHARE = 0.15
+"""The share of the remaining seeds whose workers use plain HTTP instead of the client library."""
 STORM_SESSIONS = 15
 """The extra sessions per process in a renewal storm: about seventy in total, each renewed every second or two."""
 
@@ -115,6 +120,8 @@ def draw(rng: Rng, ledgers: Rng) -> WorkloadParameters:
         name = once.WITH_OPERATOR if ledgers.chance(WITH_OPERATOR_SHARE) else once.ONCE
         if name == once.ONCE and ledgers.chance(PAYMENT_SHARE):
             name = once.PAYMENT
+    elif ledgers.chance(PLAIN_HTTP_SHARE):
+        name = PLAIN_HTTP
     return make(name, rng)
 
 
@@ -144,9 +151,9 @@ def make(name: str, rng: Rng) -> WorkloadParameters:
         CARELESS: (300, 1200),
         **LEDGER_TTL_MS,
     }.get(name, (800, 4000))
-    pace = 1 if name in once.NAMES else rng.choice((1, 3, 10))
+    pace = 1 if name in (PLAIN_HTTP, *once.NAMES) else rng.choice((1, 3, 10))
     queue = dict.fromkeys(("queue", CARELESS), (300, 1000, 2000))
-    mixed = dict.fromkeys(("several-keys", *once.NAMES), (0, 500, 1500))
+    mixed = dict.fromkeys(("several-keys", PLAIN_HTTP, *once.NAMES), (0, 500, 1500))
     waits = {**queue, **mixed}.get(name, (0, 0, 0, 500))
     return WorkloadParameters(
         name,
@@ -154,11 +161,11 @@ def make(name: str, rng: Rng) -> WorkloadParameters:
         keys=keys,
         ttl_ms=ttl,
         waits_ms=waits,
-        several=0.6 if name == "several-keys" else 0.0,
-        implicit=0.5 if name == "implicit" else 0.05,
+        several={"several-keys": 0.6, PLAIN_HTTP: 0.15}.get(name, 0.0),
+        implicit=0.5 if name in ("implicit", PLAIN_HTTP) else 0.05,
         shared=0.7 if name in ("readers", "several-keys") else 0.0,
         limit=rng.choice((1, 2, 3)) if name == "semaphore" else 0,
-        complete=0.4 if name == "done" else 0.0,
+        complete={"done": 0.4, PLAIN_HTTP: 0.05}.get(name, 0.0),
         crowd=STORM_SESSIONS if name == RENEW_STORM else 0,
         think_ms=(5 * pace, 150 * pace),
         work_ms=LEDGER_WORK_MS if name in LEDGER_KEYS else (5 * pace, 120 * pace),

@@ -31,12 +31,14 @@ from holdfast_jepsen.workload.recorder import Recorder
 
 if TYPE_CHECKING:
     from holdfast.async_grant import AsyncGrant
-    from holdfast.connection.transport import Transport
+    from holdfast.connection.transport import Response, Transport
     from holdfast.grant import Grant
+    from holdfast.protocol.requests import Request
     from holdfast.runtime.clock import Clock
     from holdfast_jepsen.history import Operation
     from holdfast_jepsen.workload.ledger import LedgerServices
     from holdfast_jepsen.workload.parameters import WorkloadParameters
+    from holdfast_jepsen.workload.recorder import TryOutcome
 
 
 FINAL_CHECK_WAIT_SECONDS, FINAL_CHECK_PAUSE_SECONDS = 2.0, 0.05
@@ -167,7 +169,7 @@ class Client:
             Ports(
                 clock=self._clock,
                 draw=self._library_rng.random,
-                new_session_id=self._new_session_id,
+                new_session_id=self.new_session_id,
                 transport=self._transport_for_library(),
             ),
         )
@@ -179,7 +181,8 @@ class Client:
         """Return a recording transport for a new `AsyncClient`. By default, all of them wrap one shared underlying transport."""
         return record_transport(self._shared_transport, self._recorder, is_shared=True)
 
-    def _new_session_id(self) -> str:
+    def new_session_id(self) -> str:
+        """Return a new random session id, which begins with the name of the process."""
         return f"{self.name}-{self._library_rng.bits():016x}"
 
     def _seconds(self, ms: float) -> float:
@@ -423,6 +426,38 @@ class Client:
         left = (instant - self._clock.now()) * self.mix.pace
         return self._now() + int(left * SECOND / self.rate)
 
+    # For workloads that send their own requests instead of using the library.
+
+    @property
+    def clock(self) -> Clock:
+        """Return the process's own clock."""
+        return self._clock
+
+    def record_try(self, endpoint: str, request: Request) -> Callable[[TryOutcome], None]:
+        """Record that a request is being sent, and return the callback that records its response or error."""
+        return self._recorder.begin_try(endpoint, request)
+
+    async def send_unrecorded(self, endpoint: str, request: Request, seconds: float) -> Response:
+        """Send one request to one node, and return the response or raise `NotSent` or `NoResponse`."""
+        return await self._shared_transport.send_once(endpoint, request, seconds=seconds)
+
+    def begin_belief(self, token: int, ends_at: Callable[[], float]) -> None:
+        """Record that the process relies on the grant with `token` until `ends_at()` on its clock, or until `end_belief`."""
+        self._begin_belief(self._find_grant(token), ends_at)
+
+    def record_implicit_lease(self, token: int) -> None:
+        """Record the lease that the grant with `token` has begun, no earlier than its request was first sent."""
+        granted = self._find_grant(token)
+        self._history.leases.append(Lease(granted.session, granted.called, granted.ttl_ns))
+
+    def report(self, violation: str) -> None:
+        """Record a violation that the process has noticed itself."""
+        self._history.client_violations.append(violation)
+
+    def _find_grant(self, token: int) -> Operation:
+        newest_first = reversed(self._history.operations)
+        return next(it for it in newest_first if it.kind == "acquire" and it.token == token)
+
     # Raw requests that the library never sends: an implicit session, without a request id.
 
     async def hold_with_implicit_session(
@@ -443,7 +478,7 @@ class Client:
         pace = self.mix.pace
         asked: dict[str, Any] = {
             "key": key,
-            "session": self._new_session_id(),
+            "session": self.new_session_id(),
             "ttl_ms": ttl_ms // pace,
             "wait_ms": wait_ms // pace,
             "mode": terms.mode,

@@ -158,7 +158,7 @@ class _Lock:
         self._client = client
         self._key = key
         self._ttl_ms = ttl_ms
-        self._value = client._new_session_id()
+        self._value = client.new_session_id()
         self._session = client.redis_session_ref(self._value)
         self._token = 0
         self._ends_at = 0.0

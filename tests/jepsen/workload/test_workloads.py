@@ -26,6 +26,7 @@ def test_seeds_select_every_workload_except_the_deliberately_incorrect_ones() ->
         *catalog.BASIC_WORKLOADS,
         *seldom,
         catalog.ledger.FENCED,
+        catalog.PLAIN_HTTP,
         catalog.once.ONCE,
         catalog.once.PAYMENT,
         catalog.once.WITH_OPERATOR,

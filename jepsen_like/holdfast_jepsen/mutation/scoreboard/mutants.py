@@ -32,6 +32,7 @@ from holdfast_coordinator.raft.transport import frames
 from holdfast_jepsen.doubles.memory_disk import MemoryFile
 from holdfast_jepsen.mutation.scoreboard import repair_mutants, store_mutants, table_mutants
 from holdfast_jepsen.mutation.scoreboard.client_mutants import CLIENT_MUTANTS
+from holdfast_jepsen.mutation.scoreboard.http_mutants import HTTP_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.member_mutants import MEMBERSHIP_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.once_mutants import ONCE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.outage_mutants import OUTAGE_MUTANTS
@@ -41,6 +42,7 @@ from holdfast_jepsen.mutation.scoreboard.write_mutants import WRITE_MUTANTS
 from holdfast_jepsen.sim.client import SimClient, SimTransport
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.reach.payments import CHANGING_PAYMENTS
+from holdfast_jepsen.workload.catalog import PLAIN_HTTP
 from holdfast_jepsen.workload.once import PAYMENT
 
 if TYPE_CHECKING:
@@ -362,6 +364,9 @@ MUTANTS: tuple[Mutant, ...] = (
            _patch(Election, "random_timeout", _no_elections_after_term_3, kinds=("kill-leader", "isolate-leader"))),
     Mutant("unknown-is-refused", "G9", "a client reports a missing response as a refusal",
            _patch(RetryState, "build_error", _report_unknown_as_failed, scenario="hedged-payments")),
+    *[Mutant(each.name, "G9", each.description,
+             _patch(each.owner, each.attribute, each.value, workload=PLAIN_HTTP, model_checked_share=0.0))
+      for each in HTTP_MUTANTS],
     Mutant("fast-time", "G4", "the cluster's time runs a quarter too fast", _patch(Machine, "_advance_time", _fast_time)),
     Mutant("forgets-requests", "G6", "a retry of a granted acquire counts as a new request",
            _patch(lock_rules, "replay_outcome", _treat_retry_as_new)),

@@ -1,7 +1,7 @@
 """An adapter that lets a simulated node take requests and return responses as the bytes of the HTTP API, without a socket.
 
 The product's own code does all encoding and validation. A request is a frame of the WebSocket protocol
-(`connection.stream_frames`, `http.stream.frames`), or a plain HTTP body if no frame can express it.
+(`connection.stream_frames`, `http.stream.frames`), or a plain HTTP body.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 from holdfast import wire
-from holdfast.protocol import bodies, grants, views
+from holdfast.protocol import bodies, views
 from holdfast.protocol import operations as requests
-from holdfast.protocol.calls import CALLS_BY_TYPE
+from holdfast.protocol.calls import CALLS
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.routes import PATHS
-from holdfast.table.outcomes import Granted, Marked, Passed
+from holdfast.table.outcomes import Passed
 from holdfast_coordinator.access import UNRESTRICTED_IDENTITY
 from holdfast_coordinator.http.routes.handler_context import HandlerContext
 from holdfast_coordinator.http.stream import frames as stream_frames
@@ -37,17 +37,15 @@ if TYPE_CHECKING:
 CALL_ID = 1
 """The call id in every stream frame, because a simulated frame carries only one call."""
 HTTP_OK = 200
-MARK_PATH: Final = PATHS[bodies.MarkBody].encode()
 CLOSED_KEYS_PATH: Final = PATHS[bodies.ListClosedKeysBody].encode()
-"""The prefixes of the plain requests that are no acquire."""
 
-_SUCCESS_TYPES: Final = frozenset({Passed, *(call.success for call in CALLS_BY_TYPE.values())})
-
-_decode_mark: Final = bodies.Decoder(bodies.MarkBody).decode
+_SUCCESS_TYPES: Final = frozenset({Passed, *(call.success for call in CALLS.values())})
+_CALLS_BY_SUCCESS: Final[Mapping[type, Any]] = {call.success: call for call in CALLS.values()}
+_DECODERS: Final = {path: bodies.Decoder(call.body) for path, call in CALLS.items()}
 
 
 def encode_plain_request(kind: type[Request], fields: Mapping[str, Any]) -> bytes:
-    """Encode a request that no stream frame can express: its JSON body, after its path unless it is an acquire."""
+    """Encode a plain HTTP request: its JSON body, after its path unless it is an acquire."""
     path = "" if kind is bodies.AcquireBody else PATHS[kind]
     return (path + json.dumps(fields)).encode()
 
@@ -82,14 +80,15 @@ class HttpAdapter:
         return msgspec.json.encode([HTTP_OK, page])
 
     def decode_request(self, request: bytes, *, is_frame: bool) -> Operation:
-        """Decode a WebSocket frame, or else a plain HTTP acquire or mark, into an operation for the state machine.
+        """Decode a WebSocket frame, or else a plain HTTP request, into an operation for the state machine.
 
         Raises:
             Problem: The request is invalid.
         """
-        if request.startswith(MARK_PATH):
-            mark = _decode_mark(request.removeprefix(MARK_PATH), msgpack=False)
-            return requests.parse_mark_request(mark)
+        if not is_frame and request.startswith(b"/"):
+            path = request[: request.index(b"{")].decode()
+            fields = _DECODERS[path].decode(request[len(path) :], msgpack=False)
+            return CALLS[path].operation(fields, _no_new_session, self._limits)
         if not is_frame:
             body = bodies.decode_acquire(request, msgpack=False)
             return requests.parse_acquire_request(body, _no_new_session, self._limits)
@@ -106,10 +105,8 @@ class HttpAdapter:
             entry = stream_frames.build_success_response(CALL_ID, outcome, operation)
             if entry is not None:
                 return stream_frames.encode_frame([entry])
-        elif isinstance(outcome, Marked):
-            return msgspec.json.encode([HTTP_OK, CALLS_BY_TYPE[bodies.MarkBody].answer(outcome)])
-        elif isinstance(outcome, Granted):
-            return msgspec.json.encode([HTTP_OK, grants.grant_view(outcome)])
+        elif (call := _CALLS_BY_SUCCESS.get(type(outcome))) is not None:
+            return msgspec.json.encode([call.status, call.answer(outcome)])
         if type(outcome) in _SUCCESS_TYPES:
             raise AssertionError(f"a request got the outcome of another kind of request: {outcome}")
         return encode_problem(

@@ -13,6 +13,7 @@ from holdfast_jepsen.sim.reach import (
     lifecycle,
     overload,
     payments,
+    plain_http,
     raft,
     repair,
     storage,
@@ -33,6 +34,7 @@ PROBES: Final[tuple[Probe, ...]] = (
     *payments.PROBES,
     *overload.PROBES,
     *lifecycle.PROBES,
+    *plain_http.PROBES,
 )
 SCENARIOS: Final[dict[str, RunOptions]] = (
     table.SCENARIOS
@@ -43,6 +45,7 @@ SCENARIOS: Final[dict[str, RunOptions]] = (
     | payments.SCENARIOS
     | overload.SCENARIOS
     | lifecycle.SCENARIOS
+    | plain_http.SCENARIOS
 )
 """Add a new scenario at the end, so that the others keep their seeds."""
 _PLACES: Final = (*range(0, SEEDS_PER_ROUND, 2), *range(SEEDS_PER_ROUND - 1, 0, -2))

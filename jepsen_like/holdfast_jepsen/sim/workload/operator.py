@@ -20,6 +20,7 @@ from holdfast.wire import RETAIN_MS_MAX, Code
 from holdfast_jepsen.checker.views import all_holds
 from holdfast_jepsen.history import ObservedHolder, Operation, payments
 from holdfast_jepsen.sim.cluster import session_ref
+from holdfast_jepsen.sim.workload.plain_http.once import PREFIX as JOB_PREFIX
 from holdfast_jepsen.sim.workload.random_operations import PREFIX
 from holdfast_jepsen.units import MILLISECOND
 from holdfast_jepsen.workload import redis_transactions
@@ -64,7 +65,9 @@ class Operator:
         closed = [
             each
             for each in state.closures.values()
-            if each.by == "in_doubt" and each.token not in self._reviewed
+            if each.by == "in_doubt"
+            and each.token not in self._reviewed
+            and not each.key.startswith(JOB_PREFIX)  # the next delivery recovers a job
         ]
         if closed:
             closure = self._rng.choice(closed)
