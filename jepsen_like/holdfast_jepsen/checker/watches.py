@@ -1,14 +1,14 @@
 """A checker that compares the events that watchers received with the responses that clients received.
 
-Watchers may have missed the last events of the test, and events that were evicted before they were requested. Within each range of
-consecutive revisions, every acknowledged grant, release and completion must appear once, with its keys, and granted tokens must
-increase.
+Watchers may have missed only events that were evicted before they were requested. Within each range of consecutive revisions, every
+acknowledged grant, release and completion must appear once, with its keys, and granted tokens must increase. An event is due once
+watchers have received a later grant, or have caught up with the cluster, as they do at the end of a test.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from typing import TYPE_CHECKING
+from bisect import bisect_left, bisect_right
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -19,14 +19,28 @@ if TYPE_CHECKING:
 ENDED = {"release": "released", "complete": "completed", "force": "forced"}
 
 
+class CaughtUp(NamedTuple):
+    """A time at which watchers had read to the end of the cluster's event log, and the last revision then."""
+
+    at: int
+    revision: int
+
+
+NEVER_CAUGHT_UP = CaughtUp(-1, 0)
+
+
 def check(
-    history: History, events: Mapping[int, EventRecord], *, has_gaps: bool = True
+    history: History,
+    events: Mapping[int, EventRecord],
+    *,
+    caught_up: CaughtUp,
+    has_gaps: bool = True,
 ) -> list[str]:
     """Compare the watch events with the history, and return a message for each missing, duplicate, misordered or wrong event.
 
     `events` maps revisions to the events that watchers received. By default, a gap in the revisions excuses a missing event. Pass
     `has_gaps=False` if the events were fetched key by key: their revisions are then not consecutive, but none is missing after the
-    first.
+    first. Whatever was acknowledged before the time of `caught_up` must have its event, even if no other event follows.
     """
     found: list[str] = []
     revisions = sorted(events) if has_gaps else None
@@ -49,7 +63,12 @@ def check(
     for each in history.operations:
         if each.result != "ok":
             continue
-        if each.kind == "acquire" and granted and each.token <= highest:
+        is_due = each.returned is not None and each.returned < caught_up.at
+        if each.kind == "acquire" and each.token > highest:
+            last = granted[highest].revision if granted else 0
+            if is_due and _has_all_after(last, caught_up.revision, revisions):
+                found.append(f"token {each.token} was granted, and watchers were not told")
+        elif each.kind == "acquire":
             event = granted.get(each.token)
             if event is None and not _grant_may_be_missing(each.token, tokens, granted, revisions):
                 found.append(f"token {each.token} was granted, and watchers were not told")
@@ -61,7 +80,9 @@ def check(
         event = ended.get(each.token)
         if event is None:
             behind = later.grant_after(each.returned)
-            if behind is not None and _is_contiguous(
+            if behind is None and is_due:
+                behind = caught_up.revision
+            if behind is not None and _has_all_after(
                 granted[each.token].revision, behind, revisions
             ):
                 found.append(f"token {each.token} was {how}, and watchers were not told")
@@ -70,11 +91,11 @@ def check(
     return found
 
 
-def _is_contiguous(first: int, last: int, revisions: Sequence[int] | None) -> bool:
-    """Return whether the sorted `revisions` include all from `first` to `last`. If `revisions` is None, assume that they do."""
+def _has_all_after(first: int, last: int, revisions: Sequence[int] | None) -> bool:
+    """Return whether the sorted `revisions` include all after `first`, up to `last`. None stands for all revisions."""
     return (
         revisions is None
-        or bisect_left(revisions, last) - bisect_left(revisions, first) == last - first
+        or bisect_right(revisions, last) - bisect_right(revisions, first) == last - first
     )
 
 
@@ -87,13 +108,9 @@ def _grant_may_be_missing(
     """Return whether watchers may have missed the grant event of `token`, because revisions are missing where it would belong."""
     place = bisect_left(tokens, token)
     if place == 0:
-        return (
-            revisions is None
-            or revisions[0] != 1
-            or not _is_contiguous(1, granted[tokens[0]].revision, revisions)
-        )
+        return revisions is None or not _has_all_after(0, granted[tokens[0]].revision, revisions)
     before, behind = granted[tokens[place - 1]], granted[tokens[place]]
-    return not _is_contiguous(before.revision, behind.revision, revisions)
+    return not _has_all_after(before.revision, behind.revision, revisions)
 
 
 class _GrantsByCallTime:

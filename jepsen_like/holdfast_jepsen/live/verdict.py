@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import sys
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -120,7 +121,10 @@ def check_run(
     found = [*failures, *ordering.check_mutual_exclusion(locks)]
     found += ordering.check_token_order(history) if tokens_rise else []
     found += ordering.check_session_lifetimes(locks)
-    found += watches.check(_covered_by_event_log(history, events), events, has_gaps=False)
+    if events:  # other stores have none; a cluster's were read after the last response
+        caught_up = watches.CaughtUp(sys.maxsize, max(events))
+        covered = _covered_by_event_log(history, events)
+        found += watches.check(covered, events, caught_up=caught_up, has_gaps=False)
     doubts = list(harness_errors)
     culprits: list[Operation] = []
     illegal: list[str] = []

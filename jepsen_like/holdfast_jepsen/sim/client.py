@@ -10,11 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import math
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from holdfast.client import Ports, Settings
+from holdfast.client import AsyncClient, Ports, Settings
 from holdfast.connection.error_responses import response_from_http
 from holdfast.connection.http import HttpTransport
 from holdfast.connection.stream import stream_frames
@@ -251,9 +252,17 @@ class SimClient(Client):
     def _transport_for_library(self) -> Transport:
         if self._tcp is None:
             return super()._transport_for_library()
+        transport = create_transport(*self._build_defaults())
+        return record_transport(transport, self._recorder, is_shared=False)
+
+    def connect_unrecorded(self) -> AsyncClient:
+        """Return a library client on simulated sockets, with default settings, for reads and watches that the history omits."""
+        settings, ports = self._build_defaults()
+        return AsyncClient(settings, replace(ports, transport=create_transport(settings, ports)))
+
+    def _build_defaults(self) -> tuple[Settings, Ports]:
         settings = Settings(endpoints=self.endpoints, owner=self.name, stream=self.uses_stream)
-        ports = Ports(clock=self._clock, draw=self._library_rng.random)
-        return record_transport(create_transport(settings, ports), self._recorder, is_shared=False)
+        return settings, Ports(clock=self._clock, draw=self._library_rng.random)
 
     def clock_ns(self) -> int:
         """Return the reading of this process's clock, in nanoseconds."""

@@ -68,6 +68,8 @@ class Cluster(Nodes):
         if mix.name == workloads.PLAIN_HTTP:
             self.plain_http = PlainHttpWorkload(self, Rng(seed, "provider"))
             self._work = self.plain_http.work
+        names = (f"w{number}" for number in range(1, WATCHERS + 1))
+        self.watchers = [Watcher(each, self, Rng(seed, each), self.watch_events) for each in names]
         self.liveness = LivenessChecker(self)
         self.invariants.on_deposed = self.liveness.on_deposed
         self.leaks = LeakedHoldChecker(self, self._majority)
@@ -101,9 +103,8 @@ class Cluster(Nodes):
         if not self.mix.crowd:  # a crowd of sessions may overload the nodes and delay releases
             self.leaks.start()
         self.start_clients(self.mix.clients)
-        for number in range(1, WATCHERS + 1):
-            name = f"w{number}"
-            Watcher(name, self, Rng(self._seed, name), self.watch_events).start()
+        for watcher in self.watchers:
+            watcher.start()
         reader = Reader("r1", self, Rng(self._seed, "r1"))
         reader.start()
         self.invariants.on_elected = reader.on_elected

@@ -69,6 +69,8 @@ class RunOptions:
     """The share of the seeds that are outage runs, unless the faults, the pace or the workload are given."""
     older_backup_share: float = OLDER_BACKUP_RUN_SHARE
     """The share of the runs of the `once` workload that restore an older backup. Every run of `once-without-verify` does so."""
+    checks_progress: bool | None = None
+    """Whether to run the clients of `sim.checker.progress`. With None they run, unless a scenario or a workload is given."""
 
     scenario: str | None = None
     """The name of a scenario of `sim.reach`, or empty for none. With None the seed decides, unless other options select the run."""
@@ -95,6 +97,7 @@ class RunOptions:
         return replace(
             self._copy_mutant_into(scenario),
             settings=lambda drawn: self.settings(scenario.settings(drawn)),
+            checks_progress=bool(scenario.checks_progress),
         )
 
     def _copy_mutant_into(self, other: RunOptions) -> RunOptions:

@@ -36,6 +36,7 @@ from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim import pace as paces
 from holdfast_jepsen.sim import probes, reach, restore, sizes
 from holdfast_jepsen.sim.checker.availability import AvailabilityChecker, AvailabilityViolation
+from holdfast_jepsen.sim.checker.progress import ProgressChecker
 from holdfast_jepsen.sim.client import SimClient
 from holdfast_jepsen.sim.cluster import Cluster, session_ref
 from holdfast_jepsen.sim.membership import ChangingCluster
@@ -321,7 +322,7 @@ def _run_phases(
         latest = int(2 * settings.election_s[1] * SECOND)
         world.at(warm_up, setattr, cluster.network, "votes_late_by", latest)
     nemesis = Nemesis(cluster, plan)
-    availability = AvailabilityChecker(cluster)
+    availability, progress = AvailabilityChecker(cluster), ProgressChecker(cluster)
     nemesis.ends_at, nemesis.on_fault = warm_up + faults, availability.on_fault
     _start_background_workloads(cluster, seed, may_force=not is_outage)
     if cluster.payments is not None:
@@ -335,10 +336,13 @@ def _run_phases(
         cluster.start()
         if is_outage:
             availability.start(ties_clients=any(it.kind in schedule.DYING_DISKS for it in plan))
+        if _checks_progress(run_options, cluster):
+            progress.start()
         for until in (warm_up, warm_up + faults):
             world.run(until)
             phases.append(cluster.completed_operations)
         availability.stop()
+        progress.stop_calls()
         ending = Rng(seed, "ending")
         stopped = (
             cluster.choose_stopped_minority(ending) if ending.chance(STOPPED_MINORITY_SHARE) else []
@@ -352,8 +356,13 @@ def _run_phases(
         for server in stopped:
             server.start()
         final_check.run(lambda: final_check.has_passed)
+        if final_check.has_passed:
+            progress.check_last_events()
+        progress.stop()
         if final_check.has_passed and cluster.payments is not None:
             cluster.payments.finish(cluster.clients[0])
+        for watcher in cluster.watchers:
+            watcher.catch_up()
         for server in cluster.servers:
             if server.node is not None and server.node.is_table_readable:
                 check_invariants(server.node.machine)
@@ -376,8 +385,20 @@ def _run_phases(
             f"{error!r} at {where.filename.rsplit('/', 1)[-1]}:{where.lineno}"
         )
     availability.stop()
+    progress.stop()
     phases.append(cluster.completed_operations)
     return _check_run(seed, cluster, nemesis, plan, phases, final_check)
+
+
+def _checks_progress(run_options: RunOptions, cluster: Cluster) -> bool:
+    """Return whether the run has the clients of `sim.checker.progress`.
+
+    A crowd of sessions overloads some drawn settings, and a proxy may choose a faulty node any number of times in a row.
+    """
+    if run_options.checks_progress is not None:
+        return run_options.checks_progress
+    is_corrected = cluster.servers[0].settings.engine_class in CORRECTED_ENGINES
+    return is_corrected and not (run_options.workload or cluster.mix.crowd or cluster.proxy)
 
 
 def _schedule_older_backup(
@@ -524,7 +545,8 @@ def _check_run(
     found += ordering.check_session_lifetimes(history)
     found += ordering.check_mutual_exclusion(history)
     found += ordering.check_queue_order(history)
-    found += watches.check(history, cluster.watch_events)
+    caught_up = max((each.caught_up for each in cluster.watchers), default=watches.NEVER_CAUGHT_UP)
+    found += watches.check(history, cluster.watch_events, caught_up=caught_up)
     if (services := cluster.gateway.ledger_services) is not None:
         found += (
             ledger.check(history, services.writes, services.messages.acknowledged)

@@ -367,16 +367,12 @@ def test_event_log_check_ignores_grants_older_than_retention() -> None:
 
 
 def test_release_missing_from_watch_events_is_detected() -> None:
-    """The checker must report a lock release that was never announced to the clients that watch lock events.
-
-    Only the final release of a run is exempt, because no later event proves that its announcement was already due.
-    """
+    """The checker must report a lock release that was never announced to the clients that watch lock events, even the last one."""
     told = story_of(range(11, 21))
-    del told[2 * 20 + 1]
-    assert verdict_of(busy_history(), events=told).verdict == "valid"
-    del told[2 * 15 + 1]
+    del told[2 * 15 + 1], told[2 * 20 + 1]
     assert verdict_of(busy_history(), events=told).reasons == [
-        "token 15 was released, and watchers were not told"
+        "token 15 was released, and watchers were not told",
+        "token 20 was released, and watchers were not told",
     ]
 
 

@@ -38,6 +38,7 @@ from holdfast_jepsen.mutation.scoreboard.once_mutants import ONCE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.outage_mutants import OUTAGE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.payment_mutants import PAYMENT_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.steered_mutants import SCENARIO_MUTANTS, STEERED_MUTANTS
+from holdfast_jepsen.mutation.scoreboard.watch_mutants import WATCH_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.write_mutants import WRITE_MUTANTS
 from holdfast_jepsen.sim.client import SimClient, SimTransport
 from holdfast_jepsen.sim.options import RunOptions
@@ -402,7 +403,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *[Mutant(each.name, area, each.description, _patch(each.owner, each.attribute, each.value, scenario=each.scenario))
       for area, group in (("Raft", SCENARIO_MUTANTS), ("client", CLIENT_MUTANTS), ("store", store_mutants.IN_SCENARIOS),
                           ("store", repair_mutants.IN_SCENARIO + repair_mutants.IN_DISASTERS),
-                          ("table", table_mutants.TABLE_MUTANTS)) for each in group],
+                          ("watches", WATCH_MUTANTS), ("table", table_mutants.TABLE_MUTANTS)) for each in group],
     *[Mutant(each.name, "outages", each.description, each.run_options) for each in OUTAGE_MUTANTS],
 )  # fmt: skip
 

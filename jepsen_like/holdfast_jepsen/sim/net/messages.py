@@ -161,6 +161,11 @@ class Network:
         """Return whether traffic from `sender` to `receiver` is blocked."""
         return (sender, receiver) in self._blocked
 
+    @property
+    def is_slow(self) -> bool:
+        """Return whether a fault delays, loses or corrupts traffic on any link."""
+        return any((self.losses, self.corruption, self.lost_chunks, *self._delays.values()))
+
     def delay(self, sender: str, receiver: str, nanoseconds: int) -> None:
         """Add a random latency of up to `nanoseconds` to one direction until `heal` is called. 0 removes it."""
         self._delays[sender, receiver] = nanoseconds

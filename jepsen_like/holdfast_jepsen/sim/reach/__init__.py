@@ -14,6 +14,7 @@ from holdfast_jepsen.sim.reach import (
     overload,
     payments,
     plain_http,
+    progress,
     raft,
     repair,
     storage,
@@ -35,6 +36,7 @@ PROBES: Final[tuple[Probe, ...]] = (
     *overload.PROBES,
     *lifecycle.PROBES,
     *plain_http.PROBES,
+    *progress.PROBES,
 )
 SCENARIOS: Final[dict[str, RunOptions]] = (
     table.SCENARIOS
@@ -46,6 +48,7 @@ SCENARIOS: Final[dict[str, RunOptions]] = (
     | overload.SCENARIOS
     | lifecycle.SCENARIOS
     | plain_http.SCENARIOS
+    | progress.SCENARIOS
 )
 """Add a new scenario at the end, so that the others keep their seeds."""
 _PLACES: Final = (*range(0, SEEDS_PER_ROUND, 2), *range(SEEDS_PER_ROUND - 1, 0, -2))

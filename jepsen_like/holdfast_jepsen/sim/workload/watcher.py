@@ -9,10 +9,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from holdfast.table.event_log import EventRecord, NoLongerKept
+from holdfast_jepsen.checker.watches import NEVER_CAUGHT_UP, CaughtUp
 from holdfast_jepsen.units import MILLISECOND
 
 if TYPE_CHECKING:
     from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.sim.node.server import Server
     from holdfast_jepsen.sim.nodes import Nodes
 
 RECORDS_PER_POLL = 50
@@ -27,6 +29,8 @@ class Watcher:
     def __init__(self, name: str, cluster: Nodes, rng: Rng, events: dict[int, EventRecord]) -> None:
         self.name = name
         self.last_revision = 0
+        self.caught_up = NEVER_CAUGHT_UP
+        """The last moment at which this watcher had read the events of every committed entry."""
         self._cluster = cluster
         self._rng = rng
         self._events = events
@@ -35,20 +39,36 @@ class Watcher:
         """Start polling for events at random intervals."""
         self._cluster.world.after(self._pause(), self._poll)
 
+    def catch_up(self) -> None:
+        """Read all events that any node has now."""
+        for server in self._cluster.servers:
+            while self._read(server):
+                pass
+
     def _pause(self) -> int:
         return self._rng.between(20, 400) * MILLISECOND * self._cluster.world.pace
 
     def _poll(self) -> None:
-        server = self._rng.choice(self._cluster.servers)
-        if server.node is not None and server.actor is not None and server.node.is_table_readable:
-            event_log = server.node.machine.event_log
-            try:
-                self._check_records(
-                    server.name, event_log.read(self.last_revision, RECORDS_PER_POLL)
-                )
-            except NoLongerKept:
-                self.last_revision = event_log.first_revision - 1
+        self._read(self._rng.choice(self._cluster.servers))
         self._cluster.world.after(self._pause(), self._poll)
+
+    def _read(self, server: Server) -> bool:
+        """Read the next events from `server`, and return whether it had any."""
+        node, engine, before = server.node, server.engine, self.last_revision
+        if node is None or engine is None or not node.is_table_readable:
+            return False
+        event_log = node.machine.event_log
+        try:
+            self._check_records(server.name, event_log.read(before, RECORDS_PER_POLL))
+        except NoLongerKept:
+            self.last_revision = event_log.first_revision - 1
+        has_every_entry = (
+            engine.kernel is not None
+            and engine.applied_index >= self._cluster.invariants.highest_committed
+        )
+        if has_every_entry and self.last_revision == event_log.last_revision:
+            self.caught_up = CaughtUp(self._cluster.world.now, self.last_revision)
+        return self.last_revision > before
 
     def _check_records(self, server: str, records: list[EventRecord]) -> None:
         violated = self._cluster.invariants.report_violation
