@@ -57,6 +57,7 @@ from holdfast.table.operations import (
     Barrier,
     Cancel,
     Checkpoint,
+    CleanUp,
     CloseSession,
     Complete,
     CompleteKeys,
@@ -321,13 +322,14 @@ def guarded_resolve_operations(last_token: int) -> list[Operation]:
 def cleanup_operations() -> list[Operation]:
     """Return operations of level 11, which leave remembered refusals and a closed session whose cleanup is unfinished."""
     session = "o" * 32
-    groups = [tuple(f"many/{hold}/{key}" for key in range(64)) for hold in range(16)]
+    groups = [tuple(f"many/{hold}/{key}" for key in range(64)) for hold in range(24)]
     return [
         OpenSession(session, 60_000, "worker-o"),
         *(Acquire(keys, session) for keys in groups),
         Acquire(groups[0][:1], "p" * 32, 60_000, request_id=1),
         Cancel("q" * 32, "order-8"),
         CloseSession(session),
+        CleanUp(),
         Acquire(groups[-1][:1], "r" * 32, 60_000),
     ]
 

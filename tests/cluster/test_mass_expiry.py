@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import aiohttp
 
-from holdfast.table.cleanup import KEYS_PER_ENTRY_MAX
+from holdfast.table.cleanup import KEYS_PER_ENTRY
 from kit.waiting import until
 
 KEYS_PER_HOLD = 64
-HOLDS = 8 * KEYS_PER_ENTRY_MAX // KEYS_PER_HOLD
+HOLDS = 8 * KEYS_PER_ENTRY // KEYS_PER_HOLD
 
 
 async def test_closed_session_holds_nothing_at_once_and_is_cleaned_up_without_requests(new_cluster):

@@ -13,6 +13,7 @@ from holdfast.table.operations import (
     Acquire,
     Attempt,
     Checkpoint,
+    CleanUp,
     CloseSession,
     Complete,
     OpenSession,
@@ -31,7 +32,9 @@ LAST = KEYS[-1]
 
 @pytest.fixture(autouse=True)
 def small_allowance(monkeypatch):
-    monkeypatch.setattr(cleanup, "KEYS_PER_ENTRY_MAX", ALLOWANCE)
+    monkeypatch.setattr(cleanup, "KEYS_PER_ENTRY", ALLOWANCE)
+    monkeypatch.setattr(cleanup, "KEYS_PER_MS", 0)
+    monkeypatch.setattr(cleanup, "WAITED_KEYS_MAX", 12)
 
 
 def fill(*more, **options):
@@ -58,7 +61,7 @@ EVERY_KIND = pytest.mark.parametrize("build", [fill, fill_with_sessions, fill_wi
 
 
 @EVERY_KIND
-def test_keys_end_together_at_their_deadline_and_each_entry_cleans_up_its_allowance(build):
+def test_keys_end_together_at_their_deadline_and_are_cleaned_up_in_portions(build):
     table = build()
     table.pass_time(999)
     assert len(table.machine.locks("", None, 100)[0]) == len(KEYS)
@@ -69,7 +72,7 @@ def test_keys_end_together_at_their_deadline_and_each_entry_cleans_up_its_allowa
     assert not table.machine.is_key_held_by_token(LAST, len(KEYS))
     for left in range(len(KEYS) - ALLOWANCE, 0, -ALLOWANCE):
         assert table.machine.counts().holds == left
-        table.apply()
+        table.apply(CleanUp())
     assert (table.machine.counts().expired_total, table.machine.state.is_behind) == (40, False)
 
 
@@ -86,6 +89,26 @@ def test_acquire_gets_a_key_that_is_not_cleaned_up_yet(build):
     table = build()
     table.pass_time(1_000)
     assert type(table.ask(Acquire((LAST,), "live"))) is Granted
+
+
+def test_time_alone_finishes_the_cleanup_slowly(monkeypatch):
+    table = fill()
+    table.apply(CloseSession("dead"))
+    monkeypatch.setattr(cleanup, "KEYS_PER_MS", 1)
+    table.pass_time(10)
+    assert table.machine.counts().holds == len(KEYS) - ALLOWANCE - 10
+    table.pass_time(30)
+    assert table.machine.counts().holds == 0
+
+
+def test_acquire_of_one_key_cleans_up_one_key_on_average_also_of_large_holds():
+    groups = [tuple(f"{group}/{key}" for key in range(8)) for group in range(5)]
+    table = Driver()
+    table.apply(OpenSession("dead", 1_000), *(Acquire(keys, "dead") for keys in groups))
+    table.pass_time(1_000)
+    for number in range(16):
+        table.apply(Acquire((f"new/{number}",), f"session-{number}", 60_000))
+    assert table.machine.counts().expired_total == 3
 
 
 def test_waiter_behind_many_other_waiters_is_reached_before_the_cleanup_ends():

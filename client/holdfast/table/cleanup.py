@@ -8,13 +8,15 @@ Invariants while the table is behind:
 * An ended session can do nothing: no renewal saves it, and its waiters are never granted.
 * No operation sees an overdue record of its keys or its token, because those are cleaned up first. Reads use `overdue.py`.
 * Keys with waiters do not wait for their turn: every entry also goes through the waiters, and cleans up what blocks them.
-* An operation cleans up as many other keys as it names. So the cleanup keeps up with any load, and makes room at a limit.
+* The other records are cleaned up oldest first, as far as `State.cleanup_allowance` reaches. Every key that is cleaned up reduces
+  that balance. Time raises it slowly, and so does each key that an operation asks for, which makes room at a limit. Most of it
+  comes from the leader's `CleanUp` operations, because only a node knows how fast its snapshots can store the results.
 """
 
 from __future__ import annotations
 
 import sys
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 from holdfast.table.containers.steps import Steps
@@ -22,8 +24,10 @@ from holdfast.table.entities import Closure, RedisKey, Waiter
 from holdfast.table.formats.levels import GRADUAL_CLEANUP_LEVEL
 from holdfast.table.operations import (
     Acquire,
+    CleanUp,
     ForceRelease,
     ImportRecords,
+    OpenSession,
     Operation,
     RedisTransaction,
     Resolve,
@@ -33,29 +37,31 @@ from holdfast.table.overdue import list_ended_holds
 from holdfast.table.rules.lock_rules import end_session, expire_due_record
 from holdfast.table.state import OutcomeList, State
 
-KEYS_PER_ENTRY: Final = 128
-KEYS_PER_MS: Final = 24
-"""An entry cleans up `KEYS_PER_ENTRY` keys, and this many for each millisecond that it adds: about a third of a node's time."""
+KEYS_PER_ENTRY: Final = 512
+"""The keys that are cleaned up by an entry that does not begin behind, or by a `CleanUp`. That takes about 6 ms."""
 
-KEYS_PER_ENTRY_MAX: Final = 512
-"""The most keys that the passing of time cleans up in one entry, which takes about 10 ms."""
+KEYS_PER_MS: Final = 1
+"""The keys that are cleaned up for each millisecond of cluster time while the table is behind."""
 
-WAITED_KEYS_PER_KEY: Final = 4
-"""The keys of waiters that can be examined in the time of cleaning up one key."""
+WAITED_KEYS_PER_MS: Final = 64
+WAITED_KEYS_MAX: Final = 2_048
+"""The keys of waiters that an entry examines for each millisecond that it has begun, and at most."""
 
 
 def clean_up_for_entry(state: State, elapsed_ms: int, out: OutcomeList) -> Steps | tuple[()]:
-    """Give an entry its allowance of keys, and clean up overdue records with it. A closing session gets what is left."""
-    state.cleanup_allowance = sys.maxsize
-    if state.level >= GRADUAL_CLEANUP_LEVEL:
-        state.cleanup_allowance = min(KEYS_PER_ENTRY + KEYS_PER_MS * elapsed_ms, KEYS_PER_ENTRY_MAX)
-    if not state.is_behind and state.deadlines.find_due(state.cluster_time_ms) is None:
-        return ()
-    return _clean_up_oldest_and_waited_for(state, out)
+    """Set the allowance of an entry, and clean up overdue records with it. A closing session gets what is left."""
+    if state.is_behind:
+        state.cleanup_allowance += KEYS_PER_MS * elapsed_ms
+    else:
+        is_gradual = state.level >= GRADUAL_CLEANUP_LEVEL
+        state.cleanup_allowance = KEYS_PER_ENTRY if is_gradual else sys.maxsize
+        if state.deadlines.find_due(state.cluster_time_ms) is None:
+            return ()
+    return chain(_clean_up_oldest(state, out), _examine_waiters(state, elapsed_ms, out))
 
 
 def clean_up_for_operation(state: State, operation: Operation, out: OutcomeList) -> Steps:
-    """Clean up the keys and the hold that an operation names, and then as many of the oldest overdue keys."""
+    """Clean up the keys and the hold that an operation names, and then the oldest records that its allowance covers."""
     if type(operation) is ResolveIfUnchanged:
         operation = operation.request
     keys = _list_named_keys(operation)
@@ -65,7 +71,10 @@ def clean_up_for_operation(state: State, operation: Operation, out: OutcomeList)
     hold = state.holds.get(getattr(operation, "token", None) or 0)
     if hold is not None and state.is_overdue(session := state.sessions[hold.session]):
         yield from end_session(state, session, "expired", out, (hold,))
-    state.cleanup_allowance = len(keys) or 1
+    if type(operation) is CleanUp:
+        state.cleanup_allowance = KEYS_PER_ENTRY
+    else:
+        state.cleanup_allowance += len(keys) + isinstance(operation, OpenSession)
     yield from _clean_up_oldest(state, out)
 
 
@@ -89,14 +98,6 @@ def _list_named_keys(operation: Operation) -> tuple[str, ...]:
     return (operation.key,) if isinstance(operation, ForceRelease | Resolve) else ()
 
 
-def _clean_up_oldest_and_waited_for(state: State, out: OutcomeList) -> Steps:
-    allowance = state.cleanup_allowance
-    yield from _clean_up_oldest(state, out)
-    if state.is_behind:
-        state.cleanup_allowance = allowance
-        yield from _examine_waiters(state, WAITED_KEYS_PER_KEY * allowance, out)
-
-
 def _clean_up_oldest(state: State, out: OutcomeList) -> Steps:
     """Clean up overdue records in the order of their deadlines while the allowance lasts, and note whether any remain."""
     find_due, now_ms = state.deadlines.find_due, state.cluster_time_ms
@@ -111,11 +112,14 @@ def _clean_up_oldest(state: State, out: OutcomeList) -> Steps:
         state.waiters_examined = 0
 
 
-def _examine_waiters(state: State, keys_max: int, out: OutcomeList) -> Steps:
-    """Clean up for the next waiters, which together wait for about `keys_max` keys. After the last one, start again."""
-    first = state.waiters_examined
+def _examine_waiters(state: State, elapsed_ms: int, out: OutcomeList) -> Steps:
+    """If the table is behind, clean up for the next waiters, even beyond the allowance. After the last waiter, start again."""
+    if not state.is_behind:
+        return
+    keys_max = min(WAITED_KEYS_PER_MS * (elapsed_ms + 1), WAITED_KEYS_MAX)
+    first, allowance_min = state.waiters_examined, state.cleanup_allowance - KEYS_PER_ENTRY
     for waiter in list(islice(state.waiters.values(), first, first + keys_max)):
-        if keys_max <= 0 or state.cleanup_allowance <= 0:
+        if keys_max <= 0 or state.cleanup_allowance <= allowance_min:
             break
         keys_max -= len(waiter.keys)
         yield from _clean_up_for_waiter(state, waiter, out)

@@ -7,11 +7,7 @@ from __future__ import annotations
 
 from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint_for_next_holder
 from holdfast.table.entities import Closure, Hold
-from holdfast.table.once.doubts import (
-    describe_hold_end,
-    find_doubt_after_attempt,
-    leaves_key_as_found,
-)
+from holdfast.table.once import doubts
 from holdfast.table.operations import ReleaseOutcome
 from holdfast.table.outcomes import UNCLEAN, Ended, Previous, StoredClosedBy
 from holdfast.table.state import State
@@ -46,7 +42,7 @@ def record_hold_end(
     is_key_kept = (
         hold.terms.attempt is not None
         and not completed
-        and leaves_key_as_found(state, hold, outcome)
+        and doubts.leaves_key_as_found(state, hold, outcome)
     )
     if outcome == "unused":
         by_key = {key: ending for key in keys if not history.is_unfinished(key)}
@@ -77,7 +73,7 @@ def record_hold_end(
 def predict_hold_end(state: State, hold: Hold, key: str, ended: Ended) -> Previous | None:
     """Return what `record_hold_end` will store for `key` when the hold of an ended session is cleaned up, or None if nothing."""
     attempt = hold.terms.attempt
-    if attempt is not None and key == attempt.key and leaves_key_as_found(state, hold, None):
+    if attempt is not None and key == attempt.key and doubts.leaves_key_as_found(state, hold, None):
         return None
     ending = Previous(hold.token, ended, None, False, has_holder_abandoned_work(hold, ended, None))
     is_unfinished = ending.failed or ended in UNCLEAN
@@ -92,11 +88,11 @@ def list_closures_after_hold(
     """Return the records with which a hold that ends without a result closes its keys, by its attempt or its `on_unclean`."""
     terms = hold.terms
     if terms.attempt is not None:
-        doubt = find_doubt_after_attempt(state, hold, ended, outcome)
+        doubt = doubts.find_doubt_after_attempt(state, hold, ended, outcome)
         return [] if doubt is None else [doubt]
     if (ended not in UNCLEAN and outcome != "unclean") or terms.on_unclean == "grant":
         return []
-    is_delay, details = terms.on_unclean == "delay", describe_hold_end(state, hold)
+    is_delay, details = terms.on_unclean == "delay", doubts.describe_hold_end(state, hold)
     by: StoredClosedBy = "delay" if is_delay else "in_doubt"
     deadline_ms = state.cluster_time_ms + terms.delay_ms if is_delay else None
     return [Closure(key, by, hold.token, ended, deadline_ms, details=details) for key in hold.keys]

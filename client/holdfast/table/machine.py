@@ -85,6 +85,7 @@ HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | N
     operations.Cancel: lock_rules.cancel,
     operations.Withdraw: lock_rules.withdraw,
     operations.Barrier: lock_rules.acknowledge_read_barrier,
+    operations.CleanUp: lock_rules.acknowledge_read_barrier,  # after `clean_up_for_operation`
     Malformed: lock_rules.refuse_malformed,
 }
 

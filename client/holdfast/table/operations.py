@@ -425,6 +425,10 @@ class Barrier(_ArrayEncodedStruct, tag=8, frozen=True):
     """A no-op for linearizable reads: once it is applied, so is everything that was acknowledged before it."""
 
 
+class CleanUp(_ArrayEncodedStruct, tag=34, frozen=True):
+    """The leader's request to clean up more of the records that have ended (`cleanup.py`)."""
+
+
 class Malformed(_ArrayEncodedStruct, tag=9, frozen=True):
     """The placeholder for an operation that could not be decoded. The machine refuses it."""
 
@@ -464,6 +468,7 @@ Operation = (
     | Cancel
     | Withdraw
     | Barrier
+    | CleanUp
     | Malformed
 )
 

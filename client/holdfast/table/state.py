@@ -159,7 +159,7 @@ class State:
         self.wall_ms = 0
         self.effort = 0  # records that the current operation has visited without pausing
         self.is_behind = False  # whether records past their deadline may remain; see `cleanup.py`
-        self.cleanup_allowance = 0  # the keys that the current entry may still clean up
+        self.cleanup_allowance = 0  # the keys that may be cleaned up now; negative after extra work
         self.waiters_examined = 0  # where the cleanup continues in `waiters`
         self.sessions: dict[str, Session] = {}
         self.holds: MutableMapping[int, Hold] = {}

@@ -7,7 +7,6 @@ only for display.
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
@@ -28,9 +27,6 @@ The rest of a longer leader stall is dropped, which can lengthen leases but neve
 
 TICK_INTERVAL_MS: Final = 250
 """The longest interval between log entries while any deadline is pending."""
-
-CLEANUP_INTERVAL_MS: Final = 10
-"""The pause between log entries while the lock table has ended records to clean up, which leaves time for requests."""
 
 OPERATIONS_PER_ENTRY_MAX: Final = 64
 """The maximum number of operations in one log entry, which keeps an apply to about a millisecond.
@@ -94,9 +90,6 @@ class LogEntryBatcher:
     ) -> None:
         """Create an empty batcher; `applied(node, boot)` returns the last sequence number known to be applied."""
         self.batch_delay: Final = BatchDelay(wake)
-        self._wake = wake
-        self._cleanup_timer: asyncio.TimerHandle | None = None
-        self._is_cleanup_due = False
         self._clock_ns = clock_ns
         self._wall_ms = wall_ms
         self._applied = applied
@@ -114,16 +107,6 @@ class LogEntryBatcher:
     def is_collecting(self, arriving: int) -> bool:
         """Return whether the leader would keep waiting to fill its batch even after `arriving` more operations were queued."""
         return self.batch_delay.is_waiting_for_more(len(self._queue) + arriving)
-
-    def schedule_cleanup_entry(self) -> None:
-        """Make an entry due after `CLEANUP_INTERVAL_MS`, even if no operation arrives."""
-        if self._cleanup_timer is None:
-            loop = asyncio.get_running_loop()
-            self._cleanup_timer = loop.call_later(CLEANUP_INTERVAL_MS / 1000, self._on_cleanup_due)
-
-    def _on_cleanup_due(self) -> None:
-        self._cleanup_timer, self._is_cleanup_due, self.idle_until_ns = None, True, 0
-        self._wake()
 
     def begin_term(self, term: int) -> None:
         """Start leading in `term`, with an empty queue and elapsed time counted from now."""
@@ -187,7 +170,7 @@ class LogEntryBatcher:
         now_ns = self._clock_ns()
         if not self._queue:
             is_time = has_deadlines and now_ns - self._stamped_ns >= TICK_INTERVAL_MS * 1_000_000
-            due = is_time or raises or self._is_cleanup_due
+            due = is_time or raises
             # Allow only one uncommitted time-only entry. Without a quorum they would pile up.
             if not due or self._time_only_index > commit_index:
                 return None
@@ -197,7 +180,7 @@ class LogEntryBatcher:
         ):
             return None
         elapsed_ms = max(0, now_ns - self._accounted_ns) // 1_000_000
-        self._stamped_ns, self._is_cleanup_due = now_ns, False
+        self._stamped_ns = now_ns
         if elapsed_ms > ELAPSED_MS_MAX:
             elapsed_ms, self._accounted_ns = ELAPSED_MS_MAX, now_ns
         else:

@@ -41,6 +41,7 @@ from holdfast_coordinator.node import peer_levels
 from holdfast_coordinator.node.admission import AdmissionController
 from holdfast_coordinator.node.applied_table import STEPS_PER_TURN, LockTableReplica
 from holdfast_coordinator.node.batcher import TICK_INTERVAL_MS, LogEntryBatcher, zero_wall_clock
+from holdfast_coordinator.node.cleanup_driver import CleanupDriver
 from holdfast_coordinator.node.diagnostics.lag import LAG_MS_MAX, ReplicationLag
 from holdfast_coordinator.node.diagnostics.report import NodeReport, ProcessHealth
 from holdfast_coordinator.node.forwarding import OperationForwarder, UnreadableMessage
@@ -195,6 +196,7 @@ class Node:
         self._orphans = OrphanCleaner(
             name, engine, self._table, self._forwarding, self._submissions, clock_ns
         )
+        self._cleanup = CleanupDriver(engine, self._forwarding, self._throttle)
         self._leader_loss = LeaderLoss(name, engine)
         self._leader_loss_timer: asyncio.TimerHandle | None = None
         self._is_cut_off = False
@@ -212,6 +214,7 @@ class Node:
             self._housekeeping.cancel()
         self._forwarding.stop()
         self._throttle.stop()
+        self._cleanup.stop()
         await self.engine.stop()
         if self._leader_loss_timer is not None:
             self._leader_loss_timer.cancel()
@@ -494,8 +497,6 @@ class Node:
             log.info("format_level_raised", format_level=self._table.level, index=index)
         if self.leader == self.name:
             self._batcher.batch_delay.expect_follow_up_requests(outcomes)
-            if self._table.machine_in_any_state.state.is_behind:
-                self._batcher.schedule_cleanup_entry()
         if self.hooks.on_outcomes is not None:
             self.hooks.on_outcomes(outcomes)
         awaiting_peers = self._awaiting_peers = set()
@@ -524,6 +525,8 @@ class Node:
                     submission.respond(outcome)
                 if number >= RESPONSES_BEFORE_YIELD:
                     yield
+        if self._table.machine_in_any_state.state.is_behind and self.leader == name:
+            self._cleanup.schedule()
         for callback in self._apply_callbacks.values():
             callback()
 

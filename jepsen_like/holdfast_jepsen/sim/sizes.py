@@ -92,8 +92,9 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((admission,), "WAITERS_PER_KEY_MAX", (SHIPPED,)),
     ((retry,), "REPEATS_BURST", (SHIPPED,)),
     ((retry,), "REPEATS_PER_SECOND", (SHIPPED,)),
-    ((cleanup,), "KEYS_PER_ENTRY_MAX", (1, 1, 3, SHIPPED)),
-    ((cleanup,), "WAITED_KEYS_PER_KEY", (1, SHIPPED)),
+    ((cleanup,), "KEYS_PER_ENTRY", (1, 1, 3, SHIPPED)),
+    ((cleanup,), "KEYS_PER_MS", (0, 0, SHIPPED)),
+    ((cleanup,), "WAITED_KEYS_MAX", (1, SHIPPED)),
     # Clients rely on this one, so only the walks of `sim.table` shrink it.
     ((refused_acquires,), "REFUSALS_MAX", (SHIPPED,)),
 )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 from holdfast.table.formats.codec import decode_entry, encode_operation
@@ -235,15 +234,3 @@ def test_largest_configurable_operation_fits_in_one_entry() -> None:
     data = batcher.build_next_entry_if_due(1, last_index=0, commit_index=0, has_deadlines=False)
     assert data is not None
     assert len(data) <= ENTRY_BYTES_MAX < ENGINE_CONFIG.max_entry_bytes
-
-
-async def test_cleanup_makes_one_entry_due_long_before_the_next_clock_tick() -> None:
-    woken = asyncio.Event()
-    batcher = LogEntryBatcher(Clock(), wake=woken.set)
-    assert cut(batcher) is None
-    batcher.schedule_cleanup_entry()
-    assert cut(batcher) is None
-    await woken.wait()
-    assert batcher.idle_until_ns == 0
-    assert cut(batcher, last=5, commit=5) is not None
-    assert cut(batcher, last=6, commit=6) is None

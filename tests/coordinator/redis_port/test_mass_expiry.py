@@ -30,8 +30,9 @@ COMMANDS = [
 
 @pytest.fixture(autouse=True)
 def backlog(node, monkeypatch):
-    """Let 30 keys expire just before those of the test, and clean up one key in each entry."""
-    monkeypatch.setattr(cleanup, "KEYS_PER_ENTRY_MAX", 1)
+    """Let 30 keys expire just before those of the test, and clean up as slowly as possible."""
+    monkeypatch.setattr(cleanup, "KEYS_PER_ENTRY", 1)
+    monkeypatch.setattr(cleanup, "KEYS_PER_MS", 0)
     for number in range(30):
         node.apply(set_elsewhere(f"earlier/{number}", "v", 999))
 

@@ -19,6 +19,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
+from holdfast.table.cleanup import clean_up_everything
+from holdfast.table.containers.steps import run_all_steps
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.limits.definitions import Limits, with_former_defaults
 from holdfast.table.machine import Machine
@@ -212,10 +214,8 @@ class MemoryNode:
         own: TableOutcome | None = None
         entry = Entry(TERM, elapsed_ms, operations, self._wall_ms(), HIGHEST_LEVEL)
         outcomes = machine.apply(entry)
-        while (
-            machine.state.is_behind
-        ):  # no leader would append the entries that continue the cleanup
-            outcomes += machine.apply(Entry(TERM, 0, (), entry.wall_ms, HIGHEST_LEVEL))
+        if machine.state.is_behind:  # no leader would continue the cleanup
+            run_all_steps(clean_up_everything(machine.state, outcomes))
         for origin, outcome in outcomes:
             if operation is not None and origin.sequence == sequence:
                 own = outcome

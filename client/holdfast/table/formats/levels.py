@@ -154,6 +154,7 @@ FIELD_LEVELS: Final[Mapping[type[Struct], Mapping[str, int]]] = {
     operations.Cancel: {"session request_id": 1},
     operations.Withdraw: {"node boot sequence": 1},
     operations.Barrier: {"": 1},
+    operations.CleanUp: {"": GRADUAL_CLEANUP_LEVEL},
     operations.Malformed: {"reason": 1},
 }
 """The fields of every operation and of every struct in one, in order and in groups, with the format level that added each group.

@@ -434,15 +434,17 @@ def _restore_generation(state: State, key: str, generation: int, deadline_ms: in
 
 
 def _encode_level_11_sections(state: State) -> list[Any]:
-    return [list(state.refused.by_name.items()), [[state.is_behind, state.waiters_examined]]]
+    progress = [[state.cleanup_allowance, state.waiters_examined]] if state.is_behind else []
+    return [list(state.refused.by_name.items()), progress]
 
 
 def _restore_refused_acquire(state: State, name: str, data: bytes) -> None:
     state.refused.add(name, data)
 
 
-def _restore_cleanup_progress(state: State, is_behind: bool, waiters_examined: int) -> None:
-    state.is_behind, state.waiters_examined = is_behind, waiters_examined
+def _restore_cleanup_progress(state: State, allowance: int, waiters_examined: int) -> None:
+    state.is_behind = True
+    state.cleanup_allowance, state.waiters_examined = allowance, waiters_examined
 
 
 _LEVEL_11_READERS: Final = (_restore_refused_acquire, _restore_cleanup_progress)

@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING, Any
 from holdfast.table import cleanup as real
 from holdfast.table.operations import (
     Acquire,
+    CleanUp,
     ForceRelease,
     ImportRecords,
+    OpenSession,
     RedisTransaction,
     Resolve,
     ResolveIfUnchanged,
@@ -28,32 +30,35 @@ LEVEL = 11
 
 @dataclass(frozen=True)
 class CleanupSizes:
-    """How many keys a log entry cleans up, and how many keys of waiters it examines for each of them."""
+    """How many keys a log entry cleans up, and how many keys of waiters it examines."""
 
     keys: int
     keys_per_ms: int
-    keys_max: int
-    waited_keys_per_key: int
+    waited_keys_per_ms: int
+    waited_keys_max: int
 
     @classmethod
     def of_product(cls) -> CleanupSizes:
         """Return the sizes of the real lock table, which a simulation may have changed."""
         return cls(
-            real.KEYS_PER_ENTRY, real.KEYS_PER_MS, real.KEYS_PER_ENTRY_MAX, real.WAITED_KEYS_PER_KEY
+            real.KEYS_PER_ENTRY, real.KEYS_PER_MS, real.WAITED_KEYS_PER_MS, real.WAITED_KEYS_MAX
         )
 
 
 def clean_up_for_entry(table: Table, sizes: CleanupSizes, elapsed_ms: int) -> None:
     """Remove the oldest overdue records. If some remain, also remove what blocks the next waiters."""
-    allowance = min(sizes.keys + sizes.keys_per_ms * elapsed_ms, sizes.keys_max)
-    table.allowance = allowance if table.level >= LEVEL else math.inf
+    if table.is_behind:
+        table.allowance += sizes.keys_per_ms * elapsed_ms
+    else:
+        table.allowance = sizes.keys if table.level >= LEVEL else math.inf
     clean_up_oldest(table)
     if not table.is_behind:
         return
     table.count("entry left overdue records")
-    table.allowance, keys_left = allowance, sizes.waited_keys_per_key * allowance
+    keys_left = min(sizes.waited_keys_per_ms * (elapsed_ms + 1), sizes.waited_keys_max)
+    allowance = table.allowance
     for request in table.waiting()[table.waiters_examined :]:
-        if keys_left > 0 and table.allowance > 0:
+        if keys_left > 0 and allowance - table.allowance < sizes.keys:
             keys_left -= len(request.keys)
             _clean_up_for_waiter(table, request)
             table.waiters_examined += request.status == "waiting"
@@ -61,7 +66,7 @@ def clean_up_for_entry(table: Table, sizes: CleanupSizes, elapsed_ms: int) -> No
         table.waiters_examined = 0
 
 
-def clean_up_for_operation(table: Table, operation: Operation) -> None:
+def clean_up_for_operation(table: Table, sizes: CleanupSizes, operation: Operation) -> None:
     """Remove the overdue records that an operation names by key or token, and as many others as it has keys."""
     op = operation.request if isinstance(operation, ResolveIfUnchanged) else operation
     keys: list[str] = []
@@ -80,7 +85,9 @@ def clean_up_for_operation(table: Table, operation: Operation) -> None:
         if hold.token == getattr(op, "token", None) and not hold.redis and table.has_ended(hold):
             table.count("token of an ended session touched")
             table.end_session(table.session_of(hold), "expired", [hold])
-    table.allowance = max(1, len(keys))
+    table.allowance += 1 if isinstance(op, OpenSession) else len(keys)
+    if isinstance(op, CleanUp):
+        table.allowance = sizes.keys
     clean_up_oldest(table)
 
 

@@ -11,6 +11,7 @@ from holdfast.table.operations import (
     Barrier,
     Cancel,
     Checkpoint,
+    CleanUp,
     CloseSession,
     Complete,
     CompleteKeys,
@@ -95,6 +96,8 @@ def required_format_level(op: Operation) -> int:
     attempt = op.terms.attempt if isinstance(op, Acquire) else None
     if isinstance(op, ResolveIfUnchanged):
         return resolve.GUARD_LEVEL
+    if isinstance(op, CleanUp):
+        return cleanup.LEVEL
     if isinstance(op, ReopenWithSilence):
         return succession.STRAY_LEVEL
     if isinstance(op, MarkWithNote | ReopenSession) or (
@@ -243,7 +246,7 @@ class ReferenceModel(Table):
     def apply_operation(self, origin: Origin, operation: Operation) -> None:
         """Validate and apply one operation, then grant the waiting requests that it unblocks."""
         if self.is_behind:
-            cleanup.clean_up_for_operation(self, operation)
+            cleanup.clean_up_for_operation(self, self.cleanup_sizes, operation)
         bounds = self.limits
         if (
             self.limits_revision
@@ -312,7 +315,7 @@ class ReferenceModel(Table):
                     self.withdraw(request)
             case SetLimits():
                 self.emit(origin, limits.set_limits(self, operation))
-            case Barrier():
+            case Barrier() | CleanUp():
                 self.emit(origin, Passed())
             case Malformed():
                 self.emit(origin, refused("bad_request"))

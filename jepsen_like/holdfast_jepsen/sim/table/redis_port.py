@@ -65,7 +65,7 @@ def check_runs(seed: int, runs: int = RUNS) -> list[str]:
         with (
             contextlib.closing(World()) as world,
             mock.patch.object(request_batcher, "BATCH_SIZE_MIN", rng.choice((1, 2, 8))),
-            mock.patch.object(cleanup, "KEYS_PER_ENTRY_MAX", rng.choice((0, 1, 100))),
+            mock.patch.multiple(cleanup, KEYS_PER_ENTRY=rng.choice((0, 1, 100)), KEYS_PER_MS=0),
         ):
             if violation := catch_violation(
                 _Run(world, rng, THEMES[number % len(THEMES)]).simulate

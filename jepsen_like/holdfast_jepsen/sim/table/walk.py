@@ -19,6 +19,7 @@ from holdfast.table.formats.levels import (
     STORED_RECORDS_LEVEL,
 )
 from holdfast.table.limits.definitions import ELAPSED_MS_MAX
+from holdfast.table.operations import CleanUp
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim import sizes
 from holdfast_jepsen.sim.table import boundaries, life_cycle, operations, transfers
@@ -166,6 +167,8 @@ class _Walk:
 
     def _draw_operation(self, pair: Pair) -> Operation | Aimed:
         rng, model = self._rng, pair.model
+        if model.is_behind and rng.random() < 0.2:
+            return CleanUp()
         if rng.random() < self._transfer_share:
             if rng.random() < 0.4:
                 return transfers.draw_verification_request(rng)
