@@ -46,8 +46,9 @@ class SilenceTimer:
         if self._overdue_at is None:
             seconds = min(seconds, self.heartbeat_ms / 1000 + HEARTBEAT_LATE_SECONDS_MAX)
             self._overdue_at, self._late_waits = clock.now() + seconds, 0
+        overdue_at = self._overdue_at
         while self._late_waits < LATE_WAITS:
-            left = self._overdue_at - clock.now()
+            left = overdue_at - clock.now()
             self._late_waits += left <= 0
             with contextlib.suppress(TimeoutError):
                 async with clock.timeout(max(left, LATE_WAIT_SECONDS)):
