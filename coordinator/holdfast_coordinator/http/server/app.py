@@ -132,6 +132,7 @@ def create_app(
     stop_following_limits = node.on_applied(context.follow_limits)
     rules, audit = AccessRules(access), AuditLog()
     watchers = WatcherRegistry(node)
+    timeouts = timeouts.scale_to(limits.watchers_max)
     metrics.open_watchers.set_function(lambda: watchers.count)
     in_flight = InFlightCounter(limits.requests_in_flight_max)
     app = web.Application(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from socket import IPPROTO_TCP
 from typing import TYPE_CHECKING, Final
 
@@ -29,6 +29,12 @@ Without this timeout, a client whose machine lost power would stay connected for
 WRITE_CHUNK_BYTES: Final = 32 * 1024
 """Bytes per socket write, below the 64 KiB at which aiohttp waits for the reader without a timeout."""
 
+WATCHERS_PER_HEARTBEAT_PERIOD: Final = 3_000
+"""The idle watches whose heartbeats take about a tenth of a node's time. A node that allows more has a longer period."""
+
+HEARTBEAT_SECONDS_MAX: Final = 10.0
+"""The longest period, which proxies and older clients expect."""
+
 
 @dataclass(frozen=True, slots=True)
 class StreamTimeouts:
@@ -38,6 +44,12 @@ class StreamTimeouts:
     """Idle time before a heartbeat is sent. A client leaves a frozen node when one is late, which must take under 5 s."""
     slow_reader_seconds: float = 10.0
     """Time allowed for a client to read pending data, and again to read the final error message."""
+
+    def scale_to(self, watchers_max: int) -> StreamTimeouts:
+        """Return these timeouts with a heartbeat period that a node with `watchers_max` idle watches can afford."""
+        seconds = self.heartbeat_seconds * watchers_max / WATCHERS_PER_HEARTBEAT_PERIOD
+        seconds = max(self.heartbeat_seconds, min(seconds, HEARTBEAT_SECONDS_MAX))
+        return replace(self, heartbeat_seconds=seconds)
 
 
 class SlowReaderError(Exception):

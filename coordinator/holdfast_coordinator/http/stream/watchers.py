@@ -38,6 +38,9 @@ RECORDS_PER_READ_MAX: Final = 256
 WAKE_BATCH_SIZE: Final = 20
 """Watchers woken per event loop iteration, which takes about 2 ms."""
 
+ENDED_PER_CHECK_MAX: Final = 1_000
+"""Watchers woken at once by a node that does not follow the log. Ending more would keep it from voting or catching up."""
+
 
 class WatcherRegistry:
     """A registry that counts a node's event watchers and wakes them in paced batches."""
@@ -120,9 +123,9 @@ class WatcherRegistry:
             raise Problem(Code.NO_LEADER, detail, headers={"Connection": "close"})
 
     def _check_log_periodically(self) -> None:
-        """Wake all watchers if the node no longer follows the log, which no applied entry would report."""
+        """Wake the watchers if the node no longer follows the log, which no applied entry would report."""
         if not self._node.follows_log:
-            self._wake_watchers(len(self._waiting))
+            self._wake_watchers(ENDED_PER_CHECK_MAX)
         self._log_check = asyncio.get_running_loop().call_later(
             batcher.TICK_INTERVAL_MS / 1000, self._check_log_periodically
         )
