@@ -814,7 +814,7 @@ paths:
 
         If the node ends the stream, its last event is `gone` (`EventGone`) with the reason: `no_longer_kept` (the next records
         were dropped: read the locks again, and watch from now on), `slow_reader` (it read nothing for 10 s),
-        `stopping` (use another node). A comment line comes after 10 s without an event.
+        `stopping` or `no_leader` (use another node). A comment line comes after `heartbeat_ms` without an event.
       parameters:
         - {name: prefix, in: query, required: false, description: Only keys with this prefix., schema: {$ref: "#/components/schemas/Prefix"}}
         - {name: after, in: query, required: false, description: Only events after this revision., schema: {$ref: "#/components/schemas/Count"}}
