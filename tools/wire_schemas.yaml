@@ -171,7 +171,8 @@ typescript:
   ClosedKey: {schema: Closure, omit: [ended, remaining_ms, owner, context]}
   Doubt: {schema: Doubt, omit: [error]}
   OnceAttempt: {schema: Attempt}
-  Grant: {schema: Grant, omit: [fence, mode, session, remaining_ms, previous, previous_horizon, checkpoint, limit]}
+  Grant: {schema: Grant, omit: [fence, mode, session, remaining_ms, previous_horizon, checkpoint, limit]}
+  Previous: {schema: Previous, omit: [ended, floor, resolved]}
   Renewed: {schema: Renewed}
   Periods: {schema: Periods, omit: [consistency, age_ms]}
   ClosedPage: {schema: ClosedPage, omit: [consistency, age_ms]}

@@ -58,6 +58,7 @@ export interface OnceAttempt {
 export interface Grant {
   token: number;
   keys: Array<string>;
+  previous: Previous | Record<string, Previous | null> | null;
   recovering?: number;
   generation?: number;
   doubt_age_ms?: number;
@@ -67,6 +68,11 @@ export interface Grant {
   idempotency_key?: string;
   doubt_first_age_ms?: number;
   doubt_note?: string;
+}
+
+export interface Previous {
+  token: number;
+  failed?: boolean;
 }
 
 export interface Renewed {
