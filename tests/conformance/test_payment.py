@@ -100,6 +100,24 @@ async def test_answer_behind_the_record_keeps_the_key_open_until_the_record_retu
     assert ((await site.closure(key + "/p")).by, shop.booked, len(shop.sent)) == (state, booked, 1)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_sent", [True, False], ids=["sent", "found"])
+async def test_reversal_is_booked_as_a_decline_only_if_a_send_preceded_the_first_outcome(
+    site, define, shop, key, is_sent
+):
+    await site.hf.end_verification(
+        key + "/", **OPERATOR
+    )  # a server that does not flush has a period
+    collect, bounced = define(lock=key + "/customer"), Reversed("bounced")
+    for payment, answers in enumerate(([Processing()] * 2, [Processing(), Declined("no_funds")])):
+        shop.responses, shop.status = [answers[0]], None if is_sent else answers[0]
+        await collect(str(payment), 5)
+        for shop.status in (*answers[1:], bounced):
+            assert await collect.settle(str(payment), 5) == shop.status
+        assert shop.booked[-1] == (Declined("bounced") if is_sent else bounced)
+    assert len(shop.sent) == 2 * is_sent
+
+
 async def test_unknown_repeats_only_a_recorded_request(site, define, shop, key):
     collect, shop.status = define(), holdfast.UNKNOWN
     with pytest.raises(holdfast.InDoubt, match="commit a row before its request"):

@@ -8,6 +8,7 @@ Invariants:
   and recording any outcome makes the key pending.
 * If `find` returns `UNKNOWN`, only a recorded request is repeated, because only its age is known. The payment is never declined.
 * An outcome is recorded before `book` gets it, and the key is done only after `book` has committed.
+* Until a payment has a note, an attempt is released as failed only if it has sent the request. Later attempts read that as proof.
 """
 
 from __future__ import annotations
@@ -311,13 +312,25 @@ class PaymentCall(OnceCall):
                 keys=self.keys,
             ) from error
 
+    def _has_whole_history(self) -> bool:
+        """Return whether the record can show all that `book` has got, which needs a send before its first outcome.
+
+        An attempt that has crashed proves no send, because it may have died in `find`.
+        """
+        response = self.hold.response
+        attempt, previous = response.attempt, response.previous_by_key[self.keys[0]]
+        if attempt.recovering is None:
+            return self.has_run_body
+        if attempt.doubt_note is None or attempt.verification is not None:
+            return False
+        was_sent = previous is not None and previous.failed and previous.token == attempt.recovering
+        return bool(attempt.doubt_note) or self.has_run_body or was_sent
+
     def _record(self, progress: Progress, found: Outcome) -> Flow:
         """Apply the provider's outcome to `progress`, store the new state if it differs, and return the new state."""
-        attempt = self.hold.response.attempt
-        is_first_send = self.has_run_body and attempt.recovering is None
-        is_tracked = attempt.doubt_note is not None and attempt.verification is None
+        age_ms = self.hold.response.attempt.doubt_age_ms or 0
         advanced = progress.advance(
-            found, has_whole_history=is_first_send or is_tracked, age_ms=attempt.doubt_age_ms or 0
+            found, has_whole_history=self._has_whole_history(), age_ms=age_ms
         )
         if advanced == progress:
             return progress

@@ -10,6 +10,12 @@ Invariants:
 
 * An outcome is in `unbooked` from before `book` gets it until its booking has committed. A failed `book` may have committed, so
   a later outcome queues behind it and never replaces it.
+* A record proves that `book` never got `Paid` only if a send preceded its first outcome. Any other may replace an earlier record:
+
+      time 0  `book` gets `Paid`, and the record expires 30 days later
+      time 1  `find` reports `Processing` or `Declined`, which begins a new record
+      time 2  `find` reports `Reversed`. If `book` got that as a decline, the money would stay booked
+
 * Only a booked `Paid` is stored as a result. The other outcomes are stored as errors, which no client takes for success.
 """
 
@@ -67,6 +73,7 @@ class Progress:
         was_never_paid: Whether the outcome is `Reversed`, and `book` is known never to have got `Paid`.
         contradiction: The provider's answer against `outcome`, which keeps the key open.
         is_from_operator: Whether `outcome` is an operator's decision that has not been booked yet.
+        has_partial_history: Whether the outcome is `Declined`, and `book` may have got `Paid` before this record began.
     """
 
     outcome: Decision | None = None
@@ -77,6 +84,7 @@ class Progress:
     was_never_paid: bool = False
     contradiction: Contradiction | None = None
     is_from_operator: bool = False
+    has_partial_history: bool = False
 
     @property
     def _reference(self) -> str | None:
@@ -92,6 +100,7 @@ class Progress:
         `has_whole_history` is false if earlier state may be lost or expired. The payment may then have been booked already.
         """
         known = self.outcome
+        has_whole_history &= not self.has_partial_history and self.foreign_result is None
         if isinstance(found, Paid) and self._reference not in (None, found.reference):
             return replace(self, second_reference=self.second_reference or found.reference)
         if isinstance(found, Processing):
@@ -99,22 +108,27 @@ class Progress:
                 return self
             return replace(self, contradiction=Contradiction(is_processing=True))
         if known is None or _IN_ORDER.index(type(found)) > _IN_ORDER.index(type(known)):
-            was_never_paid = (
-                isinstance(found, Reversed) and has_whole_history and not isinstance(known, Paid)
-            )
-            return self._replace_outcome(found, was_never_paid=was_never_paid)
+            is_unpaid = has_whole_history and not isinstance(known, Paid)
+            return self._replace_outcome(found, is_unpaid=is_unpaid)
         if isinstance(found, Paid) == isinstance(known, Paid):  # both agree on who has the money
             return replace(self, contradiction=None)
         if self.is_from_operator and isinstance(found, Declined):
             return self
         return self._contradict(found, has_whole_history, age_ms)
 
-    def _replace_outcome(self, found: Decision, *, was_never_paid: bool = False) -> Progress:
+    def _replace_outcome(self, found: Decision, *, is_unpaid: bool = False) -> Progress:
         is_reversed = isinstance(found, Reversed)
+        was_never_paid = is_reversed and is_unpaid
         booked_as = Declined(cast("Reversed", found).reason) if was_never_paid else found
         references = self.second_reference, self._reference if is_reversed else None
         unbooked = (*self.unbooked, booked_as)
-        return Progress(found, unbooked, *references, was_never_paid=was_never_paid)
+        return Progress(
+            found,
+            unbooked,
+            *references,
+            was_never_paid=was_never_paid,
+            has_partial_history=isinstance(found, Declined) and not is_unpaid,
+        )
 
     def _contradict(self, found: Decision, has_whole_history: bool, age_ms: int) -> Progress:
         seen = self.contradiction or Contradiction()
@@ -144,6 +158,7 @@ class Progress:
             "reference": self.reversed_reference,
             "result": self.foreign_result,
             "never_paid": (self.was_never_paid and not self.unbooked) or None,
+            "partial_history": self.has_partial_history or None,
             "processing": seen.is_processing or None,
             "reported": None if seen.reported is None else _to_pair(seen.reported),
             "reported_at_ms": None if seen.reported is None else seen.reported_at_ms,
@@ -164,6 +179,8 @@ class Progress:
             details["reference"] = self.reversed_reference
         if self.was_never_paid:
             details["never_paid"] = True
+        if self.has_partial_history:
+            details["partial_history"] = True
         return _to_json({_TAG: ["$error", name, details]})
 
 
@@ -206,6 +223,7 @@ def _decode_content(content: dict[str, Any]) -> Progress:
         content.get("result"),
         isinstance(outcome, Reversed) and content.get("never_paid", is_booked_as_decline),
         contradiction if is_contradicted else None,
+        has_partial_history=content.get("partial_history") is True,
     )
 
 
@@ -216,6 +234,8 @@ def _decode_finished(result: str) -> Progress:
             progress = replace(progress, reversed_reference=reference)
         case ["$error", "Reversed", {"never_paid": True}]:
             progress = replace(progress, was_never_paid=True)
+        case ["$error", "Declined", {"partial_history": True}]:
+            progress = replace(progress, has_partial_history=True)
     is_own = progress.encode_result() == result
     return progress if is_own else replace(progress, foreign_result=result)
 

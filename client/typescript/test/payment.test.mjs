@@ -96,6 +96,25 @@ test("settle never sends, and books each later outcome once", async (t) => {
   assert.equal(takeSteps(), "find,book paid,find,find,find,book reversed");
 });
 
+for (const [history, answers, booked] of [
+  ["a send that is processing", [null, PROCESSING, PROCESSING], "declined"],
+  ["a send without a response", [null, LOST, PROCESSING], "declined"],
+  ["a send that is declined", [null, DECLINED, DECLINED, DECLINED], "declined"],
+  ["a lookup that finds it processing", [PROCESSING, PROCESSING], "reversed"],
+  ["a lookup that finds it declined", [DECLINED, DECLINED], "reversed"],
+  ["lookups that find both", [PROCESSING, DECLINED], "reversed"],
+  ["a lookup that fails", [LOST, PROCESSING], "reversed"],
+])
+  test(`a reversal after ${history} is booked as ${booked}`, async () => {
+    for (const options of [{}, { lock: `${randomUUID()}/{id}` }]) {
+      const { call, settle, takeSteps } = script([...answers, REVERSED], options);
+      await call().catch((error) => assert.equal(error, LOST));
+      await settle();
+      takeSteps();
+      assert.deepEqual([await settle(), takeSteps()], [REVERSED, `find,book ${booked}`]);
+    }
+  });
+
 test("UNKNOWN repeats only a recorded request, and keeps a processing payment pending", async () => {
   const answers = [UNKNOWN, UNKNOWN, null, LOST, UNKNOWN, UNKNOWN, PROCESSING, UNKNOWN];
   const { call, settle, state, takeSteps } = script(answers);

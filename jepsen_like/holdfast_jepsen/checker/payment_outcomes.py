@@ -19,8 +19,8 @@ These rules rest on the record of the order, so they hold until the store may ha
   got `Processing`, unless a lookup has found the failure since.
 * `book` gets a payment after its reversal only if it got that reversal as a decline, the provider has really paid it again, and two
   lookups have found that.
-* A reversal is booked as `Reversed` if the payment was booked before, and otherwise as a decline. A payment made on the
-  provider's own page is exempt, because the store may have no record of it.
+* A reversal is booked as `Reversed` if the payment was booked before, or was made on the provider's own page, so that no request
+  preceded its outcomes. Otherwise it is booked as a decline, unless a crash or a full history has left the request unproven.
 
 One case is counted as "uncovered" instead of as a violation, because only the record prevents it:
 
@@ -208,6 +208,7 @@ def _treat_reversal_as_decline(events: Sequence[Event]) -> list[Event]:
 def _check_bookings(story: Story, events: Sequence[Event]) -> Iterator[str]:
     sends = [each for each in events if isinstance(each, Send)]
     finished = [it for it in events if isinstance(it, Answered) and not it.in_transaction]
+    unproven = [it.token for it in events if isinstance(it, Lookup) and it.lacks_proof]
     passed: list[Booking] = []
     for each in sorted((it for it in events if isinstance(it, Booking)), key=lambda it: it.token):
         outcome, place = each.outcome, rank(each.outcome)
@@ -218,8 +219,11 @@ def _check_bookings(story: Story, events: Sequence[Event]) -> Iterator[str]:
         if later:
             yield f"book got {outcome} after {later[0]}"
         paid = [it for it in passed if rank(it.outcome) == PAID_RANK]
-        if outcome == REVERSED and not paid and not story.is_checkout:
+        is_unproven = any(it <= (passed[0] if passed else each).token for it in unproven)
+        if outcome == REVERSED and not (paid or story.is_checkout or is_unproven):
             yield "book got a reversal of a payment that it never got"
+        if outcome == REVERSED_UNBOOKED and story.is_checkout and not sends:
+            yield "book got a reversal as a decline, although no request preceded its first outcome"
         if outcome == REVERSED_UNBOOKED and paid:
             yield "book got a reversal as a decline, although it had got the payment"
         if outcome == NOT_FOUND and is_new:

@@ -75,13 +75,15 @@ class Movement:
 class Lookup:
     """A search for an order by the handler's `find` callback, which reached the provider at time `at`.
 
-    `found` is empty if the search saw no trace of the order. `has_record` says whether Holdfast knew of an earlier attempt.
+    `found` is empty if the search saw no trace of the order. `has_record` says whether Holdfast knew of an earlier attempt, and
+    `lacks_proof` whether that attempt lost its lock or its end is forgotten, so that nothing shows whether it sent a request.
     """
 
     at: int
     token: int
     found: str
     has_record: bool = True
+    lacks_proof: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -97,6 +97,7 @@ REPAID = {"repaid_at": 15, "is_reversed_in_ledger": True}
         (DECLINE_THEN_PAYMENT + book(30, REVERSED), (REVERSED, DECLINED, 900), {"is_reversed_in_ledger": True}),
         (send(0) + book(10, REVERSED_UNBOOKED) + answer(10, REVERSED), (REVERSED, DECLINED, None), {}),
         (book(10, REVERSED), (REVERSED, DECLINED, None), {"is_checkout": True}),
+        ([*send(0), Lookup(10, 10, DECLINED, lacks_proof=True), *book(10, DECLINED, REVERSED)], (REVERSED, DECLINED, None), {}),
         (send(0) + find(200, "") + book(200, NOT_FOUND) + send(900) + book(900, PAID), (PAID, "done", 900), {"records_until": 800}),
         (send(0) + find(10, UNKNOWN) + [Send(11, 10, 10, 10)], ("", "in_doubt", None), {"error": "FindReturnedUnknown"}),
         (PROCESSING_AGAIN + find(30, DECLINED) + answer(30, DECLINED), (DECLINED, DECLINED, None), {}),
@@ -127,6 +128,7 @@ def test_checker_accepts_outcomes_that_advance_and_bookings_that_repeat(
         (DECLINE_THEN_PAYMENT + book(30, PAID, DECLINED), "book got declined after psp-1"),
         (DECLINE_THEN_PAYMENT + answer(20, PAID) + book(30, DECLINED), "book got declined after psp-1"),
         (book(0, DECLINED, REVERSED), "a reversal of a payment that it never got"),
+        ([*book(0, DECLINED), Lookup(10, 10, REVERSED, lacks_proof=True), *book(10, REVERSED)], "that it never got"),
         (book(0, PAID) + book(10, REVERSED_UNBOOKED), "as a decline, although it had got the payment"),
         (send(0) + book(99, NOT_FOUND), "while a request could still appear"),
         (send(0) + find(200, UNKNOWN) + book(200, NOT_FOUND), "no lookup has said so"),
@@ -186,6 +188,11 @@ def test_checker_excuses_a_retried_debit_or_an_unknown_payment_only_for_its_reas
     violation: str,
 ) -> None:
     assert violation in "\n".join(check(events, *end, **fields))
+
+
+def test_checker_reports_a_reversal_that_is_booked_as_a_decline_without_a_request() -> None:
+    (violation,) = check(UNBOOKED_REVERSAL, REVERSED, DECLINED, None, is_checkout=True)
+    assert "no request preceded" in violation
 
 
 def test_audit_of_a_payment_reports_a_second_movement_and_the_rules_of_its_story() -> None:
@@ -260,6 +267,7 @@ VIOLATIONS = {
     "outcome-goes-back": "book got (declined|psp-[0-9]+) after",
     "reverses-unbooked": "a reversal of a payment that it never got",
     "declines-booked": "as a decline, although it had got the payment",
+    "declines-unsent": "although no request preceded",
     "settle-keeps-finished": "but the last booking is",
     "settle-sends": "sent it under settle",
     "timeout-declines": "but the last booking is declined",
@@ -283,6 +291,7 @@ _RETRIES = {
 BEHAVIOURS: dict[str, dict[str, Any]] = {
     **{name: {"retry": 0.0, "no_lookup": 0.0} for name in VIOLATIONS},
     **{name: {"no_lookup": 1.0} for name in ("unknown-is-none", "unknown-sends")},
+    "declines-unsent": _RETRIES | {"retry": 0.0, "pending": 1.0, "bounce": 0.0, "decline": 0.0},
     **dict.fromkeys(("contradiction-dropped", "repaid-at-once", "repaid-twice", "none-closes-key"), _RETRIES),
 }  # fmt: skip
 """By mutant: changes to the provider that favour the kind of order which exposes the mutant, so that the runs are short."""

@@ -5,6 +5,7 @@
 // Invariants: a payment is sent only under a durable attempt, after `find` has found nothing, and never for a pending key.
 // Recording any outcome makes the key pending. An outcome is recorded before `book` gets it, and the key is done only after
 // `book` has returned. If `find` returns `UNKNOWN`, only a recorded request is repeated, and the payment is never declined.
+// Until a payment has a note, an attempt is released as failed only if it has sent the request. Later attempts read that as proof.
 
 import { inspect, isDeepStrictEqual } from "node:util";
 import { now } from "../connection/clock.js";
@@ -24,7 +25,14 @@ import {
 import { checkNames, checkRange } from "../options.js";
 import type { Verdict } from "../reconcile/verdict.js";
 import { describesLostResponse } from "../undecided.js";
-import { CHECK_AFTER_MS, DAY_MS, HOUR_MS, type OnceAttempt, TEXT_BYTES_MAX } from "../wire.js";
+import {
+  CHECK_AFTER_MS,
+  DAY_MS,
+  HOUR_MS,
+  type OnceAttempt,
+  type Previous,
+  TEXT_BYTES_MAX,
+} from "../wire.js";
 import { checkOutcome, type Decision, type Outcome, type Processing, UNKNOWN } from "./outcomes.js";
 import * as record from "./progress.js";
 
@@ -356,12 +364,25 @@ export class PaymentCall extends OnceCall {
     }
   }
 
+  /**
+   * Return whether the record can show all that `book` has got, which needs a send before its first outcome. An attempt that has
+   * crashed proves no send, because it may have died in `find`.
+   */
+  #hasWholeHistory(): boolean {
+    const { keys, previous, recovering, doubt_note, verification } = this.hold.response;
+    if (recovering === undefined) return this.#hasSent;
+    if (doubt_note === undefined || verification !== undefined) return false;
+    const byKey = keys.length > 1 ? previous : { [this.key]: previous };
+    const last = (byKey as Record<string, Previous | null> | null)?.[this.key];
+    return (
+      doubt_note !== "" || this.#hasSent || (last?.failed === true && last.token === recovering)
+    );
+  }
+
   /** Apply the provider's outcome to `progress`, store the new state if it differs, and return it. */
   async #record(progress: record.Progress, found: Outcome): Promise<record.Progress> {
-    const { recovering, doubt_note, doubt_age_ms, verification } = this.hold.response;
-    const isFirstSend = this.#hasSent && recovering === undefined;
-    const isTracked = doubt_note !== undefined && verification === undefined;
-    const advanced = record.advance(progress, found, isFirstSend || isTracked, doubt_age_ms);
+    const { doubt_age_ms } = this.hold.response;
+    const advanced = record.advance(progress, found, this.#hasWholeHistory(), doubt_age_ms);
     if (advanced === progress) return progress;
     const note = record.encodeNote(advanced);
     if (Buffer.byteLength(note) > TEXT_BYTES_MAX)

@@ -3,7 +3,8 @@
 // Invariants: an answer of the provider that is behind the recorded outcome may be stale, so it undoes nothing. But it is never
 // dropped: the payment is contradicted, and stays open until the provider agrees again or confirms that answer. An outcome is in
 // `unbooked` from before `book` gets it until `book` has returned. Only a booked payment is stored as a result; the other
-// outcomes are stored as errors, which no client takes for success.
+// outcomes are stored as errors, which no client takes for success. A record proves that `book` never got a paid outcome only if
+// a send preceded its first outcome, because any other record may replace one that has expired.
 
 import { isDeepStrictEqual } from "node:util";
 import { readTagged, TAG } from "../encoding.js";
@@ -53,6 +54,8 @@ export interface Progress {
   contradiction?: Contradiction;
   /** Whether `outcome` is an operator's decision that has not been booked yet. */
   isFromOperator?: true;
+  /** Whether the outcome is declined, and `book` may have got a paid one before this record began. */
+  hasPartialHistory?: true;
 }
 
 /**
@@ -69,6 +72,7 @@ export function advance(
 ): Progress {
   const { outcome: known, secondReference, contradiction, isFromOperator } = progress;
   const isPaid = found.status === "paid";
+  hasWholeHistory &&= !progress.hasPartialHistory && progress.foreignResult === undefined;
   if (isPaid && (findReference(progress) ?? found.reference) !== found.reference)
     return secondReference ? progress : { ...progress, secondReference: found.reference };
   if (found.status === "processing") {
@@ -111,6 +115,7 @@ function replaceOutcome(progress: Progress, found: Decision, isUnpaid: boolean):
     secondReference: progress.secondReference,
     reversedReference: isReversed ? findReference(progress) : undefined,
     wasNeverPaid: wasNeverPaid || undefined,
+    hasPartialHistory: (found.status === "declined" && !isUnpaid) || undefined,
   };
 }
 
@@ -125,6 +130,7 @@ export function encodeNote(progress: Progress): string {
     reference: progress.reversedReference,
     result: progress.foreignResult,
     never_paid: unbooked.length === 0 ? progress.wasNeverPaid : undefined,
+    partial_history: progress.hasPartialHistory,
     processing: seen?.isProcessing,
     reported: seen?.reported && toPair(seen.reported),
     reported_at_ms: seen?.reportedAtMs,
@@ -138,7 +144,8 @@ export function encodeResult(progress: Progress): string {
   const { outcome, foreignResult, reversedReference: reference, wasNeverPaid } = progress;
   if (foreignResult !== undefined) return foreignResult;
   const [name, text] = toPair(outcome as Decision);
-  const error = ["$error", name, { message: text, reference, never_paid: wasNeverPaid }];
+  const history = { never_paid: wasNeverPaid, partial_history: progress.hasPartialHistory };
+  const error = ["$error", name, { message: text, reference, ...history }];
   return JSON.stringify({ [TAG]: outcome?.status === "paid" ? text : error });
 }
 
@@ -160,6 +167,7 @@ export function decodeNote(note: string | undefined): Progress {
     reversedReference: content.reference ?? undefined,
     foreignResult: content.result ?? undefined,
     wasNeverPaid: (outcome.status === "reversed" && wasNeverPaid) || undefined,
+    hasPartialHistory: content.partial_history === true || undefined,
     contradiction: content.contradicted && {
       isProcessing: content.processing,
       reported: content.reported && fromPair(content.reported),
@@ -193,6 +201,10 @@ function decodeFinished(result: string): Progress {
     if (isPlainObject(content) && typeof content.reference === "string")
       progress.reversedReference = content.reference;
     else if (isPlainObject(content) && content.never_paid === true) progress.wasNeverPaid = true;
+  } else if (progress.outcome?.status === "declined") {
+    const [, , content] = readTagged(result) as unknown[];
+    if (isPlainObject(content) && content.partial_history === true)
+      progress.hasPartialHistory = true;
   }
   return encodeResult(progress) === result ? progress : { ...progress, foreignResult: result };
 }

@@ -36,6 +36,7 @@ _contradict = Progress._contradict
 _find = PaymentCall._find
 _finish = PaymentCall._finish
 _handle_unfound = PaymentCall._handle_unfound
+_has_whole_history = PaymentCall._has_whole_history
 _take_key = PaymentCall.take_key
 _inherit_closed_key = table.inherit_closed_key  # type: ignore[attr-defined]
 
@@ -125,6 +126,10 @@ def _advance_without_history(progress: Progress, found: Outcome, **known: Any) -
     return _advance(progress, found, **known | {"has_whole_history": False})
 
 
+def _trust_every_record(call: PaymentCall) -> bool:
+    return _has_whole_history(call) or call.hold.response.attempt.verification is None
+
+
 def _forget_unfinished_booking(progress: Progress, found: Outcome, **known: Any) -> Progress:
     is_paid_unbooked = isinstance(progress.outcome, Paid) and progress.unbooked
     is_forgotten = is_paid_unbooked and isinstance(found, Reversed)
@@ -160,6 +165,8 @@ PAYMENT_MUTANTS: Final = (
            Progress, "advance", _advance_without_history),
     AttributeMutant("declines-booked", "a reversal is booked as a decline although book may have committed the payment",
            Progress, "advance", _forget_unfinished_booking),
+    AttributeMutant("declines-unsent", "a record that a lookup has begun proves that book never got Paid",
+           PaymentCall, "_has_whole_history", _trust_every_record),
     AttributeMutant("settle-keeps-finished", "settle does not look at a finished key",
            PaymentCall, "take_key", _take_key_unless_done),
     AttributeMutant("settle-sends", "settle sends a payment that it does not find",

@@ -55,6 +55,7 @@ PROBES: Final[tuple[Probe, ...]] = (
                    lambda old, found, new: new.unbooked and old.outcome is not None and not old.unbooked),
     _probe_advance("a reversal is booked as a decline",
                    lambda old, found, new: new.unbooked != old.unbooked and isinstance(found, Reversed) and new.was_never_paid),
+    _probe_advance("a decline is recorded without proof of a send", lambda old, found, new: new.has_partial_history),
     _probe_advance("an outcome queues behind an unfinished booking",
                    lambda old, found, new: new.unbooked != old.unbooked and old.unbooked),
     Probe("a request is repeated after UNKNOWN", PaymentCall, "_handle_unfound",

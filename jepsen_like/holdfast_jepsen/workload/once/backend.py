@@ -77,8 +77,8 @@ class Request:
 
     `text` depends on `action`: the idempotency key for `execute`, the lock key that `token` fences for `book`, and the handler's
     outcome for `acknowledge`. `began_at` is when the attempt of an `execute` first ran `recover` or the body. `doubt` is the
-    token of the attempt in doubt that the attempt of a `search` has taken over. If that attempt is `in_transaction`, it
-    leaves a doubt until the commit.
+    token of the attempt in doubt that the attempt of a `search` has taken over, and the search `lacks_proof` if the
+    attempt in doubt lost its lock or its end is forgotten. A search that is `in_transaction` leaves a doubt until the commit.
 
     The `payment` handler also gives `began_at` for `book`, and the start of the call for `acknowledge`. `decided_at` is when the
     lookup before its `execute` ended. Its `book` names the `outcome`, and says whether the attempt `is_locked`.
@@ -95,6 +95,7 @@ class Request:
     decided_at: int = 0
     outcome: str = ""
     is_locked: bool = True
+    lacks_proof: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -318,7 +319,8 @@ class Backend:
             row if self._lacks_lookup(order) else self.provider.search(order, request.token, now)
         )
         if self._is_payment(order):
-            self._record(order, Lookup(now, request.token, found, request.doubt is not None))
+            history = request.doubt is not None, request.lacks_proof
+            self._record(order, Lookup(now, request.token, found, *history))
         elif request.doubt is None and found not in ("", PENDING) and not request.in_transaction:
             self._bare_lookups.add(request.token)
         elif request.doubt in self._bare_lookups:

@@ -212,7 +212,9 @@ class Handlers:
         doubt = grant._hold.response.attempt.recovering
         is_deferred = self.session is not None
         request = Request("search", order, grant.token, doubt=doubt, in_transaction=is_deferred)
-        response = await self.send(request)
+        previous = grant._hold.response.previous_by_key[order.key]
+        is_lost = previous is None or previous.ended in ("expired", "forced")
+        response = await self.send(replace(request, lacks_proof=doubt is not None and is_lost))
         await self.step("after search")
         return response
 
