@@ -322,7 +322,7 @@ def guarded_resolve_operations(last_token: int) -> list[Operation]:
 def cleanup_operations() -> list[Operation]:
     """Return operations of level 11, which leave remembered refusals and a closed session whose cleanup is unfinished."""
     session = "o" * 32
-    groups = [tuple(f"many/{hold}/{key}" for key in range(64)) for hold in range(24)]
+    groups = [tuple(f"many/{hold}/{key}" for key in range(64)) for hold in range(32)]
     return [
         OpenSession(session, 60_000, "worker-o"),
         *(Acquire(keys, session) for keys in groups),

@@ -9,6 +9,7 @@ from holdfast.table import cleanup
 from holdfast.table.formats.levels import GRADUAL_CLEANUP_LEVEL
 from holdfast.table.incarnations import begin_incarnation
 from holdfast.table.limits.definitions import Quota
+from holdfast.table.once.import_rules import read_portable_record
 from holdfast.table.operations import (
     Acquire,
     Attempt,
@@ -24,6 +25,7 @@ from holdfast.table.operations import (
     Terms,
 )
 from holdfast.table.outcomes import Closed, Granted, Queued, SessionOpened
+from holdfast.table.rules import lock_rules
 
 ALLOWANCE = 3
 KEYS = [f"k{number:02}" for number in range(40)]
@@ -34,6 +36,7 @@ LAST = KEYS[-1]
 def small_allowance(monkeypatch):
     monkeypatch.setattr(cleanup, "KEYS_PER_ENTRY", ALLOWANCE)
     monkeypatch.setattr(cleanup, "KEYS_PER_MS", 0)
+    monkeypatch.setattr(lock_rules, "CLOSE_OVERDRAFT_KEYS", 0)
     monkeypatch.setattr(cleanup, "WAITED_KEYS_MAX", 12)
 
 
@@ -191,6 +194,21 @@ def test_ended_session_leaves_room_under_the_limits_and_quotas():
     table.apply(CloseSession("dead"))
     assert type(table.ask(OpenSession("restarted", 1_000, "batch"))) is SessionOpened
     assert type(table.ask(Acquire(tuple(f"new/{each}" for each in KEYS), "restarted"))) is Granted
+
+
+def test_ordinary_close_does_not_wait_for_a_mass_expiry(monkeypatch):
+    monkeypatch.setattr(lock_rules, "CLOSE_OVERDRAFT_KEYS", 20)
+    table = fill_with_redis_keys()
+    table.apply(*(Acquire((f"own/{number}",), "live") for number in range(10)))
+    table.pass_time(1_000)
+    table.apply(CloseSession("live"))
+    assert (table.machine.counts().releases_total, table.machine.state.is_behind) == (10, True)
+
+
+def test_export_has_the_doubt_of_a_hold_that_is_not_cleaned_up_yet():
+    table = fill(Acquire(("a",), "dead", terms=Terms(on_unclean="refuse")))
+    table.pass_time(1_000)
+    assert read_portable_record(table.machine.state, "a").doubt.ended == "expired"
 
 
 def test_restore_that_keeps_holds_revives_no_ended_session():

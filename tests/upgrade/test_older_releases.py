@@ -356,7 +356,7 @@ async def test_rolling_upgrade_from_0_4_serves_older_clients_and_then_makes_refu
         """Close a session with many keys, and repeat on another node an acquire that one of these keys had refused."""
         number = next(numbers)
         holder = (await call("n1", "sessions", ttl_ms=60_000))["session"]
-        for hold in range(12):
+        for hold in range(20):
             keys = [f"many/{number}/{hold}/{each}" for each in range(64)]
             await call("n2", "locks/acquire", keys=keys, session=holder)
         request = {"key": keys[0], "ttl_ms": 60_000, "session": f"{number:032}", "request_id": 1}

@@ -209,6 +209,13 @@ class KeyspaceView:
             prefix = prefix[:-1]  # one condition covers all listings
         self._listed_prefix = prefix
 
+    def omit_expired(self, keys: list[str]) -> list[str]:
+        """Return the Redis keys `keys` without those that have expired, and that the lock table has not yet cleaned up."""
+        state = self.state
+        if not state.is_behind:
+            return keys
+        return [key for key in keys if key in self._written or read_occupant(state, key)]
+
     def list_names(self, keys: Iterable[str]) -> list[bytes]:
         """Return the names of those Redis keys that exist in the selected database and that the caller may read."""
         state, caller, names = self.state, self._caller, []
@@ -216,10 +223,7 @@ class KeyspaceView:
         for key in keys:
             name = redis_keys.strip_database_prefix(key) if is_separate else key
             is_deleted = key in self._written and self._keys[key] is None
-            is_expired = (
-                key not in self._written and state.is_behind and not read_occupant(state, key)
-            )
-            if is_deleted or is_expired or self._resolve(name) != key:
+            if is_deleted or self._resolve(name) != key:
                 continue
             if caller.can_access_all_keys or _can_read(caller.identity, name):
                 names.append(name.encode())

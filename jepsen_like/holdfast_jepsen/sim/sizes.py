@@ -24,6 +24,7 @@ from holdfast.table.limits.definitions import DEADLOCK_STEPS_MAX, ELAPSED_MS_MAX
 from holdfast.table.once import attempts, done_records, generations
 from holdfast.table.queries import scanning
 from holdfast.table.rules import deadlocks as blocking
+from holdfast.table.rules import lock_rules
 from holdfast_coordinator.node import batch_delay, batcher, forwarding, node, orphans
 from holdfast_coordinator.raft.core import apply, follower, replication, write_pipeline
 from holdfast_coordinator.raft.core import pysyncobj_adapter as library
@@ -95,6 +96,7 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((cleanup,), "KEYS_PER_ENTRY", (1, 1, 3, SHIPPED)),
     ((cleanup,), "KEYS_PER_MS", (0, 0, SHIPPED)),
     ((cleanup,), "WAITED_KEYS_MAX", (1, SHIPPED)),
+    ((lock_rules,), "CLOSE_OVERDRAFT_KEYS", (0, 2, SHIPPED)),
     # Clients rely on this one, so only the walks of `sim.table` shrink it.
     ((refused_acquires,), "REFUSALS_MAX", (SHIPPED,)),
 )

@@ -6,8 +6,10 @@ import pytest
 
 from holdfast.table import cleanup
 from holdfast.table.operations import Acquire, Terms
+from holdfast_coordinator.redis import view
+from holdfast_coordinator.redis.commands import listing
 
-from .conftest import set_elsewhere
+from .conftest import said, set_elsewhere
 
 COMMANDS = [
     ("GET", "k"),
@@ -24,7 +26,7 @@ COMMANDS = [
     ("SET", "k", "w", "NX"),
     ("SET", "k", "w", "XX"),
     ("INCR", "k"),
-    ("EVAL", "redis.call('SET', KEYS[1], 'w'); return redis.call('KEYS', 'k')", 1, "k"),
+    ("EVAL", "return redis.call('GET', KEYS[1]) or redis.call('SET', KEYS[1], 'w')", 1, "k"),
 ]
 
 
@@ -46,6 +48,13 @@ async def test_expired_key_answers_like_a_key_that_never_existed(node, say, hold
     node.pass_time(1_000)
     assert "k" in node.machine.state.occupants
     assert await say(*command) == expected
+
+
+async def test_expired_keys_do_not_count_as_matches_of_keys(node, say, monkeypatch):
+    monkeypatch.setattr(listing, "WORK_PER_CANDIDATE", view.WORK_MAX // 20)
+    assert said(await say("KEYS", "*")).startswith("REFUSED")
+    node.pass_time(1_000)
+    assert await say("KEYS", "*") == []
 
 
 async def test_key_that_an_expired_hold_leaves_in_doubt_is_not_free(node, say):

@@ -18,6 +18,7 @@ from holdfast.table.once.attempts import check_result_capacity, check_room_for_k
 from holdfast.table.once.portable_records import ImportDecision
 from holdfast.table.operations import ImportRecords, Origin, SetVerification
 from holdfast.table.outcomes import Imported, Refused, VerificationChanged
+from holdfast.table.overdue import read_occupant
 from holdfast.table.queries.scanning import KeyFilter
 from holdfast.table.rules.refusals import limit_reached, tokens_exhausted
 from holdfast.table.rules.validation import check_import, check_verification_request
@@ -154,7 +155,7 @@ def _write(state: State, record: PortableRecord, decision: ImportDecision, opera
 
 def read_portable_record(state: State, key: str) -> PortableRecord | None:
     """Return the `once` record of `key` in export form, or None if the key has no record."""
-    found = state.find_occupant(key)
+    found = read_occupant(state, key)
     is_attempt = type(found) is Hold and found.terms.attempt is not None and found.keys[0] == key
     own = found if type(found) is Closure or (type(found) is Hold and is_attempt) else None
     return portable_records.export_record(state, key, own, generations.find_generation(state, key))

@@ -64,6 +64,8 @@ def is_read_current(state: State, read: RedisRead) -> bool:
 
 def is_listing_current(state: State, listing: RedisListing) -> bool:
     """Return whether no lock whose name has the listed prefix has begun or ended since the listing."""
+    if state.is_behind:  # a listed key may have expired without an event
+        return False
     count = state.event_log.last_revision - listing.revision
     if not 0 < count <= LISTING_EVENTS_MAX:
         return count == 0

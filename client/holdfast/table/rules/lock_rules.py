@@ -92,6 +92,9 @@ from holdfast.table.table import (
     reopen_key,
 )
 
+CLOSE_OVERDRAFT_KEYS: Final = 512
+"""The keys that closing sessions may clean up beyond the allowance, so that an ordinary close does not wait for a mass expiry."""
+
 _CANCELLED_EARLY: Final = refusals.wait_ended_refusal("cancelled by its client before it arrived")
 
 # --- sessions ---------------------------------------------------------------------------------------------------------
@@ -160,7 +163,9 @@ def close_session(
         out.append((origin, outcomes.Closed(released)))
         if session.implicit and len(released) == 1 and not session.waiters:
             return _release_hold(state, session.holds[released[0]], out)
-        return run_first_steps(end_session(state, session, "released", out))
+        return run_first_steps(
+            end_session(state, session, "released", out, None, CLOSE_OVERDRAFT_KEYS)
+        )
     if state.find_session_end(operation.session) == "released":
         out.append((origin, outcomes.Closed(())))
     else:
@@ -174,8 +179,9 @@ def end_session(
     ended: Ended,
     out: OutcomeList,
     records: Iterable[Hold | Waiter] | None = None,
+    overdraft: int = 0,
 ) -> Steps:
-    """End a session unless it has ended before, and clean up `records`, or else as many as the entry's allowance covers.
+    """End a session unless it has ended before, and clean up `records`, or else as many as the allowance and `overdraft` cover.
 
     A session that has more records stays overdue, and `cleanup.py` continues with it after the other overdue records.
     """
@@ -185,7 +191,7 @@ def end_session(
     ended = session.ended = session.ended or ended
     session.deadline_ms, session.requests = state.cluster_time_ms, None
     changed: dict[str, None] = {}
-    for record in _take_remains(state, session) if records is None else records:
+    for record in _take_remains(state, session, overdraft) if records is None else records:
         state.cleanup_allowance -= len(record.keys)
         if type(record) is Hold:
             end_hold(state, session, record, ended)
@@ -204,7 +210,7 @@ def end_session(
     yield from grant_unblocked_waiters(state, changed, out) or ()
 
 
-def _take_remains(state: State, session: Session) -> Iterator[Hold | Waiter]:
+def _take_remains(state: State, session: Session, overdraft: int) -> Iterator[Hold | Waiter]:
     """Yield the waiters and then the holds of an ended session, oldest first: at least one, and more while the allowance lasts."""
     waiters = session.waiters or {}
     if session.remains is None:  # finding the first item of a dict is slow after many deletions
@@ -213,7 +219,7 @@ def _take_remains(state: State, session: Session) -> Iterator[Hold | Waiter]:
         record = session.remains.pop()
         if record.ended is None if type(record) is Hold else record.number in waiters:
             yield record
-            if state.cleanup_allowance <= 0:
+            if state.cleanup_allowance + overdraft <= 0:
                 return
 
 

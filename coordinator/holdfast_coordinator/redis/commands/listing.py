@@ -95,7 +95,7 @@ class _Listing:
     def examine(self, keys: Collection[str]) -> None:
         """Add the names of the matching keys."""
         glob, prefixes = self._glob, self._prefixes
-        candidates = [key for key in keys if key.startswith(prefixes)]
+        candidates = self._view.omit_expired([key for key in keys if key.startswith(prefixes)])
         comparisons = glob.comparisons_per_byte * sum(map(len, candidates))
         work = (
             len(keys) + WORK_PER_CANDIDATE * len(candidates) + comparisons // COMPARISONS_PER_WORK

@@ -18,6 +18,7 @@ from holdfast.table.operations import (
     Resolve,
     ResolveIfUnchanged,
 )
+from holdfast.table.rules import lock_rules
 from holdfast_jepsen.model.reference.records import ModelRequest, ModelSession, refused
 
 if TYPE_CHECKING:
@@ -36,12 +37,17 @@ class CleanupSizes:
     keys_per_ms: int
     waited_keys_per_ms: int
     waited_keys_max: int
+    close_overdraft: int
 
     @classmethod
     def of_product(cls) -> CleanupSizes:
         """Return the sizes of the real lock table, which a simulation may have changed."""
         return cls(
-            real.KEYS_PER_ENTRY, real.KEYS_PER_MS, real.WAITED_KEYS_PER_MS, real.WAITED_KEYS_MAX
+            real.KEYS_PER_ENTRY,
+            real.KEYS_PER_MS,
+            real.WAITED_KEYS_PER_MS,
+            real.WAITED_KEYS_MAX,
+            lock_rules.CLOSE_OVERDRAFT_KEYS,
         )
 
 

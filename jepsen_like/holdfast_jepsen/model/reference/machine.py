@@ -361,7 +361,7 @@ class ReferenceModel(Table):
             if session.implicit and held:
                 self.release(name, held[0])
             else:
-                self.end_session(session, "released")
+                self.end_session(session, "released", overdraft=self.cleanup_sizes.close_overdraft)
         elif self.find_session_end(name) == "released":
             self.emit(origin, Closed(()))
         else:

@@ -55,6 +55,7 @@ def apply_transaction(table: Table, op: RedisTransaction) -> TableOutcome:
         return refused("bad_request")
     is_current = op.epoch == 0 and all(_is_current(table, each) for each in op.reads)
     if op.listing is not None:
+        is_current &= not table.is_behind
         events = table.events_after(op.listing.revision)
         changed = (key for each in events for key in each.keys)
         is_current &= not any(key.encode().startswith(op.listing.prefix) for key in changed)

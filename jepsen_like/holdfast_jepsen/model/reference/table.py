@@ -268,7 +268,7 @@ class Table:
 
     def summarize_closed_key(self, closure: ModelClosure) -> ClosedView:
         """Build the short `ClosedView` that a refusal carries. This view reports pending work as pending even if it is overdue."""
-        left = None if closure.deadline is None else closure.deadline - self.now
+        left = None if closure.deadline is None else max(0, closure.deadline - self.now)
         by: Any = "pending" if closure.is_pending else closure.by
         if self.level >= doubts.LEVEL and doubts.read_error_class(closure.result or ""):
             by = "declined"
@@ -711,7 +711,11 @@ class Table:
                 request.forgotten = True
 
     def end_session(
-        self, session: ModelSession, how: str, only: list[ModelRequest] | None = None
+        self,
+        session: ModelSession,
+        how: str,
+        only: list[ModelRequest] | None = None,
+        overdraft: int = 0,
     ) -> None:
         """End a session. Refuse or end the requests `only`, or else as many as the allowance covers, and grant the freed keys."""
         if session.ended is None and how == "expired":
@@ -725,7 +729,7 @@ class Table:
                 self.emit(request.origin, refused("session_expired", how))
             else:
                 self.end(request, how)
-            if self.allowance <= 0:
+            if self.allowance <= -overdraft:
                 break
         if self.requests_of(session):
             self.is_behind = True

@@ -25,6 +25,7 @@ from holdfast_jepsen.checker.reference_model import find_unverifiable_listings
 from holdfast_jepsen.doubles.entries import encode_entry
 from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
 from holdfast_jepsen.model.reference import periods, restores, transfer
+from holdfast_jepsen.model.reference.cleanup import preview_key
 from holdfast_jepsen.model.reference.machine import ReferenceModel
 from holdfast_jepsen.model.reference.views import (
     closed_keys,
@@ -295,7 +296,11 @@ class Pair:
             page, following = machine.closures("", "done", after, 1)
             expect("a page of done keys", [each.key for each in page], rest[:1])
             expect("the cursor of that page", following, rest[0] if rest[1:] else None)
-        expect("the export", export_records(machine, 2), transfer.export_records(model))
+        shown = [(key, preview_key(model, key)) for key in sorted(KEYS)]
+        exported = [
+            each for key, at in shown for each in transfer.export_records(at) if each.key == key
+        ]
+        expect("the export", export_records(machine, 2), exported)
         log, dropped = machine.event_log, machine.event_log.first_revision - 1
         events = model.events_after(dropped)
         expect("the events", log.read(dropped, len(model.event_log)), events)

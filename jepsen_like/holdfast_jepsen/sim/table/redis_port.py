@@ -19,6 +19,7 @@ from holdfast.table.invariants import check_invariants
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.operations import (
     Acquire,
+    CleanUp,
     ForceRelease,
     RedisTransaction,
     RedisWrite,
@@ -113,6 +114,8 @@ class _Run:
     def _tick(self) -> None:
         if not self.is_over:
             self.log.append(None, self.rng.choice((TICK_MS, TICK_MS, 1)))
+            if self.log.machine.state.is_behind and self.rng.chance(0.3):
+                self.log.append(CleanUp())
             for operation in self._draw_interference():
                 self.log.append(operation)
             self.log.after_ms(TICK_MS, self._tick)
