@@ -237,7 +237,7 @@ async def test_payment_of_0_3_neither_closes_nor_reads_nor_sends_a_contradicted_
         "debit": [retried, Reversed(), retried],
         "dispute": [Paid("ch-dispute"), Reversed(), Paid("ch-dispute")],
         "paid": [Paid("ch-paid"), retried],
-        "finished": [retried, Reversed()],
+        "finished-declined": [Reversed()],
     }
 
     async def read_states() -> dict[str, str | None]:
@@ -246,6 +246,7 @@ async def test_payment_of_0_3_neither_closes_nor_reads_nor_sends_a_contradicted_
 
     async with holdfast.connect(address, timeout=60.0) as client:
         shop = Shop(client)
+        await shop.collect("finished-declined", AMOUNT)
         for order, each in answers.items():
             for shop.provider[order] in each:
                 await client.settle(shop.collect, order, AMOUNT)
@@ -253,9 +254,9 @@ async def test_payment_of_0_3_neither_closes_nor_reads_nor_sends_a_contradicted_
         older = await run_older_worker(
             checkout("0.3.0"), address, *answers, program="older_payment_worker.py"
         )
-        assert older == {"effects": [], "returned": {"finished": ["Reversed"]}}
+        assert older == {"effects": [], "returned": {"finished-declined": ["Reversed"]}}
         assert await read_states() == before
-        assert "never_paid" in before["payments/finished"]
+        assert "never_paid" in before["payments/finished-declined"]
 
 
 async def test_payment_is_refused_during_a_rolling_upgrade_from_0_2_and_works_afterwards(
