@@ -16,7 +16,7 @@ from holdfast import wire
 from holdfast.protocol import bodies, views
 from holdfast.protocol import operations as requests
 from holdfast.protocol.calls import CALLS
-from holdfast.protocol.problems import Problem
+from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.routes import PATHS
 from holdfast.table.outcomes import Passed
 from holdfast_coordinator.access import UNRESTRICTED_IDENTITY
@@ -87,6 +87,8 @@ class HttpAdapter:
         """
         if not is_frame and request.startswith(b"/"):
             path = request[: request.index(b"{")].decode()
+            if path not in CALLS:
+                raise bad_request("path", f"{path} needs a run on simulated sockets")
             fields = _DECODERS[path].decode(request[len(path) :], msgpack=False)
             return CALLS[path].operation(fields, _no_new_session, self._limits)
         if not is_frame:
