@@ -347,6 +347,7 @@ def test_resolve_command_sends_the_given_token_and_exits_1_if_nothing_was_resolv
         "operator": "olga",
         "result": None,
         "retain": None,
+        "new_idempotency_key": False,
     }
     client.resolved = False
     failed = run(*words, "--json")

@@ -40,7 +40,7 @@ RENEWAL_POLL_SECONDS: Final = 0.01
 _PROGRAM: Final = """
 import os, select, signal, sys, time
 signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-clock, grace, warning = int(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3])
+BOOT_CLOCK_ID, grace, warning = int(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3])
 def attempt(call, *arguments):
     try:
         call(*arguments)
@@ -56,7 +56,7 @@ while True:
             pipes = []
     if not group:
         break
-    now = time.clock_gettime(clock)
+    now = time.clock_gettime(BOOT_CLOCK_ID)
     attempt(os.killpg, group, 0)
     if not pipes and had_sigterm:
         deadline = now
