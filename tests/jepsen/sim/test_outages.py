@@ -18,6 +18,7 @@ from holdfast_jepsen.sim.net.proxy import Proxy
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import OUTAGE_STRETCH, WARM_UP, RunResult, run
 from holdfast_jepsen.units import SECOND
+from holdfast_jepsen.workload import catalog
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -112,6 +113,7 @@ def test_run_without_quorum_grants_nothing_and_is_deterministic() -> None:
 def test_checker_tolerates_a_late_grant_only_if_it_saw_the_client_use_a_dead_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr(catalog, "PLAIN_HTTP_SHARE", 0.0)  # the late grant needs the library's load
     run_options = RunOptions(scenario="", plan=LATE_GRANT_FAULTS)
     result = run(7065, run_options=run_options, fault_seconds=11.5)
     assert result.verdict == "valid", result.reasons

@@ -10,8 +10,8 @@ from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
 from holdfast_jepsen.sim.reach.progress import CUT_OFF_WATCHES
 
 WATCH_MUTANTS: Final = (
-    AttributeMutant("cut-off-node-keeps-watches", "a node that is cut off from its peers keeps its watches alive",
+    AttributeMutant("cut-off-keeps-watches", "a node that is cut off from its peers keeps its watches alive",
                     Node, "follows_log", True, scenario=CUT_OFF_WATCHES),
-    AttributeMutant("frozen-node-keeps-watches", "a watch waits 25 s for a heartbeat of a frozen node",
+    AttributeMutant("frozen-keeps-watches", "a watch waits 25 s for a heartbeat of a frozen node",
                     silence, "HEARTBEAT_LATE_SECONDS_MAX", 25.0, scenario=CUT_OFF_WATCHES),
 )  # fmt: skip
