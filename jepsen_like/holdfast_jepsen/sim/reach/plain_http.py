@@ -18,8 +18,6 @@ from holdfast_jepsen.workload.recorder import CANCEL, COMPLETE
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-FORCE_RELEASE_CHANCE: Final = 0.7
-
 
 def _probe_answer(situation: str, condition: Callable[[Any, Any], object]) -> Probe:
     """Return a probe for the final answers to acquires. `condition` gets the acquire's earlier answers, and the response."""
@@ -60,8 +58,8 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         workload=PLAIN_HTTP,
         kinds=("pause", "cut-client"),
         parameters=lambda drawn, _: replace(
-            drawn, clients=8, keys=("k0", "k1", "k2", "k3"), timeout_ns=SECOND // 3
+            drawn, clients=10, keys=tuple(f"k{n}" for n in range(8)), timeout_ns=SECOND // 3
         ),
-        on_start=lambda cluster, rng: Operator(cluster, rng, forces=FORCE_RELEASE_CHANCE).start(),
+        on_start=lambda cluster, rng: Operator(cluster, rng, forces=1.0).start(),
     ),
 }

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 BACKOFF_SECONDS: Final = (0.02, 0.4)
 """The first and the longest pause after a try with an unknown outcome."""
-HELD_BACK_SHARE: Final = 0.15
+HELD_BACK_SHARE: Final = 0.25
 HELD_BACK_SECONDS_MAX: Final = 1.5
 """The longest time by which a copy that is held back outlasts its sender's timeout."""
 REPEAT_SECONDS: Final = 0.3

@@ -20,7 +20,7 @@ LEASE_SHARE, MARGIN_SECONDS = 0.99, 0.010
 SESSION_GONE: Final = ("session_expired", "no_such_session")
 PATIENCE_SECONDS: Final = 5.0
 """The time after which a worker stops retrying a call."""
-IMPATIENT_SHARE, IMPATIENCE_SECONDS = 0.15, 0.3
+IMPATIENT_SHARE, IMPATIENCE_SECONDS = 0.3, 0.3
 """The share of the acquires that are given up early, and the longest time until then."""
 LONG_WAIT_SHARE, LONG_WAIT_SECONDS = 0.2, 1.5
 POLL_SECONDS: Final = 0.05
