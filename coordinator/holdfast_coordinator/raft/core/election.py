@@ -342,6 +342,14 @@ class Election:
             # The peer has lost the leader too, but cannot win. This node may be the only one that can.
             at = replica.clock() + replica.config.election_s[0] * replica.rng.random()
             replica.raft.election_deadline = min(replica.raft.election_deadline, at)
+        elif (
+            self._timeouts.election_factor == 1
+            and replica.raft.state != pysyncobj_adapter.CANDIDATE
+        ):
+            # The deadline may have been drawn while this node's disk was slow, and be half a minute away.
+            factor = 1 if replica.damage is None else DAMAGED_TIMEOUT_FACTOR
+            at = replica.clock() + replica.config.election_s[1] * factor
+            replica.raft.election_deadline = min(replica.raft.election_deadline, at)
 
     def _yield_to_rival_if_slow(self, peer: str, rival: messages.VoteRequest) -> None:
         """Leave the next election to a rival candidate with a better log or name, if its request was slow to arrive.

@@ -21,6 +21,7 @@ from holdfast_coordinator.raft.core.messages import (
     Vote,
     VoteRequest,
 )
+from holdfast_coordinator.raft.core.timeouts import BACKOFF_FACTOR_MAX, AdaptiveTimeouts
 
 
 class TestWhenItStarts:
@@ -64,6 +65,17 @@ class TestWhenItStarts:
         node.kernel.postpone_election()
         usual = SHORTEST + falls * (LONGEST - SHORTEST)
         assert node.kernel.next_deadline() == node.clock.now + usual
+
+    def test_deadline_from_a_slow_disk_is_shortened_when_a_peer_with_an_older_log_campaigns(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        node = follower()
+        with monkeypatch.context() as slow_disk:
+            slow_disk.setattr(AdaptiveTimeouts, "election_factor", BACKOFF_FACTOR_MAX)
+            node.kernel.postpone_election()
+        assert node.after(LONGEST + JUST) == []
+        assert node.hears("n3", PreVoteRequest(2, 1, 1)) == []
+        assert ("n3", PreVoteRequest(2, 2, 1)) in node.after(LONGEST + JUST)
 
     def test_isolated_follower_forgets_leader(self) -> None:
         node = follower()
