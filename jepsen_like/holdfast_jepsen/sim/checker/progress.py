@@ -10,10 +10,12 @@ The other nodes may be dead, frozen, removed, hung on their disks, or cut off in
 A client must not wait for one of the following throughout a period of `PROGRESS_WITHIN` in which it reaches a majority:
 
 * A free key: the grant of a key that nobody has used.
-* An answer: the refusal of a held key, the acknowledgement of a release, or the result of a linearizable read.
+* An answer: the refusal of a held key, or the acknowledgement of a release.
+* The result of a linearizable read.
 * An event: that of an acknowledged grant or release, on each watch. Nor may a watch raise an error at the end of such a period.
-  A watch notices one fault after the other, so its period is `NEXT_FAULT_WITHIN` longer for each fault after the first. Each
-  node outside the majority is one fault, or two if it was both cut off from a peer and silent towards clients.
+
+The library hedges neither reads nor watches. They meet one fault after the other, so their period is `NEXT_FAULT_WITHIN` longer for
+each fault after the first. Each node outside the majority is one fault, or two if it was both cut off and silent towards clients.
 
 The clients use the library's default settings. Reads and watches need the product's HTTP server, so only runs on simulated sockets
 have them. All periods are multiplied by the run's pace. The conditions are read from the simulated machines, not from the product.
@@ -59,7 +61,7 @@ WATCHES: Final = 3
 RETURN_AFTER: Final = 5 * SECOND
 """The time after which a watch is resumed at its first node. Otherwise all watches would gather where no fault has been."""
 PREFIX: Final = "progress-"
-FREE_KEY, ANSWER, EVENT = "a free key", "an answer", "an event"
+FREE_KEY, ANSWER, READ, EVENT = "a free key", "an answer", "a read's result", "an event"
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +157,7 @@ class ProgressChecker:
         return is_faulty and bool(self._find_reached_majority(PROGRESS_WITHIN))
 
     def record_progress(self, what: str) -> None:
-        """Note in the trace that a client has got `what`: `FREE_KEY`, `ANSWER` or `EVENT`."""
+        """Note in the trace that a client has got `what`: `FREE_KEY`, `ANSWER`, `READ` or `EVENT`."""
         self._world.note(f"progress: {what}")
 
     # The clients.
@@ -176,7 +178,7 @@ class ProgressChecker:
             self._due.append(_DueEvent("granted", self._number, self._world.now))
             await self._wait_for(ANSWER, partial(rival.acquire_lock, key))
             if reader is not None:
-                await self._wait_for(ANSWER, partial(reader.is_locked, key))
+                await self._wait_for(READ, partial(reader.is_locked, key))
             # The rival holds the key if the holder's lease has ended meanwhile.
             for library in (each for each in (holder, rival) if each.grant_of(key) is not None):
                 if await self._wait_for(ANSWER, partial(library.release_lock, key)):
@@ -223,7 +225,7 @@ class ProgressChecker:
                 event = await anext(watch)
                 break
             except HoldfastError as error:
-                self._check_wait(f"{watcher} raised {type(error).__name__}", 0, is_watch=True)
+                self._check_wait(f"{watcher} raised {type(error).__name__}", 0, is_hedged=False)
                 await asyncio.sleep(RETRY_PAUSE_SECONDS)
         if isinstance(event, Restarted):
             watcher.restarted_at_number = self._number
@@ -245,13 +247,12 @@ class ProgressChecker:
         self._record_conditions()
         if self._caller is not None and self._awaited is not None:
             what, since = self._awaited
-            self._check_wait(
-                f"{self._caller.name} has waited for {what} since {since / SECOND:.1f} s", since
-            )
+            waited = f"{self._caller.name} has waited for {what} since {since / SECOND:.1f} s"
+            self._check_wait(waited, since, is_hedged=what != READ)
         for watcher in self._watchers:
             if (due := self._find_missing_event(watcher)) is not None:
                 what = f"{watcher} has lacked the event '{due.kind}' of {due.key} since {due.since / SECOND:.1f} s"
-                self._check_wait(what, due.since, is_watch=True)
+                self._check_wait(what, due.since, is_hedged=False)
 
     def _find_missing_event(self, watcher: _Watcher) -> _DueEvent | None:
         """Return the oldest due event that has not reached `watcher`."""
@@ -262,7 +263,7 @@ class ProgressChecker:
             watcher.checked += 1
         return None
 
-    def _check_wait(self, what: str, since: int, *, is_watch: bool = False) -> None:
+    def _check_wait(self, what: str, since: int, *, is_hedged: bool) -> None:
         """Report `what` if a client has been waiting since the time `since`, and has reached a majority for a whole period."""
         cluster, now = self._cluster, self._world.now
         for faults_max, period in enumerate(count(PROGRESS_WITHIN, NEXT_FAULT_WITHIN), 1):
@@ -270,7 +271,7 @@ class ProgressChecker:
                 return
             if not (majority := self._find_reached_majority(period)):
                 return
-            if not is_watch or self._count_faults(majority, period) <= faults_max:
+            if is_hedged or self._count_faults(majority, period) <= faults_max:
                 cluster.invariants.report_violation(
                     f"at {now / SECOND:.1f} s {what}, although it has reached the majority "
                     f"{', '.join(majority)} for {period * self._pace // SECOND} s"
@@ -301,7 +302,7 @@ class ProgressChecker:
         return is_frozen or is_off or server.name in cluster.gateway.unreachable
 
     def _count_faults(self, majority: list[str], period: int) -> int:
-        """Return the number of faults that a watch may have met outside `majority` during `period`."""
+        """Return the number of faults that a read or a watch may have met outside `majority` during `period`."""
         since = self._world.now - period * self._pace
         return sum(
             1 + (min(self._silent_at.get(name, -NEVER), self._cut_off_at.get(name, -NEVER)) > since)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.table.limits.definitions import Limits
 from holdfast_jepsen.nemesis.schedule import Fault
-from holdfast_jepsen.sim.checker.progress import ANSWER, EVENT, FREE_KEY, ProgressChecker
+from holdfast_jepsen.sim.checker.progress import ANSWER, EVENT, FREE_KEY, READ, ProgressChecker
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.probes import Probe
 from holdfast_jepsen.sim.sizes import SHIPPED
@@ -50,7 +50,7 @@ def _probe_progress(what: str) -> Probe:
     )
 
 
-PROBES: Final[tuple[Probe, ...]] = tuple(map(_probe_progress, (EVENT, ANSWER, FREE_KEY)))
+PROBES: Final[tuple[Probe, ...]] = tuple(map(_probe_progress, (EVENT, ANSWER, READ, FREE_KEY)))
 SCENARIOS: Final[dict[str, RunOptions]] = {
     CUT_OFF_WATCHES: RunOptions(
         pace=1,
