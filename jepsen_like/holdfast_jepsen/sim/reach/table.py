@@ -77,7 +77,7 @@ PROBES: Final[tuple[Probe, ...]] = (
           before=partial(_has_expired_generation, is_free=False)),
     Probe("a request meets an expired done record", done_records, "forget_if_expired",
           before=lambda state, key: state.records.find_done(key) and not state.find_closure(key)),
-    Probe("something expires exactly at its deadline", lock_rules, "expire_due_record",
+    Probe("something expires exactly at its deadline", cleanup, "expire_due_record",
           before=lambda state, record, _: record.deadline_ms == state.cluster_time_ms),
     Probe("a request meets the hold of an ended session", cleanup, "list_ended_holds", after=lambda ended, *_: ended),
     Probe("waiters are examined ahead of the cleanup", cleanup, "_examine_waiters",
