@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.http.stream.watchers import WatcherRegistry
 
 EVENTS_PER_ENTRY_MAX: Final = 32
-"""Maximum events sent between two checks for backpressure on the connection."""
+"""The number of events at which a watch sends a frame. On a slow link, a client would take a long frame for a missed heartbeat."""
 
 RESULT_CHARACTERS_PER_ENTRY: Final = 16 * 1024
 """The total size of the results in queued events at which a watch sends the events at once, in a separate frame.
@@ -149,7 +149,8 @@ class EventWatch:
         """Send a batch of events or a due heartbeat, then wait for credit; return False if the connection was aborted."""
         if events or asyncio.get_running_loop().time() >= self._next_heartbeat_at:
             self._queue_entry_and_reset_heartbeat(EventsEntry(self.call, events, revision))
-            if self._result_characters >= RESULT_CHARACTERS_PER_ENTRY:
+            is_large = self._result_characters >= RESULT_CHARACTERS_PER_ENTRY
+            if is_large or len(events) == EVENTS_PER_ENTRY_MAX:
                 self._result_characters = 0
                 self._connection.flush()
                 await asyncio.sleep(0)  # a fast reader causes no other pause

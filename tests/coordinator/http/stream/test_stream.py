@@ -19,6 +19,7 @@ from holdfast_coordinator.config import TenantRateLimit
 from holdfast_coordinator.http import Metrics
 from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
 from holdfast_coordinator.http.stream import connection, endpoint
+from holdfast_coordinator.http.stream.watch import EVENTS_PER_ENTRY_MAX
 from holdfast_coordinator.node.types import Unknown
 from holdfast_jepsen.raw_calls import build_request
 from kit.waiting import until
@@ -365,6 +366,18 @@ async def test_watch_sends_no_more_events_than_the_client_has_asked_for(caller, 
         assert [each["revision"] for each in (await watcher.hear())[2]] == [3]
         await watcher.say([numbers.EVENTS, 7, 1_000])
         assert [each["revision"] for each in (await watcher.hear())[2]] == [4, 5, 6]
+
+
+async def test_backlog_of_a_watch_comes_in_frames_that_a_slow_link_delivers_in_time(caller, peer):
+    await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
+    for number in range(1, 2 * EVENTS_PER_ENTRY_MAX + 1):
+        await happen(peer, "k", number)
+    async with connected(caller) as watcher:
+        await watcher.ask(numbers.WATCH, 7, "", 0, 1_000)
+        while (await watcher.hear())[3] < 4 * EVENTS_PER_ENTRY_MAX:
+            pass
+    sizes = [sum(len(x[2]) for x in each if x[0] == numbers.EVENTS) for each in watcher.frames]
+    assert max(sizes) == EVENTS_PER_ENTRY_MAX
 
 
 async def test_ending_a_watch_under_backpressure_keeps_other_watch_and_connection(
