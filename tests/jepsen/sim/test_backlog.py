@@ -31,6 +31,6 @@ def run_with_heavy_entries(seed, monkeypatch, fault_seconds):
 
 @pytest.mark.slow
 def test_simulated_cluster_stays_correct_while_its_nodes_throttle_and_pause(monkeypatch):
-    result, counts = run_with_heavy_entries(2, monkeypatch, fault_seconds=8)
+    result, counts = run_with_heavy_entries(1, monkeypatch, fault_seconds=8)
     assert result.verdict == "valid", result.reasons
     assert set(counts) == {probe.situation for probe in PROBES}
