@@ -11,7 +11,7 @@ The same quorum must meet these conditions throughout a rule's period, and for `
 * Working quorum: the client loses no lock, and gets a grant within `SLOW_GRANT_WITHIN`.
 * Healthy quorum: the client gets a grant within `GRANT_WITHIN`, plus one election timeout for each of up to two split votes.
   A proxy may choose the faulty node any number of times in a row, so each such choice after the first two adds 1 s.
-  A WebSocket that already leads to that node is one such choice.
+  A WebSocket that already leads to that node counts as two choices: an isolated leader takes most of the limit to give up.
 * Healthy quorum, and no other fault than hung disks, for `REFUSES_WITHIN`: no request waits for a hung node.
 * Healthy quorum for `TRANSFER_WITHIN`: no node with a slow disk leads.
 * Healthy quorum for `FAST_WITHIN`: a client that uses the stream protocol without a proxy gets fast grants again.
@@ -299,7 +299,7 @@ class AvailabilityChecker:
             at >= since and client == probe.client.name and node not in healthy
             for (client, node), at in proxy.tunnel_uses.items()
         )
-        return has_faulty_tunnel + sum(
+        return MISROUTED_FREE * has_faulty_tunnel + sum(
             at >= since and client == probe.client.name and node not in healthy
             for at, client, node in proxy.routes
         )
