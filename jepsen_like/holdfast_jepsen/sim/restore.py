@@ -187,7 +187,10 @@ def _find_restore_errors(before: State, after: State, *, keep_holds: bool) -> It
     for key, record in stored.items():
         if isinstance(record, Closure) and after.records.find_done(key) is None:
             yield f"{key} is no longer done"
-    if after.records.counts[UNCLEAN_END] >= after.limits.unclean_max:
+    expired = sum(
+        len(hold.keys) for token, hold in before.holds.items() if token not in after.holds
+    )
+    if before.records.counts[UNCLEAN_END] + expired >= after.limits.unclean_max:
         return  # records of unclean ends may have been evicted
     ends = {key: each for key, each in stored.items() if not isinstance(each, Closure)}
     if len(after.history.previous) < after.limits.previous_max:

@@ -121,11 +121,14 @@ class StreamTransport:
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
     ) -> EventFeed:
         """Open an event feed on the stream, falling back to server-sent events."""
+        give_up_at = self._clock.now() + seconds
         connection = self.connections.get(endpoint) or await self._open_connection(
             endpoint, seconds
         )
         if connection is None or not connection.can_watch:
-            return await self._plain.open_feed(endpoint, prefix, after, seconds=seconds)
+            # A frozen node has already used up part of the try, by ignoring the handshake.
+            left = max(give_up_at - self._clock.now(), HEDGE_DELAY_SECONDS)
+            return await self._plain.open_feed(endpoint, prefix, after, seconds=left)
         feed = StreamFeed(connection, self._clock, endpoint)
         try:
             await feed.start_watch(prefix, after, seconds)

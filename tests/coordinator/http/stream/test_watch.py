@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import socket
 from typing import Any
 
 import msgspec
 import pytest
 
 import holdfast
+from holdfast.connection.http import HttpTransport
+from holdfast.connection.requester import TRY_SECONDS
+from holdfast.connection.stream import stream_transport
 from holdfast.connection.stream.stream_feed import StreamFeed
 from holdfast.protocol import stream_wire as numbers
 from holdfast.table.machine import Machine
@@ -243,3 +247,21 @@ async def test_watch_on_older_node_falls_back_to_sse(caller, node, monkeypatch):
             return await sample(caller, EVENT_REQUESTS) == 1
 
         await until(is_over)
+
+
+async def test_handshake_that_a_frozen_node_ignores_shortens_the_try_over_http(monkeypatch):
+    handshake_seconds, given = 0.2, asyncio.get_running_loop().create_future()
+
+    async def open_feed(*_, seconds):
+        given.set_result(seconds)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(stream_transport, "CONNECT_SECONDS_MAX", handshake_seconds)
+    monkeypatch.setattr(HttpTransport, "open_feed", open_feed)
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        async with holdfast.connect(f"http://127.0.0.1:{frozen.getsockname()[1]}") as client:
+            beginning = asyncio.create_task(client.watch().begin())
+            seconds = await given
+            beginning.cancel()
+            await asyncio.wait([beginning])
+    assert seconds < TRY_SECONDS - handshake_seconds / 2
