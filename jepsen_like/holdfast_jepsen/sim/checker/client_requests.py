@@ -77,6 +77,8 @@ class _Call:
     tries: list[_Try] = field(default_factory=list)
     is_decided: bool = False
     """Whether the lock table has responded to this request or to its cancellation."""
+    is_cancelled: bool = False
+    """Whether a cancellation was sent. A lock call may wait for that before it raises."""
     has_succeeded: bool = False
     limit_refusals: int = 0
     arrivals: Counter[str] = field(default_factory=Counter)
@@ -122,7 +124,7 @@ class ClientRequestChecker:
         self._released_tokens: set[int] = set()
         """The tokens that were released before their grant had arrived."""
         self._abandoned_at: dict[tuple[Any, Any], float] = {}
-        """When the caller left each acquire in doubt whose cancellation was not sent yet."""
+        """When the caller left each acquire in doubt, until its cancellation is due."""
         self._admitted_at: dict[tuple[str, str, type], float] = {}
         self._justified_deadlines: dict[str, float] = {}
         self._renewals: dict[str, tuple[float, float]] = {}
@@ -262,13 +264,16 @@ class ClientRequestChecker:
                 self._report(f"the renewal of session {session} began {late:.2f} s late")
 
     def _check_cancellations(self, request: Any, leases: dict[str, Lease]) -> None:
-        if type(request) is CANCEL:
-            self._abandoned_at.pop((request.session, request.request_id), None)
+        if type(request) is CANCEL and request.request_id in self._acquires.get(
+            request.session, {}
+        ):
+            self._acquires[request.session][request.request_id].is_cancelled = True
         for (session, number), since in list(self._abandoned_at.items()):
             if self._now() > since + TOLERANCE:
                 del self._abandoned_at[session, number]
                 call = self._acquires[session].get(number)
-                if call and call.is_in_doubt and session in leases and self._ran_since(since):
+                is_open = call and call.is_in_doubt and not call.is_cancelled
+                if is_open and session in leases and self._ran_since(since):
                     self._report(f"{call} was abandoned with an unknown outcome, and not cancelled")
 
     def _check_hedge(self, call: _Call, hedge: _Try) -> None:
