@@ -12,6 +12,7 @@ The same quorum must meet these conditions throughout a rule's period, and for `
 * Healthy quorum: the client gets a grant within `GRANT_WITHIN`, plus one election timeout for each of up to two split votes.
   A proxy may choose the faulty node any number of times in a row, so each such choice after the first two adds 1 s.
   A WebSocket that already leads to that node counts as two choices: an isolated leader takes most of the limit to give up.
+  So does a handshake that the proxy has sent there shortly before, because each request first waits for it.
 * Healthy quorum, and no other fault than hung disks, for `REFUSES_WITHIN`: no request waits for a hung node.
 * Healthy quorum for `TRANSFER_WITHIN`: no node with a slow disk leads.
 * Healthy quorum for `FAST_WITHIN`: a client that uses the stream protocol without a proxy gets fast grants again.
@@ -28,6 +29,7 @@ from functools import partial
 from itertools import combinations
 from typing import TYPE_CHECKING, Final
 
+from holdfast.connection.http import CONNECT_SECONDS_MAX
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS
 from holdfast_jepsen.sim.net.addresses import url_of
 from holdfast_jepsen.units import MILLISECOND, SECOND
@@ -47,6 +49,7 @@ SLOW_SYNC_MAX: Final = 500 * MILLISECOND
 GRANT_WITHIN: Final = 1_500 * MILLISECOND
 SLOW_GRANT_WITHIN: Final = 10 * SECOND
 SPLIT_VOTES_MAX: Final = 2
+HANDSHAKE_WITHIN: Final = int(CONNECT_SECONDS_MAX * SECOND)
 MISROUTED_FREE: Final = 2
 MISROUTED_DELAY: Final = SECOND
 REFUSES_WITHIN: Final = 4 * SECOND
@@ -298,6 +301,12 @@ class AvailabilityChecker:
         has_faulty_tunnel = any(
             at >= since and client == probe.client.name and node not in healthy
             for (client, node), at in proxy.tunnel_uses.items()
+        )
+        has_faulty_tunnel |= probe.client.uses_stream and any(
+            since - HANDSHAKE_WITHIN <= at < since
+            and client == probe.client.name
+            and node not in healthy
+            for at, client, node in proxy.routes
         )
         return MISROUTED_FREE * has_faulty_tunnel + sum(
             at >= since and client == probe.client.name and node not in healthy
