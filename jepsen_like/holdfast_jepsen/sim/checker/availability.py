@@ -8,7 +8,8 @@ configured endpoints. A client that is *tied* to one node knows no other address
 
 The same quorum must meet these conditions throughout a rule's period, and for `WARM_UP` before it:
 
-* Working quorum: the client loses no lock, and gets a grant within `SLOW_GRANT_WITHIN`.
+* Working quorum: the client loses no lock, and gets a grant within `SLOW_GRANT_WITHIN`. If a fault removes the leader while most
+  disks are slow, the failover can outlast a lease (docs/guide/limitations.md), and the grant may take twice that time.
 * Healthy quorum: the client gets a grant within `GRANT_WITHIN`, plus one election timeout for each of up to two split votes.
   A proxy may choose the faulty node any number of times in a row, so each such choice after the first two adds 1 s.
   A WebSocket that already leads to that node counts as two choices: an isolated leader takes most of the limit to give up.
@@ -103,6 +104,8 @@ class AvailabilityChecker:
         self._slow_at: dict[str, int] = {}
         self._other_fault_at = 0
         """When a member or a link last had a fault other than a hung disk."""
+        self._slow_failover_at = -NEVER
+        """When a fault last kept the cluster from its leader while most disks were slow, or were recovering from that."""
         self._is_over = False
 
     def start(self, *, ties_clients: bool = False) -> None:
@@ -151,7 +154,7 @@ class AvailabilityChecker:
         while True:
             if await client.hold(library, (key,), keep, wait_ms=TTL // MILLISECOND):
                 since = self._reaches_quorum_since(probe, healthy=False)
-                if self._world.now - since >= TTL:
+                if self._world.now - max(since, self._slow_failover_at) >= TTL:
                     self._report(f"{probe} lost the lock {key}", "working", since)
             await asyncio.sleep(PROBE_PAUSE_SECONDS)
 
@@ -194,7 +197,7 @@ class AvailabilityChecker:
         misrouted = max(self._count_misrouted(probe, began) - MISROUTED_FREE, 0)
         for healthy, limit in (
             (True, GRANT_WITHIN + split_votes * election + misrouted * MISROUTED_DELAY),
-            (False, SLOW_GRANT_WITHIN),
+            (False, SLOW_GRANT_WITHIN * (2 if self._slow_failover_at >= began else 1)),
         ):
             since = self._reaches_quorum_since(probe, healthy=healthy)
             if now - max(began, since) > limit:
@@ -249,6 +252,15 @@ class AvailabilityChecker:
         for server in cluster.servers:
             if server.sync_delay or not self._runs(server) or not self._is_reachable(server.name):
                 self._other_fault_at = now
+        if self._is_failing_over_on_slow_disks():
+            self._slow_failover_at = now
+
+    def _is_failing_over_on_slow_disks(self) -> bool:
+        cluster, now = self._cluster, self._world.now
+        slow = [name for name in cluster.names if now - self._slow_at.get(name, -NEVER) < RECOVERY]
+        faulty = {name for names, at in self._failed_at.items() if at == now for name in names}
+        is_leader_lost = bool(faulty) if cluster.leader is None else cluster.leader.name in faulty
+        return is_leader_lost and 2 * len(slow) > len(cluster.names)
 
     def _runs(self, server: Server) -> bool:
         return server.is_bootstrapped and server.paused_until <= self._world.now
