@@ -194,6 +194,8 @@ class Compactor:
         self._is_restarting = False
         self._awaited_index = 0
         """The highest index that a caller of `take_snapshot_now` has waited for."""
+        self._highest_index = max(store.snapshot_indices(), default=0)
+        """The newest snapshot seen on disk. If the node has skipped it as damaged, another is due at once, and replaces it."""
         self._task: asyncio.Task[SnapshotInfo | None] | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._stopped = threading.Event()
@@ -216,6 +218,7 @@ class Compactor:
 
     def start_if_due(self) -> None:
         """Start a snapshot if one is due, or restart a snapshot that is starved of CPU; called about once a second."""
+        self._highest_index = max(self._highest_index, self._last_snapshot_index())
         if self._task is not None:
             self._restart_if_starved()
         elif self._can_start() and self._is_retry_due() and self._is_due():
@@ -277,6 +280,7 @@ class Compactor:
             or self.backlog.percent >= 100
             or (host is not None and host.wants_snapshot)
             or 0 < kernel.wanted_snapshot_index - last <= entries
+            or 0 < self._highest_index - last <= entries
             or self._failure is not None
         )
 

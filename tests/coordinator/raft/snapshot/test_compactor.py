@@ -429,6 +429,26 @@ sys.exit("""
     assert await life.compactor((sys.executable, "-c", code)).take_snapshot_now() is not None
 
 
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_snapshot_is_due_at_once_only_if_startup_skipped_a_damaged_one(
+    real: Any, list_process: tuple[str, ...], is_damaged: bool
+) -> None:
+    life = real()
+    life.propose(*words(1))
+    old = await life.compactor(list_process).take_snapshot_now()
+    life.close()
+    if is_damaged:
+        life.store.path(old.index).write_bytes(b"damaged")
+    life = real()
+    life.propose(*words(2, 1))
+    compactor = life.compactor(list_process)
+    compactor.start_if_due()
+    if compactor._task is not None:
+        await compactor._task
+    assert compactor.stats.taken == is_damaged
+    await until(lambda: life.store.snapshot_indices() == [life.store.newest.index])
+
+
 async def test_node_shutdown_kills_compactor(real: Any) -> None:
     life = real()
     life.propose(*words(10))
