@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast.table import cleanup
-from holdfast.table.operations import Acquire, Terms
+from holdfast.table.operations import Acquire, SetLimits, Terms
 from holdfast_coordinator.redis import view
 from holdfast_coordinator.redis.commands import listing
 
@@ -70,3 +70,11 @@ async def test_watch_notices_a_key_that_was_set_and_has_expired_since(node, say)
     await say("MULTI")
     await say("GET", "other")
     assert await say("EXEC") != [None]
+
+
+@pytest.mark.parametrize("limit", [("redis_keys_max", 1), ("redis_bytes_max", 2)])
+async def test_only_live_keys_count_towards_a_limit(node, say, limit):
+    node.apply(SetLimits(node.machine.limits_revision, (limit,), ()))
+    node.pass_time(1_000)
+    assert (await say("SET", "k", "w", "NX")).text == "OK"
+    assert said(await say("SET", "l", "w", "NX")).startswith("REFUSED the limit")

@@ -86,6 +86,8 @@ PROBES: Final[tuple[Probe, ...]] = (
           before=lambda state, session: session in state.sessions),
     Probe("a Redis command reads an expired key before its cleanup", redis_view, "read_occupant",
           after=lambda found, state, key: found is None and key in state.occupants),
+    Probe("a Redis write meets a limit before the cleanup has ended", redis_rules, "_check_capacity",
+          after=lambda refusal, state, _: refusal and state.is_behind),
     Probe("a limit is lowered below its usage", limit_rules, "replace_limits", before=_is_below_usage),
     Probe("quotas change while requests wait", limit_rules, "replace_limits",
           before=lambda state, limits: state.waiters and limits.quotas != state.limits.quotas),

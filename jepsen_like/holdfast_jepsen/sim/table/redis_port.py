@@ -144,9 +144,11 @@ class _Run:
                 )
                 locks: list[Operation] = [acquire, write]
                 return [*joining, *rng.sample(locks, 2), SetRedisDatabases(True)]
-            case 11:
+            case 11:  # Change the limit, just before further keys expire.
                 keys_max = ("redis_keys_max", rng.choice((1, 2, 9, 9, 9)))
-                return [SetLimits(state.limits_revision, (keys_max,), ())]
+                brief = tuple(RedisWrite(f"z{number}", b"x", 1) for number in range(4))
+                write = RedisTransaction(brief, (), OPERATOR, state.redis.epoch)
+                return [write, SetLimits(state.limits_revision, (keys_max,), ())]
         return []
 
     def _observe(self, operation: Operation | None, outcomes: list[TableOutcome]) -> None:
