@@ -188,6 +188,28 @@ def test_semaphore_counts_only_the_permits_of_open_sessions():
     assert table.ask(Acquire(("pool",), "live", terms=terms)).code == "held"
 
 
+def queue_writer_behind_readers(wait_ms):
+    """Return a table whose 12 readers of one key have just expired behind other keys, and the request of a waiting writer."""
+    table = fill(*[Acquire(("prices",), "dead", terms=Terms("shared"))] * 12)
+    writer = table.apply(Acquire(("prices",), "live", wait_ms=wait_ms))
+    table.pass_time(1_000)
+    return table, writer
+
+
+def test_ended_readers_ahead_of_a_waiting_writer_are_cleaned_up_first_and_in_portions():
+    table, writer = queue_writer_behind_readers(wait_ms=9_000)
+    for left in (9, 6, 3):
+        assert len(table.machine.state.occupants["prices"].holds) == left
+        table.pass_time(1)
+    assert (type(table.answers[writer]), table.machine.state.is_behind) == (Granted, True)
+
+
+def test_writer_does_not_time_out_behind_readers_that_have_ended():
+    table, writer = queue_writer_behind_readers(wait_ms=1_001)
+    table.pass_time(1)
+    assert type(table.answers[writer]) is Granted
+
+
 def test_ended_session_leaves_room_under_the_limits_and_quotas():
     quota = Quota(owner="batch", sessions=1, holds=len(KEYS))
     table = fill(keys_held_max=len(KEYS), quotas=(quota,))

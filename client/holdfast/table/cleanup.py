@@ -130,10 +130,14 @@ def _examine_waiters(state: State, elapsed_ms: int, out: OutcomeList) -> Steps:
 
 
 def _clean_up_for_waiter(state: State, waiter: Waiter, out: OutcomeList) -> Steps:
-    """Clean up the keys for which a waiter is first in line. Then remove it if its session or its wait has ended."""
+    """Clean up the keys for which a waiter is first in line. Then remove it if its session or its wait has ended.
+
+    A key can have any number of shared holds, so they are cleaned up in portions for as long as the waiter has time.
+    """
+    keys_max = None if state.is_overdue(waiter) else KEYS_PER_ENTRY
     for key in waiter.keys:
         if next(iter(state.queues.get(key, ())), None) == waiter.number:
-            yield from _clean_up_key(state, key, out)
+            yield from _clean_up_key(state, key, out, keys_max)
     if waiter.number not in state.waiters:
         return
     if state.is_overdue(session := state.sessions[waiter.session]):
@@ -142,13 +146,18 @@ def _clean_up_for_waiter(state: State, waiter: Waiter, out: OutcomeList) -> Step
         yield from expire_due_record(state, waiter, out) or ()
 
 
-def _clean_up_key(state: State, key: str, out: OutcomeList) -> Steps:
-    """Remove what occupies a key although it is overdue, and the waiters of ended sessions from the head of its queue."""
+def _clean_up_key(state: State, key: str, out: OutcomeList, keys_max: int | None = None) -> Steps:
+    """Remove what occupies a key although it is overdue, and the waiters of ended sessions from the head of its queue.
+
+    No further hold is removed once the removed ones have `keys_max` keys together.
+    """
     occupant = state.occupants.get(key)
     if (type(occupant) is RedisKey or type(occupant) is Closure) and state.is_overdue(occupant):
         yield from expire_due_record(state, occupant, out) or ()
-    for hold, ended in list_ended_holds(state, key):
+    for hold, ended in list_ended_holds(state, key, keys_max):
         yield from end_session(state, state.sessions[hold.session], ended, out, (hold,))
+        if keys_max is not None and (keys_max := keys_max - len(hold.keys)) <= 0:
+            break
     while queue := state.queues.get(key):
         first = next(iter(queue.values()))
         if not state.is_overdue(session := state.sessions[first.session]):

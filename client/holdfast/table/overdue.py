@@ -7,6 +7,7 @@ instead, so that it never sees the hold of an ended session or an expired Redis 
 from __future__ import annotations
 
 from collections.abc import Collection
+from itertools import islice
 
 from holdfast.table.endings import list_closures_after_hold, predict_hold_end
 from holdfast.table.entities import Closure, Hold, Occupant, RedisKey, SharedHoldGroup
@@ -14,13 +15,16 @@ from holdfast.table.outcomes import Ended, Previous, StoredCheckpoint
 from holdfast.table.state import State
 
 
-def list_ended_holds(state: State, key: str) -> list[tuple[Hold, Ended]]:
-    """Return the holds of a key whose sessions have ended, in token order, each with how its session ended."""
+def list_ended_holds(
+    state: State, key: str, count_max: int | None = None
+) -> list[tuple[Hold, Ended]]:
+    """Return up to `count_max` holds of a key whose sessions have ended, in token order, each with how its session ended."""
     occupant = state.occupants.get(key) if state.is_behind else None
     holds: Collection[Hold] = (occupant,) if type(occupant) is Hold else ()
     if type(occupant) is SharedHoldGroup:
         holds = occupant.holds.values()
-    return [(hold, ended) for hold in holds if (ended := state.find_session_end(hold.session))]
+    found = ((hold, ended) for hold in holds if (ended := state.find_session_end(hold.session)))
+    return list(islice(found, count_max))
 
 
 def read_occupant(state: State, key: str) -> Occupant | None:

@@ -66,7 +66,7 @@ def clean_up_for_entry(table: Table, sizes: CleanupSizes, elapsed_ms: int) -> No
     for request in table.waiting()[table.waiters_examined :]:
         if keys_left > 0 and allowance - table.allowance < sizes.keys:
             keys_left -= len(request.keys)
-            _clean_up_for_waiter(table, request)
+            _clean_up_for_waiter(table, request, sizes.keys)
             table.waiters_examined += request.status == "waiting"
     if table.waiters_examined >= len(table.waiting()):
         table.waiters_examined = 0
@@ -158,20 +158,23 @@ def _expire(table: Table, record: ModelSession | ModelRequest | ModelClosure) ->
     table.grant_waiters()
 
 
-def _clean_up_for_waiter(table: Table, request: ModelRequest) -> None:
+def _clean_up_for_waiter(table: Table, request: ModelRequest, keys_max: float = math.inf) -> None:
+    is_wait_over = table.has_passed(request.wait_until)
     for key in request.keys:
         if table.queue(key)[:1] == [request]:
-            _clean_up_key(table, key)
+            _clean_up_key(table, key, math.inf if is_wait_over else keys_max)
     if request.status == "waiting" and table.has_ended(request):
         table.end_session(table.session_of(request), "expired", [request])
-    elif request.status == "waiting" and table.has_passed(request.wait_until):
+    elif request.status == "waiting" and is_wait_over:
         _expire(table, request)
 
 
-def _clean_up_key(table: Table, key: str) -> None:
+def _clean_up_key(table: Table, key: str, keys_max: float = math.inf) -> None:
+    allowance = table.allowance
     for record in _list_overdue_occupants(table, key):
-        table.count("overdue key touched")
-        _end_occupant(table, record)
+        if allowance - table.allowance < keys_max:
+            table.count("overdue key touched")
+            _end_occupant(table, record)
     while (queue := table.queue(key)) and table.has_ended(queue[0]):
         table.end_session(table.session_of(queue[0]), "expired", queue[:1])
 
