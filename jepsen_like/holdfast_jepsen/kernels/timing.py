@@ -123,7 +123,7 @@ class TimingChecker:
         """Check any change of role that a message caused, and that the node postpones its next election after a slow split vote."""
         node, kernel = self._node, self._node.kernel
         self.after_step()
-        if not isinstance(message, VoteRequest) or message.term != kernel.term:
+        if not isinstance(message, VoteRequest) or message.term < kernel.term:
             return
         log = node.journal.log
         if message.term == self._led_term + 1 and not is_up_to_date(message, log):
@@ -131,6 +131,7 @@ class TimingChecker:
         is_rival = node.journal.getVotedForNodeId() == node.name and node.now > self._stood_at
         if (
             is_rival
+            and message.term == kernel.term
             and kernel.term not in self._history.leaders
             and self._is_free_to_vote(kernel.term)
         ):

@@ -373,6 +373,11 @@ class Election:
         if request.term < replica.raft.term:
             replica.send(peer, messages.TermNotice(replica.raft.term))
             return replica.count_dropped_message("vote request of an older term")
+        # A leader that ignores this request still learns the term, from the response to its next append.
+        if self._led_term == request.term - 1 and not message_filter.is_candidate_up_to_date(
+            replica.journal, request.last_index, request.last_term
+        ):
+            self._deposed_by_stale_log_in = request.term
         if not request.is_transfer and self.is_other_leader_active(peer):
             return replica.count_dropped_message("vote request against a live leader")
         if not self._admission.may_vote(request.term):
@@ -381,9 +386,5 @@ class Election:
         if request.term == replica.raft.term and replica.journal.getVotedForNodeId() == peer:
             return replica.send(peer, messages.Vote(request.term))  # pysyncobj responds only once
         self._yield_to_rival_if_slow(peer, request)
-        if self._led_term == request.term - 1 and not message_filter.is_candidate_up_to_date(
-            replica.journal, request.last_index, request.last_term
-        ):
-            self._deposed_by_stale_log_in = request.term
         last = {"last_log_index": request.last_index, "last_log_term": request.last_term}
         return replica.port.deliver(peer, {"type": "request_vote", "term": request.term, **last})

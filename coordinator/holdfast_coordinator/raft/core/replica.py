@@ -55,6 +55,10 @@ class JournalPort(Protocol):
         """The size of the entries that no write has taken yet."""
 
     @property
+    def needs_more_space(self) -> bool:
+        """Whether the next write must extend a file or begin one, which takes several syncs. No write may be in flight."""
+
+    @property
     def write_in_flight(self) -> JournalWrite | None:
         """The write that has started and is not counted yet."""
 

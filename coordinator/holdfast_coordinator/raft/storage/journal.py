@@ -25,7 +25,11 @@ from holdfast_coordinator.raft.storage.journal_files import (
     JournalChange,
     JournalFiles,
 )
-from holdfast_coordinator.raft.storage.segments import Entry
+from holdfast_coordinator.raft.storage.segments import (
+    GROUP_HEADER_BYTES,
+    RECORD_HEADER_BYTES,
+    Entry,
+)
 from holdfast_coordinator.raft.storage.writer import JournalWrite
 
 if TYPE_CHECKING:
@@ -215,6 +219,13 @@ class Journal(list[Entry]):
     def is_failed_or_closed(self) -> bool:
         """Whether the journal is unusable because a write failed or it was closed."""
         return self._failure is not None
+
+    @property
+    def needs_more_space(self) -> bool:
+        """Whether the next write must extend a file or begin one, which takes several syncs. No write may be in flight."""
+        count = self._next_index - 1 - self.durable_index
+        size = GROUP_HEADER_BYTES + count * RECORD_HEADER_BYTES + self.unwritten_bytes
+        return size > self.files.free_bytes
 
     def start_write(self, *, in_place: bool) -> None:
         """Start writing all pending changes, unless a write is in flight. With `in_place`, it runs on the calling thread.

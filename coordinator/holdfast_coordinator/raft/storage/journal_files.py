@@ -169,6 +169,11 @@ class JournalFiles:
         closed = self._closed_segments.copy()  # a write in flight may change the original
         return sum(each.size for each in closed.values()) + self._reserved_bytes
 
+    @property
+    def free_bytes(self) -> int:
+        """The preallocated space that is left in the newest segment."""
+        return min(self._reserved_bytes, self._segment_bytes) - self._offset
+
     # -- writing -------------------------------------------------------------------------------
 
     def write(self, change: JournalChange) -> None:

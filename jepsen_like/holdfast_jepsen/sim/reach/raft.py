@@ -118,6 +118,12 @@ PROBES: Final[tuple[Probe, ...]] = (
         "on_snapshot_message",
         before=lambda installer, *_: _is_writing(installer._replica.journal),
     ),
+    Probe(
+        "a write that extends the journal runs on the thread",
+        Journal,
+        "_start_write",
+        before=lambda journal, writer: writer and journal.needs_more_space,
+    ),
     Probe("a node waits for the write in flight", SimulatedWriter, "wait"),
     Probe(
         "a leader with queued operations begins a new term",

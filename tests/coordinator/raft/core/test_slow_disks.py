@@ -236,6 +236,18 @@ class TestBackoff:
         assert cluster.longest_gap(10) < 7.5
         assert cluster.leader is old
 
+    def test_leader_that_ignored_the_stale_candidate_and_then_learns_its_term_is_soon_reelected(
+        self,
+    ) -> None:
+        cluster = SlowCluster()
+        cluster.set_disks(0.5)
+        cluster.run_for(3)
+        old, stale, _ = cluster.roles()
+        old.inbox.append((stale.name, VoteRequest(cluster.term + 1, 1, 0)))
+        old.inbox.append((stale.name, TermNotice(cluster.term + 1)))
+        assert cluster.longest_gap(15) < 7.5
+        assert cluster.leader is old
+
     @pytest.mark.parametrize("seconds", [0.5, 2.0])
     def test_cluster_with_slow_disks_elects_leader(self, seconds: float) -> None:
         cluster = SlowCluster()

@@ -258,6 +258,24 @@ def test_candidate_requests_votes_only_after_its_own_vote_is_durable(writer: Hel
     assert end_write(node, writer) == [(peer, VoteRequest(1, 1, 0)) for peer in ("n2", "n3")]
 
 
+def test_fast_disk_is_written_in_place_unless_the_write_extends_a_file_or_begins_one() -> None:
+    writer, clock = HeldWriter(), VirtualClock()
+    directory = DataDirectory.open(Path("/data"), cluster="c", node="n1", disk=MemoryDisk())
+    journal = Journal(directory, writer=writer, segment_bytes=2048, reserve_bytes=512, clock=clock)
+    node = kernel("n1", ("n2", "n3"), clock=clock, journal=journal)
+    seen = set()
+    for index in range(1, 60):
+        size = journal.disk_bytes
+        node.receive("n2", append(index, index + 1, stamp=index))
+        say(node)
+        if is_on_thread := journal.write_in_flight is not None:
+            writer.end()
+            node.tick()
+        seen.add((journal.disk_bytes > size, is_on_thread))
+    assert seen == {(True, True), (False, False)}
+    assert journal.files.segment_count > 1
+
+
 class TestWithTheRealJournal:
     @pytest.fixture(autouse=True)
     def start_writing_a_vote_and_entry_2(self, writer: HeldWriter) -> None:
