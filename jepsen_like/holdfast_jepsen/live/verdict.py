@@ -176,6 +176,8 @@ async def check_final_state(
     """Check that all nodes have the same state, and report the same events for `keys`."""
     violations, doubts = await check_convergence(cluster, http)
     events, mismatches, last_lost = await read_events(cluster, http, keys)
+    if keys and not (events or last_lost):  # `check_run` takes that for a store without events
+        doubts.append("no node reports an event, so the events could not be checked")
     return FinalStateReport([*violations, *mismatches], doubts, events, last_lost)
 
 

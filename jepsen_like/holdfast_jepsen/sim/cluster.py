@@ -78,7 +78,12 @@ class Cluster(Nodes):
         latency_checker = LatencyChecker(self, self._majority)
         for server in self.servers:
             self._connect_to_clients(server)
-            server.on_request_completed = latency_checker.check_request
+            server.time_request = latency_checker.time_request
+
+    @property
+    def is_changing(self) -> bool:
+        """Return whether an operator waits for a membership change. The members of this cluster are fixed."""
+        return False
 
     def _connect_to_clients(self, server: Server) -> None:
         server.on_abandoned_acquire = self.leaks.record_disconnect

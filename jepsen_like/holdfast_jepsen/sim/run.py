@@ -2,7 +2,8 @@
 
 After a warm-up, a run has three phases: the faults, the heal, and the final check. In the final check a new client must acquire
 every key within `FINAL_CHECK_TIMEOUT`, which shows that old leases have ended and the cluster serves again. A run is `valid` only
-if every checker passes and the run was meaningful: faults fired, and operations completed before, during and after them.
+if every checker passes and the run was meaningful: faults hit a cluster that had a leader, and operations completed during and
+after them.
 """
 
 from __future__ import annotations
@@ -108,8 +109,6 @@ OUTAGE_CLIENTS = 2
 CORRECTED_ENGINES = (MessageEngine, StreamEngine)
 """The engines with Holdfast's corrections to pysyncobj: an entry has the same index on every node, and applied entries stay."""
 FINAL_CHECK_TTL_MS = 2_000
-OPERATIONS_BEFORE_MIN = 1
-"""The minimum number of operations completed before the first fault. With fewer, the verdict is unknown."""
 OPERATIONS_DURING_MIN = 2
 OPERATIONS_AFTER_MIN = 2
 """The minimum number of operations completed after the faults: the final check's own acquire and release.
@@ -330,6 +329,7 @@ def _run_phases(
         cluster.payments.backend.has_true_wall_clocks = all(it.kind != "wall-jump" for it in plan)
     older = _schedule_older_backup(cluster, seed, run_options, plan, warm_up, warm_up + faults)
     phases: list[int] = []
+    has_warmed_up = False
     final_check: _FinalCheck | None = None
     try:
         run_options.on_start(cluster, Rng(seed, "scenario"))
@@ -338,9 +338,11 @@ def _run_phases(
             availability.start(ties_clients=any(it.kind in schedule.DYING_DISKS for it in plan))
         if _checks_progress(run_options, cluster):
             progress.start()
-        for until in (warm_up, warm_up + faults):
-            world.run(until)
-            phases.append(cluster.completed_operations)
+        world.run(warm_up)
+        phases.append(cluster.completed_operations)
+        has_warmed_up = cluster.invariants.highest_committed > 1  # every log begins with entry 1
+        world.run(warm_up + faults)
+        phases.append(cluster.completed_operations)
         availability.stop()
         progress.stop_calls()
         ending = Rng(seed, "ending")
@@ -355,6 +357,8 @@ def _run_phases(
         final_check.run(lambda: final_check.has_every_key)
         for server in stopped:
             server.start()
+            if server.is_damaged:
+                world.after(SECOND * pace, cluster.replace_if_refused, server)
         final_check.run(lambda: final_check.has_passed)
         if final_check.has_passed:
             progress.check_last_events()
@@ -387,7 +391,7 @@ def _run_phases(
     availability.stop()
     progress.stop()
     phases.append(cluster.completed_operations)
-    return _check_run(seed, cluster, nemesis, plan, phases, final_check)
+    return _check_run(seed, cluster, nemesis, plan, phases, final_check, has_warmed_up)
 
 
 def _checks_progress(run_options: RunOptions, cluster: Cluster) -> bool:
@@ -520,6 +524,7 @@ def _check_run(
     plan: list[schedule.Fault],
     phases: list[int],
     final_check: _FinalCheck | None,
+    has_warmed_up: bool,
 ) -> RunResult:
     history, invariants, world = cluster.history, cluster.invariants, cluster.world
     for client in cluster.clients:
@@ -567,8 +572,8 @@ def _check_run(
         found.append(
             f"{FINAL_CHECK_TIMEOUT * world.pace // SECOND} s after the heal {final_check.failure_message}"
         )
-    if phases[0] < OPERATIONS_BEFORE_MIN:
-        doubts.append(f"only {phases[0]} answers before the first fault")
+    if not (phases[0] or has_warmed_up):  # slow clients may not have sent a request yet
+        doubts.append("the cluster committed nothing before the first fault")
     if len(phases) > 3:
         doubts += _slow_phases(phases)
     if plan and not nemesis.fired:

@@ -1,4 +1,4 @@
-"""Tests of the latency checker: a slow response is a violation unless the node was paused during the request."""
+"""Tests of the latency checker: a slow response is a violation unless the node was paused or the leader had a backlog."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from holdfast_jepsen.units import MILLISECOND, SECOND
 
 
 @pytest.mark.parametrize(
-    ("took_ms", "stood_still_at", "is_wrong"),
-    [(170, 0, False), (190, 0, True), (190, 10 * SECOND + 1, False)],
+    ("took_ms", "stood_still_at", "queued", "is_wrong"),
+    [(170, 0, 0, False), (190, 0, 4, True), (190, 0, 5, False), (190, 10 * SECOND + 1, 0, False)],
 )
-def test_slow_response_is_violation_unless_node_was_paused(
-    took_ms: int, stood_still_at: int, is_wrong: bool
+def test_slow_response_is_violation_unless_node_was_paused_or_leader_had_a_backlog(
+    took_ms: int, stood_still_at: int, queued: int, is_wrong: bool
 ) -> None:
     begun = 10 * SECOND
     said: list[str] = []
@@ -26,10 +26,14 @@ def test_slow_response_is_violation_unless_node_was_paused(
         name="n1", calls={}, sync_slowdown=1, transfer_requested_at=0, actor=actor
     )
     cluster: Any = SimpleNamespace(
-        world=SimpleNamespace(now=begun + took_ms * MILLISECOND, pace=1),
+        world=SimpleNamespace(now=begun, pace=1),
         mix=SimpleNamespace(crowd=0),
         servers=[server],
         invariants=SimpleNamespace(report_violation=said.append),
     )
-    LatencyChecker(cluster, lambda period: [server]).check_request(server, RenewSession("s"), begun)
+    server.queued_operations = queued
+    check = LatencyChecker(cluster, lambda period: [server]).time_request(server, RenewSession("s"))
+    server.queued_operations, cluster.world.now = 0, begun + took_ms * MILLISECOND
+    if check is not None:
+        check()
     assert bool(said) is is_wrong

@@ -1,10 +1,11 @@
 """Checks that a healthy, idle cluster responds quickly: a request that waits for no lock takes only a few messages and fsyncs.
 
-The checker only observes. It examines the cluster only after a slow response, so it costs almost nothing.
+The checker only observes. It examines the nodes' health only after a slow response, so it costs almost nothing.
 """
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from holdfast.table.operations import Acquire
@@ -34,7 +35,13 @@ class LatencyChecker:
         self._cluster = cluster
         self._majority = majority
 
-    def check_request(self, server: Server, operation: Operation, begun: int) -> None:
+    def time_request(self, server: Server, operation: Operation) -> Callable[[], None] | None:
+        """Return the check for the end of a request that arrives now, or None if it queues behind a backlog at the leader."""
+        if any(each.queued_operations > IDLE_REQUESTS_MAX for each in self._cluster.servers):
+            return None
+        return partial(self._check_request, server, operation, self._cluster.world.now)
+
+    def _check_request(self, server: Server, operation: Operation, begun: int) -> None:
         """Check the latency of one completed request, which `server` received at true time `begun`."""
         world = self._cluster.world
         took = world.now - begun

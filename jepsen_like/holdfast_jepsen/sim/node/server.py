@@ -168,10 +168,10 @@ class Server:
         """The client requests in progress by id: the task, the response callback, and the operation (None for Redis)."""
         self.on_abandoned_acquire: Callable[[Server, str], None] = lambda server, session: None
         """Called with the session of an acquire whose client disconnected before the response and has no request id to retry."""
-        self.on_request_completed: Callable[[Server, Operation, int], None] = (
-            lambda server, operation, at: None
+        self.time_request: Callable[[Server, Operation], Callable[[], None] | None] = (
+            lambda server, operation: None
         )
-        """Called with each completed client operation and the time at which it arrived."""
+        """Called when a client's operation arrives. It may return a function to call when the operation has completed."""
         self.trap: Trap | None = None
         self.has_disk_error = False
         """Whether a disk call of the current process has failed."""
@@ -227,6 +227,13 @@ class Server:
     def level(self) -> int:
         """Return the version of the replicated data format that the node currently uses, or 0 if the node is not running."""
         return 0 if self.node is None else self.node._table.level
+
+    @property
+    def queued_operations(self) -> int:
+        """Return the number of operations that wait for a log entry at this node, if it leads. Their callers may be gone."""
+        if self.node is None or self.node.leader != self.name:
+            return 0
+        return len(self.node._batcher._queue)
 
     def install_old_version(self, level: int) -> None:
         """Simulate an older Holdfast release that supports data format versions only up to `level`, until `upgrade` is called."""
@@ -692,11 +699,11 @@ class Server:
         task = actor.create_task(node.submit(operation))
         self.calls[call] = task, answer, operation
         answer_of = partial(front.encode_response, operation, is_frame=is_frame)
-        arrived_at = self.world.now
+        on_completed = self.time_request(self, operation)
 
         def answered(done: asyncio.Task[Any]) -> None:
-            if call in self.calls:
-                self.on_request_completed(self, operation, arrived_at)
+            if on_completed is not None and call in self.calls:
+                on_completed()
             self._send_response(call, answer_of, done)
 
         task.add_done_callback(answered)

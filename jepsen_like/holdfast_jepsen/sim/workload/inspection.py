@@ -109,13 +109,17 @@ class InspectionWorkload:
     # Status reports.
 
     def _compare_reports(self) -> None:
-        """Check that, once all nodes have been healthy for a while, none lags behind and each reports the correct roles."""
+        """Check that, once all nodes have been healthy for a while, none lags behind and each reports the correct roles.
+
+        The nodes learn of a membership change before the operator does, so nothing is compared during one.
+        """
         servers, watch, now = (
             self._cluster.servers,
             self._cluster.invariants,
             self._cluster.world.now,
         )
-        if len(self._cluster.liveness.find_healthy_majority(STABLE_PERIOD)) < len(servers):
+        healthy = self._cluster.liveness.find_healthy_majority(STABLE_PERIOD)
+        if len(healthy) < len(servers) or self._cluster.is_changing:
             self._committed.clear()
             return
         self._committed.append((now, watch.highest_committed))
