@@ -16,7 +16,7 @@ import holdfast
 from holdfast import Declined, Paid, Processing, Reversed, wire
 from holdfast.payments.progress import Progress, decode_note, decode_result
 from holdfast.testing import Cluster
-from kit.payments import KEY, OPERATOR, PAID, Shop, Site
+from kit.payments import KEY, OPERATOR, PAID, Shop
 
 HOUR, DAY = 3600, 86_400
 
@@ -25,14 +25,6 @@ HOUR, DAY = 3600, 86_400
 class Order:
     id: str
     amount: int
-
-
-@pytest.fixture
-def site():
-    with Cluster() as cluster:
-        made = Site(cluster)
-        yield made
-        made.hf.close()
 
 
 @pytest.fixture

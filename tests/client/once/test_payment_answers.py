@@ -13,19 +13,10 @@ from hypothesis import strategies as st
 import holdfast
 from holdfast import UNKNOWN, Declined, Paid, Processing, Reversed, wire
 from holdfast.payments.progress import Progress, decode_note
-from holdfast.testing import Cluster
-from kit.payments import KEY, OPERATOR, PAID, Site
+from kit.payments import KEY, OPERATOR, PAID
 
 HOUR, DAY = 3600, 86_400
 CHECKOUT = "https://pay.example/checkout-1"
-
-
-@pytest.fixture
-def site():
-    with Cluster() as cluster:
-        made = Site(cluster)
-        yield made
-        made.hf.close()
 
 
 def settle_with(site, *answers):

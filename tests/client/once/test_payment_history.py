@@ -19,14 +19,6 @@ BOUNCED = Reversed("bounced")
 
 
 @pytest.fixture
-def site():
-    with Cluster() as cluster:
-        made = Site(cluster)
-        yield made
-        made.hf.close()
-
-
-@pytest.fixture
 def expired(site):
     """Return a site whose payment was booked, and whose record of that has expired."""
     site.call()

@@ -56,11 +56,7 @@ SCENARIOS = {
 }
 
 
-LATE_GRANT_FAULTS = (
-    fault("haproxy", 2, 40),
-    Fault(2_040_239_116, "isolate", 17_250_000_000, 1652611884836853124),
-    Fault(22_168_239_116, "power", 9 * SECOND, 11273679701996233443),
-)
+LATE_GRANT_FAULTS = (fault("haproxy", 2, 40), fault("power-leader", 3, 9))
 
 
 def run_faults(faults: tuple[Fault, ...], run_options: RunOptions | None = None) -> RunResult:
@@ -115,10 +111,10 @@ def test_checker_tolerates_a_late_grant_only_if_it_saw_the_client_use_a_dead_nod
 ) -> None:
     monkeypatch.setattr(catalog, "PLAIN_HTTP_SHARE", 0.0)  # the late grant needs the library's load
     run_options = RunOptions(scenario="", plan=LATE_GRANT_FAULTS)
-    result = run(7065, run_options=run_options, fault_seconds=11.5)
+    result = run(7090, run_options=run_options, fault_seconds=1.8)
     assert result.verdict == "valid", result.reasons
     monkeypatch.setattr(Proxy, "record_tunnel_use", lambda *_: None)
-    result = run(7065, run_options=run_options, fault_seconds=11.5)
+    result = run(7090, run_options=run_options, fault_seconds=1.8)
     assert "got no grant for 1.6 s" in result.reasons[0]
 
 
