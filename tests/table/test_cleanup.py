@@ -6,6 +6,7 @@ import pytest
 from driver import Driver
 
 from holdfast.table import cleanup
+from holdfast.table.containers.swept_heap import STALE_ITEMS_SLACK
 from holdfast.table.formats.levels import GRADUAL_CLEANUP_LEVEL
 from holdfast.table.incarnations import begin_incarnation
 from holdfast.table.limits.definitions import Quota
@@ -244,3 +245,13 @@ def test_older_format_level_cleans_up_in_one_entry_as_its_older_nodes_do():
     table = fill(level=GRADUAL_CLEANUP_LEVEL - 1)
     table.pass_time(1_000)
     assert table.machine.counts().holds == 0
+
+
+def test_key_that_is_set_again_and_again_with_one_deadline_does_not_grow_the_expiry_heap():
+    table = Driver()
+    delete, write = RedisWrite("k", None), RedisWrite("k", b"v", 1_000)
+    for _ in range(3 * STALE_ITEMS_SLACK):
+        table.apply(RedisTransaction((delete,)), RedisTransaction((write,)))
+    assert len(table.machine.state.deadlines.heap) <= STALE_ITEMS_SLACK + 2
+    table.pass_time(1_000)
+    assert table.machine.counts().expired_total == 1

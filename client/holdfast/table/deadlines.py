@@ -1,6 +1,6 @@
 """The expiry schedule of sessions, waiters, closed keys and Redis keys.
 
-The heap has exactly one current item per record: the item whose time equals the record's `scheduled_ms`. Extending a deadline
+The heap has a current item for each record: the item whose time equals the record's `scheduled_ms`. Extending a deadline
 leaves the heap alone; the item pops early and is pushed back. Shortening a deadline pushes a new item. Stale items are swept
 once they outnumber current ones. Items are ordered by deadline, then kind (session, wait, closure, Redis key), then id.
 """
@@ -113,10 +113,13 @@ class DeadlineHeap:
             heap.sweep(self._without_stale_deadlines, count)
 
     def _without_stale_deadlines(self, items: list[Item]) -> list[Item]:
-        """Return the heap items that still match the scheduled time of their record."""
+        """Return the heap items that still match the scheduled time of their record.
+
+        A key that is deleted and set again with the same deadline leaves equal items, of which one is enough.
+        """
         found = self._lookup_by_kind
         return [
             item
-            for item in items
+            for item in dict.fromkeys(items)
             if (record := found[item[1]](item[2])) is not None and record.scheduled_ms == item[0]
         ]
