@@ -29,7 +29,7 @@ class MemoryJournal:
     Its writes run in place, unless the caller sets `writer`, and `clock` to the clock of the kernel.
     """
 
-    is_failed_or_closed = needs_more_space = False
+    is_failed_or_closed = may_need_several_syncs = False
     unwritten_bytes = 0
 
     def __init__(self) -> None:

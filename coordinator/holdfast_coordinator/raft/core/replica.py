@@ -55,8 +55,8 @@ class JournalPort(Protocol):
         """The size of the entries that no write has taken yet."""
 
     @property
-    def needs_more_space(self) -> bool:
-        """Whether the next write must extend a file or begin one, which takes several syncs. No write may be in flight."""
+    def may_need_several_syncs(self) -> bool:
+        """Whether the next write extends a file, begins one, or may remove one. No write may be in flight."""
 
     @property
     def write_in_flight(self) -> JournalWrite | None:

@@ -81,7 +81,7 @@ class WritePipeline:
             return
         is_fast = self._long_writes < LONG_WRITES_IN_PLACE_MAX and not self._syncs.has_slow_syncs
         # Six syncs in place, on a disk that has just become slow, would silence a leader for longer than an election timeout.
-        journal.start_write(in_place=is_fast and not journal.needs_more_space)
+        journal.start_write(in_place=is_fast and not journal.may_need_several_syncs)
         if (write := journal.finish_write()) is not None:
             self._record(write, write.seconds)
 

@@ -221,11 +221,11 @@ class Journal(list[Entry]):
         return self._failure is not None
 
     @property
-    def needs_more_space(self) -> bool:
-        """Whether the next write must extend a file or begin one, which takes several syncs. No write may be in flight."""
+    def may_need_several_syncs(self) -> bool:
+        """Whether the next write extends a file, begins one, or may remove one. No write may be in flight."""
         count = self._next_index - 1 - self.durable_index
         size = GROUP_HEADER_BYTES + count * RECORD_HEADER_BYTES + self.unwritten_bytes
-        return size > self.files.free_bytes
+        return size > self.files.free_bytes or (bool(self) and self[0][1] != self.files.first_index)
 
     def start_write(self, *, in_place: bool) -> None:
         """Start writing all pending changes, unless a write is in flight. With `in_place`, it runs on the calling thread.

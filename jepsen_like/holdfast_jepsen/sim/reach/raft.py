@@ -119,10 +119,10 @@ PROBES: Final[tuple[Probe, ...]] = (
         before=lambda installer, *_: _is_writing(installer._replica.journal),
     ),
     Probe(
-        "a write that extends the journal runs on the thread",
+        "a write that extends or trims the journal runs on the thread",
         Journal,
         "_start_write",
-        before=lambda journal, writer: writer and journal.needs_more_space,
+        before=lambda journal, writer: writer and journal.may_need_several_syncs,
     ),
     Probe("a node waits for the write in flight", SimulatedWriter, "wait"),
     Probe(
