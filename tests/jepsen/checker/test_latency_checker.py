@@ -14,7 +14,13 @@ from holdfast_jepsen.units import MILLISECOND, SECOND
 
 @pytest.mark.parametrize(
     ("took_ms", "stood_still_at", "queued", "is_wrong"),
-    [(170, 0, 0, False), (190, 0, 4, True), (190, 0, 5, False), (190, 10 * SECOND + 1, 0, False)],
+    [
+        (170, 0, 0, False),
+        (190, 0, 0, True),
+        (270, 0, 5, False),
+        (290, 0, 5, True),
+        (190, 10 * SECOND + 1, 0, False),
+    ],
 )
 def test_slow_response_is_violation_unless_node_was_paused_or_leader_had_a_backlog(
     took_ms: int, stood_still_at: int, queued: int, is_wrong: bool
@@ -34,6 +40,5 @@ def test_slow_response_is_violation_unless_node_was_paused_or_leader_had_a_backl
     server.queued_operations = queued
     check = LatencyChecker(cluster, lambda period: [server]).time_request(server, RenewSession("s"))
     server.queued_operations, cluster.world.now = 0, begun + took_ms * MILLISECOND
-    if check is not None:
-        check()
+    check()
     assert bool(said) is is_wrong

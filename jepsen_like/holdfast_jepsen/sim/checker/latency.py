@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 HEALTHY_LATENCY_MS_MAX: Final = 180
 """The latency limit at pace 1. It is above the 50 ms batching delay of renewals, and below the 250 ms fallback timer."""
+COMMIT_MS_MAX: Final = 20
+"""The time for each operation that is queued ahead. Some runs commit one operation at a time, with syncs of 8 ms."""
 IDLE_REQUESTS_MAX: Final = 4
 """The most requests in flight at a node that still counts as idle. With more, they wait for each other."""
 
@@ -35,17 +37,16 @@ class LatencyChecker:
         self._cluster = cluster
         self._majority = majority
 
-    def time_request(self, server: Server, operation: Operation) -> Callable[[], None] | None:
-        """Return the check for the end of a request that arrives now, or None if it queues behind a backlog at the leader."""
-        if any(each.queued_operations > IDLE_REQUESTS_MAX for each in self._cluster.servers):
-            return None
-        return partial(self._check_request, server, operation, self._cluster.world.now)
+    def time_request(self, server: Server, operation: Operation) -> Callable[[], None]:
+        """Return the check to run at the end of a request that arrives now."""
+        queued = sum(each.queued_operations for each in self._cluster.servers)
+        return partial(self._check_request, server, operation, self._cluster.world.now, queued)
 
-    def _check_request(self, server: Server, operation: Operation, begun: int) -> None:
-        """Check the latency of one completed request, which `server` received at true time `begun`."""
+    def _check_request(self, server: Server, operation: Operation, begun: int, queued: int) -> None:
+        """Check the latency of a request that `server` received at true time `begun`, behind `queued` operations at the leader."""
         world = self._cluster.world
         took = world.now - begun
-        if took <= HEALTHY_LATENCY_MS_MAX * MILLISECOND * world.pace:
+        if took <= (HEALTHY_LATENCY_MS_MAX + queued * COMMIT_MS_MAX) * MILLISECOND * world.pace:
             return
         if self._cluster.mix.crowd or (isinstance(operation, Acquire) and operation.wait_ms):
             return  # a crowd's renewals queue behind each other, and a waiting acquire may be slow

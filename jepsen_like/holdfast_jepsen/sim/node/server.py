@@ -168,10 +168,10 @@ class Server:
         """The client requests in progress by id: the task, the response callback, and the operation (None for Redis)."""
         self.on_abandoned_acquire: Callable[[Server, str], None] = lambda server, session: None
         """Called with the session of an acquire whose client disconnected before the response and has no request id to retry."""
-        self.time_request: Callable[[Server, Operation], Callable[[], None] | None] = (
-            lambda server, operation: None
+        self.time_request: Callable[[Server, Operation], Callable[[], None]] = (
+            lambda server, operation: lambda: None
         )
-        """Called when a client's operation arrives. It may return a function to call when the operation has completed."""
+        """Called when a client's operation arrives. It returns the function to call when the operation has completed."""
         self.trap: Trap | None = None
         self.has_disk_error = False
         """Whether a disk call of the current process has failed."""
@@ -702,7 +702,7 @@ class Server:
         on_completed = self.time_request(self, operation)
 
         def answered(done: asyncio.Task[Any]) -> None:
-            if on_completed is not None and call in self.calls:
+            if call in self.calls:
                 on_completed()
             self._send_response(call, answer_of, done)
 

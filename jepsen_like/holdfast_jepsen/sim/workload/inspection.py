@@ -111,7 +111,7 @@ class InspectionWorkload:
     def _compare_reports(self) -> None:
         """Check that, once all nodes have been healthy for a while, none lags behind and each reports the correct roles.
 
-        The nodes learn of a membership change before the operator does, so nothing is compared during one.
+        The nodes learn of a membership change before the operator does, so during one only the voters are checked, for lag.
         """
         servers, watch, now = (
             self._cluster.servers,
@@ -119,7 +119,7 @@ class InspectionWorkload:
             self._cluster.world.now,
         )
         healthy = self._cluster.liveness.find_healthy_majority(STABLE_PERIOD)
-        if len(healthy) < len(servers) or self._cluster.is_changing:
+        if len(healthy) < len(servers):
             self._committed.clear()
             return
         self._committed.append((now, watch.highest_committed))
@@ -127,7 +127,7 @@ class InspectionWorkload:
         while len(self._committed) > 1 and self._committed[1][0] <= before:
             self._committed.popleft()
         since, committed = self._committed[0]
-        is_transferring = any(
+        is_transferring = self._cluster.is_changing or any(
             each.transfer_requested_at > now - STABLE_PERIOD * self._cluster.world.pace
             or each.sync_slowdown > 1
             for each in servers
@@ -135,12 +135,16 @@ class InspectionWorkload:
         for each in servers:
             if since > before or each.node is None or each.engine is None:
                 break
+            if self._cluster.is_changing and each.name not in watch.configurations.voters:
+                continue
             if each.engine.applied_index < committed:
                 watch.report_violation(
                     f"{each.name} has applied entry {each.engine.applied_index}, and {committed} was committed long ago"
                 )
             if not (each.node.is_ready or is_transferring):  # nobody leads during a transfer
                 watch.report_violation(f"{each.name} is not ready, although all nodes are healthy")
+        if self._cluster.is_changing:
+            return
         statuses = [each.node.status() for each in servers if each.node is not None]
         if len({(each.leader, each.term) for each in statuses}) > 1 or statuses[0].leader is None:
             return  # a leadership transfer is in progress
