@@ -25,7 +25,7 @@ from holdfast.table.operations import (
     RenewSession,
     Terms,
 )
-from holdfast.table.outcomes import Closed, Granted, Queued, SessionOpened
+from holdfast.table.outcomes import Closed, Granted, Overloaded, Queued, Refused, SessionOpened
 from holdfast.table.rules import lock_rules
 
 ALLOWANCE = 3
@@ -189,26 +189,81 @@ def test_semaphore_counts_only_the_permits_of_open_sessions():
     assert table.ask(Acquire(("pool",), "live", terms=terms)).code == "held"
 
 
-def queue_writer_behind_readers(wait_ms):
-    """Return a table whose 12 readers of one key have just expired behind other keys, and the request of a waiting writer."""
-    table = fill(*[Acquire(("prices",), "dead", terms=Terms("shared"))] * 12)
-    writer = table.apply(Acquire(("prices",), "live", wait_ms=wait_ms))
-    table.pass_time(1_000)
-    return table, writer
+class TestCrowdedKey:
+    @pytest.fixture
+    def table(self, monkeypatch):
+        """Return a table in which 20 readers of one key are about to expire behind other keys."""
+        monkeypatch.setattr(cleanup, "CROWDED_KEYS", 5)
+        return fill(*[Acquire(("prices",), "dead", terms=Terms("shared"))] * 20)
+
+    def count_readers(self, table):
+        return sum(each.terms.mode == "shared" for each in table.machine.state.holds.values())
+
+    @pytest.mark.parametrize("was_waiting", [True, False])
+    def test_writer_that_resends_its_acquire_is_granted_after_small_portions(
+        self, table, was_waiting
+    ):
+        acquire = Acquire(("prices",), "live", wait_ms=9_000, request_id=1)
+        table.apply(*[acquire] * was_waiting)
+        table.pass_time(1_000)
+        while before := self.count_readers(table):
+            answer = table.ask(acquire)
+            assert 0 < before - self.count_readers(table) <= 6
+        assert (type(answer), table.machine.state.is_behind) == (Granted, True)
+
+    def test_end_of_a_wait_removes_only_a_portion(self, table):
+        writer = table.apply(Acquire(("prices",), "live", wait_ms=1_001))
+        table.pass_time(1_001)
+        assert table.answers[writer].code == "wait_timeout"
+        assert self.count_readers(table) > 10
+
+    @pytest.mark.parametrize(
+        "operation",
+        [
+            Acquire(("prices",), "live", request_id=1),
+            Acquire(("prices",), "new", 5_000, request_id=1),
+            Acquire(("prices",), "live", wait_ms=9_000, terms=Terms("shared", limit=2)),
+            RedisTransaction((RedisWrite("prices", b"v", 5_000),)),
+        ],
+    )
+    def test_request_that_cannot_wait_is_told_to_retry_until_it_succeeds(self, table, operation):
+        table.pass_time(1_000)
+        assert table.ask(operation).retry_after_ms > 0
+        answers = (table.ask(operation) for _ in range(20))
+        final = next(each for each in answers if type(each) is not Overloaded)
+        assert not isinstance(final, Refused)
+
+    def test_reader_joins_at_once_and_learns_of_the_expiry(self, table):
+        table.pass_time(1_000)
+        grant = table.ask(Acquire(("prices",), "live", terms=Terms("shared")))
+        assert grant.previous[0].ended == "expired"
+        assert self.count_readers(table) > 10
+
+    def test_live_readers_make_no_key_crowded(self, table):
+        table.apply(*[Acquire(("rates",), "live", terms=Terms("shared"))] * 20)
+        table.pass_time(1_000)
+        assert table.ask(Acquire(("rates",), "live")).code == "held"
 
 
-def test_ended_readers_ahead_of_a_waiting_writer_are_cleaned_up_first_and_in_portions():
-    table, writer = queue_writer_behind_readers(wait_ms=9_000)
-    for left in (9, 6, 3):
-        assert len(table.machine.state.occupants["prices"].holds) == left
-        table.pass_time(1)
-    assert (type(table.answers[writer]), table.machine.state.is_behind) == (Granted, True)
-
-
-def test_writer_does_not_time_out_behind_readers_that_have_ended():
-    table, writer = queue_writer_behind_readers(wait_ms=1_001)
-    table.pass_time(1)
-    assert type(table.answers[writer]) is Granted
+@pytest.mark.parametrize(
+    ("quota", "take"),
+    [
+        (Quota(owner="shop", sessions=2), lambda name: OpenSession(name, 1_001, "shop")),
+        (Quota(owner="shop", holds=2), lambda name: Acquire((name,), name, 1_001, owner="shop")),
+        (Quota(prefix="shop", holds=2), lambda name: Acquire((name,), name, 1_001)),
+        (
+            Quota(prefix="shop", holds=2),
+            lambda name: RedisTransaction((RedisWrite(name, b"v", 1_001),)),
+        ),
+    ],
+)
+def test_quota_counts_only_live_records_behind_the_expiries_of_another_tenant(quota, take):
+    table = Driver(quotas=(quota,))
+    table.apply(*(Acquire((key,), key, 1_000) for key in KEYS), take("shop-1"), take("shop-2"))
+    table.pass_time(1_001)
+    answers = [table.ask(take(f"shop-{number}")) for number in (3, 4, 5)]
+    assert [getattr(each, "code", None) for each in answers] == [None, None, "limit_reached"]
+    assert table.machine.state.is_behind
 
 
 def test_ended_session_leaves_room_under_the_limits_and_quotas():

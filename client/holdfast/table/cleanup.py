@@ -7,6 +7,9 @@ takes ten seconds, in which healthy holders could not renew. So from format leve
 Invariants while the table is behind:
 * An ended session can do nothing: no renewal saves it, and its waiters are never granted.
 * No operation sees an overdue record of its keys or its token, because those are cleaned up first. Reads use `overdue.py`.
+  Only a *crowded* key, which has very many ended shared holds, takes several entries. Meanwhile an acquire may wait for the key or
+  join its readers, and any other operation is told to try again.
+* An operation that reaches a small limit or quota first cleans up what counts towards it (`limits/room.py`).
 * Keys with waiters do not wait for their turn: every entry also goes through the waiters, and cleans up what blocks them.
 * The other records are cleaned up oldest first, as far as `State.cleanup_allowance` reaches. Every key that is cleaned up reduces
   that balance. Time raises it slowly, and so does each key that an operation asks for, which makes room at a limit. Most of it
@@ -16,12 +19,14 @@ Invariants while the table is behind:
 from __future__ import annotations
 
 import sys
+from collections.abc import Generator
 from itertools import chain, islice
 from typing import Final
 
 from holdfast.table.containers.steps import Steps
-from holdfast.table.entities import Closure, RedisKey, Waiter
+from holdfast.table.entities import Closure, RedisKey, SharedHoldGroup, Waiter
 from holdfast.table.formats.levels import GRADUAL_CLEANUP_LEVEL
+from holdfast.table.limits.room import make_room
 from holdfast.table.operations import (
     Acquire,
     CleanUp,
@@ -33,6 +38,7 @@ from holdfast.table.operations import (
     Resolve,
     ResolveIfUnchanged,
 )
+from holdfast.table.outcomes import Overloaded
 from holdfast.table.overdue import list_ended_holds
 from holdfast.table.rules.lock_rules import end_session, expire_due_record
 from holdfast.table.state import OutcomeList, State
@@ -43,9 +49,16 @@ KEYS_PER_ENTRY: Final = 512
 KEYS_PER_MS: Final = 1
 """The keys that are cleaned up for each millisecond of cluster time while the table is behind."""
 
+CROWDED_KEYS: Final = 2_048
+"""A key is crowded if its ended holds have more keys than this together, which take about 25 ms to clean up."""
+
 WAITED_KEYS_PER_MS: Final = 64
 WAITED_KEYS_MAX: Final = 2_048
 """The keys of waiters that an entry examines for each millisecond that it has begun, and at most."""
+
+_TRY_AGAIN: Final = Overloaded(
+    "overloaded", "very many ended holds of the key are still being removed", retry_after_ms=50
+)
 
 
 def clean_up_for_entry(state: State, elapsed_ms: int, out: OutcomeList) -> Steps | tuple[()]:
@@ -60,22 +73,31 @@ def clean_up_for_entry(state: State, elapsed_ms: int, out: OutcomeList) -> Steps
     return chain(_clean_up_oldest(state, out), _examine_waiters(state, elapsed_ms, out))
 
 
-def clean_up_for_operation(state: State, operation: Operation, out: OutcomeList) -> Steps:
-    """Clean up the keys and the hold that an operation names, and then the oldest records that its allowance covers."""
+def clean_up_for_operation(
+    state: State, operation: Operation, out: OutcomeList
+) -> Generator[None, None, Overloaded | None]:
+    """Clean up the keys and the hold that an operation names, and then the oldest records that its allowance covers.
+
+    The generator returns a refusal if the operation cannot be decided yet, because one of its keys is crowded.
+    """
     if type(operation) is ResolveIfUnchanged:
         operation = operation.request
-    keys = _list_named_keys(operation)
+    keys, refusal = _list_named_keys(operation), None
     for key in keys:
-        yield from _clean_up_key(state, key, out)
+        crowd = yield from _clean_up_key(state, key, out)
+        if crowd is not None and not _can_wait_or_join(operation, crowd, key in state.queues):
+            refusal = _TRY_AGAIN
         yield
     hold = state.holds.get(getattr(operation, "token", None) or 0)
     if hold is not None and state.is_overdue(session := state.sessions[hold.session]):
         yield from end_session(state, session, "expired", out, (hold,))
+    yield from make_room(state, operation, out)
     if type(operation) is CleanUp:
         state.cleanup_allowance = KEYS_PER_ENTRY
     else:
         state.cleanup_allowance += len(keys) + isinstance(operation, OpenSession)
     yield from _clean_up_oldest(state, out)
+    return refusal
 
 
 def clean_up_everything(state: State, out: OutcomeList) -> Steps:
@@ -96,6 +118,16 @@ def _list_named_keys(operation: Operation) -> tuple[str, ...]:
     if type(operation) is ImportRecords:
         return tuple([each.key for each in operation.records])
     return (operation.key,) if isinstance(operation, ForceRelease | Resolve) else ()
+
+
+def _can_wait_or_join(operation: Operation, crowd: SharedHoldGroup, has_queue: bool) -> bool:
+    """Return whether the ended holds that remain in `crowd` can at most make `operation` wait."""
+    if type(operation) is not Acquire or operation.terms.limit != crowd.limit:
+        return False
+    if operation.terms.mode == "exclusive":
+        return operation.wait_ms > 0
+    can_join = crowd.limit is None and not has_queue
+    return not operation.terms.require_clean and (operation.wait_ms > 0 or can_join)
 
 
 def _clean_up_oldest(state: State, out: OutcomeList) -> Steps:
@@ -130,14 +162,10 @@ def _examine_waiters(state: State, elapsed_ms: int, out: OutcomeList) -> Steps:
 
 
 def _clean_up_for_waiter(state: State, waiter: Waiter, out: OutcomeList) -> Steps:
-    """Clean up the keys for which a waiter is first in line. Then remove it if its session or its wait has ended.
-
-    A key can have any number of shared holds, so they are cleaned up in portions for as long as the waiter has time.
-    """
-    keys_max = None if state.is_overdue(waiter) else KEYS_PER_ENTRY
+    """Clean up the keys for which a waiter is first in line. Then remove it if its session or its wait has ended."""
     for key in waiter.keys:
         if next(iter(state.queues.get(key, ())), None) == waiter.number:
-            yield from _clean_up_key(state, key, out, keys_max)
+            yield from _clean_up_key(state, key, out)
     if waiter.number not in state.waiters:
         return
     if state.is_overdue(session := state.sessions[waiter.session]):
@@ -146,20 +174,29 @@ def _clean_up_for_waiter(state: State, waiter: Waiter, out: OutcomeList) -> Step
         yield from expire_due_record(state, waiter, out) or ()
 
 
-def _clean_up_key(state: State, key: str, out: OutcomeList, keys_max: int | None = None) -> Steps:
+def _clean_up_key(
+    state: State, key: str, out: OutcomeList
+) -> Generator[None, None, SharedHoldGroup | None]:
     """Remove what occupies a key although it is overdue, and the waiters of ended sessions from the head of its queue.
 
-    No further hold is removed once the removed ones have `keys_max` keys together.
+    A crowded key loses only as many holds as an overdraft of the allowance covers. The generator then returns the remaining ones.
     """
-    occupant = state.occupants.get(key)
+    occupant, crowd = state.occupants.get(key), None
     if (type(occupant) is RedisKey or type(occupant) is Closure) and state.is_overdue(occupant):
         yield from expire_due_record(state, occupant, out) or ()
-    for hold, ended in list_ended_holds(state, key, keys_max):
+    holds = list_ended_holds(state, key, CROWDED_KEYS + 1)
+    if (
+        type(occupant) is SharedHoldGroup
+        and sum(len(each.keys) for each, _ in holds) > CROWDED_KEYS
+    ):
+        crowd = occupant
+    for hold, ended in holds:
         yield from end_session(state, state.sessions[hold.session], ended, out, (hold,))
-        if keys_max is not None and (keys_max := keys_max - len(hold.keys)) <= 0:
+        if crowd is not None and state.cleanup_allowance <= -KEYS_PER_ENTRY:
             break
     while queue := state.queues.get(key):
         first = next(iter(queue.values()))
         if not state.is_overdue(session := state.sessions[first.session]):
-            return
+            break
         yield from end_session(state, session, "expired", out, (first,))
+    return crowd

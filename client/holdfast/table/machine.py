@@ -175,7 +175,10 @@ class Machine:
                 lock_rules.refuse_malformed(state, origin, Malformed("unknown operation"), out)
                 continue
             if state.is_behind:
-                yield from cleanup.clean_up_for_operation(state, operation, out)
+                refusal = yield from cleanup.clean_up_for_operation(state, operation, out)
+                if refusal is not None:
+                    out.append((origin, refusal))
+                    continue
             steps = HANDLERS[type(operation)](state, origin, operation, out)
             if steps is not None:
                 yield from steps

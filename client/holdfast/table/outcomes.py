@@ -292,7 +292,7 @@ class Refused(ImmutableRecord, frozen=True, gc=False):
 
 
 class Overloaded(Refused, frozen=True, gc=False):
-    """A refusal by an overloaded node, made before the operation reaches the log. Retry after `retry_after_ms`."""
+    """A refusal of one try only, by an overloaded node or during the cleanup of a crowded key. Retry after `retry_after_ms`."""
 
     retry_after_ms: int = 0
 

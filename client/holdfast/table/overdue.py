@@ -57,7 +57,7 @@ def read_last_hold(state: State, key: str) -> Previous | None:
 
 def read_checkpoint(state: State, key: str) -> StoredCheckpoint | None:
     """Return the checkpoint of a key, or None. Closing a session drops the checkpoints of its plain exclusive locks."""
-    for hold, ended in list_ended_holds(state, key):
+    for hold, ended in list_ended_holds(state, key, 1):
         if ended == "released" and hold.terms.mode == "exclusive" and hold.terms.attempt is None:
             return None
     return state.checkpoints.get(key)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass, field
+from typing import Literal
 
 from holdfast import wire
 from holdfast.table.containers import sharded_dict
@@ -17,6 +18,7 @@ from holdfast.table.entities import (
     Hold,
     Occupant,
     Queue,
+    RedisKey,
     Session,
     VerificationPeriod,
     Waiter,
@@ -34,6 +36,8 @@ from holdfast.table.redis.redis_keys import RedisKeyspace
 from holdfast.table.refused_acquires import RefusedAcquires
 
 OutcomeList = list[tuple[Origin, TableOutcome]]
+QuotaKind = Literal["sessions", "holds"]
+QuotaRecord = Session | Hold | RedisKey
 
 
 @dataclass(slots=True, eq=False)
@@ -66,6 +70,10 @@ class UsageCounts:
     quota_sessions: list[int] = field(default_factory=list)
     quota_holds: list[int] = field(default_factory=list)
     quota_waiters: list[int] = field(default_factory=list)
+    quota_records: dict[tuple[QuotaKind, int], dict[QuotaRecord, None]] = field(
+        default_factory=dict
+    )
+    """The records that count towards each small quota. Replicas have them in different orders."""
 
 
 class OriginDeduplicator:

@@ -20,6 +20,7 @@ from holdfast.table import cleanup, deadlines, event_log, history, refused_acqui
 from holdfast.table.containers import steps, swept_heap
 from holdfast.table.formats import snapshot as table_snapshot
 from holdfast.table.formats import stored_records
+from holdfast.table.limits import room
 from holdfast.table.limits.definitions import DEADLOCK_STEPS_MAX, ELAPSED_MS_MAX, Quota
 from holdfast.table.once import attempts, done_records, generations
 from holdfast.table.queries import scanning
@@ -99,6 +100,9 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((lock_rules,), "CLOSE_OVERDRAFT_KEYS", (0, 2, SHIPPED)),
     # Clients rely on this one, so only the walks of `sim.table` shrink it.
     ((refused_acquires,), "REFUSALS_MAX", (SHIPPED,)),
+    # The ended holds of a crowded key can outlast a wait, which the histories' model does not allow. Only the walks shrink it.
+    ((cleanup,), "CROWDED_KEYS", (SHIPPED,)),
+    ((room,), "SPARE_KEYS", (0, 1, SHIPPED)),
 )
 """For each threshold: the modules that read it, its name, and the values to draw from (minimal, small and shipped)."""
 LIMIT_CHOICES: Final[dict[str, tuple[int, ...]]] = {

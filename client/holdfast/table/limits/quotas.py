@@ -9,6 +9,8 @@ port is matched without its database prefix, and any other lock is matched by it
 
 from __future__ import annotations
 
+from typing import Final
+
 from holdfast.table.containers.steps import Steps
 from holdfast.table.entities import Hold, RedisKey, Session, Waiter
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
@@ -17,7 +19,10 @@ from holdfast.table.limits.prefixes import covers_key
 from holdfast.table.outcomes import Refused
 from holdfast.table.redis.redis_keys import DATABASE_PREFIX, strip_database_prefix
 from holdfast.table.rules.refusals import limit_reached
-from holdfast.table.state import State
+from holdfast.table.state import QuotaKind, QuotaRecord, State
+
+SEARCHED_RECORDS_MAX: Final = 5_000
+"""The largest limit whose records are searched for overdue ones (`room.py`). That takes under a millisecond."""
 
 
 def adjust_session_usage(state: State, session: Session, by: int) -> None:
@@ -26,27 +31,29 @@ def adjust_session_usage(state: State, session: Session, by: int) -> None:
     for index, quota in enumerate(state.limits.quotas):
         if quota.owner is not None and quota.owner == session.owner and is_counted:
             state.tally.quota_sessions[index] += by
+            _index_record(state, "sessions", index, session, by)
 
 
 def adjust_hold_usage(state: State, hold: Hold, by: int) -> None:
     """Add a hold to (`by` = 1) or remove it from (`by` = -1) the usage of matching quotas."""
     for index, quota in enumerate(state.limits.quotas):
-        if count := _count_matching_keys(state, quota, hold.keys, hold.owner):
+        if count := count_matching_keys(state, quota, hold.keys, hold.owner):
             state.tally.quota_holds[index] += by * count
+            _index_record(state, "holds", index, hold, by)
 
 
 def adjust_redis_usage(state: State, record: RedisKey, by: int) -> None:
     """Add a Redis key to (`by` = 1) or remove it from (`by` = -1) the usage of matching quotas."""
     for index, quota in enumerate(state.limits.quotas):
-        state.tally.quota_holds[index] += by * _count_redis_key(
-            state, quota, record.key, record.owner
-        )
+        if _count_redis_key(state, quota, record.key, record.owner):
+            state.tally.quota_holds[index] += by
+            _index_record(state, "holds", index, record, by)
 
 
 def adjust_waiter_usage(state: State, waiter: Waiter, by: int) -> None:
     """Add a waiter to (`by` = 1) or remove it from (`by` = -1) the usage of matching quotas."""
     for index, quota in enumerate(state.limits.quotas):
-        state.tally.quota_waiters[index] += by * _count_matching_keys(
+        state.tally.quota_waiters[index] += by * count_matching_keys(
             state, quota, waiter.keys, waiter.owner
         )
 
@@ -55,7 +62,7 @@ def rebuild_usage(state: State) -> Steps:
     """Count the usage of all quotas anew, in steps, after the quotas or the format level have changed."""
     count, tally = len(state.limits.quotas), state.tally
     tally.quota_sessions, tally.quota_holds = [0] * count, [0] * count
-    tally.quota_waiters = [0] * count
+    tally.quota_waiters, tally.quota_records = [0] * count, {}
     if not count:
         return
     for session in state.sessions.values():
@@ -80,12 +87,12 @@ def recount_usage(state: State) -> tuple[list[int], list[int], list[int]]:
     return (
         [sum(q.owner is not None and each.owner == q.owner for each in sessions) for q in found],
         [
-            sum(_count_matching_keys(state, q, each.keys, each.owner) for each in holds)
+            sum(count_matching_keys(state, q, each.keys, each.owner) for each in holds)
             + sum(_count_redis_key(state, q, each.key, each.owner) for each in state.redis)
             for q in found
         ],
         [
-            sum(_count_matching_keys(state, q, each.keys, each.owner) for each in waiters)
+            sum(count_matching_keys(state, q, each.keys, each.owner) for each in waiters)
             for q in found
         ],
     )
@@ -108,7 +115,7 @@ def check_key_quota(
     used_by_quota = tally.quota_waiters if waiting else tally.quota_holds
     for index, quota in enumerate(state.limits.quotas):
         maximum = quota.waiters if waiting else quota.holds
-        share = _count_matching_keys(state, quota, keys, owner)
+        share = count_matching_keys(state, quota, keys, owner)
         if maximum is not None and share and used_by_quota[index] + share > maximum:
             what = "waiters" if waiting else "holds"
             return limit_reached(f"quota.{what}:{quota.name}", maximum, f"{what} of this tenant")
@@ -127,13 +134,23 @@ def check_redis_quota(
     return None
 
 
+def _index_record(state: State, kind: QuotaKind, index: int, record: QuotaRecord, by: int) -> None:
+    maximum = getattr(state.limits.quotas[index], kind)
+    if maximum is not None and maximum <= SEARCHED_RECORDS_MAX:
+        records = state.tally.quota_records.setdefault((kind, index), {})
+        if by > 0:
+            records[record] = None
+        else:
+            records.pop(record, None)
+
+
 def _count_redis_key(state: State, quota: Quota, key: str, owner: str) -> int:
     """Return 1 if a key of the Redis port counts against a quota, or else 0."""
     counted = key if state.level >= DOUBT_DETAILS_LEVEL else strip_database_prefix(key)
-    return _count_matching_keys(state, quota, (counted,), owner)
+    return count_matching_keys(state, quota, (counted,), owner)
 
 
-def _count_matching_keys(
+def count_matching_keys(
     state: State, quota: Quota, keys: tuple[str, ...], owner: str | None
 ) -> int:
     """Return how many of `keys` count against a quota."""

@@ -48,8 +48,6 @@ def apply_transaction(
         or _check_reads(state, operation)
         or _check_capacity(state, operation)
     )
-    if state.is_behind and refusal is not None and refusal.code == wire.Code.LIMIT_REACHED:
-        refusal = STALE_READ  # expired keys may take up the room, and each try cleans up more
     out.append((origin, refusal or _APPLIED))
     if refusal is not None:
         return None

@@ -188,7 +188,7 @@ def check_may_wait(table: Table, op: Acquire) -> Refused | None:
         return None
     # The Redis keys of a migrated multi-key hold share a token, and the first of them stands for it.
     holders: dict[int, Holder] = {}
-    for request in (r for key in op.keys for r in table.holding(key)):
+    for request in (r for key in op.keys for r in table.holding(key) if not table.has_ended(r)):
         holders.setdefault(request.token, table.holder(request))
     delays = [c for key in op.keys if (c := table.closure(key)) and c.by == "delay"]
     if delays and not holders:

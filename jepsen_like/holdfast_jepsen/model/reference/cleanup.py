@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from holdfast.table import cleanup as real
+from holdfast.table.limits import room
 from holdfast.table.operations import (
     Acquire,
     CleanUp,
@@ -20,8 +21,10 @@ from holdfast.table.operations import (
 )
 from holdfast.table.rules import lock_rules
 from holdfast_jepsen.model.reference.records import ModelRequest, ModelSession, refused
+from holdfast_jepsen.model.reference.redis_keys import measure_sizes
 
 if TYPE_CHECKING:
+    from holdfast.table.limits.definitions import Quota
     from holdfast.table.operations import Operation
     from holdfast_jepsen.model.reference.records import ModelClosure
     from holdfast_jepsen.model.reference.table import Table
@@ -38,6 +41,8 @@ class CleanupSizes:
     waited_keys_per_ms: int
     waited_keys_max: int
     close_overdraft: int
+    crowded_keys: int
+    spare_keys: int
 
     @classmethod
     def of_product(cls) -> CleanupSizes:
@@ -48,6 +53,8 @@ class CleanupSizes:
             real.WAITED_KEYS_PER_MS,
             real.WAITED_KEYS_MAX,
             lock_rules.CLOSE_OVERDRAFT_KEYS,
+            real.CROWDED_KEYS,
+            room.SPARE_KEYS,
         )
 
 
@@ -57,7 +64,7 @@ def clean_up_for_entry(table: Table, sizes: CleanupSizes, elapsed_ms: int) -> No
         table.allowance += sizes.keys_per_ms * elapsed_ms
     else:
         table.allowance = sizes.keys if table.level >= LEVEL else math.inf
-    clean_up_oldest(table)
+    clean_up_oldest(table, sizes)
     if not table.is_behind:
         return
     table.count("entry left overdue records")
@@ -66,14 +73,17 @@ def clean_up_for_entry(table: Table, sizes: CleanupSizes, elapsed_ms: int) -> No
     for request in table.waiting()[table.waiters_examined :]:
         if keys_left > 0 and allowance - table.allowance < sizes.keys:
             keys_left -= len(request.keys)
-            _clean_up_for_waiter(table, request, sizes.keys)
+            _clean_up_for_waiter(table, sizes, request)
             table.waiters_examined += request.status == "waiting"
     if table.waiters_examined >= len(table.waiting()):
         table.waiters_examined = 0
 
 
-def clean_up_for_operation(table: Table, sizes: CleanupSizes, operation: Operation) -> None:
-    """Remove the overdue records that an operation names by key or token, and as many others as it has keys."""
+def clean_up_for_operation(table: Table, sizes: CleanupSizes, operation: Operation) -> bool:
+    """Remove the overdue records that an operation names or needs the room of, and as many others as it has keys.
+
+    Return False if the operation must try again, because one of its keys had too many ended holds.
+    """
     op = operation.request if isinstance(operation, ResolveIfUnchanged) else operation
     keys: list[str] = []
     match op:
@@ -85,24 +95,85 @@ def clean_up_for_operation(table: Table, sizes: CleanupSizes, operation: Operati
             keys += [each.key for each in op.records]
         case ForceRelease() | Resolve():
             keys.append(op.key)
+    may_proceed = True
     for key in keys:
-        _clean_up_key(table, key)
+        if crowd := _clean_up_key(table, sizes, key):
+            may_proceed &= isinstance(op, Acquire) and _tolerates(op, crowd[0], table.queue(key))
     for hold in table.held():
         if hold.token == getattr(op, "token", None) and not hold.redis and table.has_ended(hold):
             table.count("token of an ended session touched")
             table.end_session(table.session_of(hold), "expired", [hold])
+    _make_room(table, sizes, op)
     table.allowance += 1 if isinstance(op, OpenSession) else len(keys)
     if isinstance(op, CleanUp):
         table.allowance = sizes.keys
-    clean_up_oldest(table)
+    clean_up_oldest(table, sizes)
+    return may_proceed
 
 
-def clean_up_oldest(table: Table) -> None:
+def _tolerates(op: Acquire, ended: ModelRequest, queue: list[ModelRequest]) -> bool:
+    """Return whether an ended shared hold that remains can at most make an acquire wait."""
+    is_shared = op.terms.mode != "exclusive"
+    if op.terms.limit != ended.terms.limit or (is_shared and op.terms.require_clean):
+        return False
+    return op.wait_ms > 0 or (is_shared and op.terms.limit is None and not queue)
+
+
+def _make_room(table: Table, sizes: CleanupSizes, op: Operation) -> None:
+    """Remove overdue records under the quotas and Redis limits that an operation would exceed. A model's limits are all small."""
+    wanted: list[tuple[str, str | None]] = []
+    if isinstance(op, Acquire):
+        session = table.session(op.session)
+        owner = session.owner if session and op.owner is None else op.owner
+        wanted = [(key, owner) for key in op.keys]
+    elif isinstance(op, RedisTransaction):
+        new = {w.key: len(w.key.encode() + w.value) for w in op.writes if w.value is not None}
+        wanted, after = (
+            [(key, op.owner) for key in new],
+            [*measure_sizes(table).values(), *new.values()],
+        )
+        if len(after) > table.limits.redis_keys_max or sum(after) > table.limits.redis_bytes_max:
+            for each in [r for r in _list_ended(table) if r.redis]:
+                _expire(table, each)
+    for quota in table.limits.quotas:
+        if isinstance(op, OpenSession) and op.owner is not None and op.owner == quota.owner:
+            _free_sessions(table, quota, sizes.spare_keys)
+        _free_holds(table, quota, wanted, sizes.spare_keys)
+
+
+def _list_ended(table: Table) -> list[ModelRequest]:
+    return sorted(filter(table.has_ended, table.held()), key=lambda r: (r.token, r.keys))
+
+
+def _free_sessions(table: Table, quota: Quota, spare: int) -> None:
+    own = [s for s in table.sessions if s.owner == quota.owner and not (s.implicit or s.ended)]
+    if quota.sessions is not None and (excess := len(own) + 1 - quota.sessions) > 0:
+        ended = sorted((s for s in own if table.has_passed(s.deadline)), key=lambda s: s.name)
+        for session in ended[: excess + spare]:
+            table.end_session(session, "expired", [])
+
+
+def _free_holds(
+    table: Table, quota: Quota, wanted: list[tuple[str, str | None]], spare: int
+) -> None:
+    def count(holds: list[ModelRequest], more: list[tuple[str, str | None]]) -> int:
+        return sum(
+            owner == quota.owner if quota.prefix is None else key.startswith(quota.prefix)
+            for key, owner in [(key, r.owner) for r in holds for key in r.keys] + more
+        )
+
+    if quota.holds is not None and count([], wanted) and count(table.held(), wanted) > quota.holds:
+        for hold in [r for r in _list_ended(table) if count([r], [])]:
+            if count(table.held(), wanted) + spare > quota.holds:
+                _end_occupant(table, hold)
+
+
+def clean_up_oldest(table: Table, sizes: CleanupSizes) -> None:
     """Remove overdue records, earliest deadline first, while the allowance lasts."""
     while (due := _list_overdue(table)) and table.allowance > 0:
         record = min(due, key=lambda item: item[:3])[3]
         if table.is_behind and isinstance(record, ModelRequest) and record.status == "waiting":
-            _clean_up_for_waiter(table, record)
+            _clean_up_for_waiter(table, sizes, record)
         else:
             _expire(table, record)
     table.is_behind = bool(due)
@@ -158,25 +229,29 @@ def _expire(table: Table, record: ModelSession | ModelRequest | ModelClosure) ->
     table.grant_waiters()
 
 
-def _clean_up_for_waiter(table: Table, request: ModelRequest, keys_max: float = math.inf) -> None:
-    is_wait_over = table.has_passed(request.wait_until)
+def _clean_up_for_waiter(table: Table, sizes: CleanupSizes, request: ModelRequest) -> None:
     for key in request.keys:
         if table.queue(key)[:1] == [request]:
-            _clean_up_key(table, key, math.inf if is_wait_over else keys_max)
+            _clean_up_key(table, sizes, key)
     if request.status == "waiting" and table.has_ended(request):
         table.end_session(table.session_of(request), "expired", [request])
-    elif request.status == "waiting" and is_wait_over:
+    elif request.status == "waiting" and table.has_passed(request.wait_until):
         _expire(table, request)
 
 
-def _clean_up_key(table: Table, key: str, keys_max: float = math.inf) -> None:
-    allowance = table.allowance
-    for record in _list_overdue_occupants(table, key):
-        if allowance - table.allowance < keys_max:
-            table.count("overdue key touched")
-            _end_occupant(table, record)
+def _clean_up_key(table: Table, sizes: CleanupSizes, key: str) -> list[ModelRequest]:
+    """Remove the overdue records of a key. If its ended shared holds are too many, remove only some, and return all of them."""
+    crowd = [r for r in table.holding(key) if table.has_ended(r) and r.terms.mode == "shared"]
+    if sum(len(r.keys) for r in crowd) <= sizes.crowded_keys:
+        crowd = []
+    for record in _list_overdue_occupants(table, key)[: sizes.crowded_keys + 1]:
+        table.count("overdue key touched")
+        _end_occupant(table, record)
+        if crowd and table.allowance <= -sizes.keys:
+            break
     while (queue := table.queue(key)) and table.has_ended(queue[0]):
         table.end_session(table.session_of(queue[0]), "expired", queue[:1])
+    return crowd
 
 
 def _list_overdue_occupants(table: Table, key: str) -> list[ModelRequest | ModelClosure]:

@@ -49,6 +49,7 @@ from holdfast.table.outcomes import (
     Completed,
     ForceReleased,
     Marked,
+    Overloaded,
     Passed,
     Refused,
     Released,
@@ -245,8 +246,11 @@ class ReferenceModel(Table):
 
     def apply_operation(self, origin: Origin, operation: Operation) -> None:
         """Validate and apply one operation, then grant the waiting requests that it unblocks."""
-        if self.is_behind:
-            cleanup.clean_up_for_operation(self, self.cleanup_sizes, operation)
+        if self.is_behind and not cleanup.clean_up_for_operation(
+            self, self.cleanup_sizes, operation
+        ):
+            self.emit(origin, Overloaded("overloaded", "", retry_after_ms=50))
+            return
         bounds = self.limits
         if (
             self.limits_revision

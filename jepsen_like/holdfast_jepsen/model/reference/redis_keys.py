@@ -63,7 +63,7 @@ def apply_transaction(table: Table, op: RedisTransaction) -> TableOutcome:
     if not is_current or not all(writable):
         return refused("conflict")
     if (limit := _find_exceeded_limit(table, op)) is not None:
-        return refused("conflict") if table.is_behind else refused("limit_reached", limit=limit)
+        return refused("limit_reached", limit=limit)
     for write in op.writes:
         _write(table, write, op.owner)
     return Applied()

@@ -722,7 +722,7 @@ class Table:
             self.count("sessions expired")
         how = session.ended = session.ended or how
         session.deadline = self.now
-        for request in only or self.requests_of(session):
+        for request in self.requests_of(session) if only is None else only:
             self.allowance -= len(request.keys)
             if request.status == "waiting":
                 request.status = "refused"

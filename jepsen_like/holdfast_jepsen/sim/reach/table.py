@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.table import cleanup
-from holdfast.table.limits import limit_rules
+from holdfast.table.limits import limit_rules, room
 from holdfast.table.once import attempts, done_records, doubts, generations
 from holdfast.table.outcomes import Refused
 from holdfast.table.redis import redis_rules
@@ -86,8 +86,11 @@ PROBES: Final[tuple[Probe, ...]] = (
           before=lambda state, session: session in state.sessions),
     Probe("a Redis command reads an expired key before its cleanup", redis_view, "read_occupant",
           after=lambda found, state, key: found is None and key in state.occupants),
-    Probe("a Redis write meets a limit before the cleanup has ended", redis_rules, "_check_capacity",
-          after=lambda refusal, state, _: refusal and state.is_behind),
+    Probe("ended records fill a limit of the Redis port", room, "_list_overdue",
+          after=lambda ended, state, records: ended and records is state.redis),
+    Probe("ended records fill a quota", room, "_list_overdue",
+          after=lambda ended, state, records: ended and records is not state.redis),
+    Probe("a request meets a crowded key", cleanup, "_can_wait_or_join"),
     Probe("a limit is lowered below its usage", limit_rules, "replace_limits", before=_is_below_usage),
     Probe("quotas change while requests wait", limit_rules, "replace_limits",
           before=lambda state, limits: state.waiters and limits.quotas != state.limits.quotas),
@@ -126,7 +129,11 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
     "live-limits": _build_scenario(
         "queue",
         (LIMIT_CHANGE, "kill"),
-        lambda seed: walk.check_walks("limits", seed) + limit_lift.check_runs(seed),
+        lambda seed: (
+            walk.check_walks("limits", seed)
+            + walk.check_walks("cleanup", seed, 10)
+            + limit_lift.check_runs(seed)
+        ),
     ),
     "redis-keys": _build_scenario(
         REDIS_PORT, ("upgrade", "pause"), partial(walk.check_walks, "redis")

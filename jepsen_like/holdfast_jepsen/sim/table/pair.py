@@ -43,6 +43,9 @@ from holdfast_jepsen.sim.table.operations import KEYS, OWNERS, SESSIONS, Aimed, 
 
 Sends = list[tuple[str, str, Operation | Aimed]]
 
+ALL_KEYS = 1_000
+"""A page size that covers all keys of a walk."""
+
 
 class Mismatch(AssertionError):
     """Raised when a result of the real lock table differs from that of the reference model."""
@@ -260,7 +263,11 @@ class Pair:
         expect("the table has deadlines", machine.has_deadlines, model.has_deadlines())
         for key in KEYS:
             expect("a lock", machine.lock(key), lock(model, key))
-        expect("the closed keys", machine.closures("", None, None, 10), (closed_keys(model), None))
+        expect(
+            "the closed keys",
+            machine.closures("", None, None, ALL_KEYS),
+            (closed_keys(model), None),
+        )
         kept = [(key, *each) for key, each in machine.state.generations.items()]
         expect("the generations", kept, model.generations)
         expect("the periods", list_periods(machine), periods.list_periods(model.orders, model.now))
@@ -285,10 +292,10 @@ class Pair:
         if not keeps_notes(model):
             expect("the snapshot has notes", b"<note" in snapshot, False)
         for by in get_args(ClosedBy):
-            listed = machine.closures("", by, None, 10)
+            listed = machine.closures("", by, None, ALL_KEYS)
             expect(f"the keys closed by {by}", listed, (closed_keys(model, by), None))
         for due in get_args(wire.Due):
-            listed = machine.closures("", due, None, 10)
+            listed = machine.closures("", due, None, ALL_KEYS)
             expect(f"the {due} that are due", listed, (due_keys(model, due), None))
         done = sorted(each.key for each in model.closures if each.by == "done")
         for after in ("", *KEYS):
@@ -296,7 +303,9 @@ class Pair:
             page, following = machine.closures("", "done", after, 1)
             expect("a page of done keys", [each.key for each in page], rest[:1])
             expect("the cursor of that page", following, rest[0] if rest[1:] else None)
-        shown = [(key, preview_key(model, key)) for key in sorted(KEYS)]
+        recorded = (each.key for each in transfer.export_records(model))
+        keys = {*KEYS, *recorded, *(key for each in model.held() for key in each.keys)}
+        shown = [(key, preview_key(model, key)) for key in sorted(keys)]
         exported = [
             each for key, at in shown for each in transfer.export_records(at) if each.key == key
         ]
@@ -310,6 +319,10 @@ class Pair:
             expect("the events of a key", list(log.events_of_key(key, dropped)), named)
         held = [each for each in model.held() if not model.has_ended(each)]
         used = sorted({key for r in [*held, *model.waiting()] for key in r.keys})
-        expect("the locks", machine.locks("", None, 10), ([lock(model, key) for key in used], None))
+        expect(
+            "the locks",
+            machine.locks("", None, ALL_KEYS),
+            ([lock(model, key) for key in used], None),
+        )
         counts = dataclasses.asdict(machine.counts())
         expect("the statistics", counts, counts | compute_statistics(model))

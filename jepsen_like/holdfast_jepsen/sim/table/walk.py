@@ -22,7 +22,7 @@ from holdfast.table.limits.definitions import ELAPSED_MS_MAX
 from holdfast.table.operations import CleanUp
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim import sizes
-from holdfast_jepsen.sim.table import boundaries, life_cycle, operations, transfers
+from holdfast_jepsen.sim.table import boundaries, crowds, life_cycle, operations, transfers
 from holdfast_jepsen.sim.table.operations import Aimed
 from holdfast_jepsen.sim.table.pair import Pair
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from holdfast.table.operations import Operation, RedisRead
 
-Focus = Literal["attempts", "limits", "redis"]
+Focus = Literal["attempts", "limits", "redis", "cleanup"]
 
 WALKS: Final = 50
 ENTRIES_PER_WALK: Final = 100
@@ -49,6 +49,7 @@ WEIGHTS: Final[dict[Focus, dict[str, int]]] = {
     "attempts": {"life": 20, "general": 2, "favourite": 1, "edge": 1, "limits": 2, "redis": 1},
     "limits": {"life": 6, "general": 8, "favourite": 2, "edge": 3, "limits": 3, "redis": 1},
     "redis": {"life": 4, "general": 4, "favourite": 1, "edge": 1, "limits": 1, "redis": 8},
+    "cleanup": {"crowd": 30, "general": 2, "life": 1, "redis": 1},
 }
 """For each focus, how often each generator is used on average."""
 TRANSFER_SHARES: Final = (0, 0, 0.03, 0.2)
@@ -59,6 +60,7 @@ LIMIT_PREFIXES: Final[dict[Focus, tuple[str, ...]]] = {
     "attempts": ("done", "done", "checkpoint", "in_doubt", "unclean"),
     "limits": ("", "", "", "done", "ttl", "wait", "request"),
     "redis": ("redis", "redis", "previous", "trail"),
+    "cleanup": ("",),
 }
 """For each focus, the groups of limits from which a walk draws the one that it changes."""
 INITIAL_LIMITS: Final = (
@@ -93,6 +95,12 @@ def check_walks(focus: Focus, seed: int, walks: int = WALKS) -> list[str]:
             "KEPT_BYTES_MIN": rng.choice((sizes.SHIPPED, 6, 7)),
             "KEPT_BYTES_PER_KEY": rng.choice((sizes.SHIPPED, 0, 3)),
         }
+        if focus == "cleanup":
+            thresholds |= {
+                "KEYS_PER_ENTRY": 1,
+                "KEYS_PER_MS": 0,
+                "CROWDED_KEYS": rng.choice((1, 3)),
+            }
         with sizes.patch_thresholds(sizes.draw(rng, thresholds)):
             if violation := catch_violation(_Walk(focus, random.Random(rng.bits())).run):
                 return [f"{focus} walk {number}: {violation}"]
@@ -114,6 +122,7 @@ class _Walk:
 
     def __init__(self, focus: Focus, rng: random.Random) -> None:
         self._rng = rng
+        self._limits = (crowds.LIMITS,) if focus == "cleanup" else INITIAL_LIMITS
         self._weights = {name: n * rng.choice((1, 2, 4)) for name, n in WEIGHTS[focus].items()}
         self._hot_keys = operations.KEYS[: rng.choice((1, 2, 2, 3))]
         self._tempo = rng.choice((0.1, 0.3, 1.0))
@@ -129,7 +138,7 @@ class _Walk:
         rng, term = self._rng, 1
         is_upgrade = rng.random() < UPGRADE_SHARE
         level = rng.choice(INITIAL_LEVELS) if is_upgrade else HIGHEST_LEVEL
-        pair = Pair(rng.choice(INITIAL_LIMITS), level)
+        pair = Pair(rng.choice(self._limits), level)
         pair.may_drop_new_events = True
         for _ in range(ENTRIES_PER_WALK):
             has_result = any(each.by == "done" for each in pair.model.closures)
@@ -174,6 +183,8 @@ class _Walk:
                 return transfers.draw_verification_request(rng)
             return transfers.draw_import(rng, model, self._hot_keys)
         match rng.choices(list(self._weights), list(self._weights.values()))[0]:
+            case "crowd":
+                return crowds.draw_operation(rng, model)
             case "life":
                 return life_cycle.draw_next_step(rng, model, rng.choice(self._hot_keys))
             case "favourite":
