@@ -211,11 +211,27 @@ class TestCrowdedKey:
             assert 0 < before - self.count_readers(table) <= 6
         assert (type(answer), table.machine.state.is_behind) == (Granted, True)
 
-    def test_end_of_a_wait_removes_only_a_portion(self, table):
+    def test_writer_whose_wait_ends_during_the_portions_is_granted(self, table):
         writer = table.apply(Acquire(("prices",), "live", wait_ms=1_001))
         table.pass_time(1_001)
-        assert table.answers[writer].code == "wait_timeout"
         assert self.count_readers(table) > 10
+        for _ in range(15):
+            table.pass_time(1)
+        assert type(table.answers[writer]) is Granted
+
+    def test_wait_behind_a_live_reader_times_out_after_the_portions(self, table):
+        table.apply(Acquire(("prices",), "live", terms=Terms("shared")))
+        writer = table.apply(Acquire(("prices",), "live", wait_ms=1_001))
+        table.pass_time(1_001)
+        for _ in range(15):
+            table.pass_time(1)
+        assert table.answers[writer].code == "wait_timeout"
+
+    def test_key_of_a_refused_try_is_cleaned_up_ahead_of_older_keys(self, table):
+        table.pass_time(1_000)
+        assert type(table.ask(Acquire(("prices",), "live"))) is Overloaded
+        table.apply(*[CleanUp()] * 3)
+        assert (self.count_readers(table), LAST in table.machine.state.occupants) == (0, True)
 
     @pytest.mark.parametrize(
         "operation",

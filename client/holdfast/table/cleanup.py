@@ -8,8 +8,9 @@ Invariants while the table is behind:
 * An ended session can do nothing: no renewal saves it, and its waiters are never granted.
 * No operation sees an overdue record of its keys or its token, because those are cleaned up first. Reads use `overdue.py`.
   Only a *crowded* key, which has very many ended shared holds, takes several entries. Meanwhile an acquire may wait for the key or
-  join its readers, and any other operation is told to try again.
-* An operation that reaches a small limit or quota first cleans up what counts towards it (`limits/room.py`).
+  join its readers, and any other operation is told to try again. The key is then cleaned up first,
+  and its first waiter does not time out.
+* An operation that reaches a small limit of holds, sessions or Redis keys first makes room under it (`limits/room.py`).
 * Keys with waiters do not wait for their turn: every entry also goes through the waiters, and cleans up what blocks them.
 * The other records are cleaned up oldest first, as far as `State.cleanup_allowance` reaches. Every key that is cleaned up reduces
   that balance. Time raises it slowly, and so does each key that an operation asks for, which makes room at a limit. Most of it
@@ -86,7 +87,7 @@ def clean_up_for_operation(
     for key in keys:
         crowd = yield from _clean_up_key(state, key, out)
         if crowd is not None and not _can_wait_or_join(operation, crowd, key in state.queues):
-            refusal = _TRY_AGAIN
+            refusal, state.crowded_key = _TRY_AGAIN, key
         yield
     hold = state.holds.get(getattr(operation, "token", None) or 0)
     if hold is not None and state.is_overdue(session := state.sessions[hold.session]):
@@ -134,14 +135,17 @@ def _clean_up_oldest(state: State, out: OutcomeList) -> Steps:
     """Clean up overdue records in the order of their deadlines while the allowance lasts, and note whether any remain."""
     find_due, now_ms = state.deadlines.find_due, state.cluster_time_ms
     while (record := find_due(now_ms)) is not None and state.cleanup_allowance > 0:
-        if state.is_behind and type(record) is Waiter:  # its keys may be free already
+        if state.crowded_key is not None:
+            if not (yield from _clean_up_key(state, state.crowded_key, out)):
+                state.crowded_key = None
+        elif state.is_behind and type(record) is Waiter:  # its keys may be free already
             yield from _clean_up_for_waiter(state, record, out)
         else:
             yield from expire_due_record(state, record, out) or ()
         yield
     state.is_behind = record is not None
     if record is None:
-        state.waiters_examined = 0
+        state.waiters_examined, state.crowded_key = 0, None
 
 
 def _examine_waiters(state: State, elapsed_ms: int, out: OutcomeList) -> Steps:
@@ -162,15 +166,19 @@ def _examine_waiters(state: State, elapsed_ms: int, out: OutcomeList) -> Steps:
 
 
 def _clean_up_for_waiter(state: State, waiter: Waiter, out: OutcomeList) -> Steps:
-    """Clean up the keys for which a waiter is first in line. Then remove it if its session or its wait has ended."""
+    """Clean up the keys for which a waiter is first in line. Then remove it if its session or its wait has ended.
+
+    A timeout would be false if only ended holds block the waiter, so it is put off while one of these keys is crowded.
+    """
+    crowd = None
     for key in waiter.keys:
         if next(iter(state.queues.get(key, ())), None) == waiter.number:
-            yield from _clean_up_key(state, key, out)
+            crowd = (yield from _clean_up_key(state, key, out)) or crowd
     if waiter.number not in state.waiters:
         return
     if state.is_overdue(session := state.sessions[waiter.session]):
         yield from end_session(state, session, "expired", out, (waiter,))
-    elif state.is_overdue(waiter):
+    elif state.is_overdue(waiter) and crowd is None:
         yield from expire_due_record(state, waiter, out) or ()
 
 

@@ -121,6 +121,7 @@ class State:
         "closures",
         "cluster_id",
         "cluster_time_ms",
+        "crowded_key",
         "deadlines",
         "done",
         "effort",
@@ -169,6 +170,7 @@ class State:
         self.is_behind = False  # whether records past their deadline may remain; see `cleanup.py`
         self.cleanup_allowance = 0  # the keys that may be cleaned up now; negative after extra work
         self.waiters_examined = 0  # where the cleanup continues in `waiters`
+        self.crowded_key: str | None = None  # whose cleanup a refused operation waits for
         self.sessions: dict[str, Session] = {}
         self.holds: MutableMapping[int, Hold] = {}
         self.occupants: MutableMapping[str, Occupant] = {}

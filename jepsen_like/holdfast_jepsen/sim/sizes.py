@@ -100,7 +100,7 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((lock_rules,), "CLOSE_OVERDRAFT_KEYS", (0, 2, SHIPPED)),
     # Clients rely on this one, so only the walks of `sim.table` shrink it.
     ((refused_acquires,), "REFUSALS_MAX", (SHIPPED,)),
-    # The ended holds of a crowded key can outlast a wait, which the histories' model does not allow. Only the walks shrink it.
+    # A reader of a crowded key inherits the fence of ended readers, which the histories' model forbids. Only the walks shrink it.
     ((cleanup,), "CROWDED_KEYS", (SHIPPED,)),
     ((room,), "SPARE_KEYS", (0, 1, SHIPPED)),
 )

@@ -434,16 +434,18 @@ def _restore_generation(state: State, key: str, generation: int, deadline_ms: in
 
 
 def _encode_level_11_sections(state: State) -> list[Any]:
-    progress = [[state.cleanup_allowance, state.waiters_examined]] if state.is_behind else []
-    return [list(state.refused.by_name.items()), progress]
+    progress = [state.cleanup_allowance, state.waiters_examined, *filter(None, [state.crowded_key])]
+    return [list(state.refused.by_name.items()), [progress] if state.is_behind else []]
 
 
 def _restore_refused_acquire(state: State, name: str, data: bytes) -> None:
     state.refused.add(name, data)
 
 
-def _restore_cleanup_progress(state: State, allowance: int, waiters_examined: int) -> None:
-    state.is_behind = True
+def _restore_cleanup_progress(
+    state: State, allowance: int, waiters_examined: int, crowded_key: str | None = None
+) -> None:
+    state.is_behind, state.crowded_key = True, crowded_key
     state.cleanup_allowance, state.waiters_examined = allowance, waiters_examined
 
 

@@ -97,8 +97,9 @@ def clean_up_for_operation(table: Table, sizes: CleanupSizes, operation: Operati
             keys.append(op.key)
     may_proceed = True
     for key in keys:
-        if crowd := _clean_up_key(table, sizes, key):
-            may_proceed &= isinstance(op, Acquire) and _tolerates(op, crowd[0], table.queue(key))
+        crowd = _clean_up_key(table, sizes, key)
+        if crowd and not (isinstance(op, Acquire) and _tolerates(op, crowd[0], table.queue(key))):
+            may_proceed, table.crowded_key = False, key
     for hold in table.held():
         if hold.token == getattr(op, "token", None) and not hold.redis and table.has_ended(hold):
             table.count("token of an ended session touched")
@@ -172,13 +173,16 @@ def clean_up_oldest(table: Table, sizes: CleanupSizes) -> None:
     """Remove overdue records, earliest deadline first, while the allowance lasts."""
     while (due := _list_overdue(table)) and table.allowance > 0:
         record = min(due, key=lambda item: item[:3])[3]
-        if table.is_behind and isinstance(record, ModelRequest) and record.status == "waiting":
+        if table.crowded_key is not None:
+            if not _clean_up_key(table, sizes, table.crowded_key):
+                table.crowded_key = None
+        elif table.is_behind and isinstance(record, ModelRequest) and record.status == "waiting":
             _clean_up_for_waiter(table, sizes, record)
         else:
             _expire(table, record)
     table.is_behind = bool(due)
     if not due:
-        table.waiters_examined = 0
+        table.waiters_examined, table.crowded_key = 0, None
 
 
 def preview_key(table: Table, key: str) -> Table:
@@ -230,12 +234,13 @@ def _expire(table: Table, record: ModelSession | ModelRequest | ModelClosure) ->
 
 
 def _clean_up_for_waiter(table: Table, sizes: CleanupSizes, request: ModelRequest) -> None:
+    crowd = []
     for key in request.keys:
         if table.queue(key)[:1] == [request]:
-            _clean_up_key(table, sizes, key)
+            crowd += _clean_up_key(table, sizes, key)
     if request.status == "waiting" and table.has_ended(request):
         table.end_session(table.session_of(request), "expired", [request])
-    elif request.status == "waiting" and table.has_passed(request.wait_until):
+    elif request.status == "waiting" and table.has_passed(request.wait_until) and not crowd:
         _expire(table, request)
 
 

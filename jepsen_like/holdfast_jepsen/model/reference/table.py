@@ -101,6 +101,7 @@ class Table:
     """Whether the last cleanup has left overdue records."""
     allowance: float = math.inf
     """The keys that may be cleaned up now."""
+    crowded_key: str | None = None
     waiters_examined: int = 0
     refusals: dict[tuple[str, int | str], tuple[object, Refused]] = field(default_factory=dict)
     """The body and the refusal of acquires that have no session, by session and request id, oldest first."""
