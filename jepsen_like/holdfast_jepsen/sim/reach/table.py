@@ -131,8 +131,8 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         (LIMIT_CHANGE, "kill"),
         lambda seed: (
             walk.check_walks("limits", seed)
-            + walk.check_walks("cleanup", seed, 10)
-            + limit_lift.check_runs(seed)
+            or walk.check_walks("cleanup", seed, 10)
+            or limit_lift.check_runs(seed)
         ),
     ),
     "redis-keys": _build_scenario(
