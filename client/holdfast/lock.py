@@ -181,7 +181,7 @@ class Lock(SharableLock, Generic[G]):
         entry = LockEntry(is_block=is_block)
         entry.task, entry.client = task, self._client
         if core.requester.admission.places.free <= 0:
-            await core.acquirer.wait_while_crowded()
+            await core.acquirer.wait_while_crowded(self._options.wait_seconds)
         entry.hold = await core.acquirer.acquire(
             self._keys, self._options, task, entry, entry.cancel_task
         )

@@ -9,14 +9,15 @@ import pytest
 
 import holdfast
 from holdfast.connection import admission
+from kit.waiting import until
 
 CALLS = 60
 
 
 @pytest.fixture(autouse=True)
 def small_capacity(monkeypatch):
-    for name in ("TABLE_CAPACITY", "HTTP_CAPACITY", "STORE_CAPACITY"):
-        monkeypatch.setattr(admission, name, admission.Capacity(places=4, seats=10))
+    for name in ("TABLE_CAPACITY", "HTTP_CAPACITY", "REDIS_CAPACITY", "SQL_CAPACITY"):
+        monkeypatch.setattr(admission, name, getattr(admission, name)._replace(places=4, seats=10))
 
 
 def choose_key(key, number):
@@ -33,8 +34,7 @@ async def test_tasks_beyond_the_capacity_all_get_their_locks(clients, key):
             return grant.token
 
     assert len(set(await asyncio.gather(*map(cycle, range(CALLS))))) == CALLS
-    room = hf._core.requester.admission.room
-    assert room.lines == room.short_lines == {}
+    assert hf._core.requester.admission.lines == {}
 
 
 @pytest.mark.slow
@@ -47,3 +47,21 @@ def test_threads_beyond_the_capacity_all_get_their_locks(address, store, key):
 
         with ThreadPoolExecutor(CALLS) as pool:
             assert len(set(pool.map(cycle, range(CALLS)))) == CALLS
+
+
+@pytest.mark.slow
+async def test_waiter_beyond_the_seats_gets_its_key_while_all_standbys_go_on_waiting(clients, key):
+    hf, active = clients(), clients()
+    shards = [f"{key}/{number}" for number in range(16)]
+
+    async def stand_by(shard):
+        async with hf.lock(shard, wait=None):
+            return shard
+
+    assert all([await active.acquire_lock(each) for each in shards])
+    standbys = [asyncio.create_task(stand_by(each)) for each in shards]
+    await until(lambda: hf._core.requester.admission.seats.queued)
+    await active.release_lock(shards[-1])
+    assert await standbys[-1] == shards[-1]
+    assert all([await active.release_lock(each) for each in shards[:-1]])
+    assert await asyncio.gather(*standbys) == shards

@@ -1,14 +1,17 @@
-"""`Gate`, a counting semaphore whose queue has ranks, and whose queued callers can be failed together."""
+"""`Gate`, a counting semaphore whose queue has ranks and starves nobody."""
 
 from __future__ import annotations
 
 import asyncio
 import heapq
 import itertools
-from typing import TYPE_CHECKING, Final
+import math
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
+OLDEST_EVERY: Final = 8
+"""One place in so many goes to the oldest caller. The others suffice to finish payments faster than new ones begin."""
 
 _arrivals: Final = itertools.count()
 hand_overs: Final = [0]
@@ -16,71 +19,53 @@ hand_overs: Final = [0]
 
 
 class Gate:
-    """A limited number of places on one event loop. A freed place goes to the first caller of the lowest rank."""
-
-    __slots__ = ("_abandoned", "_queue", "free")
+    """A limited number of places on one event loop. A freed place goes to the first caller of the lowest rank, or to the oldest."""
 
     def __init__(self, places: int) -> None:
         self.free: int = places
         """The number of free places. A caller may take one by lowering it, even below zero if it cannot wait."""
-        self._queue: list[tuple[float, int, float, asyncio.Future[None]]] = []
-        """A heap of rank, order of arrival, time of arrival, and the future that hands over a place."""
-        self._abandoned = 0
+        self.queued: Final[OrderedDict[asyncio.Future[None], float]] = OrderedDict()
+        """The callers in order of arrival, each with the time until which it waits even for a silent store."""
+        self._by_rank: list[tuple[float, int, asyncio.Future[None]]] = []
+        self._admitted = 0
 
-    def __len__(self) -> int:
-        """Return the length of the queue, which may include callers that have just left."""
-        return len(self._queue)
-
-    async def enter(self, rank: float, queued_at: float) -> None:
+    async def enter(self, rank: float = 0.0, wait_until: float = math.inf) -> None:
         """Take a place, and wait for one if necessary. If this raises, the caller has no place."""
         if self.free > 0:
             self.free -= 1
             return
         turn = asyncio.get_running_loop().create_future()
-        heapq.heappush(self._queue, (rank, next(_arrivals), queued_at, turn))
+        self.queued[turn] = wait_until
+        heapq.heappush(self._by_rank, (rank, next(_arrivals), turn))
         try:
             await turn
         except BaseException:
-            if turn.cancelled() or not turn.done():
-                self._abandon(turn)
-            elif turn.exception() is None:  # the cancellation came just after the place
-                self.leave()
+            if turn.done() and not turn.cancelled() and turn.exception() is None:
+                self.leave()  # the cancellation came just after the place
             raise
+        finally:
+            self.queued.pop(turn, None)
+            if len(self._by_rank) > 2 * len(self.queued):
+                self._by_rank = sorted(each for each in self._by_rank if each[-1] in self.queued)
 
-    def leave(self) -> None:
-        """Free a place."""
-        self.free += 1
-        if self._queue:
-            self.admit()
-
-    def admit(self) -> None:
-        """Hand the free places to the queued callers."""
-        while self.free > 0 and self._queue:
-            if _is_awaited(turn := heapq.heappop(self._queue)[-1]):
+    def leave(self, places: int = 1) -> None:
+        """Free `places`, and hand all free ones to queued callers."""
+        self.free += places
+        while self.queued and self.free > 0:
+            is_by_rank = (self._admitted + 1) % OLDEST_EVERY
+            turn = heapq.heappop(self._by_rank)[-1] if is_by_rank else next(iter(self.queued))
+            if self.queued.pop(turn, None) is not None and _is_awaited(turn):
                 self.free -= 1
+                self._admitted += 1
                 hand_overs[0] += 1
                 turn.set_result(None)
 
-    def fail(self, queued_before: float, build_error: Callable[[], Exception]) -> None:
-        """Raise an error in each caller that has been in the queue since before `queued_before`."""
-        for _, _, queued_at, turn in self._queue:
-            if queued_at < queued_before and _is_awaited(turn):
+    def fail(self, build_error: Callable[[], Exception], ended_by: float = math.inf) -> None:
+        """Raise an error in each queued caller whose wait has ended by the given time."""
+        for turn, wait_until in self.queued.items():
+            if wait_until <= ended_by and _is_awaited(turn):
                 turn.set_exception(build_error())
-        self._drop_finished()
-
-    def _abandon(self, turn: asyncio.Future[None]) -> None:
-        if _is_awaited(turn):
-            turn.cancel()
-        self._abandoned += 1
-        if 2 * self._abandoned > len(self._queue):
-            self._drop_finished()
-
-    def _drop_finished(self) -> None:
-        self._queue = [each for each in self._queue if not each[-1].done()]
-        heapq.heapify(self._queue)
-        self._abandoned = 0
 
 
 def _is_awaited(turn: asyncio.Future[None]) -> bool:
-    """Return whether a caller can still be woken. The tasks of a closed loop give up their places when they are collected."""
     return not turn.done() and not turn.get_loop().is_closed()

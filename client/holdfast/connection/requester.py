@@ -106,7 +106,6 @@ class Requester:
     admission: Admission = field(default_factory=Admission)
     hedger: Hedger = field(init=False)
     warnings: WarningSummary = field(init=False)
-    _responded_at: float = field(init=False, default=-math.inf)
 
     def __post_init__(self) -> None:
         self.warnings = WarningSummary(self.clock.now)
@@ -135,7 +134,8 @@ class Requester:
             await places.enter(rank, self.clock.now())
         try:
             if first is None and entry is not None:
-                first = await self.try_fast_path(entry, admission.try_seconds)  # type: ignore[assignment]  # only an acquire gets a grant
+                seconds = min(HEDGED_TRY_SECONDS, admission.timeout)
+                first = await self.try_fast_path(entry, seconds)  # type: ignore[assignment]  # only an acquire gets a grant
             response = ACKNOWLEDGED
             if first is not ACKNOWLEDGED:
                 give_up_at = self.clock.now() + admission.timeout
@@ -177,12 +177,6 @@ class Requester:
         if keys:
             return sent.decode_grant(result, keys)
         return ACKNOWLEDGED if is_acknowledgement(result, entry) else sent.decode_outcome(result)
-
-    def note_silence(self, since: float, cause: str) -> None:
-        """Tell the admission that a request has had no definite response `since` a time."""
-        admission = self.admission
-        responded_at = max(self._responded_at, admission.answered_at)
-        admission.note_silence(since, self.clock.now(), responded_at, cause)
 
     def send_on_fast_path(self, entry: Entry, seconds: float) -> PendingCall | None:
         """Queue the request `entry` on the open WebSocket. Return None if no connection is ready."""
@@ -248,7 +242,7 @@ class Requester:
                         give_up_at = -math.inf
                     cause = state.last_error if outcome is None else outcome.message
                     on_failure(cause)
-                    self.note_silence(began_at, cause)
+                    self.admission.note_silence(began_at, self.clock.now(), cause)
                     outcome = await self._prepare_retry(tries, outcome, give_up_at, ended)
                 if outcome is not None:
                     final = await self._conclude(tries, outcome)
@@ -266,17 +260,15 @@ class Requester:
         request_for: Callable[[int], Request],
         *,
         wait_until: float,
-        request_timeout: float,
+        give_up_at: float,
         ended: asyncio.Future[str],
         first: FirstTry | None = None,
     ) -> FinalResponse | None:
         """Send an acquire that queues for the lock. Resend it before its server-side wait expires, or if the node stops responding.
 
         `request_for(wait_ms)` builds the request. A resend keeps its place in the queue, and the superseded try's error
-        is ignored. The first definite response of any try counts. Returns None if the session has `ended`, and gives up
-        `request_timeout` seconds after `wait_until`.
+        is ignored. The first definite response of any try counts. Returns None if the session has `ended`.
         """
-        give_up_at = wait_until + request_timeout
         state = RetryState()
         tries = OpenTries(self.clock, state)
         endpoint, tries.sent_at = self.endpoints.current, self.clock.now()
@@ -353,7 +345,6 @@ class Requester:
         if state.hedges:
             self.endpoints.switch_to(response.endpoint)
         self.endpoints.record_success()
-        self._responded_at = self.clock.now()
         return FinalResponse(response, state.may_have_acted or len(tries) > 0)
 
     # -- retrying

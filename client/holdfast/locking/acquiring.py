@@ -3,7 +3,7 @@
 * A grant reaches the caller only while its session is certainly alive. A lock that is granted too late is released.
 * Cancellation never leaks a lock. This module releases the lock if the task is cancelled before the grant is handed over, and
   there is no `await` between the handover and the caller's code.
-* An acquire is admitted (`turn.py`) before it opens a session or takes a request id, so a queued one has nothing to withdraw.
+* An acquire is admitted (`waiter.py`) before it opens a session or takes a request id, so a queued one has nothing to withdraw.
 * If the session ends during an acquire, the request is retried on a new session.
 """
 
@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from holdfast import tracing, wire
 from holdfast.async_grant import SharedGrant
+from holdfast.connection.admission import CONTINUING, NEW
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.connection.transport import Response
@@ -30,10 +31,10 @@ from holdfast.errors import (
     UnknownOutcome,
     Unreachable,
 )
-from holdfast.grant import wrap_hold
+from holdfast.grant import hold_of, running_grant, wrap_hold
 from holdfast.keys.key_validation import describe_keys, invalid_key_reason
 from holdfast.locking import snapshots
-from holdfast.locking.turn import AcquireTurn, rank_acquire
+from holdfast.locking.waiter import Waiter
 from holdfast.options import DEFAULTS, AttemptOptions, SkippableOptions
 from holdfast.protocol.decoding import decode_problem
 from holdfast.results.granted import GrantResponse
@@ -62,6 +63,7 @@ OWN_RELEASE_SECONDS: Final = 0.05
 """The pause before retrying a waiting acquire that reached the cluster ahead of the same caller's earlier release."""
 STARTUP_RETRY_SECONDS: Final = 0.5
 """The delay between tries to reach a cluster that may still be starting."""
+NO_WAIT: Final = (-math.inf, -math.inf)
 
 _MISSING_VALUE: Final = re.compile(r"(?<![^\W_])None(?![^\W_])| at 0x[0-9a-fA-F]+>")
 """Matches `None` with no letter or digit beside it, and the end of an object's default `repr`."""
@@ -120,7 +122,7 @@ class Acquirer:
             self._holds.raise_if_self_deadlock(keys, options, holder, self._settings)
         return self._contexts.context_name_of(holder, options.context, is_holding)
 
-    async def wait_while_crowded(self) -> None:
+    async def wait_while_crowded(self, wait: float) -> None:
         """Queue a call before it prepares its acquire, if that would have to queue anyway.
 
         `asyncio.gather` starts all its calls in one turn of the event loop. Preparing 100,000 of them would outlast a lease.
@@ -131,10 +133,10 @@ class Acquirer:
         if self._holds.is_holding(asyncio.current_task()):
             return  # it may re-enter its lock, which needs no place
         places = self._requester.admission.places
-        await places.enter(rank_acquire(is_holding=False), self._clock.now())
+        await places.enter(_rank_acquire(), self._clock.now() + wait)
         # The caller's acquire takes this place before the task is suspended again. If it does not, the next call gets it.
         places.free += 1
-        asyncio.get_running_loop().call_soon(places.admit)
+        asyncio.get_running_loop().call_soon(places.leave, 0)
 
     def acquire(
         self,
@@ -197,17 +199,30 @@ class Acquirer:
         if blocking is not None:
             started_at, context, session, begun, first = blocking
         context = context or self.check_request(keys, options, holder)
-        own_ttl = None if options is DEFAULTS else options.session_ttl(self._settings.ttl)
-        admission, is_holding = self._requester.admission, self._holds.is_holding(holder)
-        turn = AcquireTurn(admission, self._clock, keys, started_at, options, is_holding)
+        own_ttl, wait = None, 0.0
+        if options is not DEFAULTS:
+            own_ttl, wait = options.session_ttl(self._settings.ttl), options.wait_seconds
+        admission, wait_until = self._requester.admission, started_at + wait
+        if begun is not None and first is None and not admission.is_clear(keys):
+            begun.refuse()  # its thread had no connection, and has sent nothing
+            begun.session.clean_up(begun)
+            session = begun = None
+        if admission.places.free > 0 or first is not None:
+            admission.places.free -= 1
+        else:
+            self._check_open()
+            rank = CONTINUING if self._holds.is_holding(holder) else _rank_acquire()
+            await admission.places.enter(rank, wait_until)
+            wait_until = self._clock.now() + wait  # the length of a batch costs no call its lock
+        waiter = Waiter(self._requester, self._holds, holder, keys) if wait else None
+        is_granted = False
         try:
-            if not turn.try_enter(first is not None):
-                if begun is not None:  # its thread had no connection, and has sent nothing
-                    begun.refuse()
-                    begun.session.clean_up(begun)
-                    session = begun = None
-                self._check_open()
-                await turn.enter()
+            if waiter is not None:
+                is_default = type(options) is AttemptOptions and options.has_default_wait
+                if not waiter.begin(
+                    wait_until, wait if is_default else 0.0, is_sent=first is not None
+                ):
+                    await waiter.wait_for_seat()
             replaced = 0
             while True:
                 if session is None and own_ttl is None:
@@ -217,17 +232,19 @@ class Acquirer:
                         keys, options, own_ttl, started_at, replaced > 0
                     )
                     _refuse_foreign_attempt(session, options)
-                response, is_granted = None, False
+                response = None
                 hold = begun or ClientHold(session, session.lease, self._clock, holder)
                 try:
                     if hold is begun or session.begin_request(hold):
-                        wait_until = turn.wait_until if turn.has_seat else -math.inf
-                        request = session.acquire(hold, keys, wait_until, context, options, first)
-                        if tracing.recorder is not None and wait_until > self._clock.now():
+                        until = (
+                            NO_WAIT if waiter is None else (waiter.seated_until, waiter.wait_until)
+                        )
+                        request = session.acquire(hold, keys, until, context, options, first)
+                        if tracing.recorder is not None and until[0] > self._clock.now():
                             request = tracing.recorder.trace_wait(request, keys)
                         response = await request
                     if isinstance(response, GrantResponse):
-                        turn.note_answer(options.mode == "exclusive", True)
+                        admission.answered_at = self._clock.now()
                         self.create_grant(hold, response, options)
                         if snapshots.readers and blocking is None and not hold.is_attempt:
                             snapshots.warn_of_old_snapshot(hold)
@@ -239,6 +256,8 @@ class Acquirer:
                             )
                         if is_granted:
                             session.start_monitoring(hold)
+                            for gate in admission.held_back.get(holder, ()):
+                                gate.leave()  # the holder's other acquires may now close a cycle
                             return hold
                 finally:
                     if not is_granted:
@@ -249,12 +268,17 @@ class Acquirer:
                         session.stop_accepting_acquires()  # a dedicated session ends with its only hold
                 session, begun, first = None, None, None
                 if isinstance(response, Response) and _is_final_refusal(response):
-                    await self._raise_refusal_unless_waiting(response, keys, options, turn)
+                    await self._raise_refusal_unless_waiting(response, keys, options, waiter)
                 else:
                     replaced += 1
-                    await self._back_off_before_new_session(replaced, turn.wait_until)
+                    await self._back_off_before_new_session(
+                        replaced, waiter.wait_until if waiter else wait_until
+                    )
         finally:
-            turn.end()
+            if waiter is None:
+                admission.places.leave()
+            else:
+                waiter.end(is_granted=is_granted)
 
     def _find_hold_to_enter(
         self,
@@ -287,14 +311,18 @@ class Acquirer:
             try:
                 return await self._sessions.get_or_open_session(ttl)
             except Unreachable as error:
-                self._requester.note_silence(started_at, str(error))
+                if not is_replacement and await self._back_off_if_cluster_starting(
+                    error, options, started_at
+                ):
+                    continue
+                self._fail_queued_calls(error, options)
                 if is_replacement:  # the previous session may have been granted the lock
                     raise UnknownOutcome(
                         f"the session ended during the acquire, and a new one cannot be opened: {error}"
                     ) from error
-                if not await self._back_off_if_cluster_starting(error, options, started_at):
-                    raise
+                raise
             except UnknownOutcome as error:
+                self._fail_queued_calls(error, options)
                 if is_replacement:
                     raise
                 # Only the opening of the session is uncertain; the lock was never requested.
@@ -307,20 +335,24 @@ class Acquirer:
                     message, code=error.code, detail=error.detail, status=error.status
                 ) from error
 
+    def _fail_queued_calls(self, error: Exception, options: LockOptions) -> None:
+        """Fail the queued calls if even a waiter has given up on opening the client's only session, as each of them would."""
+        if options.wait_seconds and not self._sessions:
+            message = f"the request was not sent, because no session could be opened: {error}"
+            self._requester.admission.fail_all(partial(Unreachable, message))
+
     async def _raise_refusal_unless_waiting(
-        self, response: Response, keys: tuple[str, ...], options: LockOptions, turn: AcquireTurn
+        self, response: Response, keys: tuple[str, ...], options: LockOptions, waiter: Waiter | None
     ) -> None:
-        now, is_held = self._clock.now(), response.code in HELD_CODES
-        turn.note_answer(is_held)
-        if is_held and options.wait_seconds and not turn.has_seat:
+        now = self._requester.admission.answered_at = self._clock.now()
+        if waiter is not None and response.code in HELD_CODES:
+            if now < waiter.wait_until:
+                self._check_open()
+                return await waiter.wait_for_seat()
             response = dataclasses.replace(response, code=wire.Code.WAIT_TIMEOUT.value)
-        if _is_behind_own_release(response, options) and now < turn.wait_until:
-            await self._clock.sleep_until(min(now + OWN_RELEASE_SECONDS, turn.wait_until))
-        elif not (response.code == wire.Code.WAIT_TIMEOUT and now < turn.wait_until):
-            raise error_from_response(response, keys)
-        elif not turn.has_seat:
-            await turn.take_seat()
-        self._check_open()
+        elif waiter and now < waiter.wait_until and _is_behind_own_release(response, options):
+            return await self._clock.sleep_until(min(now + OWN_RELEASE_SECONDS, waiter.wait_until))
+        raise error_from_response(response, keys)
 
     async def _back_off_before_new_session(self, replaced: int, wait_until: float) -> None:
         self._check_open()
@@ -354,6 +386,12 @@ class Acquirer:
             if options.mode != "exclusive":
                 make = _new_shared_grant
         wrap_hold(make(), hold)
+
+
+def _rank_acquire() -> float:
+    """Rank the child tasks of decorated functions by their lock, newest first, so that started work finishes first."""
+    grant = running_grant.get()
+    return NEW if grant is None else -hold_of(grant).response.sent_at
 
 
 def check_replacements(replaced: int, now: float, wait_until: float) -> None:

@@ -14,7 +14,7 @@ import msgspec
 
 from holdfast import wire
 from holdfast.async_grant import require_string, retention_to_ms
-from holdfast.connection.admission import READING
+from holdfast.connection.admission import CONTINUING
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.export import download_event_log
@@ -690,7 +690,7 @@ class ClusterCalls:
 
     async def _request_or_raise(self, request: Request) -> Any:
         self._check_open()
-        response = await self._requester.send_in_turn(request, READING)
+        response = await self._requester.send_in_turn(request, CONTINUING)
         if response.code is not None:
             raise error_from_response(response)
         return response.body

@@ -219,8 +219,11 @@ class ClientCores:
 def _choose_capacity(settings: Settings) -> admission.Capacity:
     if settings.store is None:
         return admission.TABLE_CAPACITY if settings.stream else admission.HTTP_CAPACITY
-    has_table = settings.store.capabilities.calls is SupportedOperations.ALL
-    return admission.TABLE_CAPACITY if has_table else admission.STORE_CAPACITY
+    return {
+        SupportedOperations.ALL: admission.TABLE_CAPACITY,
+        SupportedOperations.ONCE: admission.SQL_CAPACITY,
+        SupportedOperations.LOCKS: admission.REDIS_CAPACITY,
+    }[settings.store.capabilities.calls]
 
 
 def create_transport(settings: Settings, ports: Ports) -> Transport:

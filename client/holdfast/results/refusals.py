@@ -63,13 +63,6 @@ def build_acquire_error(
     )
 
 
-def build_wait_timeout(keys: tuple[str, ...]) -> NotAcquired:
-    """Return the exception for a wait that has ended in a queue of the client, which does not know the holders."""
-    code = Code.WAIT_TIMEOUT.value
-    message = f"{describe_keys(keys)} was not acquired: {_describe_blocker(code, ())}"
-    return NotAcquired(message, keys=keys, code=code)
-
-
 def describe_doubt(keys: tuple[str, ...], closed: Closure | None) -> str:
     """Return the part of an `InDoubt` message that says why the key is blocked, without the advice on resolving it."""
     if closed is None:

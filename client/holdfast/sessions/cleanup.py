@@ -98,7 +98,7 @@ async def send_until_acknowledged(requester: Requester, request: Request, ttl: f
     """Retry a release or a cancel until the cluster confirms that the hold is gone. The end of the session stops the retries."""
     while True:
         admission = requester.admission
-        await admission.places.enter(FINISHING, math.inf)
+        await admission.places.enter(FINISHING)
         try:
             response = await send_with_fallback(requester, request, math.inf)
             admission.answered_at = requester.clock.now()

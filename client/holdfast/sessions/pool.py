@@ -347,7 +347,7 @@ class SessionPool:
         if self._ending is None or self._ending.cancelled():
             self.is_closed = True
             self._shared = None
-            self._requester.admission.close()
+            self._requester.admission.fail_all(partial(ClientClosed, "the client was closed"))
             self._ending = asyncio.get_running_loop().create_task(
                 self._close_all(), name="holdfast: close"
             )

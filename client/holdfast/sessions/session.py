@@ -6,7 +6,7 @@
   running work, and tell the next holder that the work was finished.
 * A hold with a time limit has a dedicated session. At the limit renewals stop, and the cluster expires it within one TTL.
 * Acquire, mark, complete and release first try the fast path (`Requester.try_fast_path`). `test_fast_path.py` compares it with the
-  general path. An acquire is admitted before it gets here (`locking/turn.py`), and the others by `Requester.send_in_turn`.
+  general path. An acquire is admitted before it gets here (`locking/acquiring.py`), and the others by `Requester.send_in_turn`.
 * The steps marked as safe from any thread do no I/O. The blocking driver calls them too.
 * Another event loop of the client sends its requests about a hold through its own requester, so it never waits for this session's
   loop, which may be blocked or closed. It passes the steps that are not thread-safe to that loop (`_is_passed_to_own_loop`).
@@ -18,13 +18,14 @@ import asyncio
 import logging
 import math
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn
 
 import msgspec
 
 from holdfast import wire
 from holdfast.connection.admission import FINISHING
 from holdfast.connection.error_responses import error_from_response
+from holdfast.connection.hedging import HEDGED_TRY_SECONDS
 from holdfast.connection.requester import (
     NOT_ACQUIRED_CODES,
     SESSION_GONE_CODES,
@@ -54,7 +55,7 @@ from holdfast.sessions.lease_keeper import LeaseKeeper, report_unreleased_holds
 from holdfast.sessions.request_ids import RequestIdAllocator
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable
+    from collections.abc import Callable, Iterable
 
     from holdfast.connection.requester import FirstTry, Requester
     from holdfast.connection.stream.pending_call import PendingCall
@@ -117,7 +118,7 @@ class Session:
         self._cleaning: set[ClientHold] = set()
         """The ended holds whose release or cancel is being retried in the background."""
         self._keeper = LeaseKeeper(self, requester, lease, on_renewed)
-        self._try_seconds = requester.admission.try_seconds
+        self._try_seconds = min(HEDGED_TRY_SECONDS, request_timeout)
         self.is_open: bool = True
         """Whether the session accepts new acquires while its lease lasts."""
         self.is_foreign: bool = False
@@ -231,17 +232,18 @@ class Session:
         self,
         hold: ClientHold,
         keys: tuple[str, ...],
-        wait_until: float,
+        until: tuple[float, float],
         context: str | None,
         options: LockOptions,
         first: GrantResponse | FirstTry | None = None,
     ) -> GrantResponse | Response | None:
         """Send the acquire request of a hold, and return the grant or the refusal, or None if the session ended first.
 
+        `until` has the end of this request's wait at the store, and the end of the caller's wait, from which the timeout counts.
         `first` is set if a blocking client has already tried the request once. May raise `Unreachable` or `UnknownOutcome`.
         """
         if first is None:
-            wait = 0.0 if options is DEFAULTS else wait_until - self._now()
+            wait = 0.0 if options is DEFAULTS else until[0] - self._now()
             entry = self.build_acquire_entry(hold.request_id, keys, wait, context, options)
             seconds = wait + self._request_timeout if wait > 0.0 else self._try_seconds
             if entry is not None:
@@ -249,13 +251,13 @@ class Session:
                 first = await self._requester.try_fast_path(entry, seconds, keys, waits)
         if isinstance(first, GrantResponse):
             return first
-        return await self._acquire_with_retries(hold, keys, wait_until, context, options, first)
+        return await self._acquire_with_retries(hold, keys, until, context, options, first)
 
     async def _acquire_with_retries(
         self,
         hold: ClientHold,
         keys: tuple[str, ...],
-        wait_until: float,
+        until: tuple[float, float],
         context: str | None,
         options: LockOptions,
         first: FirstTry | None,
@@ -265,7 +267,7 @@ class Session:
         if request_id - self.ids.settled_before(request_id) >= RETAINED_OUTCOMES_MAX:
             self.stop_accepting_acquires()
         try:
-            final = await self._send_acquire(keys, request_id, wait_until, context, options, first)
+            final = await self._send_acquire(keys, request_id, until, context, options, first)
             if final is None:
                 return None
             response = final.response
@@ -285,28 +287,35 @@ class Session:
         self.end_if_cluster_ended_it(response)
         return response if is_own_refusal else None
 
-    def _send_acquire(
+    async def _send_acquire(
         self,
         keys: tuple[str, ...],
         request_id: int,
-        wait_until: float,
+        until: tuple[float, float],
         context: str | None,
         options: LockOptions,
         first: FirstTry | None,
-    ) -> Coroutine[Any, Any, FinalResponse | None]:
-        now = self._now()
+    ) -> FinalResponse | None:
+        now, requester = self._now(), self._requester
         request_for = partial(self._build_acquire, request_id, keys, context, options)
-        if wait_until <= now:
-            return self._requester.send_and_retry(
-                request_for(0), give_up_at=now + self._request_timeout, first=first
+        give_up_at = max(now, until[1]) + self._request_timeout
+        if until[0] > now:
+            return await requester.send_waiting_acquire(
+                request_for,
+                wait_until=until[0],
+                give_up_at=give_up_at,
+                ended=self.ended,
+                first=first,
             )
-        return self._requester.send_waiting_acquire(
-            request_for,
-            wait_until=wait_until,
-            request_timeout=self._request_timeout,
-            ended=self.ended,
-            first=first,
-        )
+        ended = self.ended if until[1] > now else None
+        try:
+            return await requester.send_and_retry(
+                request_for(0), give_up_at=give_up_at, ended=ended, first=first
+            )
+        except (Unreachable, UnknownOutcome):
+            if ended is None or not ended.done():
+                raise
+        return None
 
     def _build_acquire(
         self,

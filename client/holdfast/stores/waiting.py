@@ -5,7 +5,8 @@ Invariants:
   backoff, so a lost notification causes only a delay.
 * A waiter learns its number only after it is queued. It polls at once if its notification may have come before that.
 * A waiter keeps no connection or transaction open.
-* Only a few waiters poll at a time, so that they cannot crowd out the release that they wait for. A notified one polls at once.
+* Only a few waiters poll at a time, so that they cannot crowd out the release that they wait for. New and notified ones
+  have an allowance of their own.
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ POLL_MAX_SECONDS: Final = 0.5
 POLL_FALLBACK_SECONDS: Final = 5.0
 """The polling interval of a waiter that gets notifications, as a fallback for lost ones."""
 POLLS_AT_ONCE_MAX: Final = 2
-"""The polls of one client in flight, apart from those that follow a notification."""
+"""The polls of one client in flight, apart from the urgent ones."""
+URGENT_POLLS_AT_ONCE_MAX: Final = 16
+"""The polls in flight that begin or end a wait, or follow a notification."""
 REMEMBERED_MAX: Final = 256
 """The most notifications, and the most states of directly queued acquires, that a client keeps for waiters that are starting."""
 EXPIRY_MARGIN_SECONDS: Final = 0.002
@@ -69,6 +72,9 @@ class WaiterWakeups:
     by_number: dict[int, asyncio.Event] = field(default_factory=dict)
     by_request: dict[tuple[str, int], asyncio.Event] = field(default_factory=dict)
     polls: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(POLLS_AT_ONCE_MAX))
+    urgent_polls: asyncio.Semaphore = field(
+        default_factory=lambda: asyncio.Semaphore(URGENT_POLLS_AT_ONCE_MAX)
+    )
     notified: deque[int] = field(default_factory=lambda: deque(maxlen=REMEMBERED_MAX))
     received: int = 0
     """The count of notifications received. `wake_all` adds `REMEMBERED_MAX`, so that a starting waiter assumes it missed one."""
@@ -179,7 +185,9 @@ async def wait_for_grant(
     outcome: Granted | QueuedAcquireState | None
     outcome, received = wakes.queued.pop(name, (None, wakes.received))
     if outcome is None or request.wait_ms == 0:
-        async with wakes.polls if name in wakes.by_request else nullcontext():
+        is_queued = name in wakes.by_request
+        polls = wakes.polls if is_queued and request.wait_ms else wakes.urgent_polls
+        async with polls if is_queued or request.wait_ms else nullcontext():
             outcome = await poll(True)
     if isinstance(outcome, Granted):
         return outcome
@@ -204,7 +212,7 @@ async def wait_for_grant(
             with suppress(TimeoutError):
                 async with clock.timeout(due):
                     await event.wait()
-            async with nullcontext() if event.is_set() else wakes.polls:
+            async with wakes.urgent_polls if event.is_set() else wakes.polls:
                 is_notified = event.is_set() and (number in wakes.notified or before == 0)
                 event.clear()
                 if wakes.by_request.get(name) is not event:

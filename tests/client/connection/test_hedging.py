@@ -73,7 +73,7 @@ class Network:
         return self.requester.send_waiting_acquire(
             lambda wait_ms: bodies.AcquireBody(key="k", request_id=1, wait_ms=wait_ms),
             wait_until=self.clock.now() + 60,
-            request_timeout=15.0,
+            give_up_at=self.clock.now() + 75,
             ended=asyncio.get_running_loop().create_future(),
         )
 

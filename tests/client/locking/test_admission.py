@@ -10,68 +10,16 @@ from collections import Counter
 import pytest
 
 import holdfast
-from holdfast.connection.admission import WAITERS_PER_KEY_MAX, Admission, Capacity
+from holdfast.connection.admission import WAITERS_PER_KEY_MAX
+from holdfast.connection.gate import OLDEST_EVERY
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import RenewBody
+from holdfast.settings import TTL_SECONDS
 from holdfast.testing import Cluster
 
+from .small_client import CAPACITY, TIMEOUT, Shop
+
 pytestmark = pytest.mark.slow
-
-CAPACITY = Capacity(places=4, seats=12, holders_per_key=10)
-TIMEOUT = 15.0
-
-
-class Shop:
-    """A client with a small admission capacity, whose requests are recorded and take `latency` seconds, and a second client."""
-
-    def __init__(self, cluster, **settings):
-        self.cluster, self.latency = cluster, 0.1
-        self.hf, self.other = cluster.connect(**settings), cluster.connect()
-        self.sent, self.open, self.most_open = [], 0, 0
-        requester = self.hf._core.requester
-        requester.admission = self.admission = Admission(CAPACITY, TIMEOUT)
-        self._inner, requester.transport = requester.transport, self
-
-    async def send_once(self, endpoint, request, *, seconds):
-        self.sent.append(request)
-        self.open += 1
-        self.most_open = max(self.most_open, self.open)
-        try:
-            await self.cluster.sleep(self.latency)
-            return await self._inner.send_once(endpoint, request, seconds=seconds)
-        finally:
-            self.open -= 1
-
-    async def aclose(self):
-        await self._inner.aclose()
-
-    @property
-    def acquired(self):
-        return [each.key for each in self.sent if type(each) is bodies.AcquireBody]
-
-    async def cycle(self, key, seconds=0.0, **options):
-        """Hold `key` for `seconds`. Return `(None, time of the grant)`, or `(error, time of the error)` on failure."""
-        try:
-            async with self.hf.lock(key, **options):
-                granted_at = self.cluster.now()
-                await self.cluster.sleep(seconds)
-        except holdfast.HoldfastError as error:
-            return error, self.cluster.now()
-        return None, granted_at
-
-    async def start(self, calls):
-        tasks = [asyncio.ensure_future(each) for each in calls]
-        await self.cluster.settle()
-        return tasks
-
-    async def run(self, calls):
-        return await self.cluster.run(asyncio.gather(*calls))
-
-    def require_all_free(self):
-        admission = self.admission
-        assert (admission.places.free, len(admission.places)) == (CAPACITY.places, 0)
-        for room in (admission.room, admission.holders_room):
-            assert (room.seats.free, room.lines, room.short_lines) == (CAPACITY.seats, {}, {})
 
 
 @pytest.fixture
@@ -170,7 +118,7 @@ async def test_queued_payment_is_not_prepared_before_its_turn(shop):
     assert await shop.run(tasks) == [1] * 50
 
 
-async def test_releases_that_fall_due_together_go_before_new_acquires_and_none_fails(shop):
+async def test_releases_that_fall_due_together_get_most_places_and_none_fails(shop):
     finish = asyncio.Event()
 
     async def hold(key):
@@ -184,7 +132,7 @@ async def test_releases_that_fall_due_together_go_before_new_acquires_and_none_f
     finish.set()
     await shop.run([*holders, *later])
     kinds = [type(each) for each in shop.sent if type(each) is not RenewBody]
-    assert kinds[CAPACITY.places :][:100] == [bodies.ReleaseBody] * 100
+    assert kinds[CAPACITY.places :][:96].count(bodies.AcquireBody) == 96 // OLDEST_EVERY
     assert errors(each.result() for each in later) == {}
     assert shop.cluster.held() == {}
 
@@ -259,7 +207,7 @@ async def test_holder_reenters_its_key_past_a_full_line(shop):
     assert errors(await shop.cluster.run(hold_and_reenter())) == {}
 
 
-async def test_wait_that_ends_in_the_line_is_refused_on_time_after_a_few_requests(shop):
+async def test_wait_that_ends_in_the_line_is_refused_by_the_store_after_one_request(shop):
     await shop.other.acquire_lock("hot")
     patient = await shop.start(shop.cycle("hot", wait=60) for _ in range(WAITERS_PER_KEY_MAX))
     await shop.cluster.advance(2)
@@ -268,8 +216,9 @@ async def test_wait_that_ends_in_the_line_is_refused_on_time_after_a_few_request
     assert {(type(error), error.code) for error, _ in endings} == {
         (holdfast.NotAcquired, "wait_timeout")
     }
-    assert all(3 <= at - began < 3.2 for _, at in endings)
-    assert len(shop.acquired) <= CAPACITY.places
+    assert all(3 <= at - began < 3.1 + 100 * shop.latency / CAPACITY.places for _, at in endings)
+    assert all(error.holders for error, _ in endings)
+    assert len(shop.acquired) == 100
     await shop.other.release_lock("hot")
     assert errors(await shop.run(patient)) == {}
 
@@ -279,39 +228,124 @@ async def test_readers_of_a_free_key_are_not_refused_although_their_wait_ends_in
     assert errors(endings) == {}
 
 
-async def test_waiters_for_many_keys_take_no_place_and_one_without_a_seat_gets_its_key(shop):
-    keys = [f"k{number}" for number in range(3 * CAPACITY.seats)]
+async def start_standbys(shop, count, each=1):
+    keys = [f"shard{number}" for number in range(count)]
     for key in keys:
         await shop.other.acquire_lock(key)
-    waiters = await shop.start(shop.cycle(key, wait=120) for key in keys)
-    await shop.cluster.advance(3)
-    assert sum(map(shop.cluster.waiting, keys)) == CAPACITY.seats
-    began = shop.cluster.now()
-    await shop.other.release_lock(keys[-1])
-    endings = await shop.run([waiters[-1], shop.cycle("free", wait=5)])
-    assert errors(endings) == {}
-    assert all(at - began < 2 for _, at in endings)
-    for key in keys[:-1]:
+    waiters = await shop.start(shop.cycle(key, wait=None) for key in keys for _ in range(each))
+    await shop.cluster.advance(8)
+    return keys, waiters
+
+
+async def finish_standbys(shop, keys, waiters):
+    for key in keys:
         await shop.other.release_lock(key)
     assert errors(await shop.run(waiters)) == {}
 
 
-async def test_holder_without_a_seat_gets_its_key_ahead_of_a_batch(shop):
-    async def hold_and_wait():
-        async with shop.hf.lock("outer"):
-            return await shop.cycle("inner", wait=60)
+async def test_every_key_up_to_the_limit_has_a_waiter_at_the_store_however_long_the_lines_are(shop):
+    keys, waiters = await start_standbys(shop, CAPACITY.seats * 3 // 4, each=10)
+    assert all(map(shop.cluster.waiting, keys))
+    assert shop.admission.seats.free >= CAPACITY.places  # nobody takes turns
+    await finish_standbys(shop, keys, waiters)
 
-    shop.admission.holders_room.seats.free -= CAPACITY.seats
-    await shop.other.acquire_lock("inner")
-    (holder,) = await shop.start([hold_and_wait()])
-    await shop.cluster.advance(1)
-    batch = await shop.start(shop.cycle(f"k{number}") for number in range(200))
-    await shop.cluster.advance(1)
-    await shop.other.release_lock("inner")
-    assert errors(await shop.run([holder])) == {}
-    assert sum(each.done() for each in batch) < 100
-    await shop.run(batch)
-    shop.admission.holders_room.seats.free += CAPACITY.seats
+
+@pytest.mark.parametrize("standbys", [CAPACITY.seats, CAPACITY.seats + 3 * CAPACITY.places])
+async def test_waiter_beyond_the_seats_gets_a_key_that_is_never_free(shop, standbys):
+    async def contend():
+        while not waiter.done():
+            async with shop.other.lock("hot", wait=None):
+                await shop.cluster.sleep(0.2)
+
+    keys, waiters = await start_standbys(shop, standbys)
+    assert sum(map(shop.cluster.waiting, keys)) <= CAPACITY.seats + CAPACITY.places
+    waiter = asyncio.create_task(shop.cycle("hot", wait=10))
+    await shop.run(contend() for _ in range(3))
+    assert errors([waiter.result()]) == {}
+    await finish_standbys(shop, keys, waiters)
+
+
+@pytest.mark.parametrize("load", ["reads", "child tasks", "checkpoints"])
+async def test_acquire_is_overtaken_only_a_bounded_number_of_times_by_endless_calls(shop, load):
+    is_over = False
+
+    async def repeat(call):
+        while not is_over:
+            await call()
+
+    @shop.hf.locked("job/{number}")
+    async def job(number):
+        call = {
+            "reads": lambda: shop.hf.is_locked("k"),
+            "child tasks": lambda: shop.cycle(f"child/{number}"),
+            "checkpoints": lambda: holdfast.current_grant().checkpoint("half"),
+        }[load]
+        await asyncio.create_task(repeat(call))
+
+    jobs = await shop.start(map(job, range(20)))
+    await shop.cluster.advance(6)
+    shop.sent = []
+    try:
+        assert await shop.cluster.run(shop.hf.acquire_lock("free"), limit=10)
+    finally:
+        is_over = True
+    assert len(shop.sent) <= OLDEST_EVERY * (len(jobs) + 1)
+    await shop.run(jobs)
+
+
+async def test_duplicate_of_finished_work_does_not_wait_behind_the_line_of_its_lock(shop):
+    @shop.hf.once("orders/{order}", lock="account")
+    async def post(order):
+        return order
+
+    await shop.run([post(0)])
+    await shop.other.acquire_lock("account")
+    calls = await shop.start(map(post, range(1, 30)))
+    await shop.cluster.advance(3)
+    assert await shop.cluster.run(post(0), limit=2 * shop.latency) == 0
+    await shop.other.release_lock("account")
+    assert await shop.run(calls) == list(range(1, 30))
+
+
+@pytest.mark.parametrize("order", ["ab", "ba"])
+async def test_deadlock_is_detected_if_a_task_gets_a_lock_while_its_other_acquire_is_in_a_line(
+    shop, order
+):
+    async def take_both():
+        assert all(await asyncio.gather(*(shop.hf.acquire_lock(key, wait=None) for key in order)))
+        await asyncio.gather(*map(shop.hf.release_lock, order))
+
+    async def cross():
+        async with shop.other.lock("b"):
+            await shop.cluster.sleep(5)
+            with pytest.raises(holdfast.Deadlock):
+                await shop.other.lock("a", wait=3).acquire()
+
+    tasks = await shop.start([cross(), *(shop.cycle("b", wait=None) for _ in range(20))])
+    await shop.cluster.advance(2)
+    await shop.run([*tasks, take_both()])
+
+
+@pytest.mark.parametrize("wait", [None, 40])
+async def test_stall_that_the_lease_survives_fails_no_waiter_in_any_queue(wait):
+    async with Cluster() as cluster:
+        shop = Shop(cluster, ttl=60, timeout=2)
+        await shop.other.acquire_lock("hot")
+        waiters = await shop.start(shop.cycle("hot", wait=wait) for _ in range(20))
+        await cluster.advance(19)  # a renewal falls into the stall
+        cluster.partition(shop.hf)
+
+        @shop.hf.once("orders/{order}", wait=wait)
+        async def post(order):
+            return None, order
+
+        waiters += await shop.start(shop.cycle(f"k{number}", wait=wait) for number in range(20))
+        waiters += await shop.start(map(post, range(20)))
+        await cluster.advance(8)
+        cluster.heal()
+        await shop.other.release_lock("hot")
+        endings, shop.latency = await shop.run(waiters), 0.0
+        assert errors(endings) == {}
 
 
 async def test_deadlock_is_detected_although_other_waiters_fill_both_lines(shop):
@@ -333,7 +367,7 @@ async def test_waiters_for_overlapping_keys_in_any_order_all_finish(shop):
 
 
 @pytest.mark.parametrize("wait", [0, 30])
-async def test_queued_calls_fail_as_not_sent_in_about_one_timeout_when_the_store_is_down(
+async def test_queued_calls_fail_as_not_sent_as_soon_as_sent_ones_do_when_the_store_is_down(
     shop, wait
 ):
     batch = await shop.start(shop.cycle(f"k{number}", wait=wait) for number in range(500))
@@ -346,7 +380,8 @@ async def test_queued_calls_fail_as_not_sent_in_about_one_timeout_when_the_store
     assert errors(unsent) == {"Unreachable": len(unsent)}
     times = sorted((at - began) / TIMEOUT for _, at in unsent)
     assert times[0] > 0.5
-    assert times[-2 * CAPACITY.places] < 1.1  # the last ones were admitted, and wait for a session
+    # A waiter outlasts its lease. The last ones were admitted, and wait for a session.
+    assert times[-2 * CAPACITY.places] < 1.1 + bool(wait) * TTL_SECONDS / TIMEOUT
     assert times[-1] < 2
     shop.cluster.heal()
     await shop.cluster.advance(30)
@@ -360,7 +395,7 @@ async def test_waiters_in_a_line_fail_as_not_sent_when_the_store_is_down(shop):
     began = shop.cluster.now()
     endings = await shop.run(waiters)
     assert errors(endings[WAITERS_PER_KEY_MAX:]) == {"Unreachable": 100 - WAITERS_PER_KEY_MAX}
-    assert all(at - began < 1.2 * TIMEOUT for _, at in endings[WAITERS_PER_KEY_MAX:])
+    assert all(at - began < TTL_SECONDS + TIMEOUT for _, at in endings)
     shop.cluster.heal()
 
 

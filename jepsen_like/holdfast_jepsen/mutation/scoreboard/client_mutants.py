@@ -5,8 +5,6 @@ Each mutant names the simulator scenario in `sim/reach/` that must detect it.
 
 from __future__ import annotations
 
-import math
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -16,7 +14,7 @@ from holdfast.connection.admission import NEW, Admission
 from holdfast.connection.requester import FinalResponse, Requester
 from holdfast.connection.transport import UnansweredTry
 from holdfast.locking import core
-from holdfast.locking.turn import AcquireTurn
+from holdfast.locking.waiter import Waiter
 from holdfast.results.granted import GrantResponse
 from holdfast.sessions import session
 from holdfast.sessions.known_cluster import KnownCluster
@@ -31,7 +29,7 @@ if TYPE_CHECKING:
     from holdfast.connection.stream.stream_frames import Entry
     from holdfast.connection.transport import Response
 
-_end_turn = AcquireTurn.end
+_end_wait = Waiter.end
 _send = SessionPool._send
 _exchange = driver.BlockingDriver._exchange
 
@@ -61,9 +59,10 @@ async def _send_and_forget_other_tries(pool: SessionPool, request: Any) -> Final
     return FinalResponse((await _send(pool, request)).response, may_have_acted=False)
 
 
-def _keep_place_of_last_try(turn: AcquireTurn) -> None:
-    turn._has_place &= turn.wait_until > -math.inf
-    _end_turn(turn)
+def _keep_place_of_last_try(waiter: Waiter, *, is_granted: bool) -> None:
+    if waiter._taken is waiter._admission.places and waiter.wait_until <= waiter._clock.now():
+        waiter._taken = None
+    _end_wait(waiter, is_granted=is_granted)
 
 
 CLIENT_MUTANTS: Final = (
@@ -80,11 +79,11 @@ CLIENT_MUTANTS: Final = (
     AttributeMutant("session-at-two-clusters", "a client keeps a first session that another cluster may have opened too",
            SessionPool, "_send", _send_and_forget_other_tries, "hedged-payments"),
     AttributeMutant("place-leaked", "an acquire whose wait has ended in a line keeps its place",
-           AcquireTurn, "end", _keep_place_of_last_try, OVERLOAD),
+           Waiter, "end", _keep_place_of_last_try, OVERLOAD),
     AttributeMutant("finishing-last", "releases and completions queue behind new acquires",
            session, "FINISHING", NEW, OVERLOAD),
     AttributeMutant("admission-unbounded", "every request gets a place at once",
-           core, "_choose_capacity", lambda _: replace(CAPACITY, places=10_000), OVERLOAD),
+           core, "_choose_capacity", lambda _: CAPACITY._replace(places=10_000), OVERLOAD),
     AttributeMutant("silence-ignored", "in an outage, each queued call waits for a place and then for its own timeout",
            Admission, "note_silence", lambda *_: None, OVERLOAD),
 )  # fmt: skip

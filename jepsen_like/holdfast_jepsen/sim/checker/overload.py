@@ -1,9 +1,9 @@
 """Checks a client that gets far more calls than its admission lets through: more work may make it slower, but never wrong.
 
-* Capacity: the requests in flight fit the places, and the waiting acquires fit the seats and the lines.
-* Order: new acquires do not overtake a release. `ClientRequestChecker` sees to it that no renewal is late.
+* Capacity: the requests in flight fit the places, and the waiting acquires fit the seats.
+* Order: few new acquires overtake a release. `ClientRequestChecker` sees to it that no renewal is late.
 * While all nodes are healthy, calls never stall, none fails, no lock is lost, and a key that nobody else wants is granted.
-* While no node runs, a queued call ends in about one timeout. A call that has ended sends no acquire.
+* While no node runs, a queued call ends about one timeout after its lease. A call that has ended sends no acquire.
 * An idle client has all its places, seats and lines back.
 
 Times are seconds on the client's clock.
@@ -12,11 +12,11 @@ Times are seconds on the client's clock.
 from __future__ import annotations
 
 import math
-from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import errors
 from holdfast.connection.admission import Admission, Capacity
+from holdfast.connection.gate import OLDEST_EVERY
 from holdfast_jepsen.sim.checker.client_requests import ClientRequestChecker
 from holdfast_jepsen.workload.recorder import ACQUIRE, RELEASE
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from holdfast.protocol.requests import Request
     from holdfast_jepsen.workload.recorder import TryOutcome
 
-CAPACITY: Final = Capacity(places=4, seats=3, holders_per_key=1)
+CAPACITY: Final = Capacity(places=4, seats=5)
 WAITERS_PER_KEY: Final = 2
 OWN_PREFIX: Final = "own/"
 """The prefix of the keys that only one call wants."""
@@ -97,7 +97,8 @@ class OverloadChecker(ClientRequestChecker):
         """Check the requests in flight and the running calls. `is_healthy` and `is_down` are true if they apply to all nodes."""
         now = self._now()
         self._disturbed_at = self._disturbed_at if is_healthy else now
-        self._running_at = self._running_at if is_down else now
+        if not is_down or self._libraries[0]._core.sessions:  # a waiter lasts as long as its lease
+            self._running_at = now
         if self._admission.places.free <= 0:
             self._abandoned_at = dict.fromkeys(self._abandoned_at, now)  # a cancel needs a place
         if requests := self._list_in_flight():
@@ -122,11 +123,10 @@ class OverloadChecker(ClientRequestChecker):
         cleanups = sum(len(each._cleaning) for each in library._core.sessions._open)
         if not 0 <= admission.capacity.places - admission.places.free <= cleanups:
             self._report(f"an idle client has {admission.places.free} free places")
-        for room in (admission.room, admission.holders_room):
-            if room.lines or room.short_lines or room.seats.free != CAPACITY.seats:
-                self._report(
-                    f"an idle client has {room.seats.free} free seats, and lines {[*room.lines, *room.short_lines]}"
-                )
+        if admission.lines or admission.held_back or admission.kept_seats or self._count_seated():
+            self._report(
+                f"an idle client has {self._count_seated()} seats taken, and lines {[*admission.lines]}"
+            )
 
     @property
     def _admission(self) -> Admission:
@@ -134,8 +134,8 @@ class OverloadChecker(ClientRequestChecker):
         return self._libraries[0]._core.requester.admission
 
     def _count_seated(self) -> int:
-        admission = self._admission
-        return 2 * CAPACITY.seats - admission.room.seats.free - admission.holders_room.seats.free
+        capacity = self._admission.capacity
+        return capacity.seats + capacity.places - self._admission.seats.free
 
     def _check_turn(self, request: Any) -> None:
         if (context := self._find_context(request)) not in self._calls:
@@ -145,7 +145,8 @@ class OverloadChecker(ClientRequestChecker):
             return
         for token, overtakers in self._overtakers.items():
             overtakers.add(request.request_id)
-            if len(overtakers) > CAPACITY.places:  # so many may have had their places already
+            # Some had their places already, and the oldest get a share of the places that finishing requests want.
+            if len(overtakers) > CAPACITY.places + 1 + len(self._calls) // OLDEST_EVERY:
                 self._report(f"{len(overtakers)} acquires overtook the release of token {token}")
 
     def _list_in_flight(self) -> list[Any]:
@@ -160,16 +161,11 @@ class OverloadChecker(ClientRequestChecker):
 
     def _check_capacity(self, requests: list[Any]) -> None:
         waiting: list[Any] = [each for each in requests if type(each) is ACQUIRE and each.wait_ms]
-        seated = min(self._count_seated(), 2 * CAPACITY.seats)
+        seated = min(self._count_seated(), CAPACITY.seats + CAPACITY.places)
         if len(requests) > CAPACITY.places + seated or len(waiting) > seated:
             self._report(
                 f"{len(requests)} requests are in flight, and {len(waiting)} wait in {seated} seats"
             )
-        for key, count in Counter(
-            key for each in waiting for key in each.keys or [each.key]
-        ).items():
-            if count > WAITERS_PER_KEY + CAPACITY.holders_per_key:
-                self._report(f"{count} acquires of one client wait for {key} at the cluster")
 
     def _find_context(self, request: Any) -> str:
         if type(request) is ACQUIRE:

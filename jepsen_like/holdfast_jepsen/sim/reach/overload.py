@@ -7,9 +7,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from holdfast.connection.admission import FINISHING, NEW
-from holdfast.connection.gate import Gate
+from holdfast.connection.gate import OLDEST_EVERY, Gate
 from holdfast.connection.retry import RepeatBudget
-from holdfast.locking.turn import AcquireTurn
+from holdfast.locking.waiter import Waiter
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.sim.checker.overload import CAPACITY, WAITERS_PER_KEY
 from holdfast_jepsen.sim.node.server import NodeSettings
@@ -44,24 +44,27 @@ def _start_bursts(cluster: Cluster, rng: Rng) -> None:
         BurstWorkload(cluster, rng).start()
 
 
-def _list_queued(gate: Gate) -> list[tuple[float, float]]:
-    """Return the rank and the time of arrival of each caller in the queue of `gate`."""
-    return [(rank, queued_at) for rank, _, queued_at, turn in gate._queue if not turn.done()]
+def _list_ranks(gate: Gate) -> list[float]:
+    """Return the ranks of the callers in the queue of `gate`, in order of arrival."""
+    ranks = {turn: rank for rank, _, turn in gate._by_rank}
+    return [ranks[each] for each in gate.queued]
+
+
+def _admits_overtaken_caller(gate: Gate, *_: int) -> bool:
+    ranks = [] if (gate._admitted + 1) % OLDEST_EVERY else _list_ranks(gate)
+    return any(each < ranks[0] for each in ranks)
 
 
 # fmt: off
 PROBES: Final[tuple[Probe, ...]] = (
-    Probe("an acquire queues for a place", Gate, "enter", before=lambda gate, rank, _: rank == NEW and gate.free <= 0),
+    Probe("an acquire queues for a place", Gate, "enter", before=lambda gate, rank=0, *_: rank == NEW and gate.free <= 0),
     Probe("a finishing request overtakes queued acquires", Gate, "enter",
-          before=lambda gate, rank, _: rank == FINISHING and any(each == NEW for each, _ in _list_queued(gate))),
-    Probe("a wait ends in the line of a busy key", AcquireTurn, "_prepare_last_try",
-          before=lambda _, line, queued_at: line.busy_at >= queued_at),
-    Probe("a wait ends in a line without news of its key", AcquireTurn, "_prepare_last_try",
-          before=lambda _, line, queued_at: line.busy_at < queued_at),
-    Probe("an acquire without a seat asks again", AcquireTurn, "_take_place",
-          before=lambda turn, _: len(turn._lined) == len(turn._keys)),
+          before=lambda gate, rank=0, *_: rank == FINISHING and NEW in _list_ranks(gate)),
+    Probe("the oldest call gets a place ahead of its rank", Gate, "leave", before=_admits_overtaken_caller),
+    Probe("a waiter is held back in a line", Waiter, "_is_at_front", after=lambda is_at_front, _: not is_at_front),
+    Probe("a waiter takes a turn at the store", Waiter, "_sit", before=lambda _, keeps_seat: not keeps_seat),
     Probe("queued calls fail because the store is silent", Gate, "fail",
-          before=lambda gate, before, _: any(queued_at < before < math.inf for _, queued_at in _list_queued(gate))),
+          before=lambda gate, _, ended_by=math.inf: any(each <= ended_by for each in gate.queued.values())),
     Probe("the budget denies a hedge", RepeatBudget, "try_spend",
           after=lambda is_allowed, *_, is_hedge: is_hedge and not is_allowed),
     Probe("the budget denies a retry", RepeatBudget, "try_spend",

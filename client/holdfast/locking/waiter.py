@@ -1,0 +1,145 @@
+"""Takes an acquire that may wait from its first place to a seat. `connection/admission.py` defines places, lines and seats.
+
+    a place --> asks without waiting --> held --> the front of its lines --> a seat --> waits at the store
+
+* A waiter is held back only behind earlier waiters for one of its keys, and never if deadlock detection needs it.
+* If all seats are kept, the further waiters take turns at the store in order of arrival.
+* Only the store refuses. A wait that ends in the client makes a last try.
+* The default wait of `once` and `payment` lasts while the client's queues move, and begins again at the store. Otherwise a batch
+  with several payments for each customer would fail as soon as it took longer than that wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from holdfast.connection.admission import CONTINUING, Line
+from holdfast.connection.gate import Gate
+
+if TYPE_CHECKING:
+    from holdfast.connection.requester import Requester
+    from holdfast.sessions.holds import HoldRegistry
+
+TURN_SECONDS: Final = 1.0
+"""The shortest turn at the store. A turn is longer by this for each seat that nobody wants."""
+
+
+class Waiter:
+    """An acquire that may wait. It takes over its caller's place. Call `end` however the acquire ends."""
+
+    def __init__(
+        self, requester: Requester, holds: HoldRegistry, holder: object, keys: tuple[str, ...]
+    ) -> None:
+        self.wait_until = self.seated_until = -math.inf
+        """The end of the caller's wait, and of the next request's wait at the store."""
+        self._admission, self._clock = requester.admission, requester.clock
+        self._holds, self._holder = holds, holder
+        self._taken: Gate | None = self._admission.places
+        self._keeps_seat, self._default_wait = False, 0.0
+        self._lines = {key: self._admission.lines.setdefault(key, Line()) for key in keys}
+        for line in self._lines.values():
+            line[self] = None
+
+    def begin(self, wait_until: float, default_wait: float, *, is_sent: bool) -> bool:
+        """Return whether a request may be sent at once. Otherwise call `wait_for_seat`. `default_wait` is 0 for a chosen wait."""
+        admission, self.wait_until, self._default_wait = self._admission, wait_until, default_wait
+        if not (is_sent or self._is_at_front()):
+            return (
+                len(self._lines) > 1
+            )  # another key may decide at once, as that of finished work does
+        # A waiting acquire looks like a slow one. So only a few take a seat without evidence that their key is held.
+        if is_sent or admission.kept_seats < admission.capacity.places // 2:
+            admission.places.leave()
+            admission.seats.free -= 1
+            self._sit(keeps_seat=True)
+        return True
+
+    async def wait_for_seat(self) -> None:
+        """Give up the place or seat, and queue for a seat. If the wait ends first, take a place for a last try."""
+        admission, clock = self._admission, self._clock
+        if self._taken is admission.places:
+            # Not at once: the places then limit how many calls of a burst join a line in one turn of the event loop.
+            asyncio.get_running_loop().call_soon(admission.places.leave)
+            self._taken = None
+        self._leave()
+        if await self._wait_for_front():
+            must_queue = admission.seats.free <= 0
+            if await self._enter(
+                admission.seats, math.inf if self._default_wait else self.wait_until
+            ):
+                if must_queue:
+                    admission.seats_moved_at = clock.now()
+                self._sit(keeps_seat=admission.kept_seats < admission.capacity.seats)
+                return
+        self.wait_until = clock.now()
+        await admission.places.enter(CONTINUING, self.wait_until)
+        self._taken = admission.places
+
+    def end(self, *, is_granted: bool) -> None:
+        """Free all that the acquire has taken, and wake the waiters that have reached the front."""
+        self._leave()
+        for key, line in self._lines.items():
+            del line[self]
+            if not line:
+                del self._admission.lines[key]
+                continue
+            if is_granted:
+                line.granted_at = self._clock.now()
+            for gate in filter(None, islice(line.values(), self._admission.count_front())):
+                gate.leave()
+
+    def _is_at_front(self) -> bool:
+        front = self._admission.count_front()
+        for line in self._lines.values():
+            if len(line) > front and self not in islice(line, front):
+                return self._admission.capacity.detects_deadlocks and self._holds.is_holding(
+                    self._holder
+                )
+        return True
+
+    async def _wait_for_front(self) -> bool:
+        held_back = self._admission.held_back
+        while not self._is_at_front():
+            if self._default_wait:
+                grants = [each.granted_at for each in self._lines.values()]
+                moved_at = max(self._admission.seats_moved_at, *grants)
+                self.wait_until = max(self.wait_until, moved_at + self._default_wait)
+            if self._clock.now() >= self.wait_until:
+                return False
+            gate, gates = Gate(0), held_back.setdefault(self._holder, {})
+            gates[gate] = None
+            for line in self._lines.values():
+                line[self] = gate
+            try:
+                await self._enter(gate, self.wait_until)
+            finally:
+                del gates[gate]
+                if not gates:
+                    del held_back[self._holder]
+        return True
+
+    async def _enter(self, gate: Gate, until: float) -> bool:
+        try:
+            async with self._clock.timeout(until - self._clock.now()):
+                await gate.enter()
+        except TimeoutError:
+            return False
+        return True
+
+    def _sit(self, *, keeps_seat: bool) -> None:
+        seats, now = self._admission.seats, self._clock.now()
+        if self._default_wait:
+            self.wait_until, self._default_wait = now + self._default_wait, 0.0
+        self._taken, self._keeps_seat = seats, keeps_seat
+        self._admission.kept_seats += keeps_seat
+        turn = math.inf if keeps_seat else TURN_SECONDS * (1 + max(seats.free, 0))
+        self.seated_until = min(self.wait_until, now + turn)
+
+    def _leave(self) -> None:
+        self._admission.kept_seats -= self._keeps_seat
+        if self._taken is not None:
+            self._taken.leave()
+        self._taken, self._keeps_seat, self.seated_until = None, False, -math.inf

@@ -1,0 +1,63 @@
+"""A client with a small admission capacity on a cluster in virtual time."""
+
+import asyncio
+
+import holdfast
+from holdfast.connection.admission import Admission, Capacity
+from holdfast.protocol import bodies
+
+CAPACITY = Capacity(places=4, seats=36)
+TIMEOUT = 15.0
+
+
+class Shop:
+    """A client with a small admission capacity, whose requests are recorded and take `latency` seconds, and a second client."""
+
+    def __init__(self, cluster, capacity=CAPACITY, **settings):
+        self.cluster, self.latency = cluster, 0.1
+        self.hf, self.other = cluster.connect(**settings), cluster.connect()
+        self.sent, self.open, self.most_open = [], 0, 0
+        requester = self.hf._core.requester
+        requester.admission = self.admission = Admission(capacity, requester.admission.timeout)
+        self._inner, requester.transport = requester.transport, self
+
+    async def send_once(self, endpoint, request, *, seconds):
+        self.sent.append(request)
+        self.open += 1
+        self.most_open = max(self.most_open, self.open)
+        try:
+            await self.cluster.sleep(self.latency)
+            return await self._inner.send_once(endpoint, request, seconds=seconds)
+        finally:
+            self.open -= 1
+
+    async def aclose(self):
+        await self._inner.aclose()
+
+    @property
+    def acquired(self):
+        return [each.key for each in self.sent if type(each) is bodies.AcquireBody]
+
+    async def cycle(self, key, seconds=0.0, **options):
+        """Hold `key` for `seconds`. Return `(None, time of the grant)`, or `(error, time of the error)` on failure."""
+        try:
+            async with self.hf.lock(key, **options):
+                granted_at = self.cluster.now()
+                await self.cluster.sleep(seconds)
+        except holdfast.HoldfastError as error:
+            return error, self.cluster.now()
+        return None, granted_at
+
+    async def start(self, calls):
+        tasks = [asyncio.ensure_future(each) for each in calls]
+        await self.cluster.settle()
+        return tasks
+
+    async def run(self, calls):
+        return await self.cluster.run(asyncio.gather(*calls))
+
+    def require_all_free(self):
+        admission, capacity = self.admission, self.admission.capacity
+        assert (admission.places.free, admission.kept_seats) == (capacity.places, 0)
+        assert admission.seats.free == capacity.seats + capacity.places
+        assert admission.lines == admission.held_back == admission.places.queued == {}
