@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
     from holdfast.contrib._statement_watch import TransactionObserver
 
+_connect_once: Final = functools.cache(connection_created.connect)
+
 _failed: Final[weakref.WeakValueDictionary[int, Callable[[], None]]] = weakref.WeakValueDictionary()
 """A commit callback for each connection, by its `id`, whose transaction a failed statement may have rolled back during a call.
 
@@ -44,7 +46,6 @@ Django drops the callback, and with it the entry, when the transaction ends.
 class DjangoTransaction:
     """The open transaction of one database alias in the calling thread."""
 
-    is_awaitable = False
     has_only_read = False
 
     def __init__(self, connection: Any) -> None:
@@ -192,9 +193,9 @@ def _read_text(sql: Any, driver_connection: object) -> str:
     return sql.decode("latin-1") if isinstance(sql, bytes) else str(sql)
 
 
-def watch_connections() -> None:
+def start_watching() -> None:
     """Start watching for snapshots on this thread's connections to PostgreSQL and MySQL, and on all that open later."""
-    connection_created.connect(_wrap_connection)
+    _connect_once(_wrap_connection)
     for each in _list_connections():
         _wrap_connection(each)
 
@@ -212,9 +213,14 @@ def _list_connections() -> Sequence[Any]:
     return connections.all(initialized_only=True) if django.VERSION >= (4, 1) else connections.all()
 
 
-def find_transactions() -> list[DjangoTransaction]:
+def list_open(_session: object = None) -> list[DjangoTransaction]:
     """Return the calling thread's open transactions."""
     return [DjangoTransaction(each) for each in _list_connections() if _is_in_transaction(each)]
+
+
+def watch_writes(_session: object) -> list[contextlib.AbstractContextManager[Callable[[], bool]]]:
+    """Return a context that watches the writes of each open transaction of the calling thread."""
+    return [each.watch_writes() for each in list_open()]
 
 
 async def is_awaited_in_transaction() -> bool:
@@ -223,7 +229,7 @@ async def is_awaited_in_transaction() -> bool:
     if not (settings.configured and getattr(executors, "current", None)):
         return False
     try:
-        return bool(await sync_to_async(find_transactions)())
+        return bool(await sync_to_async(list_open)())
     except RuntimeError:  # the task has outlived `async_to_sync`
         return False
 

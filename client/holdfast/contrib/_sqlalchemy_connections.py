@@ -73,7 +73,6 @@ class _TransactionWatch(StatementWatch):
         """The statements and their execution contexts. A statement is added before it runs, and removed if it fails."""
 
 
-@functools.cache
 def watch_statements() -> None:
     """Start watching the statements of all engines."""
     for name in ("do_execute", "do_executemany", "do_execute_no_params"):

@@ -7,6 +7,7 @@ import inspect
 import operator
 import sys
 import weakref
+from contextlib import nullcontext
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
@@ -23,6 +24,7 @@ from holdfast.contrib._sqlalchemy_connections import (
 )
 from holdfast.contrib._statement_watch import NO_WRITE, next_position
 from holdfast.fencing.transactions import is_autocommitting
+from holdfast.locking.flows import Call
 from holdfast.locking.snapshots import find_caller
 
 if TYPE_CHECKING:
@@ -31,7 +33,6 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import SessionTransaction
 
     from holdfast.contrib._statement_watch import TransactionObserver, WaitingObserver, Write
-    from holdfast.locking.flows import Call
 
 T = TypeVar("T")
 
@@ -44,10 +45,10 @@ _QUOTED_CHARACTERS_MAX: Final = 300
 _connections: Final[weakref.WeakKeyDictionary[Session, _References[Connection]]] = (
     weakref.WeakKeyDictionary()
 )
-"""The connections that each session has used since `track_connections`. A session does not list them."""
+"""The connections that each session has used since `start_watching`. A session does not list them."""
 
 _tracked: Final[_References[SessionTransaction]] = set()
-"""The outermost transactions that have begun since `track_connections`, whose connections are therefore all known."""
+"""The outermost transactions that have begun since `start_watching`, whose connections are therefore all known."""
 
 _begun: Final[ContextVar[tuple[object, _References[SessionTransaction]]]] = ContextVar(
     "holdfast_begun_transactions"
@@ -62,7 +63,7 @@ They are remembered because a repeated `book` finds its own uncommitted rows, an
 
 
 @functools.cache
-def track_connections() -> None:
+def start_watching() -> None:
     """Start recording the connections and writes of all SQLAlchemy sessions, as a transaction may begin before a `once` call."""
     event.listen(Session, "after_transaction_create", _note_transaction)
     event.listen(Session, "after_begin", _note_connection)
@@ -88,7 +89,6 @@ def _find_own_transactions() -> _References[SessionTransaction]:
 
 def list_own_sessions() -> list[Session]:
     """Return the SQLAlchemy sessions with an open transaction that this task or thread began while tracking was enabled."""
-    track_connections()
     begun = _list_alive(_find_own_transactions())
     return [each.session for each in begun if each.session.get_transaction() is each]
 
@@ -125,8 +125,14 @@ def _find_last_write(session: Session, *, may_await: bool = False) -> Write:
     return max(writes, default=NO_WRITE)
 
 
-async def call_and_ask_sessions(step: Call, named: Session | None) -> object:
-    """Run `step`, and then ask the database about the statements of the caller's asynchronous sessions that only may write."""
+def ask_database_after(step: Call, named: Session | None) -> Call:
+    """Wrap an asynchronous `step` to ask the database afterwards whether it has written. The later checks cannot await that."""
+    return (
+        Call(_call_and_ask, (step, named), {}) if "sqlalchemy.ext.asyncio" in sys.modules else step
+    )
+
+
+async def _call_and_ask(step: Call, named: Session | None) -> object:
     try:
         result = step.function(*step.args, **step.kwargs)
         if inspect.isawaitable(result):
@@ -139,10 +145,7 @@ async def call_and_ask_sessions(step: Call, named: Session | None) -> object:
 
 
 async def _ask_sessions(named: Session | None) -> None:
-    # Not `list_own_sessions`, which would start tracking in a program whose handlers need none.
-    for each in filter(
-        None, {named, *(it.session for it in _list_alive(_find_own_transactions()))}
-    ):
+    for each in filter(None, {named, *list_own_sessions()}):
         if outer := sys.modules["sqlalchemy.ext.asyncio"].async_session(each):
             await outer.run_sync(_find_last_write, may_await=True)
 
@@ -170,15 +173,15 @@ def _describe_changes(session: Session, position: int, unflushed: list[object]) 
     return "an object that is not flushed" if after and not is_same else None
 
 
-def watch_writes(session: Session) -> Callable[[], str | None]:
+def _watch_session(session: Session) -> Callable[[], str | None]:
     """Return a function that names an uncommitted change that the session has made since this call, or returns None."""
     _find_last_write(session)  # begins to watch the connections that the session was given
     return functools.partial(_describe_changes, session, next_position(), _list_unflushed(session))
 
 
 def watch_other_sessions(named: Session | None) -> Callable[[], str | None]:
-    """Return a function like that of `watch_writes` for all the caller's SQLAlchemy sessions except `named`."""
-    checks = {each: watch_writes(each) for each in list_own_sessions()}
+    """Return a function like that of `_watch_session` for all the caller's SQLAlchemy sessions except `named`."""
+    checks = {each: _watch_session(each) for each in list_own_sessions()}
 
     def describe_changes() -> str | None:
         found = None
@@ -195,9 +198,9 @@ def watch_other_sessions(named: Session | None) -> Callable[[], str | None]:
     return describe_changes
 
 
-def is_free_to_commit(session: Session) -> bool:
-    """Return whether Holdfast may commit `session`: it has no transaction, or only an implicit one that has written nothing."""
-    return not is_in_transaction(session) or SessionCommit.of(session).has_only_read
+def watch_writes(session: Session | None) -> list[nullcontext[Callable[[], str | None]]]:
+    """Return a context that watches the writes of `session`, if there is one."""
+    return [] if session is None else [nullcontext(_watch_session(session))]
 
 
 def end_transaction(session: Session, *, commits: bool) -> Any:
@@ -209,7 +212,6 @@ def end_transaction(session: Session, *, commits: bool) -> Any:
 
 def resolve_session(given: object, *, is_async: bool) -> Session | None:
     """Extract the `Session` from `given`, which may be a session, an `AsyncSession` or a callable. Return None if there is none."""
-    track_connections()
     asyncio = sys.modules.get("sqlalchemy.ext.asyncio")  # importing it would require greenlet
     if isinstance(given, sessionmaker) or (
         asyncio and isinstance(given, asyncio.async_sessionmaker)
@@ -221,16 +223,20 @@ def resolve_session(given: object, *, is_async: bool) -> Session | None:
     return found if isinstance(found, Session) else None
 
 
-def is_in_transaction(session: Session) -> bool:
-    """Return whether a session or one of its connections has a transaction."""
-    return session.in_transaction() or bool(_list_open_connections(session))
+def list_open(session: Session | None) -> list[SessionCommit]:
+    """Return the `SessionCommit` of `session` if it or one of its connections has a transaction. It lives as long as the session."""
+    if session is None or not (session.in_transaction() or _list_open_connections(session)):
+        return []
+    found = session.info.get(_INFO_KEY)
+    if found is None or session not in found.owners:  # `info` may be a copy
+        found = session.info[_INFO_KEY] = SessionCommit(session)
+    return [found]
 
 
 class SessionCommit:
     """Watches a SQLAlchemy session, and notifies waiting `once` calls of commits and rollbacks, including savepoint rollbacks."""
 
     obstacle: Final = None
-    is_awaitable: Final = True
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -242,14 +248,6 @@ class SessionCommit:
         event.listen(session, "after_commit", self._note_commit)
         event.listen(session, "after_rollback", self._end_discarded)
         event.listen(session, "after_transaction_end", self._end_transaction)
-
-    @classmethod
-    def of(cls, session: Session) -> SessionCommit:
-        """Return the session's `SessionCommit`, which is created at first use and lives as long as the session."""
-        found = session.info.get(_INFO_KEY)
-        if not (isinstance(found, cls) and found._session is session):  # noqa: SLF001 - this class
-            found = session.info[_INFO_KEY] = cls(session)
-        return found
 
     @property
     def owners(self) -> tuple[object, ...]:

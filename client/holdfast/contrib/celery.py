@@ -480,7 +480,7 @@ class OnceTask(_GuardedTask):
         ):
             recover = MethodType(recover, self)
         # Check the user's own values; the wrappers below would hide their faults.
-        OnceFunction(self.run, self.once, recover=recover)
+        OnceFunction(self.run, self.once, recover=recover, transaction=False)
         return TaskFunction(
             self.run,
             self.once,

@@ -32,7 +32,7 @@ from django.db import close_old_connections
 
 import holdfast
 from holdfast.cli import exit_codes
-from holdfast.contrib._django_transactions import find_transactions
+from holdfast.contrib._django_transactions import list_open
 from holdfast.contrib._intercept import intercept_method
 from holdfast.exits import is_work_failure
 from holdfast.runtime.durations import Duration
@@ -198,7 +198,7 @@ class LockedCommand(BaseCommand):
 
 def _warn_of_open_transactions(command: str) -> None:
     """Log a warning for each open `atomic` block, except that of Django's `TestCase`."""
-    for connection in (each.owner for each in find_transactions()):
+    for connection in (each.owner for each in list_open()):
         if connection.in_atomic_block:
             log.warning(
                 "%s releases its lock before the transaction on database %r commits; move atomic() into the command",

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import sys
 import threading
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -71,18 +70,6 @@ OTHER_LOOP_SECONDS: Final = 3 * CLOSE_SECONDS
 OTHER_LOOP_POLL_SECONDS: Final = 0.005
 
 
-def watch_snapshots() -> None:
-    """Let the frameworks that the program has imported report their snapshots, which are taken before a lock is requested."""
-    if "sqlalchemy.orm" in sys.modules:
-        from holdfast.contrib._sqlalchemy_connections import watch_statements
-
-        watch_statements()
-    if "django.db" in sys.modules:
-        from holdfast.contrib._django_transactions import watch_connections
-
-        watch_connections()
-
-
 class ClientCore:
     """The connections and sessions of a client on one event loop, and the holds of all its loops."""
 
@@ -134,7 +121,6 @@ class ClientCores:
         self._takes_loops = True
         self._mutex = threading.RLock()
         self._pid = os.getpid()
-        watch_snapshots()
 
     def pin(self, loop: asyncio.AbstractEventLoop) -> None:
         """Serve only `loop`, whichever loop runs on the calling threads. The blocking client does so."""

@@ -266,18 +266,24 @@ def prepare_acquire(call: CallState) -> Flow:
 
 def call_and_note_writes(call: CallState, step: Call) -> Flow:
     """Run the user's function `step` and return its result. Set `call.has_written` if it wrote in an open database transaction."""
+    frameworks, session = call.function.transaction.frameworks, call.session
+    orm = frameworks.sqlalchemy
     if snapshots.readers and not call.hold.has_worked:
-        call.function.transaction.warn_of_old_snapshot(call.hold, call.session)
-    step = call.function.transaction.ask_database_after(step, call.session)
-    if not call.function.transaction.is_possible(call.session):
+        snapshots.warn_of_old_snapshot(
+            call.hold, orm.list_transactions(session) if orm and session else ()
+        )
+    if orm and call.function.transaction.is_async and (session or call.options.payment):
+        step = orm.ask_database_after(step, session)
+    if not (watches := [it for each in frameworks if each for it in each.watch_writes(session)]):
         return (yield step)
-    with call.function.transaction.watch_writes(call.session) as has_written:
+    with contextlib.ExitStack() as stack:
+        checks = [stack.enter_context(each) for each in watches]
         try:
             result = yield step
         except Exception:
-            call.has_written |= has_written()
+            call.has_written |= any(each() for each in checks)
             raise
-        call.has_written |= has_written()
+        call.has_written |= any(each() for each in checks)
         return result
 
 

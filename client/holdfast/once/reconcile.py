@@ -157,13 +157,12 @@ class KeyLookup:
         """Take over the transaction of the call's session if it is free. Return False if another lookup uses the session."""
         call, function = self._call, self._call.function
         call.session = call.session or function.transaction.find_default_session()
-        if call.session is not None:
-            from holdfast.contrib._sqlalchemy_transactions import is_free_to_commit
-
+        if call.session is not None and (orm := function.transaction.frameworks.sqlalchemy):
             if _session_users.setdefault(id(call.session), self) is not self:
                 return False
             self._used_sessions[id(call.session)] = call.session
-            self._session = call.session if is_free_to_commit(call.session) else None
+            is_free = all(each.has_only_read for each in orm.list_open(call.session))
+            self._session = call.session if is_free else None
         return True
 
     def close(self) -> None:
@@ -181,11 +180,8 @@ class KeyLookup:
         return self._end_transaction(commits=False)
 
     def _end_transaction(self, *, commits: bool) -> Any:
-        if self._session is None:
-            return None
-        from holdfast.contrib._sqlalchemy_transactions import end_transaction
-
-        return end_transaction(self._session, commits=commits)
+        orm = self._call.function.transaction.frameworks.sqlalchemy
+        return orm and self._session and orm.end_transaction(self._session, commits=commits)
 
     def confirm(self, report: ReconciledKey, commit_error: Exception | None) -> ReconciledKey:
         """Return `report`, changed to `failed` or `uncommitted` if the commit failed or the result has not reached the store."""

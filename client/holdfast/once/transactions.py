@@ -1,29 +1,26 @@
 """Finds the application's open Django and SQLAlchemy transactions, which must commit before a `once` result is stored.
 
-Django and SQLAlchemy are touched only if the program has imported them. `commits.py` has the steps that wait for a transaction.
+A framework is watched only if the program has imported it, and has declared a function without `transaction=False`.
+`commits.py` has the steps that wait for a transaction.
 """
 
 from __future__ import annotations
 
-import contextlib
 import inspect
 import logging
 import os
 import sys
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from holdfast.locking import snapshots
-from holdfast.locking.core import watch_snapshots
-from holdfast.locking.flows import Call
 from holdfast.runtime.functions import function_name, signature_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
     from holdfast.contrib._statement_watch import TransactionObserver
-    from holdfast.locking.flows import Flow
-    from holdfast.sessions.hold import ClientHold
+    from holdfast.locking.flows import Call, Flow
+    from holdfast.locking.snapshots import DatabaseTransaction
     from holdfast.settings import Settings
 
 log: Final = logging.getLogger("holdfast")
@@ -50,10 +47,6 @@ class Transaction(Protocol):
         """Whether the transaction was begun by a read and has written nothing, so that the application need not commit it."""
 
     @property
-    def is_awaitable(self) -> bool:
-        """Whether the commit can await a callback. Storing the result of an async function at the commit requires that."""
-
-    @property
     def obstacle(self) -> str | None:
         """The reason why the transaction's commit cannot be observed, with a remedy, or None if it can."""
 
@@ -66,6 +59,51 @@ class Transaction(Protocol):
 
         A transaction can end without any callback, so also return a thread-safe function that polls whether it has ended.
         """
+
+
+class Framework(Protocol):
+    """The module of `contrib/` that watches Django or SQLAlchemy. `session` is what `transaction=` gives for a call, or None."""
+
+    def start_watching(self) -> None:
+        """Install the framework's hooks where they are missing. Importing the module installs nothing."""
+
+    def list_open(self, session: Any, /) -> Sequence[Transaction]:
+        """Return the caller's open transactions."""
+
+    def watch_writes(
+        self, session: Any, /
+    ) -> Sequence[AbstractContextManager[Callable[[], object]]]:
+        """Return contexts that each yield a function, which tells whether the block has made an uncommitted change."""
+
+
+class _Django(Framework, Protocol):
+    async def is_awaited_in_transaction(self) -> bool: ...
+
+
+class _SQLAlchemy(Framework, Protocol):
+    def resolve_session(self, given: object, *, is_async: bool) -> Any: ...
+    def list_transactions(self, session: Any) -> Sequence[DatabaseTransaction]: ...
+    def ask_database_after(self, step: Call, named: Any) -> Call: ...
+    def watch_other_sessions(self, named: Any) -> Callable[[], str | None]: ...
+    def end_transaction(self, session: Any, *, commits: bool) -> Any: ...
+
+
+class Frameworks(NamedTuple):
+    """The `Framework` for Django and for SQLAlchemy, or None for one that is not to be watched."""
+
+    django: _Django | None = None
+    sqlalchemy: _SQLAlchemy | None = None
+
+
+def load_frameworks() -> Frameworks:
+    """Return the supported frameworks that the program has imported so far. This is the client's only import of a higher layer."""
+    django: _Django | None = None
+    sqlalchemy: _SQLAlchemy | None = None
+    if "django.db" in sys.modules:
+        from holdfast.contrib import _django_transactions as django
+    if "sqlalchemy.orm" in sys.modules and sys.modules["sqlalchemy"].__version__.startswith("2."):
+        from holdfast.contrib import _sqlalchemy_transactions as sqlalchemy
+    return Frameworks(django, sqlalchemy)
 
 
 class CommitClient(Protocol):
@@ -83,11 +121,12 @@ class TransactionOption:
         """Validate the option `given` for `function`, and raise `TypeError` or `ValueError` if it is unusable."""
         self._name = function_name(function)
         self._given = True if given is None else given
-        self._is_async = inspect.iscoroutinefunction(function)
+        self.is_async: Final = inspect.iscoroutinefunction(function)
         self._warned: set[str] = set()
         self._default: object = None
         self.parameter: str | None = given if isinstance(given, str) else None
         """The function's parameter that takes the SQLAlchemy session. `once` neither compares nor keeps its argument."""
+        self._start_watching()
         if self.parameter is not None:
             if given not in (parameters := signature_of(function).parameters):
                 raise ValueError(
@@ -97,14 +136,29 @@ class TransactionOption:
                 self._default = default
         elif not (isinstance(self._given, bool) or callable(given)):
             self._resolve(given)
-        if not isinstance(self._given, bool) and "sqlalchemy.orm" in sys.modules:
-            from holdfast.contrib._sqlalchemy_transactions import track_connections
 
-            track_connections()
-        watch_snapshots()
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self._start_watching()  # unpickling declares the function in this process
+
+    @property
+    def frameworks(self) -> Frameworks:
+        """The frameworks that are watched for this function."""
+        return Frameworks() if self._given is False else load_frameworks()
+
+    def _start_watching(self) -> None:
+        needs_orm = not isinstance(self._given, bool) and "sqlalchemy.orm" in sys.modules
+        if needs_orm and self.frameworks.sqlalchemy is None:
+            raise TypeError(
+                f"the transaction of {self._name} needs SQLAlchemy 2, not {sys.modules['sqlalchemy'].__version__}; "
+                "install SQLAlchemy 2, or remove transaction= and commit inside the function"
+            )
+        for each in filter(None, self.frameworks):
+            each.start_watching()
 
     def find_session(self, arguments: Mapping[str, Any]) -> Any:
         """Return the SQLAlchemy session that `transaction=` selects for a call, or None. Raise `TypeError` if it is no session."""
+        self._start_watching()  # for a framework imported since the declaration, and this thread's older connections
         if self._given is True or self._given is False:
             return None
         given = self._given if self.parameter is None else arguments[self.parameter]
@@ -112,83 +166,23 @@ class TransactionOption:
 
     def find_default_session(self) -> Any:
         """Return the SQLAlchemy session that is the default of the `transaction=` parameter, if any, for use by `reconcile`."""
-        if self._default is None or "sqlalchemy.orm" not in sys.modules:
-            return None
-        from holdfast.contrib._sqlalchemy_transactions import resolve_session
-
-        return resolve_session(self._default, is_async=self._is_async)
+        self._start_watching()
+        orm = self.frameworks.sqlalchemy
+        return orm and orm.resolve_session(self._default, is_async=self.is_async)
 
     def _resolve(self, given: object) -> Any:
-        if "sqlalchemy.orm" in sys.modules:
-            from holdfast.contrib._sqlalchemy_transactions import resolve_session
-
-            if (session := resolve_session(given, is_async=self._is_async)) is not None:
-                return session
-        wanted = "AsyncSession" if self._is_async else "Session"
+        orm = self.frameworks.sqlalchemy
+        if orm and (session := orm.resolve_session(given, is_async=self.is_async)) is not None:
+            return session
+        wanted = "AsyncSession" if self.is_async else "Session"
         raise TypeError(
             f"the transaction of {self._name} is a {type(given).__name__}, which gives no current SQLAlchemy {wanted}; "
             f"pass the {wanted}, a scoped session, a function that returns it, the name of an argument, or False"
         )
 
-    def is_possible(self, session: Any) -> bool:
-        """Return whether a call could be in a database transaction: it has a SQLAlchemy `session`, or Django support is active."""
-        return session is not None or ("django.db" in sys.modules and self._given is not False)
-
-    @contextlib.contextmanager
-    def watch_writes(self, session: Any) -> Iterator[Callable[[], bool]]:
-        """Yield a function that tells whether the `with` block has written in a database transaction that is still open."""
-        checks: list[Callable[[], object]] = []
-        with contextlib.ExitStack() as stack:
-            if "django.db" in sys.modules and self._given is not False:
-                from holdfast.contrib._django_transactions import find_transactions
-
-                checks += [stack.enter_context(each.watch_writes()) for each in find_transactions()]
-            if session is not None:
-                from holdfast.contrib._sqlalchemy_transactions import watch_writes
-
-                checks.append(watch_writes(session))
-            yield lambda: any(each() for each in checks)
-
-    def watch_unnamed_sessions(self, session: Any) -> Callable[[], str | None]:
-        """Return a function that names a new uncommitted change in a SQLAlchemy session other than `session`, or returns None."""
-        if self._given is False or "sqlalchemy.orm" not in sys.modules:
-            return lambda: None
-        from holdfast.contrib._sqlalchemy_transactions import watch_other_sessions
-
-        return watch_other_sessions(session)
-
-    def ask_database_after(self, step: Call, session: Any) -> Call:
-        """Wrap an asynchronous `step` to ask the database afterwards whether it has written. The later checks cannot await that."""
-        if not (
-            self._is_async and self._given is not False and "sqlalchemy.ext.asyncio" in sys.modules
-        ):
-            return step
-        from holdfast.contrib._sqlalchemy_transactions import call_and_ask_sessions
-
-        return Call(call_and_ask_sessions, (step, session), {})
-
-    def warn_of_old_snapshot(self, hold: ClientHold, session: Any) -> None:
-        """Warn if the caller or its SQLAlchemy `session` has a snapshot. Call this before any code runs under `hold`."""
-        given = []
-        if session is not None:
-            from holdfast.contrib._sqlalchemy_transactions import list_transactions
-
-            given = list_transactions(session)
-        snapshots.warn_of_old_snapshot(hold, given)
-
     def list_open(self, session: Any) -> list[Transaction]:
         """Return the calling thread's open Django transactions, and the open transaction of the SQLAlchemy `session`."""
-        found: list[Transaction] = []
-        if "django.db" in sys.modules and self._given is not False:
-            from holdfast.contrib._django_transactions import find_transactions
-
-            found += find_transactions()
-        if session is not None:
-            from holdfast.contrib._sqlalchemy_transactions import SessionCommit, is_in_transaction
-
-            if is_in_transaction(session):
-                found.append(SessionCommit.of(session))
-        return found
+        return [it for each in self.frameworks if each for it in each.list_open(session)]
 
     def list_awaited(
         self, session: Any, arguments: Mapping[str, Any], client: CommitClient
@@ -202,7 +196,7 @@ class TransactionOption:
                     )
         awaited = []
         for each in self.list_open(session):
-            is_unawaitable = self._is_async and not each.is_awaitable
+            is_unawaitable = self.is_async and session not in each.owners  # Django cannot await
             if (obstacle := _ASYNC_IN_DJANGO if is_unawaitable else each.obstacle) is not None:
                 self._warn_of_early_result(obstacle)
                 continue
@@ -218,11 +212,8 @@ class TransactionOption:
 
     async def warn_of_blocking_caller(self) -> None:
         """Warn if an `async def` runs under `async_to_sync` in a Django transaction, which belongs to another thread."""
-        if "django.db" in sys.modules and self._given is not False:
-            from holdfast.contrib._django_transactions import is_awaited_in_transaction
-
-            if await is_awaited_in_transaction():
-                self._warn_of_early_result(_ASYNC_IN_DJANGO)
+        if (django := self.frameworks.django) and await django.is_awaited_in_transaction():
+            self._warn_of_early_result(_ASYNC_IN_DJANGO)
 
     def _warn_of_early_result(self, reason: str) -> None:
         self._warn(

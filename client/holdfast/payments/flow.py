@@ -365,11 +365,12 @@ class PaymentCall(OnceCall):
         if progress.unbooked:
             self.hold.outcome = None
         for each in progress.unbooked:
-            describe_changes = function.transaction.watch_unnamed_sessions(self.session)
+            orm = function.transaction.frameworks.sqlalchemy
+            describe_changes = orm.watch_other_sessions(self.session) if orm else None
             yield from self._call_user(
                 function.build_book_call(self._body.args, self._body.kwargs, each)
             )
-            if change := describe_changes():
+            if describe_changes and (change := describe_changes()):
                 raise TypeError(
                     f"book has left uncommitted changes in a SQLAlchemy session that {function.name} does not know, "
                     f"so {self.keys[0]!r} stays open; commit them in book, or pass the session to payment as transaction=. "

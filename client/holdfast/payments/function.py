@@ -95,8 +95,6 @@ class PaymentFunction(OnceFunction):
                 self.resend_for / DAY,
             )
         self._build_book = self._prepare_callback("book", book, _OUTCOME)
-        # Sessions are tracked from here on, because a transaction may begin before the first call.
-        self.transaction.watch_unnamed_sessions(None)
         if "celery" in sys.modules:  # a task may return the outcome
             from holdfast.contrib._celery_outcomes import register_outcomes
 

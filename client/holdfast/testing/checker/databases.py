@@ -11,6 +11,7 @@ import inspect
 import sys
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast.once.transactions import load_frameworks
 from holdfast.runtime.functions import package_of
 
 if TYPE_CHECKING:
@@ -62,9 +63,10 @@ class Databases:
 
     def end_transactions(self, *, commits: bool) -> Iterator[object]:
         """Commit or roll back the transactions begun since the last call. Yield the results, which may have to be awaited."""
-        if "sqlalchemy.orm" in sys.modules:
+        if orm := load_frameworks().sqlalchemy:
             from holdfast.contrib._sqlalchemy_transactions import end_transaction, list_own_sessions
 
+            orm.start_watching()  # also for a handler with `transaction=False`
             yield from (end_transaction(each, commits=commits) for each in list_own_sessions())
         while self._connections:
             connection = self._connections.pop()
