@@ -141,7 +141,7 @@ class _WatchingWrapper:
             if not has_survived_failure(driver_connection, error):
                 self.watch.note_failure()
             raise
-        self.watch.note_statement(_read_text(sql, driver_connection))
+        self.watch.note_statement(sql, driver_connection)
         return result
 
 
@@ -160,9 +160,8 @@ class _SnapshotWrapper:
 
     def __call__(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
         if self._connection.in_atomic_block:
-            driver = self._connection.connection
             self._watch.note_statement(
-                _read_text(sql, driver), None, driver, self._mark_transaction
+                sql, None, self._connection.connection, self._mark_transaction
             )
         return execute(sql, *arguments)
 
@@ -185,12 +184,6 @@ class _TransactionMarker:
 
     def __call__(self) -> None:
         pass
-
-
-def _read_text(sql: Any, driver_connection: object) -> str:
-    if hasattr(sql, "as_string"):  # composed with psycopg
-        sql = sql.as_string(driver_connection)
-    return sql.decode("latin-1") if isinstance(sql, bytes) else str(sql)
 
 
 def start_watching() -> None:

@@ -69,7 +69,7 @@ class _TransactionWatch(StatementWatch):
         sqlite = find_driver_connection(connection) if name == "sqlite" else None
         super().__init__(_DATABASES.get(name, name), sqlite)
         self.transaction: Final = transaction and weakref.ref(transaction)
-        self.unread: Final[list[tuple[str, weakref.ref[object]]]] = []
+        self.unread: Final[list[tuple[object, weakref.ref[object]]]] = []
         """The statements and their execution contexts. A statement is added before it runs, and removed if it fails."""
 
 
@@ -80,7 +80,7 @@ def watch_statements() -> None:
     event.listen(Engine, "handle_error", _note_error)
 
 
-def _announce_statement(_: object, statement: str, *details: Any) -> None:
+def _announce_statement(_: object, statement: object, *details: Any) -> None:
     if (context := details[-1]) is None:
         return
     connection = context.root_connection
@@ -115,7 +115,7 @@ def find_watch(
             watch.last_write = EARLIER_WRITE
     elif watch.unread[unread_max:]:
         while watch.unread:
-            watch.note_statement(watch.unread.pop(0)[0])
+            watch.note_statement(watch.unread.pop(0)[0], find_driver_connection(connection))
     return watch
 
 
@@ -263,8 +263,8 @@ def _note_error(context: ExceptionContext) -> None:
     """Forget a failed statement, and remember the failure if it may have rolled the transaction back."""
     if (connection := context.connection) is None or connection not in _statements:
         return
-    unread, failed = _statements[connection].unread, context.statement and context.execution_context
-    if failed and unread and unread[-1][1]() is failed:
+    unread, failed = _statements[connection].unread, context.execution_context
+    if context.statement is not None and failed and unread and unread[-1][1]() is failed:
         unread.pop()
     driver_connection, listeners = find_driver_connection(connection), _find_listeners(connection)
     if driver_connection is not None:

@@ -104,7 +104,9 @@ _TAKES_SNAPSHOT: Final = {
         r"[\s(]*(?:select|with)\b(?=.*\bfrom\b)(?!.*\b(?:for\s+(?:update|share)|share\s+mode)\b)",
         re.DOTALL,
     ),
-    "postgresql": re.compile(r"[\s(]*(?:select|with|insert|update|delete|merge|call|declare)\b"),
+    "postgresql": re.compile(
+        r"[\s(]*(?:select|with|insert|update|delete|merge|call|declare|<unreadable)\b"
+    ),
 }
 
 next_position: Final = itertools.count(2).__next__
@@ -200,10 +202,11 @@ class StatementWatch:
         self._last_guess, self._changes = NO_WRITE, changes
         return self.last_write
 
-    def note_statement(self, sql: str) -> None:
-        """Update the tracked writes and savepoints after a SQL statement has succeeded."""
+    def note_statement(self, statement: object, driver_connection: object = None) -> None:
+        """Update the tracked writes and savepoints after a SQL statement has succeeded. One that is no `str` counts as a write."""
+        sql = _read_text(statement, driver_connection)
         judge = _judge_write if len(sql) <= _CACHED_CHARACTERS_MAX else _judge_write.__wrapped__
-        if (is_write := judge(sql, self._database)) is None:
+        if (is_write := not isinstance(statement, str) or judge(sql, self._database)) is None:
             self._last_guess = Write(next_position(), sql)
         elif is_write:
             self.last_write = Write(next_position(), sql)
@@ -274,10 +277,14 @@ class SnapshotWatch:
         self._reader: weakref.ref[snapshots.DatabaseTransaction] | None = None
 
     def note_statement(
-        self, sql: str, level: str | None, connection: Any, find_transaction: Callable[[], Any]
+        self,
+        statement: object,
+        level: str | None,
+        connection: Any,
+        find_transaction: Callable[[], Any],
     ) -> None:
         """Note a statement that is about to run on the DB-API `connection`. `level` overrides the connection's usual level."""
-        if match := _SET_LEVEL.match(sql):
+        if match := _SET_LEVEL.match(sql := _read_text(statement)):
             if match["level"]:
                 self._chooser, self._chosen_level = weakref.ref(find_transaction()), match["level"]
             else:
@@ -307,6 +314,18 @@ class SnapshotWatch:
         if "'on'" in answer or getattr(connection, "autocommit", None) is True:
             return "autocommit"
         return next((each for each in _SNAPSHOT_LEVELS[self._database] if each in answer), "other")
+
+
+def _read_text(statement: Any, ran_on: object = None) -> str:
+    """Return a statement's text, or a placeholder. psycopg's objects are rendered only on an open connection that has run them."""
+    if isinstance(statement, str):
+        return str.__str__(statement)  # a subclass may be unhashable
+    if isinstance(statement, bytes):
+        return statement.decode("latin-1")
+    is_composed = type(statement).__module__ in ("psycopg.sql", "psycopg2.sql")
+    if is_composed and not getattr(ran_on, "closed", True):
+        return str(statement.as_string(ran_on))
+    return f"<unreadable {type(statement).__name__}>"
 
 
 def _strip_quotes(sql: str) -> str:
