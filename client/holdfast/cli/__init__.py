@@ -3,3 +3,5 @@
 A command parses its arguments, calls the library, prints the result and chooses an exit code. The server and the demo
 add their commands through entry points, so this package imports neither.
 """
+
+from holdfast import exit_codes as exit_codes

@@ -37,7 +37,6 @@ from celery.utils.time import get_exponential_backoff_interval
 import holdfast
 from holdfast.blocking.flows import LockScope, run_flow
 from holdfast.contrib._celery_attempt import TaskAttempt, TaskFunction, complete_error_args
-from holdfast.contrib._celery_outcomes import register_outcomes
 from holdfast.contrib._celery_pydantic import TaskModels
 from holdfast.contrib._intercept import intercept_method
 from holdfast.exits import is_work_failure
@@ -46,6 +45,7 @@ from holdfast.keys.key_templates import KeyTemplates
 from holdfast.once import RETAIN_SECONDS, OnceFunction, check_store_and_key
 from holdfast.once.collisions import share_templates, warn_of_shared_template
 from holdfast.options import LockOptions, SkippableOptions
+from holdfast.payments.function import register_outcomes
 from holdfast.runtime.context import call_with_value
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.functions import is_coroutine_or_generator

@@ -31,7 +31,7 @@ from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 from django.db import close_old_connections
 
 import holdfast
-from holdfast.cli import exit_codes
+from holdfast import exit_codes
 from holdfast.contrib._django_transactions import list_open
 from holdfast.contrib._intercept import intercept_method
 from holdfast.exits import is_work_failure

@@ -71,6 +71,7 @@ class OnceDefinition(Protocol):
     """The members of `OnceFunction` that `OnceCall` uses."""
 
     name: str
+    can_find: bool
     retain_ms: int
     final_codec: FinalErrorCodec
     transaction: TransactionOption

@@ -158,6 +158,7 @@ class OnceFunction:
         )
         self.final_codec: FinalErrorCodec = FinalErrorCodec(final, error_names)
         self._recover: Callable[..., Any] | None = options.pop("recover", None)
+        self.can_find: bool = self._recover is not None
         self._verify = _check_verify(options.pop("verify", False), has_recover=self.has_recover)
         self._warned_periods: deque[int] = deque(maxlen=_WARNED_PERIODS_MAX)
         values = option_values(lock_options(options, wrap_callback))

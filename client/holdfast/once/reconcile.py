@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
-from typing import TYPE_CHECKING, Any, Final, TypedDict, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypedDict, cast, runtime_checkable
 
 from holdfast.errors import (
     AlreadyDone,
@@ -27,7 +27,6 @@ from holdfast.once.flow import NOT_DONE, PENDING_NOT_FOUND_MESSAGE
 from holdfast.once.function import OnceFunction, find_once_function
 from holdfast.once.restoring import ArgumentsUnavailable
 from holdfast.options import is_number
-from holdfast.payments.flow import PaymentCall
 from holdfast.results.reconciliation import ReconciledKey
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.wire import MS_PER_SECOND
@@ -98,6 +97,13 @@ class ReconcileOptions:
             raise ValueError(f"rerun must be True or False, not {self.rerun!r}")
 
 
+@runtime_checkable
+class _SelfReconciling(Protocol):
+    """A call that has its own rules for a locked key, as that of a payment has."""
+
+    def reconcile(self, *, has_all_arguments: bool) -> Flow: ...
+
+
 class KeyLookup:
     """The reconciliation of one key: lock the key, ask the provider what happened, and record the answer."""
 
@@ -135,7 +141,7 @@ class KeyLookup:
             if attempt.recovering is None:
                 return self._report("changed", "it has been reopened meanwhile")
             return self._report("busy", "another call has just tried it")
-        if isinstance(call, PaymentCall):
+        if isinstance(call, _SelfReconciling):
             return self._report(
                 *(yield from call.reconcile(has_all_arguments=restored.is_complete))
             )
@@ -151,7 +157,7 @@ class KeyLookup:
     @property
     def has_recover(self) -> bool:
         """Whether the first function of the user that `run` calls is `recover` or `find`, which may safely be cancelled."""
-        return not isinstance(self._call, PaymentCall) or self._call.function.can_find
+        return self._call.function.can_find
 
     def _adopt_session(self) -> bool:
         """Take over the transaction of the call's session if it is free. Return False if another lookup uses the session."""

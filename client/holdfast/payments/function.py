@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import inspect
 import logging
 import math
 import sys
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any, ClassVar, Final, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, ClassVar, Final, TypedDict, Unpack, get_args
 
 from holdfast.locking.flows import Call
 from holdfast.once.function import DAY, OnceFunction
 from holdfast.once.serialization.results import ResultCodec
 from holdfast.options import is_number
 from holdfast.payments.flow import PaymentCall
+from holdfast.payments.outcomes import Outcome
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.functions import is_coroutine_or_generator, signature_of
 
@@ -96,8 +98,6 @@ class PaymentFunction(OnceFunction):
             )
         self._build_book = self._prepare_callback("book", book, _OUTCOME)
         if "celery" in sys.modules:  # a task may return the outcome
-            from holdfast.contrib._celery_outcomes import register_outcomes
-
             register_outcomes()
 
     @staticmethod
@@ -172,6 +172,22 @@ class PaymentFunction(OnceFunction):
             if name != other and (other in own.parameters or other == "outcome"):
                 raise TypeError(f"{option} would get {name!r} as {other!r}; give it {wanted}")
         return build
+
+
+@functools.cache
+def register_outcomes() -> None:
+    """Register the payment outcome classes with Celery's JSON codec. Decoded as a plain dict, a decline would be truthy."""
+    from kombu.utils.json import register_type
+
+    for kind in get_args(Outcome):
+        marker = f"holdfast.{kind.__name__}"
+        register_type(kind, marker, dataclasses.asdict, functools.partial(_build_outcome, kind))
+
+
+def _build_outcome(kind: type, fields: dict[str, Any]) -> Any:
+    if "check_after" in fields:  # its unit is settled
+        return kind(fields["check_after"])
+    return kind(**fields)
 
 
 def _parse_duration(option: str, given: Duration) -> float:

@@ -1,4 +1,4 @@
-"""Exit codes of the `holdfast` command, on which scripts depend.
+"""Exit codes of the `holdfast` command and of Django's management commands, on which scripts depend.
 
 They follow flock(1) for conflicts, sysexits.h for unavailability and temporary failure, and the shell for commands that
 cannot be run or are killed by a signal.
