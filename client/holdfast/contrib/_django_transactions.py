@@ -53,6 +53,11 @@ class DjangoTransaction:
         self.owners = (connection,)
 
     @property
+    def is_active(self) -> bool:
+        """Whether an `atomic` block is open."""
+        return bool(self.owner.in_atomic_block)
+
+    @property
     def obstacle(self) -> str | None:
         """A message that explains why Holdfast cannot detect this transaction's commit, or None if it can."""
         if self.owner.in_atomic_block and getattr(self.owner, "commit_on_exit", True):
@@ -165,25 +170,11 @@ class _SnapshotWrapper:
             )
         return execute(sql, *arguments)
 
-    def _mark_transaction(self) -> _TransactionMarker:
-        marker, found = _TransactionMarker(self._connection), DjangoTransaction(self._connection)
+    def _mark_transaction(self) -> DjangoTransaction:
+        found = DjangoTransaction(self._connection)
         if _is_in_transaction(self._connection) and found.obstacle is None:
-            self._connection.on_commit(marker)
-        return marker
-
-
-class _TransactionMarker:
-    """A commit callback that stands for a transaction. Only Django keeps it alive, and drops it when the transaction ends."""
-
-    def __init__(self, connection: Any) -> None:
-        self._connection = connection
-
-    @property
-    def is_active(self) -> bool:
-        return bool(self._connection.in_atomic_block)
-
-    def __call__(self) -> None:
-        pass
+            self._connection.on_commit(lambda: found)  # keeps it alive until the transaction ends
+        return found
 
 
 def start_watching() -> None:

@@ -16,7 +16,7 @@ import logging
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import Engine, event, exc, util
+from sqlalchemy import event, exc, util
 
 from holdfast.contrib._statement_watch import (
     EARLIER_WRITE,
@@ -73,14 +73,8 @@ class _TransactionWatch(StatementWatch):
         """The statements and their execution contexts. A statement is added before it runs, and removed if it fails."""
 
 
-def watch_statements() -> None:
-    """Start watching the statements of all engines."""
-    for name in ("do_execute", "do_executemany", "do_execute_no_params"):
-        event.listen(Engine, name, _announce_statement)
-    event.listen(Engine, "handle_error", _note_error)
-
-
-def _announce_statement(_: object, statement: object, *details: Any) -> None:
+def announce_statement(_: object, statement: object, *details: Any) -> None:
+    """Note a statement that a dialect is about to run."""
     if (context := details[-1]) is None:
         return
     connection = context.root_connection
@@ -259,7 +253,7 @@ def _will_roll_back(connection: Connection) -> bool:
     return False
 
 
-def _note_error(context: ExceptionContext) -> None:
+def note_error(context: ExceptionContext) -> None:
     """Forget a failed statement, and remember the failure if it may have rolled the transaction back."""
     if (connection := context.connection) is None or connection not in _statements:
         return

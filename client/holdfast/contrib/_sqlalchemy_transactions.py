@@ -11,16 +11,17 @@ from contextlib import nullcontext
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-from sqlalchemy import Connection, event
+from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session, SessionTransactionOrigin, sessionmaker
 
 from holdfast.contrib._sqlalchemy_connections import (
     ConnectionWatch,
+    announce_statement,
     ask_postgresql,
     find_driver_connection,
     find_last_write,
     find_watch,
-    watch_statements,
+    note_error,
 )
 from holdfast.contrib._statement_watch import NO_WRITE, next_position
 from holdfast.fencing.transactions import is_autocommitting
@@ -67,7 +68,9 @@ def start_watching() -> None:
     """Start recording the connections and writes of all SQLAlchemy sessions, as a transaction may begin before a `once` call."""
     event.listen(Session, "after_transaction_create", _note_transaction)
     event.listen(Session, "after_begin", _note_connection)
-    watch_statements()
+    for name in ("do_execute", "do_executemany", "do_execute_no_params"):
+        event.listen(Engine, name, announce_statement)
+    event.listen(Engine, "handle_error", note_error)
 
 
 def _note_transaction(_: Session, transaction: SessionTransaction) -> None:
@@ -224,7 +227,7 @@ def resolve_session(given: object, *, is_async: bool) -> Session | None:
 
 
 def list_open(session: Session | None) -> list[SessionCommit]:
-    """Return the `SessionCommit` of `session` if it or one of its connections has a transaction. It lives as long as the session."""
+    """Return the session's only `SessionCommit` if the session or one of its connections has a transaction."""
     if session is None or not (session.in_transaction() or _list_open_connections(session)):
         return []
     found = session.info.get(_INFO_KEY)

@@ -47,14 +47,17 @@ class NotCommitted(Exception):
     """The error type recorded on an in-doubt key when the caller's database transaction did not commit. Never raised."""
 
 
-class _Function(Protocol):
+class FunctionState(Protocol):
+    """The members of `OnceFunction` that this module uses."""
+
     name: str
     retain_ms: int
     transaction: TransactionOption
 
     def iterate_alternatives(
         self, options: AttemptOptions, arguments: dict[str, Any]
-    ) -> Iterator[AttemptOptions]: ...
+    ) -> Iterator[AttemptOptions]:
+        """Yield copies of `options` with the argument hashes that older versions of the function computed for this call."""
 
 
 class CallState(Protocol):
@@ -72,7 +75,7 @@ class CallState(Protocol):
     session: Any
 
     @property
-    def function(self) -> _Function:
+    def function(self) -> FunctionState:
         """The `once` function that is being called."""
 
     def take_key(self) -> Flow:

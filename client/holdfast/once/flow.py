@@ -30,12 +30,12 @@ from holdfast.once.serialization.results import CONVERSION_ERRORS
 from holdfast.runtime.mistakes import warn_at_caller
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
 
     from holdfast.locking.flows import Flow
     from holdfast.once.serialization.errors import FinalErrorCodec
     from holdfast.once.serialization.results import ResultCodec
-    from holdfast.once.transactions import CommitClient, TransactionOption
+    from holdfast.once.transactions import CommitClient
     from holdfast.options import AttemptOptions
     from holdfast.sessions.hold import ClientHold
 
@@ -67,14 +67,11 @@ NOT_DONE: Final = NotDone.NOT_DONE
 """Returned by `recover` if the earlier attempt had no effect, so that the body runs again."""
 
 
-class OnceDefinition(Protocol):
+class OnceDefinition(commits.FunctionState, Protocol):
     """The members of `OnceFunction` that `OnceCall` uses."""
 
-    name: str
     can_find: bool
-    retain_ms: int
     final_codec: FinalErrorCodec
-    transaction: TransactionOption
 
     @property
     def codec(self) -> ResultCodec:
@@ -91,11 +88,6 @@ class OnceDefinition(Protocol):
 
     def build_recover_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         """Build a `Call` that invokes `recover` with the decorated function's arguments."""
-
-    def iterate_alternatives(
-        self, options: AttemptOptions, arguments: dict[str, Any]
-    ) -> Iterator[AttemptOptions]:
-        """Yield copies of `options` with the argument hashes that older versions of the function computed for this call."""
 
 
 class OnceCall:

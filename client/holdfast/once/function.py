@@ -159,6 +159,8 @@ class OnceFunction:
         self.final_codec: FinalErrorCodec = FinalErrorCodec(final, error_names)
         self._recover: Callable[..., Any] | None = options.pop("recover", None)
         self.can_find: bool = self._recover is not None
+        """Whether a callback can find out if an earlier attempt took effect."""
+        self.has_recover: bool = self.can_find
         self._verify = _check_verify(options.pop("verify", False), has_recover=self.has_recover)
         self._warned_periods: deque[int] = deque(maxlen=_WARNED_PERIODS_MAX)
         values = option_values(lock_options(options, wrap_callback))
@@ -322,11 +324,6 @@ class OnceFunction:
                 key,
                 self.name,
             )
-
-    @property
-    def has_recover(self) -> bool:
-        """Whether the function has a `recover` callback to find out if an earlier attempt took effect."""
-        return self._recover is not None
 
     @functools.cached_property
     def codec(self) -> ResultCodec:

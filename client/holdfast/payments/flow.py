@@ -72,7 +72,6 @@ _UNRECORDED_REQUEST: Final = (
 class PaymentDefinition(OnceDefinition, Protocol):
     """The members of `PaymentFunction` that `PaymentCall` uses."""
 
-    can_find: bool
     begins_with_lookup: bool
     resend_for: float
     processing_max: float

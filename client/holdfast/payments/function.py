@@ -85,7 +85,9 @@ class PaymentFunction(OnceFunction):
         self.keeper.alternative = "look it up inside the handler"
         self.keeper.infers_classes = True
         self._options_for = functools.partial(self._build_options, self._options_for)
-        self.can_find: bool = find is not None
+        self.can_find = find is not None
+        # Even without `find`, `reconcile` can book outcomes and report in-doubt keys.
+        self.has_recover = True
         self._signature = signature_of(function)
         if find is not None:
             self._build_find = self._prepare_callback("find", find)
@@ -103,11 +105,6 @@ class PaymentFunction(OnceFunction):
     @staticmethod
     def _build_options(build: Callable[..., Any], *args: Any, **flags: bool) -> Any:
         return build(*args, **{**flags, "verify": True, "payment": True})
-
-    @property
-    def has_recover(self) -> bool:
-        """Always True, so `reconcile` accepts the handler. Even without `find`, it can book outcomes and report in-doubt keys."""
-        return True
 
     @functools.cached_property
     def codec(self) -> ResultCodec:

@@ -86,7 +86,7 @@ class Worker:
         self.function: OnceFunction = function
         self.is_async: bool = inspect.iscoroutinefunction(function.body)
         self.is_payment: bool = isinstance(function, PaymentFunction)
-        self.can_look: bool = getattr(function, "can_find", function.has_recover)
+        self.can_look: bool = function.can_find
         self.lookup_name: str = "find" if self.is_payment else "recover"
         self.cluster: _SuccessorCluster = _SuccessorCluster()
         self.delivery: Delivery | None = None
