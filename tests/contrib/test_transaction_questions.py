@@ -10,6 +10,7 @@ from contextlib import nullcontext, suppress
 import pytest
 import sqlalchemy
 from django.db import connections
+from psycopg import sql
 from sqlalchemy import orm, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
@@ -24,6 +25,7 @@ from .test_transactions import (
     AlchemyDatabase,
     both,
     only_alchemy,
+    only_django,
     open_shop,
     rolled_back,
     warnings_in,
@@ -66,6 +68,7 @@ def url(request, database):
 @pytest.fixture
 def shop(kind, database, url, locks):
     with open_shop(kind, url, locks.address) as made:
+        made.define()  # starts the watching
         made.book("first")
         if database in WRITING_FUNCTIONS:
             made.database.execute(WRITING_FUNCTIONS[database])
@@ -203,6 +206,83 @@ async def test_async_session_is_asked_whether_it_has_written(locks, postgres_url
         with pytest.raises(TypeError, match="SELECT log"):
             await collect("p")
     await engine.dispose()
+
+
+def run_on_driver(shop, statement):
+    if isinstance(shop.database, AlchemyDatabase):
+        shop.database.session.connection().exec_driver_sql(statement).close()
+    else:
+        shop.database.execute(statement)
+
+
+def compose(statement):
+    return sql.Composed([sql.SQL(statement)])
+
+
+class UnhashableText(str):
+    __slots__ = ()
+    __hash__ = None
+
+
+class Unreadable:
+    def __str__(self, *_):
+        raise AssertionError("a listener has read the statement")
+
+    as_string = __str__
+
+
+@both
+@pytest.mark.parametrize("database", [POSTGRES])
+@pytest.mark.parametrize(
+    ("convert", "state"),
+    [
+        (str, "declined"),
+        (UnhashableText, "declined"),
+        (str.encode, "in_doubt"),
+        (compose, "in_doubt"),
+    ],
+)
+def test_read_counts_as_a_write_only_if_it_is_no_text(shop, convert, state):
+    collect = define_refusal(shop, lambda _: run_on_driver(shop, convert(READ)))
+    with pytest.raises(Refused), shop.database.begin():
+        collect("o")
+    assert shop.state() == state
+
+
+@both
+@pytest.mark.parametrize("database", [POSTGRES])
+@pytest.mark.parametrize("convert", [str.encode, compose])
+@pytest.mark.parametrize(
+    ("verb", "totals"), [("ROLLBACK TO", (1, 1, "in_doubt")), ("RELEASE", (1, 2, "done"))]
+)
+def test_savepoint_is_followed_in_statements_that_are_no_text(shop, convert, verb, totals):
+    with shop.database.begin():
+        run_on_driver(shop, convert("SAVEPOINT a"))
+        shop.define()("o")
+        run_on_driver(shop, convert(f"{verb} a"))
+    assert shop.totals() == totals
+
+
+@both
+@ask_each
+@pytest.mark.parametrize("statement", [None, 5, Unreadable()], ids=["None", "int", "object"])
+def test_unreadable_statement_reaches_the_applications_own_hook_and_counts_as_a_write(
+    shop, statement
+):
+    def run(_):
+        if isinstance(shop.database, AlchemyDatabase):
+            engine, name = shop.database.engine, "before_cursor_execute"
+            sqlalchemy.event.listen(engine, name, lambda *_: (statement, ()), retval=True)
+            sqlalchemy.event.listen(engine, "do_execute", lambda *_: True)
+            run_on_driver(shop, READ)
+            return
+        connection = connections[shop.database.alias]
+        with connection.execute_wrapper(lambda *_: None), connection.cursor() as cursor:
+            cursor.execute(statement)
+
+    with pytest.raises(Refused), shop.database.begin():
+        define_refusal(shop, run)("o")
+    assert shop.state() == "in_doubt"
 
 
 COUNT_CALLS = """
@@ -377,6 +457,20 @@ def test_default_level_of_mysql_warns_unless_the_connection_has_another(shop, wa
     assert count_warnings(caplog) == (way != "level set by a listener")
 
 
+@only_django
+@pytest.mark.parametrize("database", [POSTGRES])
+def test_connection_that_the_declaration_has_missed_is_watched_from_the_next_call(shop, caplog):
+    set_level(shop, "REPEATABLE READ")
+    collect = shop.define()
+    shop.database.execute(READ)
+    connections[shop.database.alias].execute_wrappers.clear()
+    collect("o")
+    with shop.database.begin():
+        shop.database.execute(READ)
+        collect("p")
+    assert count_warnings(caplog) == 1
+
+
 async def test_async_lock_warns_only_the_task_that_has_the_snapshot(locks, postgres_url, caplog):
     engine = create_async_engine(postgres_url, isolation_level="REPEATABLE READ")
     async with holdfast.connect(locks.address) as hf, AsyncSession(engine) as session:
@@ -385,6 +479,7 @@ async def test_async_lock_warns_only_the_task_that_has_the_snapshot(locks, postg
             async with hf.lock("k"):
                 return count_warnings(caplog)
 
+        hf.once("starts the watching")(take_lock)
         await session.execute(text("SELECT 1"))
         assert (await asyncio.create_task(take_lock()), await take_lock()) == (0, 1)
     await engine.dispose()

@@ -1,0 +1,132 @@
+"""Tests of when Holdfast installs hooks in SQLAlchemy and Django. Hooks outlive a client, so each program has its own process."""
+
+from __future__ import annotations
+
+import pickle
+import subprocess
+import sys
+
+import pytest
+
+from holdfast.once.transactions import TransactionOption
+
+pytestmark = pytest.mark.slow
+
+CLIENT = """
+import holdfast
+hf, PAID = holdfast.connect_sync("memory://"), holdfast.Paid("ch_1")
+def define_payment(book=bool, **options):
+    return hf.payment("p", find=None, book=lambda outcome: book(), resend_for=0, **options)(lambda: PAID)
+"""
+FRAMEWORKS = """
+import django, sqlalchemy
+from django.conf import settings
+from django.db import connection
+from django.db.backends.signals import connection_created
+from sqlalchemy import orm
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.postgresql"}}, HOLDFAST_ADDRESS="memory://")
+django.setup()
+wrappers = connection.execute_wrappers
+engine = sqlalchemy.create_engine("sqlite://")
+session = orm.Session(engine)
+def list_hooks():
+    found = {"signal": connection_created.receivers, "wrapper": wrappers}
+    for name, it in {"engine": engine, "pool": sqlalchemy.Pool(None), "dialect": engine.dialect, "session": orm.Session()}.items():
+        found[name] = any(getattr(it.dispatch, each) for each in it.dispatch._event_names)
+    return [name for name, each in found.items() if each]
+"""
+CELERY = """
+import celery
+from holdfast.contrib.celery import LockedTask, OnceTask
+app = celery.Celery(broker="memory://")
+app.conf.holdfast_address = "memory://"
+def work(): pass
+"""
+WITHOUT_TRANSACTIONS = """
+import asyncio, pickle
+from django.core.management import call_command
+from holdfast.contrib.django import LockedCommand
+from holdfast.fencing.sql import SqlGuard, fences_table
+
+table = fences_table(sqlalchemy.MetaData())
+table.create(engine)
+with holdfast.connect_sync("sqlite:///locks.db") as other, other.lock("k") as grant, session.begin():
+    SqlGuard(table).raise_floor(session, "k", grant.fence)
+    pickle.loads(pickle.dumps(other)).close()
+
+async def main():
+    async with holdfast.connect("memory://") as client, client.lock("k"):
+        pass
+asyncio.run(main())
+
+class Command(LockedCommand):
+    lock = "k"
+    def handle(self, **options): pass
+call_command(Command())
+
+app.task(name="a", base=LockedTask, lock="k")(work)()
+app.task(name="b", base=OnceTask, once="task", once_transaction=False)(work)()
+hf.once("o", transaction=False)(work)()
+collect = define_payment(transaction=False)
+collect()
+hf.reconcile(collect)
+"""
+ALL_HOOKS = ["signal", "wrapper", "dialect", "session"]
+
+
+@pytest.fixture
+def list_hooks_after(tmp_path):
+    def run(*parts):
+        command = [sys.executable, "-c", "\n".join((*parts, "print(*list_hooks())"))]
+        return subprocess.check_output(command, text=True, cwd=tmp_path).split()  # noqa: S603 - this Python
+
+    return run
+
+
+def test_plain_locks_and_functions_without_transactions_install_nothing(list_hooks_after):
+    assert list_hooks_after(FRAMEWORKS, CLIENT, CELERY, WITHOUT_TRANSACTIONS) == []
+
+
+@pytest.mark.parametrize(
+    "declaration",
+    [
+        "hf.once('o')(work)",
+        "define_payment()",
+        "app.task(base=OnceTask, once='o')(work); app.finalize()",
+    ],
+)
+def test_declaration_starts_the_watching_before_any_call(list_hooks_after, declaration):
+    assert list_hooks_after(FRAMEWORKS, CLIENT, CELERY, declaration) == ALL_HOOKS
+
+
+@pytest.mark.parametrize(("given", "hooks"), [(True, ALL_HOOKS), (False, [])])
+def test_unpickled_option_watches_like_a_declared_one(list_hooks_after, given, hooks):
+    data = pickle.dumps(TransactionOption(print, given))
+    assert list_hooks_after(FRAMEWORKS, f"import pickle; pickle.loads({data!r})") == hooks
+
+
+def test_framework_imported_after_the_declaration_is_watched_from_the_first_call(list_hooks_after):
+    assert list_hooks_after(CLIENT, "f = hf.once('o')(lambda: 1)", FRAMEWORKS, "f()") == ALL_HOOKS
+
+
+def test_result_waits_for_a_transaction_older_than_the_declaration(list_hooks_after):
+    program = """
+session.execute(sqlalchemy.text("CREATE TABLE orders (id text)"))
+define_payment(transaction=session)()
+assert hf.read_lock("p").holders
+session.commit()
+assert hf.read_lock("p").closed.by == "done"
+"""
+    assert list_hooks_after(FRAMEWORKS, CLIENT, program) == ALL_HOOKS
+
+
+def test_unsupported_sqlalchemy_is_not_watched_and_only_a_named_session_raises(list_hooks_after):
+    old = "sqlalchemy.__version__ = '1.4.54'; del sqlalchemy.Engine, sqlalchemy.Connection"
+    program = """
+import pytest
+assert (hf.once("o")(lambda: 1)(), define_payment()()) == (1, PAID)
+for given in (session, orm.scoped_session(orm.sessionmaker()), lambda: session, "db"):
+    with pytest.raises(TypeError, match="needs SQLAlchemy 2, not 1.4.54"):
+        hf.once("o", transaction=given)(lambda db: 1)
+"""
+    assert list_hooks_after(FRAMEWORKS, old, CLIENT, program) == ["signal", "wrapper"]
