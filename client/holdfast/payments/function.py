@@ -85,7 +85,7 @@ class PaymentFunction(OnceFunction):
         self.keeper.alternative = "look it up inside the handler"
         self.keeper.infers_classes = True
         self._options_for = functools.partial(self._build_options, self._options_for)
-        self.can_find = find is not None
+        self.can_find: bool = find is not None
         # Even without `find`, `reconcile` can book outcomes and report in-doubt keys.
         self.has_recover = True
         self._signature = signature_of(function)
