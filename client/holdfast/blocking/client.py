@@ -33,7 +33,6 @@ from holdfast.errors import ClientClosed, NotAcquired
 from holdfast.exits import is_work_failure
 from holdfast.keys.key_templates import KeyTemplates
 from holdfast.keys.key_validation import to_key_tuple
-from holdfast.locking.core import watch_snapshots
 from holdfast.locking.decorator import (
     OnHeld,
     P,
@@ -145,7 +144,6 @@ class Client(BlockingClusterCalls):
         self._starting = threading.RLock()
         self._local = threading.local()
         forks.register_for_fork_reset(self)
-        watch_snapshots()
         if settings.store is None:  # now, because the first call may come from a signal handler
             importlib.import_module("holdfast.connection.stream.stream_transport")
 
