@@ -454,7 +454,7 @@ class AsyncClient(ClusterCalls):
             @wraps(function)
             async def run(*args: P.args, **kwargs: P.kwargs) -> R:
                 await once.transaction.warn_of_blocking_caller()
-                await self._current_core().acquirer.wait_while_crowded(30.0)
+                await self._current_core().acquirer.wait_while_crowded(once.wait_seconds)
                 with once.begin_call(args, kwargs, self) as flow:
                     result: R = await run_flow(flow, self)
                     return result
@@ -491,7 +491,7 @@ class AsyncClient(ClusterCalls):
 
         once, leading = find_once_function(function, is_async=True)
         await once.transaction.warn_of_blocking_caller()
-        await self._current_core().acquirer.wait_while_crowded(30.0)
+        await self._current_core().acquirer.wait_while_crowded(once.wait_seconds)
         with once.begin_call((*leading, *args), kwargs, self, is_settling=True) as flow:
             result: R | NotDone = await run_flow(flow, self)
             return result

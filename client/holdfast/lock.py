@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from holdfast.grant import NOT_PICKLABLE_MESSAGE
-from holdfast.runtime.background import find_running_loop
+from holdfast.runtime.background import find_running_task
 from holdfast.runtime.mistakes import (
     ActsWhenUsed,
     begins_when_called,
@@ -30,6 +31,12 @@ if TYPE_CHECKING:
 
 G = TypeVar("G", bound="Grant")
 
+LISTED_ENTRIES_MAX: Final = 32
+_listed: Final[ContextVar[tuple[weakref.ref[LockEntry], ...]]] = ContextVar(
+    "holdfast locks", default=()
+)
+"""This context's latest uses of lock objects that may be shared, newest first. A task under `asyncio.shield` inherits them."""
+
 
 class CoreProvider(Protocol):
     """The part of the asynchronous client that a `Lock` uses."""
@@ -40,16 +47,6 @@ class CoreProvider(Protocol):
 class LockEntry:
     """One use of a lock object, from its acquire to its release. It is the user of its hold."""
 
-    __slots__ = (
-        "cancelling_before",
-        "client",
-        "driver",
-        "has_cancelled",
-        "hold",
-        "is_block",
-        "task",
-    )
-
     hold: ClientHold
     driver: Any
     """The driver of a blocking client."""
@@ -57,10 +54,8 @@ class LockEntry:
     """An asynchronous client, which must not be garbage-collected while the lock is held."""
     task: asyncio.Task[object]
     cancelling_before: int
-
-    def __init__(self, *, is_block: bool) -> None:
-        self.is_block: bool = is_block
-        self.has_cancelled: bool = False
+    is_block = True
+    has_cancelled = False
 
     def cancel_task(self) -> None:
         """Cancel the body of an `async with` block, because its lock is lost."""
@@ -75,38 +70,62 @@ class SharableLock(ActsWhenUsed):
     _entries: dict[LockEntry, None]
     _keys: tuple[str, ...]
     _refused: weakref.WeakSet[object] | None = None
+    _prune_at = 0
 
-    def _find_entry(self, find_caller: Callable[[], object]) -> LockEntry | None:
+    def _list_entry(self, *, is_block: bool) -> LockEntry:
+        """Begin a use that the caller's context remembers. Only the first block of an object needs none."""
+        if not is_block and len(self._entries) >= self._prune_at:
+            self._forget_released()
+        entry = LockEntry()
+        entry.is_block = is_block
+        earlier = [each for each in _listed.get()[:LISTED_ENTRIES_MAX] if each()]
+        _listed.set((weakref.ref(entry), *earlier))
+        return entry
+
+    def _find_entry(
+        self, find_caller: Callable[[], object], is_block: bool = True
+    ) -> LockEntry | None:
         """Return the use that the caller ends: its own innermost one, or else the oldest, which was begun on another thread."""
+        if len(self._entries) <= 1 and len(entries := list(self._entries)) <= 1:
+            return entries[0] if entries else None
+        caller = find_caller()
+        for reference in _listed.get():
+            if (entry := reference()) in self._entries and entry and entry.is_block is is_block:
+                # A blocking acquire may have run in a copy of its caller's context, so an inherited use proves nothing.
+                hold = entry.hold
+                if entry in hold.users and (hold.record is None or hold.caller is caller):
+                    return entry
         entries = list(self._entries)
-        if len(entries) > 1:
-            caller = find_caller()
-            here = [each for each in entries if is_in_context(each.hold)]
-            own = [each for each in here if each.hold.caller is caller]
-            entries = own[-1:] or here or entries
-        return entries[0] if entries else None
+        here = [each for each in entries if is_in_context(each.hold)]
+        own = [each for each in entries if each.hold.caller is caller]
+        own_here = [each for each in own if is_in_context(each.hold)]
+        of_task = own if isinstance(caller, asyncio.Task) else []
+        found = own_here[::-1] or of_task[::-1] or here or entries
+        return max(found, key=lambda each: each in each.hold.users, default=None)
 
     def _forget_released(self) -> None:
         """Drop the uses that began with `acquire` and were ended by `release_lock(grant)`."""
         for entry in list(self._entries):
             if not entry.is_block and entry not in entry.hold.users:
                 self._entries.pop(entry, None)
+        self._prune_at = 2 * len(self._entries)
 
     def _note_refusal(self, caller: object) -> None:
         if self._refused is None:
             self._refused = weakref.WeakSet()
         self._refused.add(caller)
 
-    def _prepare_release(self, caller: object, *, failed: bool) -> None:
-        """Raise `RuntimeError` if `caller` failed to acquire this lock object, and would now release another caller's lock."""
-        if (entry := self._find_entry(lambda: caller)) is None:
-            return
+    def _prepare_release(self, caller: object, *, failed: bool) -> LockEntry | None:
+        """Return the use that `release` ends. Raise `RuntimeError` if the acquire of `caller` failed, and the use is another's."""
+        if (entry := self._find_entry(lambda: caller, is_block=False)) is None:
+            return None
         if caller is not entry.hold.caller and caller in (self._refused or ()):
             raise RuntimeError(
                 "the caller's acquire of this lock object failed, so it has nothing to release"
             )
         if failed:
             entry.hold.mark_failed()
+        return entry
 
     def __repr__(self) -> str:
         # Keys may be personal data: they are left out.
@@ -145,13 +164,12 @@ class Lock(SharableLock, Generic[G]):
             NotAcquired: The lock was not granted within `wait`.
         """
         # The caller is noted now, because `asyncio.wait_for` may run the rest in a task of its own.
-        return self._acquire(asyncio.current_task() if find_running_loop() else None)
+        return self._acquire(find_running_task(), self._list_entry(is_block=False))
 
-    async def _acquire(self, caller: object) -> G:
-        self._forget_released()
+    async def _acquire(self, caller: object, entry: LockEntry) -> G:
         caller = caller or asyncio.current_task()
         try:
-            grant = await self.__aenter__(is_block=False)
+            grant = await self.__aenter__(entry)
         except BaseException:
             self._note_refusal(caller)
             raise
@@ -159,7 +177,8 @@ class Lock(SharableLock, Generic[G]):
             self._refused.discard(caller)
         return grant
 
-    async def release(self, *, failed: bool = False) -> None:
+    @begins_when_called
+    def release(self, *, failed: bool = False) -> Coroutine[Any, Any, None]:
         """Release the lock, from any task.
 
         Args:
@@ -169,16 +188,19 @@ class Lock(SharableLock, Generic[G]):
             LockLost: The lock was lost while it was held.
             RuntimeError: The lock was not acquired, or the caller's own acquire failed.
         """
-        self._prepare_release(asyncio.current_task(), failed=failed)
-        await self.__aexit__(None, None, None)
+        return self._release(find_running_task(), failed=failed)
 
-    async def __aenter__(self, *, is_block: bool = True) -> G:
+    async def _release(self, caller: object, *, failed: bool) -> None:
+        entry = self._prepare_release(caller or asyncio.current_task(), failed=failed)
+        await self.__aexit__(None, None, None, entry)
+
+    async def __aenter__(self, entry: LockEntry | None = None) -> G:
+        entry = entry or (self._list_entry(is_block=True) if self._is_used else LockEntry())
         self._is_used = True
         core = self._client._current_core()  # noqa: SLF001 - the client's interface for its locks
         task = core.loop.bind_and_get_task()
         if task is None:
             raise RuntimeError("a lock is entered in a task")
-        entry = LockEntry(is_block=is_block)
         entry.task, entry.client = task, self._client
         if core.requester.admission.places.free <= 0:
             await core.acquirer.wait_while_crowded(self._options.wait_seconds)
@@ -189,8 +211,14 @@ class Lock(SharableLock, Generic[G]):
         entry.cancelling_before = task.cancelling()
         return entry.hold.grant  # type: ignore[return-value]  # the mode of the lock decides which class it has
 
-    async def __aexit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
-        if (entry := self._find_entry(asyncio.current_task)) is None:
+    async def __aexit__(
+        self,
+        exc_type: object,
+        exc: BaseException | None,
+        tb: object,
+        entry: LockEntry | None = None,
+    ) -> None:
+        if (entry := entry or self._find_entry(asyncio.current_task)) is None:
             raise RuntimeError("the lock was not entered")
         del self._entries[entry]
         hold = entry.hold

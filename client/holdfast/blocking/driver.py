@@ -34,6 +34,7 @@ from holdfast.options import DEFAULTS
 from holdfast.results.granted import GrantResponse
 from holdfast.runtime.background import find_running_task
 from holdfast.runtime.contexts import ThreadHolderIdentity, find_pool_job
+from holdfast.runtime.threads import is_serving_calls
 from holdfast.sessions.hold import MANUAL, ClientHold
 from holdfast.sessions.ownership import add_record, newest_record
 
@@ -221,7 +222,7 @@ class BlockingDriver:
         if hold.state == "released":  # by a completion, or by another caller
             return False
         session = hold.session
-        if self.would_deadlock():
+        if self.would_deadlock() or is_serving_calls():
             self._thread.call_soon(session.clean_up, hold)
             return False
         if hold.outcome or hold.time_limit or hold.on_end or not session.is_healthy():

@@ -55,9 +55,8 @@ class BlockingLock(SharableLock, Generic[G]):
     @share_docstring(Lock.acquire)
     def acquire(self) -> G:
         """Acquire the lock without a `with` block, and return its grant."""
-        self._forget_released()
         try:
-            return self.__enter__(is_block=False)  # type: ignore[call-arg]  # mypy drops the names of special methods
+            return self.__enter__(self._list_entry(is_block=False))
         except BaseException:
             self._note_refusal(self._find_caller())
             raise
@@ -66,25 +65,29 @@ class BlockingLock(SharableLock, Generic[G]):
     @share_docstring(Lock.release)
     def release(self, *, failed: bool = False) -> None:
         """Release the lock, from any thread."""
-        self._prepare_release(self._find_caller(), failed=failed)
-        self.__exit__(None, None, None)
+        self.__exit__(None, None, None, self._prepare_release(self._find_caller(), failed=failed))
 
     def _find_caller(self) -> object:
         return self._client._find_caller()  # noqa: SLF001 - the client's interface for its locks
 
-    def __enter__(self, *, is_block: bool = True) -> G:
+    def __enter__(self, entry: LockEntry | None = None) -> G:
+        entry = entry or (self._list_entry(is_block=True) if self._is_used else LockEntry())
         self._is_used = True
-        entry = LockEntry(is_block=is_block)
         entry.driver, holder = driver_and_holder(self._client)
         entry.hold = entry.driver.acquire(self._keys, self._options, holder, entry)
         self._entries[entry] = None
         # No call may follow the grant, not even `cast`: a signal handler that raises in it would strand the lock.
         return entry.hold.grant  # type: ignore[return-value]  # the mode of the lock decides which class it has
 
-    def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
-        entry = None
+    def __exit__(
+        self,
+        exc_type: object,
+        exc: BaseException | None,
+        tb: object,
+        entry: LockEntry | None = None,
+    ) -> None:
         try:
-            if (entry := self._find_entry(self._find_caller)) is not None:
+            if (entry := entry or self._find_entry(self._find_caller)) is not None:
                 del self._entries[entry]
                 entry.driver.exit_block(entry.hold, entry, exc)
                 return

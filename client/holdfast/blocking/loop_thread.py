@@ -33,7 +33,12 @@ from holdfast.runtime import forks
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.clock import BootClock
 from holdfast.runtime.posix import HAS_POSIX
-from holdfast.runtime.threads import CALLBACK_EXECUTOR, DNS_EXECUTOR, is_patched_by_gevent
+from holdfast.runtime.threads import (
+    CALLBACK_EXECUTOR,
+    DNS_EXECUTOR,
+    ClientThread,
+    is_patched_by_gevent,
+)
 from holdfast.settings import Ports
 
 if TYPE_CHECKING:
@@ -107,7 +112,7 @@ class LoopThread:
             loop.close()
             raise
         # A daemon: a process that ends without `close` must not hang on it; its session ends by the TTL.
-        self._thread = threading.Thread(target=self._run_loop, name="holdfast", daemon=True)
+        self._thread = ClientThread(self._run_loop, "holdfast")
         try:
             self._thread.start()
         except RuntimeError:
@@ -370,7 +375,9 @@ class CrossThreadCall:
         task = self.task
         if task is None:
             self.fail_as_closed()  # it was interrupted before the loop had started the call
-        elif not (task.cancel() or task.cancelled()) and task.exception() is None:
+        elif task.cancel():  # it may succeed all the same
+            task.add_done_callback(lambda _: self.cancel_or_undo())
+        elif not task.cancelled() and task.exception() is None:
             self._undo_result(task.result())
 
     def fail_as_closed(self, reason: str = CLOSED_MESSAGE) -> None:

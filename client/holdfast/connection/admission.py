@@ -81,17 +81,15 @@ class Admission:
         longest = max([len(self.lines.get(key, ())) for key in keys])
         return longest < self.count_front() and self.kept_seats < self.capacity.seats
 
-    def note_silence(self, since: float, now: float, cause: str) -> None:
-        """Fail the queued requests that would have timed out, given a request that has had no definite answer `since` a time."""
+    def note_silence(self, since: float, tried_at: float, now: float, cause: str) -> None:
+        """Fail the queued requests that would have timed out, given one whose tries from `since` to `tried_at` got no answer."""
         if since > self._failed_at + self.timeout / 2:  # else it continues an earlier failure
             self._failing_since = since
         self._failed_at, silent_from = now, now - SILENCE_FRACTION * self.timeout
         if max(self._failing_since, self.answered_at) <= silent_from and now >= self._sweep_at:
             self._sweep_at = now + self.timeout / 20
-            message = (
-                f"the request was not sent, because earlier ones get no answer (last: {cause})"
-            )
-            self.places.fail(lambda: Unreachable(message), silent_from)
+            message = f"the request was not sent, as earlier ones get no answer (last: {cause})"
+            self.places.fail(lambda: Unreachable(message), min(silent_from, tried_at))
 
     def fail_all(self, build_error: Callable[[], Exception]) -> None:
         """Fail all queued calls, because the client closes, or has no session and cannot open one."""

@@ -22,6 +22,7 @@ from holdfast.connection.retry import LAST_TRY_SECONDS_MIN, RepeatBudget
 from holdfast.connection.stream.stream_frames import Entry, is_session_request
 from holdfast.protocol.requests import RenewBody
 from holdfast.protocol.stream_entries import ProblemEntry
+from holdfast.runtime.background import start_task
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -62,7 +63,7 @@ class LivenessMonitor:
         probing = self._probing.get(endpoint)
         if probing is None or probing.task.done():
             work = self._probe_until_silent(transport, endpoint)
-            probing = _Probing(asyncio.create_task(work, name="holdfast: probe"))
+            probing = _Probing(start_task(work, "probe"))
             self._probing[endpoint] = probing
         probing.waiters += 1
         try:

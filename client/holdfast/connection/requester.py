@@ -242,7 +242,7 @@ class Requester:
                         give_up_at = -math.inf
                     cause = state.last_error if outcome is None else outcome.message
                     on_failure(cause)
-                    self.admission.note_silence(began_at, self.clock.now(), cause)
+                    self.admission.note_silence(began_at, tries.sent_at, self.clock.now(), cause)
                     outcome = await self._prepare_retry(tries, outcome, give_up_at, ended)
                 if outcome is not None:
                     final = await self._conclude(tries, outcome)

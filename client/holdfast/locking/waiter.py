@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from holdfast.sessions.holds import HoldRegistry
 
 TURN_SECONDS: Final = 1.0
-"""The shortest turn at the store. A turn is longer by this for each seat that nobody wants."""
+"""The shortest turn at the store. A turn is longer by this for each seat that nobody wants, up to thirty times."""
 
 
 class Waiter:
@@ -47,9 +47,7 @@ class Waiter:
         """Return whether a request may be sent at once. Otherwise call `wait_for_seat`. `default_wait` is 0 for a chosen wait."""
         admission, self.wait_until, self._default_wait = self._admission, wait_until, default_wait
         if not (is_sent or self._is_at_front()):
-            return (
-                len(self._lines) > 1
-            )  # another key may decide at once, as that of finished work does
+            return len(self._lines) > 1  # another key may decide at once, as a finished one does
         # A waiting acquire looks like a slow one. So only a few take a seat without evidence that their key is held.
         if is_sent or admission.kept_seats < admission.capacity.places // 2:
             admission.places.leave()
@@ -66,11 +64,10 @@ class Waiter:
             self._taken = None
         self._leave()
         if await self._wait_for_front():
-            must_queue = admission.seats.free <= 0
-            if await self._enter(
-                admission.seats, math.inf if self._default_wait else self.wait_until
-            ):
-                if must_queue:
+            is_default_queued = self._default_wait and admission.seats.free <= 0
+            until = math.inf if self._default_wait else self.wait_until
+            if await self._enter(admission.seats, until):
+                if is_default_queued:
                     admission.seats_moved_at = clock.now()
                 self._sit(keeps_seat=admission.kept_seats < admission.capacity.seats)
                 return
@@ -95,9 +92,8 @@ class Waiter:
         front = self._admission.count_front()
         for line in self._lines.values():
             if len(line) > front and self not in islice(line, front):
-                return self._admission.capacity.detects_deadlocks and self._holds.is_holding(
-                    self._holder
-                )
+                is_holding = self._holds.is_holding(self._holder)
+                return is_holding and self._admission.capacity.detects_deadlocks
         return True
 
     async def _wait_for_front(self) -> bool:
@@ -135,7 +131,7 @@ class Waiter:
             self.wait_until, self._default_wait = now + self._default_wait, 0.0
         self._taken, self._keeps_seat = seats, keeps_seat
         self._admission.kept_seats += keeps_seat
-        turn = math.inf if keeps_seat else TURN_SECONDS * (1 + max(seats.free, 0))
+        turn = math.inf if keeps_seat else TURN_SECONDS * min(max(seats.free + 1, 1), 30)
         self.seated_until = min(self.wait_until, now + turn)
 
     def _leave(self) -> None:

@@ -163,7 +163,8 @@ class OnceFunction:
         self.has_recover: bool = self.can_find
         self._verify = _check_verify(options.pop("verify", False), has_recover=self.has_recover)
         self._warned_periods: deque[int] = deque(maxlen=_WARNED_PERIODS_MAX)
-        values = option_values(lock_options(options, wrap_callback))
+        values = option_values(checked := lock_options(options, wrap_callback))
+        self.wait_seconds: float = checked.wait_seconds
         values += [self._recover is not None, "wait" not in keywords]
         self._options_for: Callable[..., AttemptOptions] = functools.partial(
             AttemptOptions, *values

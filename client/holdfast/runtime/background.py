@@ -1,6 +1,7 @@
 """Supervision of the client's background tasks, such as renewals and callbacks.
 
 Each task is named, strongly referenced (asyncio may drop it otherwise) and ends with its owner. Failures are always logged.
+A task serves all callers, so it carries the context variables of none.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+from contextvars import Context
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
@@ -18,6 +20,17 @@ log: logging.Logger = logging.getLogger("holdfast")
 T = TypeVar("T")
 
 find_running_loop: Callable[[], asyncio.AbstractEventLoop | None] = asyncio._get_running_loop  # noqa: SLF001 - exported by asyncio
+
+
+def start_task(work: Coroutine[Any, Any, T], what: str) -> asyncio.Task[T]:
+    """Start a named task in an empty context. Not with `context=`, which an application's task factory may not accept."""
+    return Context().run(asyncio.get_running_loop().create_task, work, name=f"holdfast: {what}")
+
+
+async def stop_tasks(*tasks: asyncio.Task[Any] | None) -> None:
+    """Cancel the unfinished ones of `tasks`, and wait until they have ended."""
+    if running := [each for each in tasks if each is not None and each.cancel()]:
+        await asyncio.gather(*running, return_exceptions=True)
 
 
 class BackgroundTasks:
@@ -31,10 +44,10 @@ class BackgroundTasks:
         self, work: Coroutine[Any, Any, T], what: str, *, awaited: bool = False
     ) -> asyncio.Task[T]:
         """Start a named background task. Its failure is logged unless it is `awaited` by a caller."""
-        task = asyncio.get_running_loop().create_task(work, name=f"holdfast: {what}")
+        task = start_task(work, what)
         self._tasks[task] = None
-        task.add_done_callback(self._tasks.pop)
-        task.add_done_callback(_retrieve_exception if awaited else _log_failure)
+        task.add_done_callback(self._tasks.pop, context=Context())
+        task.add_done_callback(_retrieve_exception if awaited else _log_failure, context=Context())
         return task
 
     def spawn_callbacks(

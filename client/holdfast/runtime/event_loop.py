@@ -7,8 +7,8 @@ Invariants:
 * A core has one loop at a time. `locking/core.py` gives each open loop a core of its own.
 * Between two loops no lock is renewed. When a loop ends, the log names the locks that are still held.
 * Connections are closed on the loop that opened them. asyncio closes asynchronous generators when a loop ends, so an idle generator
-  is used to detect the end of the loop. A loop that is driven by hand may skip that, so its `close` and the process's exit run it
-  once more. They do not if a task of the application would continue.
+  is used to detect the end of the loop. A loop that is driven by hand may skip that. If it is closed, the next binding or the
+  process's exit discards what is left. If it is open, the exit runs it once more, unless a task of the application would continue.
 * A binding belongs to one process. A forked child neither closes nor garbage-collects the parent's loop, sessions and connections.
 The binding has no reference to the client, so that an unused client can be garbage-collected.
 """
@@ -20,6 +20,7 @@ import atexit
 import contextlib
 import logging
 import threading
+from concurrent import futures
 from functools import partial
 from sys import get_asyncgen_hooks
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -27,7 +28,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from holdfast.errors import ClientClosed
 from holdfast.runtime import forks
 from holdfast.runtime.background import find_running_loop
-from holdfast.sessions.holds import describe_grants
+from holdfast.runtime.threads import SharedExecutor
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
@@ -39,6 +40,9 @@ log: logging.Logger = logging.getLogger("holdfast")
 
 T = TypeVar("T")
 
+DISCARD_SECONDS: Final = 10.0
+_discarding: Final = SharedExecutor("closed loops", 1)
+"""The thread that unwinds the coroutines of closed loops. On a caller's thread they would take its task for their own."""
 _watching: Final = forks.ProcessLocal[dict["EventLoopBinding", "AsyncGenerator[None]"]](dict)
 """The bindings that wait for the end of their loop, each with the generator that detects it."""
 
@@ -84,6 +88,8 @@ class EventLoopBinding:
 
     def bind(self, loop: asyncio.AbstractEventLoop) -> None:
         """Bind a free core to `loop`. Only the first loop may be one that does not run yet."""
+        if any(each.is_free for each in list(_watching.get())):
+            futures.wait([_discarding.submit(_discard_closed_loops)], DISCARD_SECONDS)
         is_first = self.current is None
         self._transport.connect(loop, is_first=is_first)
         self.run_marker, self.current, self.has_ended = self, loop, False
@@ -93,9 +99,6 @@ class EventLoopBinding:
             end = _watching.get()[self] = self._clean_up_at_loop_shutdown()
             with contextlib.suppress(StopIteration):
                 end.__anext__().send(None)  # starting the generator registers it
-            if getattr(loop.close, "func", None) is not _clean_up_and_close:
-                with contextlib.suppress(AttributeError):  # a loop class without attributes
-                    loop.close = partial(_clean_up_and_close, loop, loop.close)  # type: ignore[method-assign]
 
     def call_soon(self, what: Callable[[T], object], value: T) -> None:
         """Schedule `what(value)` on the bound loop from any thread. Do nothing if there is no open loop."""
@@ -130,13 +133,26 @@ class EventLoopBinding:
     def clean_up_stopped_loop(self, *, is_last_chance: bool = True) -> None:
         """Run a stopped loop until the core has cleaned up, unless that would also run a task of the application."""
         loop, end = self.current, _watching.get().get(self)
-        if loop is None or end is None or self.is_running:
+        if loop is None or end is None or self.is_running or self.is_free:
             return
-        is_ours = all(each.get_name().startswith("holdfast:") for each in asyncio.all_tasks(loop))
-        if is_ours and not (self.is_free or find_running_loop()):
+        if all(map(_is_own_task, asyncio.all_tasks(loop))) and not find_running_loop():
+            loop.stop()  # the program may have left a stop pending, which one turn uses up
+            loop.run_forever()
             loop.run_until_complete(end.aclose())
         elif is_last_chance:
             _watching.get().pop(self, None)
+
+    def discard_closed_loop(self) -> None:
+        """End the tasks and connections of a loop that was closed without running them. Its sessions resume or expire."""
+        self._sessions.warn_about_held_locks()
+        for task in filter(_is_own_task, asyncio.all_tasks(self.current)):
+            _try_on_closed_loop(
+                partial(asyncio.Future.cancel, task)
+            )  # `Task.cancel` needs the loop
+            _try_on_closed_loop(task.get_coro().close)
+        disconnect = self._transport.disconnect(is_final=self._sessions.is_closed)
+        _try_on_closed_loop(partial(asyncio.run, disconnect))
+        _watching.get().pop(self, None)
 
     async def _clean_up_at_loop_shutdown(self) -> AsyncGenerator[None]:
         try:
@@ -147,20 +163,9 @@ class EventLoopBinding:
                 if self._sessions.is_closed:
                     await asyncio.wait({self._sessions.start_closing()})
                 else:
-                    self._warn_about_held_locks()
+                    self._sessions.warn_about_held_locks()
                 await self._sessions.suspend()
                 await self._transport.disconnect(is_final=self._sessions.is_closed)
-
-    def _warn_about_held_locks(self) -> None:
-        held = self._sessions.manual_grants()
-        if held:
-            log.warning(
-                "the event loop has ended, and %s %s still held: not renewed until a new loop uses the client, and lost in "
-                "%.1f s; where each call has an event loop of its own, take holdfast.connect_sync, which renews on a thread",
-                describe_grants(held),
-                "is" if len(held) == 1 else "are",
-                min(grant.remaining() for grant in held),
-            )
 
     async def _disconnect(self) -> None:
         await self._transport.disconnect(is_final=True)
@@ -168,16 +173,25 @@ class EventLoopBinding:
             await end.aclose()
 
 
-def _clean_up_and_close(loop: asyncio.AbstractEventLoop, close: Callable[[], None]) -> None:
+def _is_own_task(task: asyncio.Task[Any]) -> bool:
+    return task.get_name().startswith("holdfast:")
+
+
+def _try_on_closed_loop(step: Callable[[], object]) -> None:
     try:
-        for each in list(_watching.get()):
-            if each.current is loop:
-                each.clean_up_stopped_loop()
-    finally:
-        close()
+        step()
+    except Exception:  # each step ends where it first needs the loop
+        log.debug("a cleanup stopped early, because its event loop is closed", exc_info=True)
+
+
+def _discard_closed_loops() -> None:
+    for each in list(_watching.get()):
+        if each.is_free:
+            each.discard_closed_loop()
 
 
 @atexit.register
 def _clean_up_at_exit() -> None:
+    _discard_closed_loops()
     for each in list(_watching.get()):
         each.clean_up_stopped_loop()

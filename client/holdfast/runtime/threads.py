@@ -18,6 +18,7 @@ import queue
 import sys
 import threading
 from concurrent.futures import Executor, Future
+from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeAlias, TypeVar, cast
 
@@ -36,6 +37,7 @@ QUEUED_CALLS_MAX: Final = 10_000
 BLOCKING_CALLS_MAX: Final = 32
 """The length of the queue from which application threads stop adding to it directly, and go through the client's admission."""
 
+_CALLBACKS: Final = "callbacks"
 _Reply: TypeAlias = "asyncio.Future[Any] | Future[Any] | queue.SimpleQueue[Any]"
 
 
@@ -54,6 +56,19 @@ def new_caller_local() -> threading.local:
     from gevent.local import local
 
     return cast("threading.local", local())
+
+
+class ClientThread(threading.Thread):
+    """A daemon thread of the client. It inherits no context variables, unlike other threads of free-threaded Python."""
+
+    def __init__(self, work: Callable[[], object], name: str) -> None:
+        super().__init__(target=Context().run, args=(work,), name=name, daemon=True)
+
+
+def is_serving_calls() -> bool:
+    """Return whether a client's calls depend on this thread, so that a finalizer that runs on it must not wait for one."""
+    thread = threading.current_thread()
+    return type(thread) is ClientThread and _CALLBACKS not in thread.name
 
 
 class DaemonThreadPool:
@@ -107,7 +122,7 @@ class DaemonThreadPool:
         self.started += 1
         try:
             name = f"holdfast: {self._name} {self.started}"
-            threading.Thread(target=self._run_worker, name=name, daemon=True).start()
+            ClientThread(self._run_worker, name).start()
         except BaseException as error:
             self.started -= 1
             # An exiting process starts no thread, but the existing ones can still do the work.
@@ -209,5 +224,5 @@ class SharedExecutor(Executor):
 
 DNS_EXECUTOR: Final = SharedExecutor("names", 16)
 """The default executor of the client's event loops, mainly for DNS. Each hanging lookup occupies one thread."""
-CALLBACK_EXECUTOR: Final = SharedExecutor("callbacks", 32)
+CALLBACK_EXECUTOR: Final = SharedExecutor(_CALLBACKS, 32)
 """The executor for user callbacks such as `on_lost`, which may block indefinitely."""

@@ -38,7 +38,7 @@ log: logging.Logger = logging.getLogger("holdfast")
 K = TypeVar("K")
 
 LOST_REMEMBERED_MAX: Final = 100_000
-"""The maximum number of lost keys that are kept, so that their `release_lock` does not log the loss again."""
+"""The maximum number of lost keys that are kept, so that a late `release_lock` is recognized, and does not log the loss again."""
 
 FORGOTTEN_SECONDS: Final = 600.0
 """The age from which a lock that blocks a caller, and whose acquirer has ended, counts as forgotten rather than handed over."""
@@ -140,8 +140,8 @@ class HoldRegistry:
         hold.record, record.hold, hold.client = record, hold, client
         if isinstance(hold.caller, asyncio.Task) and not record.is_private:
             hold.context_token = ownership.probe.set(None)
-        if self._lost:
-            self._lost.pop(hold.response.keys[0], None)
+        if hold.response.keys[0] in self._lost:
+            self._lost[hold.response.keys[0]] = False
 
     def note_refusal(self, record: AcquireRecord, caller: object) -> None:
         """Record a failed `acquire_lock` call, so that a later `release_lock` by the refused caller can be recognised."""
@@ -175,8 +175,11 @@ class HoldRegistry:
     ) -> ClientHold | None:
         """Return the lock on `key` that the caller itself took with `acquire_lock`, or None."""
         hold = self.find_manual_hold(key)
-        claim = hold and judge_claim(hold, key, caller, looked_up_at, self._refused_keys)
-        return hold if claim == "own" else None
+        return hold if hold and self._judge(hold, key, caller, looked_up_at) == "own" else None
+
+    def _judge(self, hold: ClientHold, key: str, caller: object, looked_up_at: float) -> str:
+        was_lost = key in self._lost or len(self._by_key.get(key, ())) > 1
+        return judge_claim(hold, key, caller, looked_up_at, self._refused_keys, was_lost)
 
     def find_hold_to_release(
         self, key: str | Grant, caller: object, looked_up_at: float = math.inf
@@ -188,7 +191,7 @@ class HoldRegistry:
             return found if found in self._holds else "" if is_logged else NOT_HELD_MESSAGE
         if (hold := self.find_manual_hold(key)) is None:
             return self._explain_missing_hold(key)
-        if judge_claim(hold, key, caller, looked_up_at, self._refused_keys) != "foreign":
+        if self._judge(hold, key, caller, looked_up_at) != "foreign":
             return hold
         hold.schedule_report()
         return (
@@ -197,7 +200,8 @@ class HoldRegistry:
         )
 
     def _explain_missing_hold(self, key: str) -> str:
-        if self._lost.pop(key, False):
+        if self._lost.get(key):
+            self._lost[key] = False
             return ""
         for hold in [
             *self._first_blocks.copy().values(),

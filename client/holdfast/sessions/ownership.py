@@ -26,13 +26,13 @@ if TYPE_CHECKING:
     from holdfast.sessions.hold import ClientHold
 
 RECENT_CALLS_MAX: Final = 128
-"""The number of ended locks of `acquire_lock` that a context lists, and of the calls that are searched for an uncontended key."""
+"""The number of released locks of `acquire_lock` that a context lists, and of the calls searched for an uncontended key."""
 REFUSALS_MAX: Final = 1_000
 """The number of refusals that a context lists, and that a client keeps for callers without a context."""
 OPEN_CALLS_MAX: Final = 100_000
 """The number of unfinished calls that a context lists, as in a large `asyncio.gather`."""
 KEYS_PER_CALLER_MAX: Final = 10_000
-"""The number of requested keys that are remembered for one caller outside its context; enough for a large batch."""
+"""The number of requested keys that are remembered for one caller outside its context, and of lost locks in a context."""
 
 Claim: TypeAlias = Literal["own", "handed over", "foreign"]
 """How a caller relates to a lock. `release_lock` frees it in the first two cases, and `grant_of` returns it in the first."""
@@ -52,7 +52,12 @@ moments: Final = itertools.count(1)
 
 
 def judge_claim(
-    hold: ClientHold, key: str, caller: object, looked_up_at: float, refused_keys: deque[str]
+    hold: ClientHold,
+    key: str,
+    caller: object,
+    looked_up_at: float,
+    refused_keys: deque[str],
+    was_lost: bool,
 ) -> Claim:
     """Decide how `caller` relates to `hold`, which `acquire_lock` took on `key`. The first case that applies decides.
 
@@ -67,6 +72,7 @@ def judge_claim(
 
     `looked_up_at` is the moment at which the task looked up the method that a thread now runs for it. A method that is older than
     the task's last acquire was stored, as during a startup. It may serve anybody, so case 1 does not apply.
+    `was_lost` says that the client has lost an earlier lock on the key, whose holder may release at any later time.
     """
     if (granted := hold.record) is None:
         return "foreign"  # its acquire has not returned yet
@@ -76,7 +82,7 @@ def judge_claim(
     if is_task and is_acquirer and asked_at < looked_up_at:
         return "own"
     last, refusals = find_last_call(granted.client, key)
-    if last is None and (asked_at or key in refused_keys.copy()):
+    if last is None and (was_lost or asked_at or key in refused_keys.copy()):
         last, refusals = find_last_call(granted.client, key, math.inf)
     if is_task and not is_acquirer and (asked_at or (last and last.is_by(caller))):
         return "foreign"
@@ -175,10 +181,10 @@ def _is_listed(wanted: AcquireRecord) -> bool:
 def _drop_old_records(newest: AcquireRecord) -> None:
     """Unlink the ended acquires behind `newest`, except recent calls. The list may then grow by its own length."""
     kept, record, size = newest, newest.previous, 0
-    left = {None: OPEN_CALLS_MAX, "refused": REFUSALS_MAX}
+    left = {None: OPEN_CALLS_MAX, "refused": REFUSALS_MAX, "released": RECENT_CALLS_MAX}
     while record is not None:
         if is_call := record.key is not None and record.hold is None:
-            left[record.end] = left.get(record.end, RECENT_CALLS_MAX) - 1
+            left[record.end] = left.get(record.end, KEYS_PER_CALLER_MAX) - 1
         if record.hold is not None or (is_call and left[record.end] >= 0):
             kept.previous = record
             kept, size = record, size + 1

@@ -22,7 +22,7 @@ from holdfast.protocol.bodies import OpenSessionBody
 from holdfast.protocol.decoding import ReceivedLease, decode_response
 from holdfast.protocol.requests import ListPeriodsBody
 from holdfast.protocol.views import PeriodsView
-from holdfast.runtime.background import BackgroundTasks
+from holdfast.runtime.background import BackgroundTasks, start_task
 from holdfast.sessions import cleanup
 from holdfast.sessions.holds import describe_grants, describe_holder
 from holdfast.sessions.lease import Lease
@@ -88,9 +88,17 @@ class SessionPool:
         """Whether the closing of the sessions and connections has finished. Safe from any thread."""
         return (ending := self._ending) is not None and ending.done() and not ending.cancelled()
 
-    def manual_grants(self) -> list[ClientHold]:
-        """Return the locks of these sessions that were taken with `acquire_lock` and are still held."""
-        return [each for each in self._holds.manual_grants() if each.session in self._open]
+    def warn_about_held_locks(self) -> None:
+        """Name the locks of `acquire_lock` that these sessions still hold, because their event loop has ended."""
+        held = [each for each in self._holds.manual_grants() if each.session in self._open]
+        if held:
+            log.warning(
+                "the event loop has ended, and %s %s still held: not renewed until a new loop uses the client, and lost in "
+                "%.1f s; where each call has an event loop of its own, take holdfast.connect_sync, which renews on a thread",
+                describe_grants(held),
+                "is" if len(held) == 1 else "are",
+                min(grant.remaining() for grant in held),
+            )
 
     def shared_session_if_usable(self, now: float) -> Session | None:
         """Return the shared session if it is usable without waiting, or None."""
@@ -274,7 +282,7 @@ class SessionPool:
     async def _close_all(self) -> None:
         try:
             closes = map(self._close_session, list(self._open))
-            await asyncio.gather(*(asyncio.create_task(c, name="holdfast: close") for c in closes))
+            await asyncio.gather(*(start_task(c, "close") for c in closes))
             try:
                 async with self._requester.clock.timeout(CLOSE_SECONDS):
                     await self._background.wait_for_all()
@@ -348,9 +356,7 @@ class SessionPool:
             self.is_closed = True
             self._shared = None
             self._requester.admission.fail_all(partial(ClientClosed, "the client was closed"))
-            self._ending = asyncio.get_running_loop().create_task(
-                self._close_all(), name="holdfast: close"
-            )
+            self._ending = start_task(self._close_all(), "close")
         return self._ending
 
 

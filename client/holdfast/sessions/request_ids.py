@@ -3,8 +3,8 @@
 An id is settled once the client will never resend it: its outcome is known or its cancellation was acknowledged. The cluster
 forgets settled outcomes and never executes a settled id, however late a packet arrives.
 
-Any thread and any signal handler may use the allocator without a mutex. Each change is one call into C, so that no other
-Python code can see it half done.
+Any thread and any signal handler may use the allocator without a mutex. While another thread draws an id, which happens only
+without the GIL, no further id counts as settled.
 """
 
 from __future__ import annotations
@@ -22,18 +22,23 @@ class NumberedRequest(Protocol):
 class RequestIdAllocator:
     """Allocates consecutive request ids, and tracks which are settled."""
 
-    __slots__ = ("_new_ids", "_settled_up_to", "unsettled")
+    __slots__ = ("_drawing", "_new_ids", "_settled_up_to", "unsettled")
 
     def __init__(self) -> None:
         self.unsettled: Final[dict[int, int]] = {}
-        """The ids that may still be retried or cancelled, in ascending order. Do not change it."""
-        self._new_ids = map(self.unsettled.setdefault, count(1), count(1))
+        """The ids that may still be retried or cancelled. Do not change it."""
+        self._new_ids = count(1)
+        self._drawing: dict[object, None] = {}
         self._settled_up_to = 0
 
     def allocate_for(self, request: NumberedRequest) -> None:
         """Assign a new id to `request`, and record the id as unsettled, which means that the request may still be retried."""
-        # CPython runs signal handlers after calls, but not inside an unpacking: the id cannot get lost to a `KeyboardInterrupt`.
-        (request.request_id,) = islice(self._new_ids, 1)
+        # CPython runs signal handlers after calls, and none follows the first line: no `KeyboardInterrupt` can split the rest.
+        draw = islice(self._new_ids, 1)
+        self._drawing[draw] = None
+        (request.request_id,) = draw
+        self.unsettled[request.request_id] = request.request_id
+        del self._drawing[draw]
 
     def mark_settled(self, request_id: int) -> None:
         """Record that a request id will never be sent again."""
@@ -42,6 +47,8 @@ class RequestIdAllocator:
     def settled_before(self, request_id: int) -> int:
         """Return the highest id up to which no request will be retried. `request_id` is the id of any unfinished request."""
         settled, unsettled = self._settled_up_to, self.unsettled
+        if self._drawing:
+            return settled
         while settled + 1 < request_id and settled + 1 not in unsettled:
             settled += 1
         # A concurrent caller may store a lower value, which is true as well.

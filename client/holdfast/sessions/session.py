@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Final, NoReturn
 
@@ -668,7 +669,7 @@ class Session:
                 requests.append(request)
         self._holds.clear()
         if code is not LossCode.CLOSED:
-            log_lost_locks(lost, reason)
+            Context().run(log_lost_locks, lost, reason)  # any caller may notice the end
         elif self._now() >= self.lease.deadline:
             log_lost_locks(lost, self._keeper.explain_expiry())
         else:

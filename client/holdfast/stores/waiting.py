@@ -19,6 +19,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar, Final
 
+from holdfast.runtime.background import start_task, stop_tasks
 from holdfast.runtime.forks import ProcessLocal
 from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.table.outcomes import Granted
@@ -119,16 +120,14 @@ class Listener(ABC):
     async def ensure_listening(self) -> bool:
         """Start listening if necessary, and return whether notifications are being received."""
         if self._task is None:
-            self._task = asyncio.create_task(self._listen_with_reconnect(), name="holdfast: listen")
+            self._task = start_task(self._listen_with_reconnect(), "listen")
         await self._connect_attempted.wait()
         return self._is_listening
 
     async def aclose(self) -> None:
         """Stop listening and close the connection."""
         self._is_closed = True
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait({self._task})
+        await stop_tasks(self._task)
 
     @abstractmethod
     async def _listen(self) -> None:

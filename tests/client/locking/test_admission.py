@@ -449,3 +449,14 @@ async def test_virtual_time_stands_still_while_a_large_batch_leaves_the_queue():
         keys = [*map(str, range(1500)), *["hot"] * 100]
         assert await cluster.run(asyncio.gather(*map(cycle, keys))) == keys
         assert cluster.now() == began
+
+
+async def test_default_wait_in_a_standing_line_ends_although_standbys_take_turns(shop):
+    @shop.hf.once("a/{number}", lock="shard0")
+    async def work(number):
+        return number
+
+    keys, waiters = await start_standbys(shop, CAPACITY.seats + 2 * CAPACITY.places)
+    with pytest.raises(holdfast.NotAcquired):
+        await shop.cluster.run(work(1), limit=32)
+    await finish_standbys(shop, keys, waiters)

@@ -13,6 +13,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from holdfast.connection.transport import NotSent
+from holdfast.runtime.background import start_task, stop_tasks
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -74,9 +75,7 @@ class LeaderTracker:
     async def aclose(self) -> None:
         """Cancel a running endpoint switch and start no further ones."""
         self._endpoints = None
-        if self._switch_task is not None:
-            self._switch_task.cancel()
-            await asyncio.gather(self._switch_task, return_exceptions=True)
+        await stop_tasks(self._switch_task)
 
     def _switch_if_needed(self) -> None:
         """Start a background switch if the leader is at another known endpoint."""
@@ -86,9 +85,7 @@ class LeaderTracker:
             and self._switch_task is None
             and self._is_leader_elsewhere(endpoints)
         ):
-            self._switch_task = asyncio.get_running_loop().create_task(
-                self._switch_to_leader(endpoints), name="holdfast: move to the leader"
-            )
+            self._switch_task = start_task(self._switch_to_leader(endpoints), "move to the leader")
             self._switch_task.add_done_callback(self._on_switch_done)
 
     def _is_leader_elsewhere(self, endpoints: Endpoints) -> bool:

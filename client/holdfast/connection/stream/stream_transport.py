@@ -23,6 +23,7 @@ from holdfast.connection.stream.stream_frames import encode_request
 from holdfast.connection.transport import EventFeed, NoResponse, NotSent
 from holdfast.errors import ClientClosed, Refused
 from holdfast.protocol import stream_wire
+from holdfast.runtime.background import start_task, stop_tasks
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -157,13 +158,12 @@ class StreamTransport:
         """Close all streams and HTTP connections."""
         self._is_closed = True
         await self._leader_tracker.aclose()
-        opening = list(self._opening.values())
-        for task in opening:
-            task.cancel()
-        await asyncio.gather(*opening, return_exceptions=True)
+        await stop_tasks(*self._opening.values())
         connections = [*self.connections.values(), *self._retired]
-        await asyncio.gather(*(each.aclose() for each in connections), *self._closing)
-        await self._plain.aclose()
+        try:
+            await asyncio.gather(*(each.aclose() for each in connections), *self._closing)
+        finally:
+            await self._plain.aclose()
 
     async def _open_connection(self, endpoint: str, seconds: float) -> StreamConnection | None:
         """Open one stream for all concurrent callers; return None if the endpoint offers none, or raise `NotSent`."""
@@ -173,9 +173,7 @@ class StreamTransport:
             return None
         opening = self._opening.get(endpoint)
         if opening is None:
-            opening = asyncio.get_running_loop().create_task(
-                self._connect(endpoint), name="holdfast: stream"
-            )
+            opening = start_task(self._connect(endpoint), "stream")
             self._opening[endpoint], self._opening_since[endpoint] = opening, self._clock.now()
             opening.add_done_callback(lambda task: self._on_stream_open(endpoint, task))
         elif self._clock.now() >= self._opening_since[endpoint] + HEDGE_DELAY_SECONDS:
@@ -228,7 +226,7 @@ class StreamTransport:
         if self.connections.get(endpoint) is connection:
             del self.connections[endpoint]
         if not self._is_closed:
-            closing = asyncio.create_task(connection.aclose(), name="holdfast: close")
+            closing = start_task(connection.aclose(), "close")
             self._closing.add(closing)
             closing.add_done_callback(self._closing.discard)
 

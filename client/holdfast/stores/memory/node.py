@@ -19,6 +19,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
+from holdfast.runtime.background import start_task, stop_tasks
 from holdfast.table.cleanup import clean_up_everything
 from holdfast.table.containers.steps import run_all_steps
 from holdfast.table.formats.levels import HIGHEST_LEVEL
@@ -282,7 +283,7 @@ class ExpiryTimer:
         self._waiter_count += 1
         loop = asyncio.get_running_loop()
         if (task := self._tasks.get(loop)) is None or task.done():
-            task = self._tasks[loop] = loop.create_task(self._run_timer(), name="holdfast: time")
+            task = self._tasks[loop] = start_task(self._run_timer(), "time")
             task.add_done_callback(
                 lambda end: self._tasks.get(loop) is end and self._tasks.pop(loop)
             )
@@ -293,18 +294,14 @@ class ExpiryTimer:
 
     async def stop(self) -> None:
         """End the running loop's task that advances the table's time."""
-        if (task := self._tasks.get(asyncio.get_running_loop())) is not None:
-            task.cancel()
-            await asyncio.wait({task})
+        await stop_tasks(self._tasks.get(asyncio.get_running_loop()))
 
     async def _run_timer(self) -> None:
         earlier = Wakeup()
         while self._waiter_count:
             earlier.clear()
             sleep = self._node.clock.sleep_until(self._node.next_deadline(earlier))
-            ends = [
-                asyncio.create_task(each, name="holdfast: wait") for each in (earlier.wait(), sleep)
-            ]
+            ends = [start_task(each, "wait") for each in (earlier.wait(), sleep)]
             try:
                 await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             finally:

@@ -15,7 +15,7 @@ import contextlib
 import hashlib
 import logging
 import secrets
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 from redis.asyncio import ConnectionPool, Redis
@@ -249,6 +249,8 @@ class RedisStore(Store):
 
     async def _run_lua(self, script: str, *arguments: object, is_repeat: bool = False) -> Any:
         """Run a Lua script and return its decoded result, raising `Refusal`, `NotSent` or `NoResponse` on failure."""
+        task = cast("asyncio.Task[Any]", asyncio.current_task())
+        cancellations = task.cancelling()
         try:
             found = await self._run_on_pooled_connection(script, arguments)
         except CommandRejected as error:
@@ -256,6 +258,9 @@ class RedisStore(Store):
                 # After a failover the same address leads to another server, on a new connection. Nothing was done on the old one.
                 return await self._run_lua(script, *arguments, is_repeat=True)
             raise error.to_refusal(self._shown) from error
+        finally:
+            if task.cancelling() > cancellations:  # `asyncio.wait_for` in redis-py can swallow one
+                raise asyncio.CancelledError
         if isinstance(found, dict) and "code" in found:
             self._has_checked_server &= (
                 found["code"] != Code.NO_SUCH_SESSION

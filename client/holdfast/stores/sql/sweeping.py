@@ -23,6 +23,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
+from holdfast.runtime.background import start_task
 from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Refusal
 from holdfast.stores.sql import obsolete_rows
 from holdfast.stores.sql.calls.reads import read_clock_ms
@@ -120,7 +121,7 @@ class Sweeper:
             return
         if self._task is None or self._task.done():
             first = self._thread.submit(self.run_batch)
-            self._task = asyncio.create_task(self._continue_round(first), name="holdfast: sweep")
+            self._task = start_task(self._continue_round(first), "sweep")
 
     def start_index_build(self, add_index: Callable[[], str | None]) -> None:
         """Run `add_index` in the background, unless it ran recently. If it returns a remedy, log that and try no more."""

@@ -27,6 +27,7 @@ from sqlalchemy import event
 from sqlalchemy.exc import DisconnectionError
 
 from holdfast.runtime.forks import ProcessLocal
+from holdfast.runtime.threads import ClientThread
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -126,9 +127,7 @@ class Watchdog:
         weakref.finalize(connection, _forget, own, id(connection)).atexit = False
         if own.running.acquire(blocking=False):
             try:
-                threading.Thread(
-                    target=_run, args=(own,), name="holdfast: deadlines", daemon=True
-                ).start()
+                ClientThread(partial(_run, own), "holdfast: deadlines").start()
             except RuntimeError as error:  # as when the interpreter is ending
                 own.running.release()
                 log.warning(
