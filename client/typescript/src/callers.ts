@@ -11,7 +11,7 @@ import { promiseHooks } from "node:v8";
 import { warn } from "./errors.js";
 import type { Lock } from "./grant.js";
 
-/** The calls that one caller remembers. */
+/** The calls that one caller remembers. Those with an unreleased lock are forgotten last. */
 const CALLS_MAX = 64;
 const NO_CALLS: readonly Call[] = [];
 
@@ -19,11 +19,13 @@ const NO_CALLS: readonly Call[] = [];
 interface Call {
   owner: KeyedLocks;
   key: string;
+  /** Its lock, until that is released. */
   lock?: Lock;
   /** Whether its caller has asked for the key again, perhaps in a helper whose result cannot be followed. */
   isRepeated: boolean;
 }
 
+const isOver = (call: Call) => !call.lock;
 const callOfPromise = new WeakMap<Promise<unknown>, Call>();
 const callsOfContinuation = new WeakMap<Promise<unknown>, readonly Call[]>();
 /** The calls from which the running code continues, oldest first. */
@@ -38,7 +40,9 @@ function followPromises(): void {
       init(promise, parent) {
         const call = parent && callOfPromise.get(parent);
         if (call) callOfPromise.set(promise, call);
-        const calls = call ? [...currentCalls.slice(1 - CALLS_MAX), call] : currentCalls;
+        let calls = call ? [...currentCalls, call] : currentCalls;
+        if (calls.length > CALLS_MAX)
+          calls = calls.toSpliced(Math.max(0, currentCalls.findIndex(isOver)), 1);
         if (calls !== NO_CALLS) callsOfContinuation.set(promise, calls);
       },
       before: (promise) => void (currentCalls = callsOfContinuation.get(promise) ?? NO_CALLS),
@@ -90,6 +94,7 @@ export class KeyedLocks {
       const others = this.#locks.get(key)?.filter((each) => each !== call.lock) ?? [];
       if (others.length > 0) this.#locks.set(key, others);
       else this.#locks.delete(key);
+      call.lock = undefined;
     };
     call.lock = (await take(forget)) ?? undefined;
     if (call.lock) this.#locks.set(key, [...(this.#locks.get(key) ?? []), call.lock]);
@@ -102,12 +107,11 @@ export class KeyedLocks {
 
   /** Return the locks of `key` that may be the caller's. */
   #listCandidates(key: string): Lock[] {
-    const locks = this.#locks.get(key) ?? [];
     const calls = this.#listOwnCalls(key);
     const latest = calls.at(-1);
-    const own = calls.findLast((each) => each.lock && locks.includes(each.lock))?.lock;
+    const own = calls.findLast((each) => each.lock)?.lock;
     if (own) return [own];
     // The caller was refused or has released, and no helper has asked again for it.
-    return latest && !latest.isRepeated ? [] : locks;
+    return latest && !latest.isRepeated ? [] : (this.#locks.get(key) ?? []);
   }
 }
