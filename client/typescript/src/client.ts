@@ -5,6 +5,7 @@ import { inspect } from "node:util";
 import { KeyedLocks } from "./callers.js";
 import type { Ask, AskTerms } from "./connection/admission.js";
 import { now } from "./connection/clock.js";
+import { runDetached } from "./connection/context.js";
 import {
   followEnvironmentTls,
   followEnvironmentToken,
@@ -323,12 +324,22 @@ export class Client {
     options: CallOptions = {},
   ): Promise<T> {
     const { admission } = this.#transport;
-    const mayWait = admission.isCongested && isPlainObject(given) && isPlainObject(options);
+    const mayWait = admission.places.free <= 0 && isPlainObject(given) && isPlainObject(options);
     const snapshot = mayWait ? copyPlainData(given as Arguments) : undefined;
     if (snapshot) [given, options] = [{ ...(given as object) }, { ...options }];
     const start = () =>
       OnceCall.prepare(this.#core, definition, given, options, snapshot)[step]() as Promise<T>;
-    return snapshot ? admission.pace([options.signal, this.#closed.signal], start) : start();
+    if (!snapshot) return start();
+    const signals = [options.signal, this.#closed.signal];
+    return admission.enter(signals, undefined, definition.chooseWaitMs(options)).then(() => {
+      // The call's acquire takes this place again in the same step. If it does not, the next call gets it.
+      admission.places.taken--;
+      try {
+        return start();
+      } finally {
+        admission.places.leave(0);
+      }
+    });
   }
 
   #reconcile(functions: object, settings: Settings, signal?: AbortSignal, everyMs?: number) {
@@ -392,20 +403,9 @@ export class Client {
 
   async #acquire(call: AcquireCall): Promise<Hold> {
     const subject = `'${call.keys.join("', '")}'`;
-    // Payments compete for their `lock` keys, which follow the payment's own key.
-    const line = (call.attempt && call.keys.length > 1 ? call.keys.slice(1) : call.keys).join("\n");
     const signals = [call.signal, this.#closed.signal];
-    const { hold, problem } = await this.#transport.admission.acquire(
-      {
-        subject,
-        line,
-        waitMs: call.waitMs,
-        isPatient: call.hasDefaultWait,
-        signals,
-        rank: call.rank,
-      },
-      (terms) => this.#ask(call, subject, signals, terms),
-    );
+    const ask = (terms: AskTerms) => this.#ask(call, subject, signals, terms);
+    const { hold, problem } = await this.#transport.admission.acquire(call, signals, ask);
     if (problem) throw errorFromProblem(problem, subject);
     return hold as Hold;
   }
@@ -417,20 +417,19 @@ export class Client {
     signals: Signals,
     terms: AskTerms,
   ): ReturnType<Ask<Hold>> {
-    const { keys, attempt } = call;
     let replaced = 0;
-    while (replaced <= SESSION_REPLACEMENTS_MAX || now() < terms.waitUntil) {
+    while (replaced <= SESSION_REPLACEMENTS_MAX || now() < terms.timeoutFrom) {
       for (const each of signals) each?.throwIfAborted();
       const session = this.#session;
       if (!session?.acceptsAcquires()) {
-        const opening = this.#openSession(subject, replaced > 0, terms.queuedAt);
+        const opening = this.#openSession(subject, replaced > 0, terms.timeoutFrom);
         if ((await untilAborted(opening, call.signal)).remainingMs() === 0) replaced++;
         continue;
       }
-      const outcome = await session.acquire({ keys, attempt, signals }, terms);
+      const outcome = await session.acquire(call, signals, terms);
       if (outcome instanceof Hold) return { hold: outcome };
       if (!outcome) replaced++;
-      else if (outcome.code !== "wait_timeout" || now() >= terms.waitUntil)
+      else if (outcome.code !== "wait_timeout" || now() >= terms.seatedUntil)
         return { problem: outcome };
     }
     throw new UnknownOutcome(
@@ -438,22 +437,22 @@ export class Client {
     );
   }
 
-  async #openSession(subject: string, wasRequested: boolean, queuedAt: number): Promise<Session> {
+  async #openSession(subject: string, wasRequested: boolean, waitUntil: number): Promise<Session> {
     const open = async () => {
-      const known = this.#recallCluster();
-      const session = await new Session(this.#transport, this.#ttlMs, known).open(
-        this.#owner,
-        queuedAt,
-      );
+      const unopened = new Session(this.#transport, this.#ttlMs, this.#recallCluster());
+      const session = await unopened.open(this.#owner, Math.min(waitUntil, now()));
       void this.#session?.retire();
       if (this.#closed.signal.aborted) await session.retire();
       return (this.#session = session);
     };
     try {
-      return await (this.#opening ??= open().finally(() => (this.#opening = undefined)));
+      return await (this.#opening ??= runDetached(open).finally(() => (this.#opening = undefined)));
     } catch (cause) {
       if (!(cause instanceof UnknownOutcome || cause instanceof Unreachable)) throw cause;
       const reason = `no session could be opened: ${(cause.cause as Error | undefined)?.message ?? "no node responded in time"}`;
+      // While the lease of a full session lasts, this may be only a stall, so a waiter tries again.
+      if (!this.#session?.remainingMs()) this.#transport.admission.failAll(reason);
+      else if (now() < waitUntil) return this.#session;
       throw wasRequested
         ? new UnknownOutcome(
             `${subject} may have been granted to a session that has ended, and ${reason}`,

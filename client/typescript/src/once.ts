@@ -253,6 +253,10 @@ export class Definition {
     }
   }
 
+  chooseWaitMs(call: CallOptions): number {
+    return checkRange("waitMs", call.waitMs ?? this.options.waitMs ?? 30_000, 0);
+  }
+
   restore(text: string): Arguments {
     const kept = decodeArguments(text);
     return this.options.revive?.(kept) ?? kept;
@@ -327,7 +331,7 @@ export class OnceCall {
     const call = definition.createCall(core, args, request, {
       signal: options.signal,
       snapshot: compared,
-      waitMs: checkRange("waitMs", options.waitMs ?? waitMs ?? 30_000, 0),
+      waitMs: definition.chooseWaitMs(options),
       hasDefaultWait: (options.waitMs ?? waitMs) === undefined,
     });
     call.#mayTryEmptyDigest = definition.hasRequiredArgument(args);

@@ -120,7 +120,7 @@ export function isSessionGone(problem: Problem | undefined): boolean {
 
 /** Return whether an acquire with a wait would have been queued instead of getting this refusal. */
 export function isKeyBusy(problem: Problem | undefined): problem is Problem {
-  return problem?.code === "held" || problem?.closed?.by === "delay";
+  return ["held", "wait_timeout"].includes(problem?.code ?? "") || problem?.closed?.by === "delay";
 }
 
 export function isHoldGone(problem: Problem | undefined): boolean {

@@ -7,14 +7,13 @@ import { Admission } from "../dist/connection/admission.js";
 import { Gate } from "../dist/connection/gate.js";
 import { warn } from "../dist/errors.js";
 import { connect } from "../dist/index.mjs";
-import { watchWarnings } from "./kit.mjs";
+import { range, watchWarnings } from "./kit.mjs";
 import { HEALTHY, problem, SILENT, startNode } from "./nodes.mjs";
 import { sleep } from "./time.mjs";
 
-const [PLACES, SLOTS, TURNS] = [128, 512, 8];
+const [PLACES, FRONT] = [128, 8];
 const HELD = { problem: { code: "held" } };
 const grant = HEALTHY["locks/acquire"];
-const range = (length, map) => Array.from({ length }, (_, index) => map(index));
 const nameEnding = (call) => call.then(String, (error) => error.name);
 const listKeys = (node) => node.received("locks/acquire").map((each) => each.keys[0]);
 const listWaiting = (node) => node.received("locks/acquire").filter((each) => each.wait_ms > 0);
@@ -36,20 +35,27 @@ async function startCongested(t, script = {}) {
 }
 
 test("a gate admits by rank and then in order, without the waiters that have left", async () => {
-  const [gate, admitted, leaving] = [new Gate(1), [], new AbortController()];
-  await gate.enter(0, []);
+  const [gate, admitted, leaving] = [new Gate(() => 1), [], new AbortController()];
+  await gate.enter([]);
   const waiters = [2, 1, 2, 0, 1].map(async (rank, index) => {
-    await gate.enter(rank, []);
+    await gate.enter([], { rank });
     admitted.push(index);
     gate.leave();
   });
-  const aborted = gate.enter(0, [leaving.signal]);
+  const aborted = gate.enter([leaving.signal]);
   leaving.abort();
   await assert.rejects(aborted, { name: "AbortError" });
-  assert.equal(await gate.enter(0, [], 0), false);
+  assert.equal(await gate.enter([], { findEnd: () => 0 }), false);
   gate.leave();
   await Promise.all(waiters);
-  assert.deepEqual([admitted, gate.load], [[3, 1, 4, 0, 2], 0]);
+  assert.deepEqual([admitted, gate.taken], [[3, 1, 4, 0, 2], 0]);
+});
+
+test("a gate gives every eighth place to its oldest caller", async () => {
+  const [gate, admitted] = [new Gate(() => 1), []];
+  const pass = (rank) => gate.enter([], { rank }).then(() => (admitted.push(rank), gate.leave()));
+  await Promise.all([0, 2, 1, ...range(15, () => 0)].map(pass));
+  assert.equal(admitted.join(""), "000000002000000010");
 });
 
 test("queued calls send nothing when they are aborted or closed, and renewals pass them", async (t) => {
@@ -122,34 +128,34 @@ test("the waiters in the client's queue of a key fail with those at a cluster th
   const node = await startNode(t, { "locks/acquire": SILENT });
   const hf = connect(node.url, { ttlMs: 2_000, timeoutMs: 1_000 });
   const waiters = range(500, () => nameEnding(hf.tryLock("k", { waitMs: Infinity })));
-  await waitForAcquires(node, () => listKeys(node).length >= TURNS);
+  await waitForAcquires(node, () => listKeys(node).length >= FRONT);
   node.stop();
   assert.deepEqual(
     await Promise.all(waiters),
-    range(500, (index) => (index < TURNS ? "UnknownOutcome" : "Unreachable")),
+    range(500, (index) => (index < FRONT ? "UnknownOutcome" : "Unreachable")),
   );
 });
 
-test("beyond its turns, a waiter of a key asks only when its wait ends", async (t) => {
+test("behind the front of its line, a waiter of a key asks only when its wait ends", async (t) => {
   const answers = [problem(409, "held")];
   const acquire = (body) => (body.wait_ms > 0 ? SILENT() : (answers.pop() ?? grant(body)));
   const node = await startNode(t, { "locks/acquire": acquire });
   const hf = connect(node.url);
   const waiters = range(50, () => nameEnding(hf.tryLock("k", { waitMs: Infinity })));
-  await waitForAcquires(node, () => listKeys(node).length >= TURNS);
+  await waitForAcquires(node, () => listKeys(node).length >= FRONT);
   const ask = (waitMs) => hf.withLock("k", () => "ran", { waitMs });
   await assert.rejects(ask(1), { name: "NotAcquired", code: "wait_timeout" });
   assert.deepEqual([await ask(1), await ask(0)], ["ran", "ran"]);
   await hf.close();
   assert.deepEqual(new Set(await Promise.all(waiters)), new Set(["ClientClosed"]));
-  assert.equal(new Set(listWaiting(node).map((each) => each.request_id)).size, TURNS);
+  assert.equal(new Set(listWaiting(node).map((each) => each.request_id)).size, FRONT);
 });
 
-test("waiters take no place from other keys, and one without a slot still gets its key", async (t) => {
+test("waiters take no place from other keys, and one that finds a delay waits for its key", async (t) => {
   const free = new Set(["free"]);
   const acquire = (body) => {
-    if (body.wait_ms > 0) return SILENT();
     if (free.has(body.keys[0])) return grant(body);
+    if (body.wait_ms > 0) return SILENT();
     if (body.keys[0] !== "late") return problem(409, "held");
     free.add("late");
     return { ...problem(409, "closed"), closed: { by: "delay" } };
@@ -157,10 +163,10 @@ test("waiters take no place from other keys, and one without a slot still gets i
   const node = await startNode(t, { "locks/acquire": acquire });
   const hf = connect(node.url);
   const ask = (key) => nameEnding(hf.withLock(key, () => "ran", { waitMs: Infinity }));
-  const waiters = range(SLOTS + 10, (key) => ask(String(key)));
+  const waiters = range(2 * PLACES, (key) => ask(String(key)));
   const countWaiting = () => new Set(listWaiting(node).map((each) => each.keys[0])).size;
-  await waitForAcquires(node, () => countWaiting() >= SLOTS);
-  assert.deepEqual([await ask("free"), await ask("late"), countWaiting()], ["ran", "ran", SLOTS]);
+  await waitForAcquires(node, () => countWaiting() >= 2 * PLACES);
+  assert.deepEqual([await ask("free"), await ask("late")], ["ran", "ran"]);
   await hf.close();
   assert.deepEqual(new Set(await Promise.all(waiters)), new Set(["ClientClosed"]));
 });
@@ -173,22 +179,72 @@ test("repeated warnings are summarized", (t) => {
   assert.match(lines.at(-1), /1000 such warnings/);
 });
 
-for (const [isPatient, isMoving, granted] of [
+for (const [hasDefaultWait, isMoving, granted] of [
   [true, true, 12],
   [false, true, 10],
   [true, false, 0],
 ]) {
-  test(`waiters outlast their wait in a queue only if it moves (${isMoving}) and they are patient (${isPatient})`, async () => {
+  test(`waiters outlast their wait in a queue only if it moves (${isMoving}) and the wait is the default (${hasDefaultWait})`, async () => {
     const [admission, asking] = [new Admission(15_000), []];
-    const ask = ({ waitUntil }) =>
-      new Promise((answer) => (waitUntil ? asking.push(answer) : answer(HELD)));
-    const terms = { subject: "k", line: "k", waitMs: 30_000, isPatient, signals: [] };
-    const calls = range(12, () => admission.acquire(terms, ask));
+    const ask = ({ seatedUntil }) =>
+      new Promise((answer) => (seatedUntil ? asking.push(answer) : answer(HELD)));
+    const terms = { keys: ["k"], waitMs: 30_000, hasDefaultWait };
+    const calls = range(12, () => admission.acquire(terms, [], ask));
     for (let step = 1; step <= 14; step++) {
       await sleep(11_000);
       if (isMoving || step > 2) asking.shift()?.(isMoving ? { hold: step } : HELD);
     }
     assert.equal((await Promise.all(calls)).filter((each) => each.hold).length, granted);
     assert.equal(asking.length, 0);
+  });
+}
+
+test("the default wait outlasts the queue for a seat, but not a line that stands while others take turns", async () => {
+  const admission = new Admission(15_000, { places: 1, keptSeats: 1 });
+  const refuse = ({ seatedUntil }) => sleep(Math.max(0, seatedUntil - performance.now()), HELD);
+  const serve = async ({ seatedUntil }) => (seatedUntil ? { hold: true } : HELD);
+  const pay = (key) =>
+    admission.acquire({ keys: [key], waitMs: 3_000, hasDefaultWait: true }, [], serve);
+  const standbys = range(20, (key) =>
+    admission.acquire({ keys: [key], waitMs: 90_000 }, [], refuse),
+  );
+  const outcomes = await Promise.all(["hot", "hot", 5].map(pay));
+  assert.deepEqual(
+    outcomes.map((each) => each.hold ?? each.problem.code),
+    [true, true, "wait_timeout"],
+  );
+  await Promise.all(standbys);
+});
+
+for (const seed of range(20, (index) => index + 1)) {
+  test(`random calls stay within tiny capacities, and are refused only after their wait (seed ${seed})`, async () => {
+    let state = seed;
+    const draw = (limit) => (state = (state * 48_271) % 2_147_483_647) % limit;
+    const capacity = { places: 1 + draw(3), keptSeats: 1 + draw(8) };
+    const [admission, load] = [new Admission(1_000, capacity), { places: 0, seats: 0 }];
+    const freeAt = range(12, () => performance.now() + draw(30_000));
+    const run = async () => {
+      await sleep(draw(10_000));
+      const [key, waitMs] = [draw(1 + draw(12)), [0, draw(20_000), Infinity][draw(3)]];
+      const [aborting, waitUntil] = [new AbortController(), performance.now() + waitMs];
+      if (draw(5) === 0) setTimeout(() => aborting.abort(), draw(5_000));
+      const ask = async ({ seatedUntil }) => {
+        const kind = seatedUntil ? "seats" : "places";
+        assert.ok(++load[kind] <= capacity.places + (seatedUntil ? capacity.keptSeats : 0));
+        await sleep(Math.max(draw(200), Math.min(seatedUntil, freeAt[key]) - performance.now()));
+        load[kind]--;
+        admission.silentMs = 0;
+        return performance.now() >= freeAt[key] ? { hold: true } : HELD;
+      };
+      const call = draw(2)
+        ? { keys: [key] }
+        : { keys: ["own", key], attempt: {}, hasDefaultWait: true };
+      await admission.acquire({ ...call, waitMs }, [aborting.signal], ask).then(
+        ({ hold }) => assert.ok(hold || waitUntil < freeAt[key]),
+        (error) => assert.equal(error, aborting.signal.reason),
+      );
+    };
+    await Promise.all(range(150, run));
+    assert.equal(admission.places.taken, 0);
   });
 }

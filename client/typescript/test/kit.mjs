@@ -5,3 +5,5 @@ export function watchWarnings(t) {
   const { mock } = t.mock.method(process, "emitWarning", () => {});
   return () => mock.calls.map((each) => each.arguments[0]).join("\n");
 }
+
+export const range = (length, map) => Array.from({ length }, (_, index) => map(index));

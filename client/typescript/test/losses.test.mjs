@@ -1,9 +1,10 @@
 // The warning for a lost lock, against scripted nodes in virtual time.
 
 import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
 import { test } from "node:test";
 import { connect, LockLost, UnknownOutcome } from "../dist/index.mjs";
-import { watchWarnings } from "./kit.mjs";
+import { range, watchWarnings } from "./kit.mjs";
 import { HEALTHY, problem, SILENT, startNode } from "./nodes.mjs";
 import { block, sleep } from "./time.mjs";
 
@@ -118,3 +119,52 @@ test("a hold that has ended through its own unanswered result is no loss", async
   await assert.rejects(hf.once("k", () => {})({}), UnknownOutcome);
   assert.equal(warnings(), "");
 });
+
+for (const [finder, script, find] of [
+  ["a renewal", { "sessions/renew": GONE }, () => sleep(20_000)],
+  ["a timer", { "sessions/renew": SILENT }, () => sleep(20_000)],
+  ["another request", {}, (hf) => (block(15_000), hf.withLock("a", () => {}))],
+]) {
+  test(`a loss that ${finder} finds is reported under no request's store`, async (t) => {
+    const [{ hf }, customer, seen] = [await start(t, script), new AsyncLocalStorage(), []];
+    const record = () => void seen.push(customer.getStore());
+    process.emitWarning.mock.mockImplementation(record);
+    await customer.run("alice", () => hf.withLock("a", () => {}));
+    const lock = await customer.run("bob", () => hf.tryLock("b"));
+    lock.signal.addEventListener("abort", record);
+    await customer.run("alice", find, hf);
+    assert.deepEqual(seen, [undefined, undefined]);
+  });
+}
+
+test("renewals, repeated releases and an idle session's close carry no request's store", async (t) => {
+  const answers = range(2, () => problem(403, "forbidden"));
+  const node = await startNode(t, { "locks/release": () => answers.pop() });
+  const [customer, seen] = [new AsyncLocalStorage(), new Set()];
+  const hf = connect(node.url, { token: () => (seen.add(customer.getStore()), "token") });
+  await customer.run("alice", () => hf.withLock("a", () => {}));
+  seen.clear();
+  await sleep(20_000);
+  assert.deepEqual([[...seen], node.received("sessions/close").length], [[undefined], 1]);
+});
+
+for (const order of [
+  [0, 1],
+  [1, 0],
+]) {
+  test(`after 200 other calls, a lost holder and its successor release their own holds in the order ${order}`, async (t) => {
+    const node = await startNode(t);
+    const hf = connect(node.url);
+    const work = async (index) => {
+      await sleep(index);
+      await hf.acquireLock("k");
+      const { token } = hf.grantOf("k");
+      for (const key of range(200, String))
+        if (await hf.acquireLock(key)) await hf.releaseLock(key);
+      await sleep(100 * (1 + order[index]));
+      await hf.releaseLock("k");
+      assert.equal(node.received("locks/release").at(-1).token, token);
+    };
+    await Promise.all(range(2, work));
+  });
+}

@@ -3,6 +3,7 @@
 // Time stands still while a request or a response is in transit, and otherwise jumps to the next timer. So a test has the
 // same timeline on a machine of any speed.
 
+import { AsyncResource } from "node:async_hooks";
 import http from "node:http";
 import { afterEach } from "node:test";
 import timerPromises from "node:timers/promises";
@@ -40,7 +41,7 @@ performance.now = () => clock;
 globalThis.clearTimeout = (timer) => void timers.delete(timer);
 globalThis.setTimeout = (callback, ms) => {
   const refresh = () => ((timer.at = clock + ms), timers.add(timer), scheduleStep(), timer);
-  const timer = { callback, refresh, unref: () => timer };
+  const timer = { callback: AsyncResource.bind(callback), refresh, unref: () => timer };
   return refresh();
 };
 timerPromises.setTimeout = (ms, value, { signal } = {}) =>

@@ -1,211 +1,153 @@
-// The one point at which a client's requests are admitted, so that more work makes the client slower and never wrong.
+// Bounds what a client asks of the cluster at a time. Admission may delay a call, but never starves or refuses it.
 //
-// A request that gets a prompt response needs a place. An acquire that waits at the cluster needs a turn at its keys and a
-// waiting slot instead. Renewals and the opening of a session need nothing.
+// A request that gets a prompt response needs a place. Renewals and the opening of a session need none. A waiter goes on:
 //
-// Invariants: nobody waits for a turn or a slot while it has a place. Only the cluster says that a key is held. Time in the
-// queue for a place counts against no limit while the cluster responds.
+//     a place --> asks without waiting --> held --> the front of its line --> a seat --> waits at the cluster
+//
+// Invariants: nobody has a place while it waits in a line or for a seat. A wait that ends in the client makes a last try.
+// A queued call fails only where its request would have failed too.
 
 import { AsyncLocalStorage } from "node:async_hooks";
-import { Unreachable } from "../errors.js";
-import { isKeyBusy, type Problem } from "../wire.js";
+import type { AcquireCall } from "../once.js";
+import { isKeyBusy, type Problem, WAIT_MS_MAX } from "../wire.js";
 import { now } from "./clock.js";
+import { runDetached } from "./context.js";
 import { Gate, type Signals } from "./gate.js";
 
-/** Fills two log entries. Each request in flight has its own connection. */
-const PLACES = 128;
-/** Background retries have places of their own. They do not keep the process alive, so no call may wait for them. */
-const BACKGROUND_PLACES = 32;
-/** The acquires that wait at the cluster. With eight open tries each, they stay within a node's limit for one address. */
-const WAITING_SLOTS = 512;
-/** The acquires that wait at the cluster for the same keys: enough that a release always finds a successor there. */
-const TURNS_PER_KEY = 8;
-/** Waiters without a slot ask for their keys again, together once in this time. */
-const POLL_INTERVAL_MS = 10;
-/** Acquires that are nested more deeply share one rank. */
-const DEPTH_MAX = 4;
+/** With eight open tries for each kept seat and four for each turn, this stays within a node's 5,000 connections per address. */
+const CAPACITY = { places: 128, keptSeats: 512 };
+/** The waiters of one line at the cluster: enough that a release always finds a successor there. */
+const FRONT = 8;
+/** The shortest turn. A turn is longer by this for each seat that nobody wants. */
+const TURN_MS = 1_000;
 
-/** The order in which requests get a place. An acquire under `n` locks has the rank `continuing - n`. */
-export const RANK = {
-  finishing: 0,
-  continuing: DEPTH_MAX + 1,
-  read: DEPTH_MAX + 2,
-  new: DEPTH_MAX + 3,
-};
+/** The order in which requests get a place. A read is `continuing`, and an acquire under `n` locks has the rank `new - n`. */
+export const RANK = { finishing: 0, continuing: 4, new: 5 };
 
-/** One try to acquire, which returns a grant or a refusal. */
+/** One try, which waits at the cluster until `seatedUntil`. If `isBusy`, its keys were found held, so silence is expected. */
+export type AskTerms = { seatedUntil: number; timeoutFrom: number; isBusy?: boolean };
 export type Ask<T> = (terms: AskTerms) => Promise<{ hold?: T; problem?: Problem }>;
 
-export interface AskTerms {
-  /** The end of the wait at the cluster, or 0 for no wait. */
-  waitUntil: number;
-  queuedAt: number;
-  /** Whether the keys were just found to be held, so that silence is expected. */
-  isBusy?: boolean;
-}
-
-export interface AcquireTerms {
-  subject: string;
-  /** Names the keys for which calls compete, and with that their queue. */
-  line: string;
-  waitMs: number;
-  /** Whether the wait lasts while the client's queues move, and begins again at the cluster. */
-  isPatient?: boolean;
-  signals: Signals;
-  rank?: number;
-}
-
-class Turns extends Gate {
-  /** When a call last got the keys, or a slot for which it had queued. */
+/** The waiters for the same keys. A line moves with each grant, and while a waiter at its front queues for a first seat. */
+class Line extends Gate {
   movedAt = -Infinity;
+  unseated = 0;
 }
 
 export class Admission {
-  readonly #places = new Gate(PLACES);
-  readonly #backgroundPlaces = new Gate(BACKGROUND_PLACES);
-  readonly #slots = new Gate(WAITING_SLOTS);
-  readonly #turns = new Map<string, Turns>();
-  readonly #depth = new AsyncLocalStorage<{ depth: number }>();
+  readonly places = new Gate(() => this.capacity.places);
+  /** Background retries do not keep the process alive, so no call may wait for their places. */
+  readonly backgroundPlaces = new Gate(() => this.capacity.places / 4);
+  /** For how long calls have queued without any response. A blocked event loop adds only one step of `#watch`. */
+  silentMs = 0;
+  readonly #seats = new Gate(() => this.capacity.keptSeats + this.capacity.places);
+  readonly #lines = new Map<string, Line>();
+  readonly #holder = new AsyncLocalStorage<{ rank: number }>();
+  readonly #countFront = () => (4 * this.#keptSeats < this.capacity.keptSeats ? FRONT : 1);
+  #keptSeats = 0;
   #followedCount = 0;
-  /** When the call that `pace` is starting has queued, until its acquire takes over the place. */
-  #pacedSince: number | undefined;
-  #respondedAt = -Infinity;
-  /** The time since which the cluster has responded to no admitted request, and the latest failure that has shown this. */
-  #outage: { since: number; seenAt: number } | undefined;
+  #watchTimer: NodeJS.Timeout | undefined;
 
-  constructor(private readonly timeoutMs: number) {}
+  constructor(
+    private readonly timeoutMs: number,
+    private readonly capacity = CAPACITY,
+  ) {}
 
-  get isCongested(): boolean {
-    return this.#places.isFull;
-  }
-
-  noteResponse(): void {
-    [this.#respondedAt, this.#outage] = [now(), undefined];
-  }
-
-  noteSilence(sentAt: number): void {
-    const since = this.#outage?.since ?? Math.max(sentAt, this.#respondedAt);
-    this.#outage = { since, seenAt: now() };
-  }
-
-  /** Return the time from which a request's timeout counts: now, unless it has queued during an outage. */
-  findStart(queuedAt: number): number {
-    const outage = this.#outage;
-    const isCurrent = outage && now() < outage.seenAt + this.timeoutMs;
-    return isCurrent ? Math.max(queuedAt, outage.since) : now();
-  }
-
-  /** Run `send` under a place. */
-  async admit<T>(
-    path: string,
-    { rank, signals, isBackground }: { rank: number; signals: Signals; isBackground?: boolean },
-    send: (queuedAt: number) => Promise<T>,
-  ): Promise<T> {
-    const gate = isBackground ? this.#backgroundPlaces : this.#places;
-    const queuedAt = now();
-    await gate.enter(rank, signals);
-    this.#leaveIfDown(gate, path, queuedAt);
-    return send(queuedAt).finally(() => gate.leave());
-  }
-
-  /** Wait for a place, and then run `start`, which must begin its acquire synchronously. A call that waits here needs little memory. */
-  pace<T>(signals: Signals, start: () => Promise<T>): Promise<T> {
-    const queuedAt = now();
-    return this.#places.enter(this.#rankAcquire(RANK.new), signals).then(() => {
-      this.#pacedSince = queuedAt;
-      try {
-        return start();
-      } finally {
-        if (this.#pacedSince !== undefined) this.#places.leave();
-        this.#pacedSince = undefined;
-      }
-    });
+  /** Take a place, and return the time from which the request's timeout counts: now, unless it has queued during an outage. */
+  enter(signals: Signals, rank = this.#rankAcquire(), waitMs = 0, gate = this.places) {
+    const waitUntil = now() + waitMs;
+    if (gate.free <= 0) this.#watchTimer ??= runDetached(() => this.#watch());
+    const findStart = () => Math.max(waitUntil, now() - this.silentMs);
+    return gate.enter(signals, { rank, waitUntil }).then(findStart);
   }
 
   /** Admit an acquire, and `ask` until it is granted, is refused for good, or has waited for `waitMs`. */
-  async acquire<T>(request: AcquireTerms, send: Ask<T>): ReturnType<Ask<T>> {
-    const { subject, line, waitMs, isPatient, signals } = request;
-    const ask: Ask<T> = async (terms) => {
-      const outcome = await send(terms);
-      const turns = outcome.hold && this.#turns.get(line);
-      if (turns) turns.movedAt = now();
-      return outcome;
-    };
-    const [hasPlace, queuedAt] = [this.#pacedSince !== undefined, this.#pacedSince ?? now()];
-    this.#pacedSince = undefined;
-    const enter = async (rank: number) => {
-      await this.#places.enter(this.#rankAcquire(rank), signals);
-      this.#leaveIfDown(this.#places, subject, queuedAt);
-    };
-    const askOnce = () => ask({ waitUntil: 0, queuedAt }).finally(() => this.#places.leave());
-    if (hasPlace) this.#leaveIfDown(this.#places, subject, queuedAt);
-    else await enter(request.rank ?? RANK.new);
-    if (waitMs === 0) return askOnce();
+  async acquire<T>(call: AcquireCall, signals: Signals, ask: Ask<T>): ReturnType<Ask<T>> {
+    const askOnce = (timeoutFrom: number) =>
+      ask({ seatedUntil: 0, timeoutFrom }).finally(() => this.places.leave());
+    const start = await this.enter(signals, call.rank, call.waitMs);
+    if (call.waitMs === 0) return askOnce(start);
 
-    let waitUntil = now() + waitMs;
-    const turns = this.#turns.get(line) ?? new Turns(TURNS_PER_KEY);
-    this.#turns.set(line, turns);
-    let hasTurn = false;
-    try {
-      const mustQueue = turns.isFull;
-      if (mustQueue) this.#places.leave();
-      hasTurn = await turns.enter(0, mustQueue ? signals : [], waitUntil);
-      while (!hasTurn) {
-        waitUntil = (this.#slots.isFull ? now() : turns.movedAt) + waitMs;
-        if (!isPatient || now() >= waitUntil) break;
-        hasTurn = await turns.enter(0, signals, waitUntil);
-      }
-      if (isPatient) waitUntil = Infinity;
-      if (mustQueue) await enter(RANK.continuing);
-      for (;;) {
-        // A waiting acquire looks like a slow one. So only the first few wait without evidence that their keys are held.
-        const isBusy = !hasTurn || this.#slots.load >= PLACES;
-        if (isBusy) {
-          const outcome = await askOnce();
-          if (!isKeyBusy(outcome.problem)) return outcome;
-          if (!hasTurn || now() >= waitUntil)
-            return { problem: { ...outcome.problem, code: "wait_timeout" } };
-        } else this.#places.leave();
-        const pollAt = now() + Math.max(10, this.#slots.load - WAITING_SLOTS) * POLL_INTERVAL_MS;
-        const isSlotFree = !this.#slots.isFull;
-        if (await this.#slots.enter(0, signals, Math.min(waitUntil, pollAt))) {
-          if (!isSlotFree) turns.movedAt = now();
-          if (isPatient) waitUntil = now() + waitMs;
-          this.#leaveIfDown(this.#slots, subject, queuedAt);
-          return await ask({ waitUntil, queuedAt, isBusy }).finally(() => this.#slots.leave());
-        }
-        await enter(RANK.continuing);
-      }
-    } finally {
-      if (hasTurn) turns.leave();
-      if (turns.load === 0 && this.#turns.get(line) === turns) this.#turns.delete(line);
-    }
+    const waitUntil = now() + call.waitMs;
+    // Payments compete for their `lock` keys, but their own key may decide at once.
+    const name = call.keys.slice(call.attempt && call.keys.length > 1 ? 1 : 0).join("\n");
+    const isHeldBack = (this.#lines.get(name)?.free ?? 1) <= 0;
+    // A waiting acquire looks like a slow one. So only a few take a seat without evidence that their keys are held.
+    const asksFirst = isHeldBack
+      ? call.keys.length > 1
+      : 2 * this.#keptSeats >= this.capacity.places;
+    if (asksFirst) {
+      const outcome = await askOnce(waitUntil);
+      if (!isKeyBusy(outcome.problem)) return outcome;
+    } else this.places.leave();
+    const askSeated: Ask<T> = (terms) => ask({ ...terms, isBusy: asksFirst });
+    const { hold, problem } =
+      (await this.#wait(name, call, signals, waitUntil, askSeated)) ??
+      (await askOnce(await this.enter(signals, RANK.continuing)));
+    return { hold, problem: isKeyBusy(problem) ? { ...problem, code: "wait_timeout" } : problem };
+  }
+
+  /** Fail all queued calls, because the client has no session and cannot open one. */
+  failAll(reason: string): void {
+    for (const gate of [this.places, this.#seats, ...this.#lines.values()]) gate.fail(reason);
   }
 
   /** Run work under a lock, so that its acquires precede new ones. That slows every promise, so it is done only under congestion. */
   async runAsHolder<T>(work: () => T): Promise<Awaited<T>> {
-    if (!this.isCongested) return await work();
-    const holder = { depth: Math.min((this.#depth.getStore()?.depth ?? 0) + 1, DEPTH_MAX) };
+    if (this.places.free > 0) return await work();
+    const holder = { rank: Math.max(this.#rankAcquire() - 1, RANK.finishing + 1) };
     this.#followedCount++;
     try {
-      return await this.#depth.run(holder, work);
+      return await this.#holder.run(holder, work);
     } finally {
-      holder.depth = 0; // for tasks that outlive the lock
-      if (--this.#followedCount === 0) this.#depth.disable();
+      holder.rank = RANK.new; // for tasks that outlive the lock
+      if (--this.#followedCount === 0) this.#holder.disable();
     }
   }
 
-  #rankAcquire(rankWithoutLock: number): number {
-    const depth = this.#depth.getStore()?.depth;
-    return depth ? RANK.continuing - depth : rankWithoutLock;
+  #rankAcquire(): number {
+    return this.#holder.getStore()?.rank ?? RANK.new;
   }
 
-  /** The requests in flight fail after one timeout. Each waiter then fails here, and passes its place to the next. */
-  #leaveIfDown(gate: Gate, subject: string, queuedAt: number): void {
-    if (now() < this.findStart(queuedAt) + this.timeoutMs) return;
-    gate.leave();
-    throw new Unreachable(
-      `the request for ${subject} was not sent, because no node has responded for ${this.timeoutMs} ms; check the endpoints and the cluster`,
-    );
+  /** Go through the line `name` to a seat, and `ask` there. Return undefined if the wait ends in the client. */
+  async #wait<T>(name: string, call: AcquireCall, signals: Signals, until: number, ask: Ask<T>) {
+    const [line, seats] = [this.#lines.get(name) ?? new Line(this.#countFront), this.#seats];
+    this.#lines.set(name, line);
+    // The default wait of `once` and `payment` lasts while the line moves, and begins again at the cluster.
+    const graceMs = call.hasDefaultWait ? call.waitMs : -Infinity;
+    const findEnd = () => Math.max(until, (line.unseated ? now() : line.movedAt) + graceMs);
+    if (!line.tryEnter() && !(await line.enter(signals, { findEnd }))) return undefined;
+    try {
+      if (!seats.tryEnter()) {
+        line.unseated++;
+        if (!(await seats.enter(signals, { findEnd }).finally(() => line.unseated--)))
+          return undefined;
+        line.movedAt = now();
+      }
+      until = Math.max(until, now() + graceMs);
+      do {
+        const kept = this.#keptSeats < this.capacity.keptSeats ? 1 : 0;
+        const turnMs = kept ? Infinity : Math.min(TURN_MS * (1 + seats.free), WAIT_MS_MAX);
+        const terms = { seatedUntil: Math.min(until, now() + turnMs), timeoutFrom: until };
+        this.#keptSeats += kept;
+        const outcome = await ask(terms).finally(() => ((this.#keptSeats -= kept), seats.leave()));
+        if (outcome.hold) line.movedAt = now();
+        if (terms.seatedUntil === until || !isKeyBusy(outcome.problem)) return outcome;
+      } while (await seats.enter(signals, { findEnd: () => until }));
+      return undefined;
+    } finally {
+      line.leave();
+      if (line.taken === 0) this.#lines.delete(name);
+    }
+  }
+
+  /** While all places are taken, fail the queued calls that would have timed out, just before the requests in flight do. */
+  #watch(): NodeJS.Timeout {
+    const [stepMs, limitMs] = [this.timeoutMs / 20, this.timeoutMs * 0.94];
+    return setTimeout(() => {
+      this.#watchTimer = this.places.free > 0 ? undefined : this.#watch();
+      this.silentMs = this.#watchTimer ? this.silentMs + stepMs : 0;
+      if (this.silentMs > limitMs) this.places.fail("no node responds", now() - limitMs);
+    }, stepMs).unref();
   }
 }

@@ -1,56 +1,77 @@
 // A counter of places with a queue, and the cheap way to listen to a signal that many calls share.
 
+import { Unreachable } from "../errors.js";
 import { now } from "./clock.js";
 
 export type Signals = readonly (AbortSignal | undefined)[];
 
 /** The longest time that `setTimeout` accepts. */
 export const TIMER_MS_MAX = 2 ** 31 - 1;
+/** One place in so many goes to the oldest caller. The others suffice to finish payments faster than new ones begin. */
+const OLDEST_EVERY = 8;
 
-/** The waiters of one rank, in order. `head` is kept, because a new iterator would pass all deleted entries again. */
-interface Queue {
-  waiters: Set<() => void>;
-  head?: Iterator<() => void>;
-}
+type Caller = { waitUntil: number; end(outcome: boolean | Promise<never>): void };
+/** Callers in order of arrival. `head` is kept, because a new iterator would pass all deleted entries again. */
+type Queue = Set<Caller> & { head?: Iterator<Caller> };
 
-/** Admits a bounded number of callers: the lowest rank first, and in order within a rank. Each operation is O(1). */
+/** A limited number of places. A freed one goes to the first caller of the lowest rank, or to the oldest, in O(1). */
 export class Gate {
-  /** The number of callers that have a place or wait for one. */
-  load = 0;
-  readonly #queues: (Queue | undefined)[] = [];
+  taken = 0;
+  readonly #all: Queue = new Set();
+  readonly #byRank: (Queue | undefined)[] = [];
+  #admitted = 0;
 
-  constructor(private readonly places: number) {}
+  constructor(private readonly countPlaces: () => number) {}
 
-  get isFull(): boolean {
-    return this.load >= this.places;
+  get free(): number {
+    return this.countPlaces() - this.taken;
   }
 
-  /** Take a place and return true, or return false at the time `until`. An abort throws its reason. */
-  enter(rank: number, signals: Signals, until = Infinity): Promise<boolean> {
-    for (const signal of signals) signal?.throwIfAborted();
-    if (this.load++ < this.places) return Promise.resolve(true);
-    const queue = (this.#queues[rank] ??= { waiters: new Set() });
-    return new Promise((resolve, reject) => {
-      const dequeue = () => {
+  /** Take a place if that overtakes nobody. */
+  tryEnter(): boolean {
+    this.leave(0); // the number of places may have grown
+    return this.free > 0 && ++this.taken > 0;
+  }
+
+  /** Take a place and return true, or return false at the time `findEnd`, which may move. An abort rejects with its reason. */
+  enter(signals: Signals, { rank = 0, waitUntil = 0, findEnd = (): number => Infinity } = {}) {
+    return new Promise<boolean>((resolve) => {
+      for (const signal of signals) signal?.throwIfAborted();
+      if (this.free > 0) return resolve(++this.taken > 0);
+      const queues: Queue[] = [this.#all, (this.#byRank[rank] ??= new Set())];
+      let timer: NodeJS.Timeout | undefined;
+      const end: Caller["end"] = (outcome) => {
         clearTimeout(timer);
         stopListening();
-        queue.waiters.delete(admit);
-        if (queue.waiters.size === 0) this.#queues[rank] = undefined;
+        for (const each of queues) if (each.delete(caller) && !each.size) each.head = undefined;
+        resolve(outcome);
       };
-      const admit = () => (dequeue(), resolve(true));
-      const giveUp = () => (dequeue(), this.load--, resolve(false));
-      const stopListening = onAbort(signals, (reason) => (reject(reason), giveUp()));
-      const waitMs = until - now();
-      const timer = waitMs < TIMER_MS_MAX ? setTimeout(giveUp, Math.max(1, waitMs + 1)) : undefined;
-      queue.waiters.add(admit);
+      const endIfDue = () => {
+        const waitMs = findEnd() - now();
+        if (waitMs <= 0) end(false);
+        else if (waitMs < TIMER_MS_MAX) timer = setTimeout(endIfDue, Math.ceil(waitMs));
+      };
+      const caller = { waitUntil, end };
+      const stopListening = onAbort(signals, (reason) => end(Promise.reject(reason)));
+      for (const each of queues) each.add(caller);
+      endIfDue();
     });
   }
 
-  /** Pass a place to the next waiter, or free it. */
-  leave(): void {
-    this.load--;
-    const queue = this.#queues.find(Boolean);
-    if (queue) (queue.head ??= queue.waiters.values()).next().value();
+  /** Free `places`, and hand all free ones to queued callers. */
+  leave(places = 1): void {
+    for (this.taken -= places; this.free > 0 && this.#all.size > 0; this.taken++) {
+      const isByRank = ++this.#admitted % OLDEST_EVERY > 0;
+      const queue = (isByRank && this.#byRank.find((each) => each?.size)) || this.#all;
+      (queue.head ??= queue.values()).next().value.end(true);
+    }
+  }
+
+  /** Throw `Unreachable` in each queued caller whose `waitUntil` is not after `endedBy`. */
+  fail(reason: string, endedBy = Infinity): void {
+    const message = `the request was not sent, because ${reason}; check the endpoints and the cluster`;
+    for (const { waitUntil, end } of this.#all)
+      if (waitUntil <= endedBy) end(Promise.reject(new Unreachable(message)));
   }
 }
 

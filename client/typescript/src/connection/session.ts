@@ -6,9 +6,11 @@
 import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 import { errorFromProblem, HoldfastError, LockLost, UnknownOutcome, warn } from "../errors.js";
+import type { AcquireCall } from "../once.js";
 import * as wire from "../wire.js";
 import { type AskTerms, RANK } from "./admission.js";
 import { now } from "./clock.js";
+import { runDetached } from "./context.js";
 import { createLastingController, type Signals } from "./gate.js";
 import type { KnownCluster } from "./known.js";
 import { armStandby, collectStandbyRenewals, disarmStandby } from "./standby.js";
@@ -41,12 +43,6 @@ const FOREIGN_CLUSTER: wire.Problem = {
     "this process has used another cluster at this address, whose records this one lacks, so finished work could happen again. Do not restart this worker: the nodes are too old to refuse the next one. If data is missing, start the nodes on their earlier data, or restore it. If this is the right cluster, end the block with `holdfast verification start --reason TEXT --operator NAME`",
 };
 
-export interface AcquireRequest {
-  keys: readonly string[];
-  attempt?: wire.OnceAttempt;
-  signals: Signals;
-}
-
 export class Session {
   readonly id = randomBytes(16).toString("hex");
   readonly #ended = createLastingController();
@@ -73,10 +69,10 @@ export class Session {
   ) {}
 
   /** Return an open session. Every cluster that has it was told of the known cluster. */
-  async open(owner: string, queuedAt?: number, transitMs = TRANSIT_MS): Promise<Session> {
+  async open(owner: string, timeoutFrom?: number, transitMs = TRANSIT_MS): Promise<Session> {
     const { known, transport, ttlMs } = this;
     const body = () => ({ session: this.id, ttl_ms: ttlMs, owner, cluster_id: this.#namedCluster });
-    const options = { isAdmitted: true, queuedAt };
+    const options = { isAdmitted: true, timeoutFrom };
     const named = (this.#namedCluster = known.id);
     const silence_ms = named ? known.measureSilenceMs() + transitMs : undefined;
     const timedBody = () => ({ ...body(), silence_ms });
@@ -136,8 +132,9 @@ export class Session {
 
   /** Send an admitted acquire. Return a valid hold or a refusal, or undefined if it must be repeated on another session. */
   async acquire(
-    { keys, attempt, signals }: AcquireRequest,
-    { waitUntil, queuedAt, isBusy }: AskTerms,
+    { keys, attempt }: AcquireCall,
+    signals: Signals,
+    { seatedUntil, timeoutFrom, isBusy }: AskTerms,
   ): Promise<Hold | wire.Problem | undefined> {
     if (attempt && this.#isForeign) {
       await this.retire(); // the next call checks again
@@ -146,7 +143,7 @@ export class Session {
     const id = ++this.#lastRequestId;
     const identity = { session: this.id, request_id: id };
     const body = () => {
-      const waitMs = Math.ceil(Math.min(Math.max(waitUntil - now(), 0), wire.WAIT_MS_MAX));
+      const waitMs = Math.ceil(Math.min(Math.max(seatedUntil - now(), 0), wire.WAIT_MS_MAX));
       return { keys, attempt, settled: this.#settled(), wait_ms: waitMs, ...identity };
     };
     this.#unsettled.add(id);
@@ -154,8 +151,7 @@ export class Session {
     try {
       response = await this.transport.post("locks/acquire", body, {
         isAdmitted: true,
-        waitUntil,
-        queuedAt,
+        timeoutFrom,
         silenceMs: isBusy ? SILENCE_MS_MAX : SILENCE_MS,
         signals: [...signals, this.#ended.signal],
       });
@@ -210,7 +206,7 @@ export class Session {
       forget();
       await this.closeIfIdle();
     } else {
-      void retry();
+      void runDetached(retry);
     }
     return response;
   }
@@ -228,7 +224,7 @@ export class Session {
   /** Close a retired session that has no hold and no request. For any other idle session, start the time until it is retired. */
   async closeIfIdle(isBackground = false): Promise<void> {
     if (!this.#isIdle() || !this.remainingMs()) return;
-    if (!this.#isRetired) return void this.#idleTimer?.refresh();
+    if (!this.#isRetired) return void runDetached(() => this.#idleTimer?.refresh());
     this.#end("the session is closed");
     const options = { timeoutMs: 2 * SILENCE_MS, isAdmitted: true, isBackground };
     // If this fails, the empty session expires.
@@ -295,7 +291,7 @@ export class Session {
       targets: this.transport.listTargets("sessions/renew"),
       dueAt: this.#renewedAt + this.ttlMs * STANDBY_FRACTION,
       timeoutMs: Math.min(this.ttlMs, this.transport.timeoutMs),
-      onRenewed: (sentAt, lease) => this.#extendLease(sentAt, lease),
+      onRenewed: (sentAt, lease) => runDetached(() => this.#extendLease(sentAt, lease)),
     });
   }
 
@@ -318,7 +314,7 @@ export class Session {
     clearTimeout(this.#idleTimer);
     disarmStandby(this.id);
     this.#ended.abort(new LockLost(reason, { cause }));
-    for (const hold of this.#holds.values()) hold.lose(reason, cause);
+    for (const hold of this.#holds.values()) runDetached(() => hold.lose(reason, cause));
   }
 }
 

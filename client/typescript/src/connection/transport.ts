@@ -7,7 +7,7 @@ import * as http from "node:http";
 import * as https from "node:https";
 import { createSecureContext, type SecureContextOptions } from "node:tls";
 import { isDeepStrictEqual } from "node:util";
-import { LockLost, UnknownOutcome, Unreachable } from "../errors.js";
+import { UnknownOutcome, Unreachable } from "../errors.js";
 import type { Problem } from "../wire.js";
 import { Admission, RANK } from "./admission.js";
 import { now } from "./clock.js";
@@ -42,10 +42,8 @@ export interface PostOptions {
   isAdmitted?: boolean;
   /** Only a renewal has `Infinity`. Its repeats are free, and its responses say nothing about admitted requests. */
   timeoutMs?: number;
-  /** The end of an acquire's wait at the cluster, from which its timeout counts. */
-  waitUntil?: number;
-  /** When the caller began to wait for admission. */
-  queuedAt?: number;
+  /** The time from which an admitted request's timeout counts, such as the end of its caller's wait. */
+  timeoutFrom?: number;
   silenceMs?: number;
   /** The first of these to abort ends the request with its reason. */
   signals?: Signals;
@@ -106,52 +104,27 @@ export class Transport {
   }
 
   /** Wait for a place, and send a request. Without a body it is a GET. */
-  post<T>(
+  async post<T>(
     path: string,
     body: () => object | undefined,
     options: PostOptions = {},
   ): Promise<Response<T>> {
-    const { rank = RANK.read, signals = [], isBackground } = options;
-    const send = (queuedAt = now()) => this.#postAdmitted<T>(path, body, queuedAt, options);
-    if (options.isAdmitted) return send(options.queuedAt);
-    return this.admission.admit(path, { rank, signals, isBackground }, send);
-  }
-
-  /** Send a request, and tell the admission whether the cluster responds. */
-  async #postAdmitted<T>(
-    path: string,
-    body: () => object | undefined,
-    queuedAt: number,
-    options: PostOptions,
-  ): Promise<Response<T>> {
-    const sentAt = now();
-    const { timeoutMs = this.timeoutMs, waitUntil = 0 } = options;
-    const isRenewal = timeoutMs === Infinity;
-    // Other requests may show meanwhile that an outage had begun before this one was sent.
-    const findDeadline = () => {
-      const start = Math.max(Math.min(this.admission.findStart(queuedAt), sentAt), waitUntil);
-      return Math.max(start + timeoutMs, sentAt + Math.min(timeoutMs, SILENCE_MS));
-    };
-    try {
-      const response = await this.#tryNodes<T>(path, body, findDeadline, options);
-      if (!isRenewal) this.admission.noteResponse();
-      return response;
-    } catch (error) {
-      const isSilence = [Unreachable, UnknownOutcome, LockLost].some((it) => error instanceof it);
-      if (isSilence && !isRenewal && waitUntil < now())
-        this.admission.noteSilence(Math.max(sentAt, waitUntil));
-      throw error;
-    }
+    const { rank = RANK.continuing, signals = [], timeoutFrom = now() } = options;
+    if (options.isAdmitted) return this.#tryNodes(path, body, timeoutFrom, options);
+    const gate = options.isBackground ? this.admission.backgroundPlaces : this.admission.places;
+    const start = await this.admission.enter(signals, rank, 0, gate);
+    return this.#tryNodes<T>(path, body, start, options).finally(() => gate.leave());
   }
 
   /** Try one node after another until a response is definite. Silent tries stay open meanwhile. */
   async #tryNodes<T>(
     path: string,
     body: () => object | undefined,
-    findDeadline: () => number,
+    timeoutFrom: number,
     options: PostOptions,
   ): Promise<Response<T>> {
-    const { signals = [], isBackground = false } = options;
+    const { signals = [], isBackground = false, timeoutMs = this.timeoutMs } = options;
+    const deadline = Math.max(timeoutFrom + timeoutMs, now() + Math.min(timeoutMs, SILENCE_MS));
     const count = this.#endpoints.length;
     const open = new Set<Exchange>();
     const ended: [Exchange, Ending][] = [];
@@ -174,6 +147,7 @@ export class Transport {
           if (!open.delete(exchange)) continue;
           if (!error && (!problem || isDefinite(problem, isUncertain()))) {
             [this.#preferred, this.#hasResponded] = [exchange.node, true];
+            if (timeoutMs !== Infinity) this.admission.silentMs = 0;
             const { sentAt } = exchange;
             if (now() < sentAt + SILENCE_MS)
               this.#promptTrySentAt = Math.max(this.#promptTrySentAt, sentAt);
@@ -197,7 +171,7 @@ export class Transport {
         }
         for (const signal of signals) signal?.throwIfAborted();
         const [oldest] = open;
-        let giveUpAt = findDeadline();
+        let giveUpAt = deadline;
         // To cut off a try that has had no time for its response would turn `Unreachable` into `UnknownOutcome`.
         const silentAt = (oldest?.sentAt ?? 0) + Math.min(this.timeoutMs, SILENCE_MS);
         if (latest && now() >= giveUpAt) cutOffAt ??= Math.max(silentAt, now() + READ_MS);
@@ -206,12 +180,7 @@ export class Transport {
         if ((cutOffAt && now() >= giveUpAt) || isWrongAddress) {
           throw buildFailure(path, isUncertain(), cause);
         }
-        if (
-          latest &&
-          now() >= nextTryAt &&
-          options.timeoutMs !== Infinity &&
-          !this.#mayRepeat(latest)
-        )
+        if (latest && now() >= nextTryAt && timeoutMs !== Infinity && !this.#mayRepeat(latest))
           nextTryAt = now() + REPEAT_INTERVAL_MS * (1 + 2 * Math.random());
         if (now() >= nextTryAt) {
           if (latest && open.has(latest)) {
