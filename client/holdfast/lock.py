@@ -54,8 +54,8 @@ class LockEntry:
     """An asynchronous client, which must not be garbage-collected while the lock is held."""
     task: asyncio.Task[object]
     cancelling_before: int
-    is_block = True
-    has_cancelled = False
+    is_block: bool = True
+    has_cancelled: bool = False
 
     def cancel_task(self) -> None:
         """Cancel the body of an `async with` block, because its lock is lost."""
@@ -90,7 +90,7 @@ class SharableLock(ActsWhenUsed):
             return entries[0] if entries else None
         caller = find_caller()
         for reference in _listed.get():
-            if (entry := reference()) in self._entries and entry and entry.is_block is is_block:
+            if (entry := reference()) and entry in self._entries and entry.is_block is is_block:
                 # A blocking acquire may have run in a copy of its caller's context, so an inherited use proves nothing.
                 hold = entry.hold
                 if entry in hold.users and (hold.record is None or hold.caller is caller):

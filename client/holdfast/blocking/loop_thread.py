@@ -112,7 +112,7 @@ class LoopThread:
             loop.close()
             raise
         # A daemon: a process that ends without `close` must not hang on it; its session ends by the TTL.
-        self._thread = ClientThread(self._run_loop, "holdfast")
+        self._thread = ClientThread(self._run_loop, name="holdfast")
         try:
             self._thread.start()
         except RuntimeError:

@@ -67,7 +67,8 @@ class Admission:
         self.lines: Final[dict[str, Line]] = {}
         self.held_back: Final[dict[object, dict[Gate, None]]] = {}
         """The gates of the waiters that are held back in a line, by their task or thread."""
-        self.answered_at = self.seats_moved_at = -math.inf
+        self.answered_at: float = -math.inf
+        self.seats_moved_at: float = -math.inf
         self._failing_since = self._failed_at = self._sweep_at = -math.inf
 
     def count_front(self) -> int:

@@ -33,8 +33,9 @@ class Waiter:
     def __init__(
         self, requester: Requester, holds: HoldRegistry, holder: object, keys: tuple[str, ...]
     ) -> None:
-        self.wait_until = self.seated_until = -math.inf
-        """The end of the caller's wait, and of the next request's wait at the store."""
+        self.wait_until: float = -math.inf
+        self.seated_until: float = -math.inf
+        """The end of the next request's wait at the store."""
         self._admission, self._clock = requester.admission, requester.clock
         self._holds, self._holder = holds, holder
         self._taken: Gate | None = self._admission.places

@@ -26,7 +26,6 @@ from collections import Counter
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 from unittest.mock import patch
 
@@ -234,11 +233,8 @@ class _Run:
         Closing the returned stack undoes the patches.
         """
         scheduler, stack = self.scheduler, ExitStack()
-        threads = SimpleNamespace(
-            Thread=scheduler.new_thread, current_thread=threading.current_thread
-        )
         for owner, name, value in (
-            (loop_thread, "threading", threads),
+            (loop_thread, "ClientThread", scheduler.new_thread),
             (loop_thread, "SimpleQueue", lambda: ScheduledQueue(scheduler)),
             (loop_thread, "_new_loop", lambda: ScheduledLoop(scheduler)),
             (direct_stream, "_connect", self.network.connect),
