@@ -47,6 +47,8 @@ class CoreProvider(Protocol):
 class LockEntry:
     """One use of a lock object, from its acquire to its release. It is the user of its hold."""
 
+    __slots__ = ("__weakref__", "cancelling_before", "client", "driver", "has_cancelled", "hold", "is_block", "task")  # fmt: skip
+
     hold: ClientHold
     driver: Any
     """The driver of a blocking client."""
@@ -54,8 +56,10 @@ class LockEntry:
     """An asynchronous client, which must not be garbage-collected while the lock is held."""
     task: asyncio.Task[object]
     cancelling_before: int
-    is_block: bool = True
-    has_cancelled: bool = False
+
+    def __init__(self, is_block: bool = True) -> None:
+        self.is_block: bool = is_block
+        self.has_cancelled: bool = False
 
     def cancel_task(self) -> None:
         """Cancel the body of an `async with` block, because its lock is lost."""
@@ -76,8 +80,7 @@ class SharableLock(ActsWhenUsed):
         """Begin a use that the caller's context remembers. Only the first block of an object needs none."""
         if not is_block and len(self._entries) >= self._prune_at:
             self._forget_released()
-        entry = LockEntry()
-        entry.is_block = is_block
+        entry = LockEntry(is_block)
         earlier = [each for each in _listed.get()[:LISTED_ENTRIES_MAX] if each()]
         _listed.set((weakref.ref(entry), *earlier))
         return entry
@@ -86,8 +89,8 @@ class SharableLock(ActsWhenUsed):
         self, find_caller: Callable[[], object], is_block: bool = True
     ) -> LockEntry | None:
         """Return the use that the caller ends: its own innermost one, or else the oldest, which was begun on another thread."""
-        if len(self._entries) <= 1 and len(entries := list(self._entries)) <= 1:
-            return entries[0] if entries else None
+        if len(self._entries) == 1 and len(entries := [*self._entries]) == 1:
+            return entries[0]
         caller = find_caller()
         for reference in _listed.get():
             if (entry := reference()) and entry in self._entries and entry.is_block is is_block:

@@ -22,7 +22,7 @@ from holdfast.connection.hedger import RECHECK_SECONDS, Hedger
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS, HEDGED_TRY_SECONDS
 from holdfast.connection.open_tries import OpenTries
 from holdfast.connection.retry import FailureKind
-from holdfast.connection.stream.pending_call import PendingCall
+from holdfast.connection.stream.pending_call import CallResult, PendingCall
 from holdfast.connection.stream.stream_frames import is_acknowledgement
 from holdfast.connection.transport import (
     FailedTry,
@@ -46,7 +46,6 @@ if TYPE_CHECKING:
     from holdfast.connection.endpoints import Endpoints
     from holdfast.connection.stream.stream_connection import StreamConnection
     from holdfast.connection.stream.stream_frames import Entry
-    from holdfast.results.granted import GrantResponse
     from holdfast.runtime.clock import Clock
 
 TRY_SECONDS: Final = 3.0
@@ -135,7 +134,7 @@ class Requester:
         try:
             if first is None and entry is not None:
                 seconds = min(HEDGED_TRY_SECONDS, admission.timeout)
-                first = await self.try_fast_path(entry, seconds)  # type: ignore[assignment]  # only an acquire gets a grant
+                first = await self.try_fast_path(entry, seconds)
             response = ACKNOWLEDGED
             if first is not ACKNOWLEDGED:
                 give_up_at = self.clock.now() + admission.timeout
@@ -148,34 +147,25 @@ class Requester:
         finally:
             places.leave()
 
-    async def try_fast_path(
-        self,
-        entry: Entry,
-        seconds: float,
-        keys: tuple[str, ...] = (),
-        waits: set[PendingCall] | None = None,
-    ) -> GrantResponse | FirstTry | None:
+    async def try_fast_path(self, entry: Entry, seconds: float) -> FirstTry | None:
         """Make the first try of a request on an open WebSocket, and return its outcome, or None if no connection is ready.
 
-        Unless the outcome is a grant or `ACKNOWLEDGED`, pass it as `first` to `send_and_retry` or `send_waiting_acquire`. `keys`
-        are those of an acquire. The call is listed in `waits` while it is open.
+        Unless the outcome is `ACKNOWLEDGED`, pass it as `first` to `send_and_retry`. `Session` does the same for an acquire and a
+        plain release without this coroutine, which would cost a tenth of a lock cycle.
         """
         if (sent := self.send_on_fast_path(entry, seconds)) is None:
             return None
-        if waits is not None:
-            waits.add(sent)
         try:
             result = await sent.future
         except BaseException:
             sent.abandon()
             raise
-        finally:
-            if waits is not None:
-                waits.discard(sent)
+        return self.read_acknowledgement(sent, entry, result)
+
+    def read_acknowledgement(self, sent: PendingCall, entry: Entry, result: CallResult) -> FirstTry:
+        """Decode the `result` of the call `sent`, which carries the release, completion or mark `entry`."""
         if self.hedger.policy.slow_responses:
             self.hedger.record_fast_path_result(result, sent.sent_at)
-        if keys:
-            return sent.decode_grant(result, keys)
         return ACKNOWLEDGED if is_acknowledgement(result, entry) else sent.decode_outcome(result)
 
     def send_on_fast_path(self, entry: Entry, seconds: float) -> PendingCall | None:

@@ -117,8 +117,7 @@ class Acquirer:
                 raise BadRequest(f"the key {key!r} {reason}", detail=reason, field="key")
             if ("None" in key or " at 0x" in key) and _MISSING_VALUE.search(key):
                 self._holds.warn_once(MISSING_VALUE_MESSAGE, key)
-        is_holding = self._holds.is_holding(holder)
-        if is_holding:
+        if is_holding := self._holds.is_holding(holder):
             self._holds.raise_if_self_deadlock(keys, options, holder, self._settings)
         return self._contexts.context_name_of(holder, options.context, is_holding)
 
@@ -151,11 +150,11 @@ class Acquirer:
 
         If `blocking` is given, the lock is not marked as in use. The calling thread must then mark or release the lock itself.
         """
-        may_reuse = options.reentrant or self._holds.may_lend
-        acquire = self._reuse_or_request if may_reuse else self._request
+        if not (options.reentrant or self._holds.by_key or tracing.recorder):
+            return self._request(keys, options, holder, user, stop_body, blocking)
+        work = partial(self._reuse_or_request, keys, options, holder, user, stop_body, blocking)
         if tracing.recorder is None:
-            return acquire(keys, options, holder, user, stop_body, blocking)
-        work = partial(acquire, keys, options, holder, user, stop_body, blocking)
+            return work()
         return tracing.recorder.trace_acquire(work, keys, _may_skip(options, user))
 
     async def _reuse_or_request(

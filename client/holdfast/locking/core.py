@@ -11,6 +11,7 @@ import logging
 import os
 import threading
 from functools import partial
+from sys import get_asyncgen_hooks
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
@@ -89,7 +90,11 @@ class ClientCore:
         is_hedging = settings.store is None and isinstance(transport, HedgingTransport)
         requester = Requester(transport, endpoints, ports.clock, ports.draw, is_hedging=is_hedging)
         requester.admission = admission.Admission(_choose_capacity(settings), settings.timeout)
-        requester.find_local = lambda: None if self.loop.is_here() else cores.require().requester
+        requester.find_local = lambda: (
+            None
+            if get_asyncgen_hooks()[0] is self.loop.run_marker or self.loop.is_here()
+            else cores.require().requester
+        )
         if ports.transport and not cores.given:
             cores.given = SharedTransport(requester)
         self.settings: Final = settings

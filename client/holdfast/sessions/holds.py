@@ -92,7 +92,7 @@ class HoldRegistry:
         self._holds: dict[ClientHold, bool] = {}
         self._first_blocks: dict[object, ClientHold] = {}
         # Several tasks can have shared holds of one key: by key, then by token.
-        self._by_key: dict[str, dict[int, ClientHold]] = {}
+        self.by_key: dict[str, dict[int, ClientHold]] = {}
         self._by_holder: dict[object, dict[int, ClientHold]] = {}
         self._lost: dict[str, bool] = {}
         self._refused_keys: deque[str] = deque(maxlen=ownership.REFUSALS_MAX)
@@ -102,11 +102,6 @@ class HoldRegistry:
     def __len__(self) -> int:
         """Return the number of held keys."""
         return len({key for hold in list(self._holds) for key in hold.response.keys})
-
-    @property
-    def may_lend(self) -> bool:
-        """Whether `find_lenders` can find anything."""
-        return bool(self._by_key)
 
     def is_holding(self, holder: object) -> bool:
         """Return whether the task or thread `holder` holds any lock."""
@@ -123,7 +118,7 @@ class HoldRegistry:
     def _add_to_indexes(self, hold: ClientHold) -> None:
         _add_to_index(self._by_holder, hold.holder, hold)
         for key in hold.response.keys:
-            _add_to_index(self._by_key, key, hold)
+            _add_to_index(self.by_key, key, hold)
 
     def index_by_key(self, hold: ClientHold) -> None:
         """Add `hold` to the index by key, so that a lock that stays held after its block exits can still be found."""
@@ -164,7 +159,7 @@ class HoldRegistry:
 
     def find_manual_hold(self, key: str) -> ClientHold | None:
         """Return the lock on `key` that was taken with `acquire_lock`. If there are two, the older one has expired."""
-        if (found := self._by_key.get(key)) is not None:
+        if (found := self.by_key.get(key)) is not None:
             for hold in reversed(list(found.values())):
                 if hold.is_manual:
                     return hold
@@ -178,7 +173,7 @@ class HoldRegistry:
         return hold if hold and self._judge(hold, key, caller, looked_up_at) == "own" else None
 
     def _judge(self, hold: ClientHold, key: str, caller: object, looked_up_at: float) -> str:
-        was_lost = key in self._lost or len(self._by_key.get(key, ())) > 1
+        was_lost = key in self._lost or len(self.by_key.get(key, ())) > 1
         return judge_claim(hold, key, caller, looked_up_at, self._refused_keys, was_lost)
 
     def find_hold_to_release(
@@ -205,7 +200,7 @@ class HoldRegistry:
             return ""
         for hold in [
             *self._first_blocks.copy().values(),
-            *self._by_key.get(key, {}).copy().values(),
+            *self.by_key.get(key, {}).copy().values(),
         ]:
             if key in hold.response.keys:
                 return (
@@ -225,7 +220,7 @@ class HoldRegistry:
             self._first_blocks.pop(holder, None)
         else:
             for key in hold.response.keys:
-                _remove_from_index(self._by_key, key, hold)
+                _remove_from_index(self.by_key, key, hold)
             _remove_from_index(self._by_holder, holder, hold)
         hold.client = hold.job = hold.context_token = None
         if not self._holds.pop(hold, False):
@@ -266,7 +261,7 @@ class HoldRegistry:
 
         The first key of a `once` call, which stores its result, is reused only if `options.enters_kept_hold` is set.
         """
-        if not self.may_lend:
+        if not self.by_key:
             return {}
         own: tuple[ClientHold, ...] = ()
         if isinstance(options, AttemptOptions):
@@ -277,7 +272,7 @@ class HoldRegistry:
         return {
             key: hold
             for key in keys
-            for hold in list(self._by_key.get(key, {}).values())
+            for hold in list(self.by_key.get(key, {}).values())
             if hold.is_only_kept
             and key != hold.response.keys[0]
             and hold.remaining() > 0.0
@@ -313,7 +308,7 @@ class HoldRegistry:
                 raise NotAcquired(message, keys=keys, code="held", holders=(shown,))
 
     def _valid_holds_of_holder(self, key: str, holder: object) -> list[ClientHold]:
-        found = list(self._by_key.get(key, {}).values())
+        found = list(self.by_key.get(key, {}).values())
         if (first := self._first_blocks.get(holder)) is not None and key in first.response.keys:
             found.append(first)
         return [each for each in found if each.holder is holder and each.remaining() > 0.0]

@@ -28,6 +28,7 @@ from holdfast.connection.admission import FINISHING
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.hedging import HEDGED_TRY_SECONDS
 from holdfast.connection.requester import (
+    ACKNOWLEDGED,
     NOT_ACQUIRED_CODES,
     SESSION_GONE_CODES,
     FinalResponse,
@@ -36,6 +37,7 @@ from holdfast.connection.requester import (
 from holdfast.connection.stream.stream_frames import (
     acquire_entry,
     complete_entry,
+    decode_acquire_outcome,
     mark_entry,
     release_entry,
 )
@@ -46,6 +48,7 @@ from holdfast.options import DEFAULTS
 from holdfast.protocol import bodies
 from holdfast.protocol.decoding import decode_problem
 from holdfast.protocol.requests import CloseSessionBody, Request
+from holdfast.protocol.stream_entries import GrantEntry
 from holdfast.results.granted import GrantResponse, parse_grant_body
 from holdfast.runtime.background import BackgroundTasks, find_running_loop
 from holdfast.sessions import cleanup
@@ -247,9 +250,25 @@ class Session:
             wait = 0.0 if options is DEFAULTS else until[0] - self._now()
             entry = self.build_acquire_entry(hold.request_id, keys, wait, context, options)
             seconds = wait + self._request_timeout if wait > 0.0 else self._try_seconds
-            if entry is not None:
-                waits = self._waits if wait > 0.0 else None
-                first = await self._requester.try_fast_path(entry, seconds, keys, waits)
+            if entry is not None and (sent := self._requester.send_on_fast_path(entry, seconds)):
+                if sent.is_wait:
+                    self._waits.add(sent)
+                try:
+                    result = await sent.future
+                except BaseException:
+                    sent.abandon()
+                    raise
+                finally:
+                    if sent.is_wait:
+                        self._waits.discard(sent)
+                if self._requester.hedger.policy.slow_responses:
+                    self._requester.hedger.record_fast_path_result(result, sent.sent_at)
+                if type(result) is GrantEntry:
+                    first = decode_acquire_outcome(
+                        result, keys, sent.sent_at, sent.connection.endpoint
+                    )
+                else:
+                    first = sent.decode_outcome(result)
         if isinstance(first, GrantResponse):
             return first
         return await self._acquire_with_retries(hold, keys, until, context, options, first)
@@ -452,18 +471,31 @@ class Session:
 
     async def send_release(self, hold: ClientHold, first: FirstTry | None = None) -> bool:
         """Send a release, and return whether it was acknowledged. `first` is set if a blocking client already tried it once."""
-        entry = None
-        request: Request
-        if hold.outcome is None and hold.kept is None:
-            request, entry = (
-                bodies.ReleaseBody(hold.token, self.id),
-                release_entry(self.id, hold.token),
-            )
-        else:
-            request = cleanup.build_release(hold)
+        is_plain = hold.outcome is None and hold.kept is None
+        entry = release_entry(self.id, hold.token) if is_plain else None
         try:
-            local = self._requester.find_local()
-            requester, ended = (local, None) if local else (self._requester, self.ended)
+            requester = self._requester.find_local() or self._requester
+            places = requester.admission.places
+            if (
+                entry
+                and first is None
+                and places.free > 0
+                and (sent := requester.send_on_fast_path(entry, self._try_seconds))
+            ):
+                places.free -= 1
+                try:
+                    first = requester.read_acknowledgement(sent, entry, await sent.future)
+                except BaseException:
+                    sent.abandon()
+                    raise
+                finally:
+                    places.leave()
+                if first is ACKNOWLEDGED and self.is_open:
+                    requester.admission.answered_at = self._now()
+                    self.forget(hold)
+                    return True
+            request = cleanup.build_release(hold)
+            ended = self.ended if requester is self._requester else None
             response = await requester.send_in_turn(
                 request, FINISHING, entry=entry, ended=ended, first=first
             )

@@ -9,11 +9,9 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 import msgspec
 
-from holdfast.connection.stream.stream_frames import Entry, decode_acquire_outcome, decode_outcome
+from holdfast.connection.stream.stream_frames import Entry, decode_outcome
 from holdfast.connection.transport import FailedTry, NoResponse, Response
 from holdfast.protocol.requests import Request
-from holdfast.protocol.stream_entries import GrantEntry
-from holdfast.results.granted import GrantResponse
 
 if TYPE_CHECKING:
     import asyncio
@@ -80,14 +78,6 @@ class PendingCall(msgspec.Struct, eq=False):
             return decode_outcome(result, request, self.sent_at, self.endpoint)
         self.abandon()
         return FailedTry(self.endpoint, result)
-
-    def decode_grant(
-        self, result: CallResult, keys: tuple[str, ...]
-    ) -> GrantResponse | Response | FailedTry | PendingCall:
-        """Decode the result of an exclusive acquire on the fast path."""
-        if type(result) is not GrantEntry:
-            return self.decode_outcome(result)
-        return decode_acquire_outcome(result, keys, self.sent_at, self.connection.endpoint)
 
     def fail_with_no_response(self, reason: str) -> None:
         """Wake the waiting caller with `NoResponse`."""
