@@ -193,7 +193,7 @@ class ClientCores:
                 if binding.is_free:
                     self._start_closing(core)
                 elif not (binding.is_running or binding.has_ended):
-                    break  # the core closes when its thread runs or closes the loop
+                    break  # the core closes when its thread runs the loop
             if binding.is_here():
                 await core.sessions.aclose()
 

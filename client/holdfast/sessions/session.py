@@ -5,7 +5,7 @@
 * An ended session is never reused. If the application still held a lock, the session is left to expire: a close would free it under
   running work, and tell the next holder that the work was finished.
 * A hold with a time limit has a dedicated session. At the limit renewals stop, and the cluster expires it within one TTL.
-* Acquire, mark, complete and release first try the fast path (`Requester.try_fast_path`). `test_fast_path.py` compares it with the
+* Acquire, mark, complete and release first try the fast path (`send_on_fast_path`). `test_fast_path.py` compares it with the
   general path. An acquire is admitted before it gets here (`locking/acquiring.py`), and the others by `Requester.send_in_turn`.
 * The steps marked as safe from any thread do no I/O. The blocking driver calls them too.
 * Another event loop of the client sends its requests about a hold through its own requester, so it never waits for this session's
