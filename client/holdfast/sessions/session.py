@@ -487,13 +487,14 @@ class Session:
                     first = requester.read_acknowledgement(sent, entry, await sent.future)
                 except BaseException:
                     sent.abandon()
-                    raise
-                finally:
                     places.leave()
+                    raise
                 if first is ACKNOWLEDGED and self.is_open:
                     requester.admission.answered_at = self._now()
+                    places.leave()
                     self.forget(hold)
                     return True
+                places.free += 1  # `send_in_turn` takes it again before anybody else can
             request = cleanup.build_release(hold)
             ended = self.ended if requester is self._requester else None
             response = await requester.send_in_turn(
