@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 G = TypeVar("G", bound="Grant")
 
-LISTED_ENTRIES_MAX: Final = 32
+LISTED_ENTRIES_MAX: Final = 256
 _listed: Final[ContextVar[tuple[weakref.ref[LockEntry], ...]]] = ContextVar(
     "holdfast locks", default=()
 )
@@ -61,11 +61,22 @@ class LockEntry:
         self.is_block: bool = is_block
         self.has_cancelled: bool = False
 
+    @property
+    def is_open(self) -> bool:
+        """Whether the use still needs its exit or `release`. `release_lock(grant)` also ends one that began with `acquire`."""
+        return self.is_block or self in self.hold.users
+
     def cancel_task(self) -> None:
         """Cancel the body of an `async with` block, because its lock is lost."""
         if self.is_block and not self.has_cancelled:
             self.has_cancelled = True
             self.task.cancel("the lock was lost")
+
+
+def _list_in_context(entry: LockEntry) -> LockEntry:
+    earlier = [each for each in _listed.get()[:LISTED_ENTRIES_MAX] if each() not in (None, entry)]
+    _listed.set((weakref.ref(entry), *earlier))
+    return entry
 
 
 class SharableLock(ActsWhenUsed):
@@ -80,10 +91,7 @@ class SharableLock(ActsWhenUsed):
         """Begin a use that the caller's context remembers. Only the first block of an object needs none."""
         if not is_block and len(self._entries) >= self._prune_at:
             self._forget_released()
-        entry = LockEntry(is_block)
-        earlier = [each for each in _listed.get()[:LISTED_ENTRIES_MAX] if each()]
-        _listed.set((weakref.ref(entry), *earlier))
-        return entry
+        return _list_in_context(LockEntry(is_block))
 
     def _find_entry(
         self, find_caller: Callable[[], object], is_block: bool = True
@@ -93,23 +101,28 @@ class SharableLock(ActsWhenUsed):
             return entries[0]
         caller = find_caller()
         for reference in _listed.get():
-            if (entry := reference()) and entry in self._entries and entry.is_block is is_block:
+            if (
+                (entry := reference())
+                and entry in self._entries
+                and (entry.is_block or not is_block)
+            ):
                 # A blocking acquire may have run in a copy of its caller's context, so an inherited use proves nothing.
-                hold = entry.hold
-                if entry in hold.users and (hold.record is None or hold.caller is caller):
+                is_own = entry.hold.record is None or entry.hold.caller is caller
+                if is_own and entry.is_open:
                     return entry
         entries = list(self._entries)
-        here = [each for each in entries if is_in_context(each.hold)]
-        own = [each for each in entries if each.hold.caller is caller]
-        own_here = [each for each in own if is_in_context(each.hold)]
-        of_task = own if isinstance(caller, asyncio.Task) else []
-        found = own_here[::-1] or of_task[::-1] or here or entries
-        return max(found, key=lambda each: each in each.hold.users, default=None)
+        for entry in reversed(entries):
+            is_own = entry.hold.caller is caller and entry.is_open
+            if is_own and (isinstance(caller, asyncio.Task) or is_in_context(entry.hold)):
+                return entry
+        for entry in entries:
+            if entry.is_open and is_in_context(entry.hold):
+                return entry
+        return max(entries, key=lambda each: each.is_open, default=None)
 
     def _forget_released(self) -> None:
-        """Drop the uses that began with `acquire` and were ended by `release_lock(grant)`."""
         for entry in list(self._entries):
-            if not entry.is_block and entry not in entry.hold.users:
+            if not entry.is_open:
                 self._entries.pop(entry, None)
         self._prune_at = 2 * len(self._entries)
 
@@ -172,7 +185,7 @@ class Lock(SharableLock, Generic[G]):
     async def _acquire(self, caller: object, entry: LockEntry) -> G:
         caller = caller or asyncio.current_task()
         try:
-            grant = await self.__aenter__(entry)
+            grant = await self.__aenter__(_list_in_context(entry))  # this may be another task
         except BaseException:
             self._note_refusal(caller)
             raise

@@ -233,17 +233,12 @@ class Unreadable:
 
 @both
 @pytest.mark.parametrize("database", [POSTGRES])
+@pytest.mark.parametrize("convert", [str, UnhashableText, str.encode, compose])
 @pytest.mark.parametrize(
-    ("convert", "state"),
-    [
-        (str, "declined"),
-        (UnhashableText, "declined"),
-        (str.encode, "in_doubt"),
-        (compose, "in_doubt"),
-    ],
+    ("statement", "state"), [(READ, "declined"), ("DELETE FROM orders", "in_doubt")]
 )
-def test_read_counts_as_a_write_only_if_it_is_no_text(shop, convert, state):
-    collect = define_refusal(shop, lambda _: run_on_driver(shop, convert(READ)))
+def test_read_and_write_are_told_apart_in_every_readable_form(shop, convert, statement, state):
+    collect = define_refusal(shop, lambda _: run_on_driver(shop, convert(statement)))
     with pytest.raises(Refused), shop.database.begin():
         collect("o")
     assert shop.state() == state
@@ -483,3 +478,14 @@ async def test_async_lock_warns_only_the_task_that_has_the_snapshot(locks, postg
         await session.execute(text("SELECT 1"))
         assert (await asyncio.create_task(take_lock()), await take_lock()) == (0, 1)
     await engine.dispose()
+
+
+@only_django
+@pytest.mark.parametrize("database", [POSTGRES])
+def test_isolation_level_of_a_composed_statement_leads_to_the_warning(shop, caplog):
+    collect = shop.define()
+    with shop.database.begin():
+        run_on_driver(shop, compose("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"))
+        shop.database.execute(READ)
+        collect("o")
+    assert count_warnings(caplog) == 1

@@ -6,16 +6,17 @@ copy for each of its tasks. A transport that a test has supplied serves all loop
 
 from __future__ import annotations
 
+import asyncio
 import weakref
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.connection.admission import Admission
 from holdfast.connection.endpoints import Endpoints
 from holdfast.runtime import forks
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Coroutine
 
     from holdfast.connection.requester import Requester
     from holdfast.connection.transport import Transport
@@ -70,15 +71,14 @@ class TransportUse:
         elif not (is_first or self._is_given):
             requester.transport = self._make_transport(requester.endpoints)
         self._shared.users.add(self)
-        if (
-            not is_first
-        ):  # a loop that was closed with unfinished tasks has not given their places back
+        if not is_first:  # the unfinished tasks of a closed loop have not given their places back
             old = requester.admission
             requester.admission = Admission(old.capacity, old.timeout)
 
-    async def disconnect(self, *, is_final: bool) -> None:
-        """Stop using the transport, because the loop ends or, if `is_final`, the core closes. This is safe to repeat."""
+    def disconnect(self, *, is_final: bool) -> Coroutine[Any, Any, None]:
+        """Stop using the present transport, because the loop ends or, if `is_final`, the core closes. This is safe to repeat."""
         if is_final or not self._is_given:
             self._shared.users.discard(self)
             if not self._shared.users:
-                await self._requester.transport.aclose()
+                return self._requester.transport.aclose()
+        return asyncio.sleep(0)

@@ -203,10 +203,10 @@ class StatementWatch:
         return self.last_write
 
     def note_statement(self, statement: object, driver_connection: object = None) -> None:
-        """Update the tracked writes and savepoints after a SQL statement has succeeded. One that is no `str` counts as a write."""
+        """Update the tracked writes and savepoints after a SQL statement has succeeded. An unreadable one counts as a write."""
         sql = _read_text(statement, driver_connection)
         judge = _judge_write if len(sql) <= _CACHED_CHARACTERS_MAX else _judge_write.__wrapped__
-        if (is_write := not isinstance(statement, str) or judge(sql, self._database)) is None:
+        if (is_write := sql.startswith("<unreadable") or judge(sql, self._database)) is None:
             self._last_guess = Write(next_position(), sql)
         elif is_write:
             self.last_write = Write(next_position(), sql)
@@ -284,7 +284,7 @@ class SnapshotWatch:
         find_transaction: Callable[[], Any],
     ) -> None:
         """Note a statement that is about to run on the DB-API `connection`. `level` overrides the connection's usual level."""
-        if match := _SET_LEVEL.match(sql := _read_text(statement)):
+        if match := _SET_LEVEL.match(sql := _read_text(statement, connection)):
             if match["level"]:
                 self._chooser, self._chosen_level = weakref.ref(find_transaction()), match["level"]
             else:
@@ -316,15 +316,17 @@ class SnapshotWatch:
         return next((each for each in _SNAPSHOT_LEVELS[self._database] if each in answer), "other")
 
 
-def _read_text(statement: Any, ran_on: object = None) -> str:
-    """Return a statement's text, or a placeholder. psycopg's objects are rendered only on an open connection that has run them."""
+def _read_text(statement: Any, connection: object) -> str:
+    """Return a statement's text, or a placeholder. psycopg's objects need their DB-API `connection`."""
     if isinstance(statement, str):
         return str.__str__(statement)  # a subclass may be unhashable
     if isinstance(statement, bytes):
         return statement.decode("latin-1")
-    is_composed = type(statement).__module__ in ("psycopg.sql", "psycopg2.sql")
-    if is_composed and not getattr(ran_on, "closed", True):
-        return str(statement.as_string(ran_on))
+    if type(statement).__module__ in ("psycopg.sql", "psycopg2.sql"):
+        try:
+            return str(statement.as_string(connection))
+        except Exception as error:  # noqa: BLE001 - the driver reports it to the application
+            return f"<unreadable statement: {type(error).__name__}>"
     return f"<unreadable {type(statement).__name__}>"
 
 

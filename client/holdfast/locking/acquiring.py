@@ -218,9 +218,8 @@ class Acquirer:
         try:
             if waiter is not None:
                 is_default = type(options) is AttemptOptions and options.has_default_wait
-                if not waiter.begin(
-                    wait_until, wait if is_default else 0.0, is_sent=first is not None
-                ):
+                default_wait = wait if is_default else 0.0
+                if not waiter.begin(wait_until, default_wait, is_sent=first is not None):
                     await waiter.wait_for_seat()
             replaced = 0
             while True:
@@ -235,9 +234,7 @@ class Acquirer:
                 hold = begun or ClientHold(session, session.lease, self._clock, holder)
                 try:
                     if hold is begun or session.begin_request(hold):
-                        until = (
-                            NO_WAIT if waiter is None else (waiter.seated_until, waiter.wait_until)
-                        )
+                        until = (waiter.seated_until, waiter.wait_until) if waiter else NO_WAIT
                         request = session.acquire(hold, keys, until, context, options, first)
                         if tracing.recorder is not None and until[0] > self._clock.now():
                             request = tracing.recorder.trace_wait(request, keys)
@@ -347,7 +344,8 @@ class Acquirer:
         if waiter is not None and response.code in HELD_CODES:
             if now < waiter.wait_until:
                 self._check_open()
-                return await waiter.wait_for_seat()
+                tokens = [each.token for each in decode_problem(response.body).holders or ()]
+                return await waiter.wait_for_seat(max(tokens, default=0))
             response = dataclasses.replace(response, code=wire.Code.WAIT_TIMEOUT.value)
         elif waiter and now < waiter.wait_until and _is_behind_own_release(response, options):
             return await self._clock.sleep_until(min(now + OWN_RELEASE_SECONDS, waiter.wait_until))

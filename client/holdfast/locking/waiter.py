@@ -2,8 +2,9 @@
 
     a place --> asks without waiting --> held --> the front of its lines --> a seat --> waits at the store
 
-* A waiter is held back only behind earlier waiters for one of its keys, and never if deadlock detection needs it.
-* If all seats are kept, the further waiters take turns at the store in order of arrival.
+* A waiter is held back only behind earlier waiters for one of its keys, and not if deadlock detection needs it.
+* If all seats are kept, the further waiters take turns at the store in order of arrival. A waiter asks again after
+  each turn. If its key has a new holder, the next turn is longer, until one outlasts the key's queue.
 * Only the store refuses. A wait that ends in the client makes a last try.
 * The default wait of `once` and `payment` lasts while the client's queues move, and begins again at the store. Otherwise a batch
   with several payments for each customer would fail as soon as it took longer than that wait.
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
     from holdfast.sessions.holds import HoldRegistry
 
 TURN_SECONDS: Final = 1.0
-"""The shortest turn at the store. A turn is longer by this for each seat that nobody wants, up to thirty times."""
 
 
 class Waiter:
@@ -40,6 +40,7 @@ class Waiter:
         self._holds, self._holder = holds, holder
         self._taken: Gate | None = self._admission.places
         self._keeps_seat, self._default_wait = False, 0.0
+        self._turn_seconds, self._blocker = TURN_SECONDS, 0
         self._lines = {key: self._admission.lines.setdefault(key, Line()) for key in keys}
         for line in self._lines.values():
             line[self] = None
@@ -56,15 +57,18 @@ class Waiter:
             self._sit(keeps_seat=True)
         return True
 
-    async def wait_for_seat(self) -> None:
-        """Give up the place or seat, and queue for a seat. If the wait ends first, take a place for a last try."""
+    async def wait_for_seat(self, blocker: int = 0) -> None:
+        """Queue for a seat, or for a place to ask again. `blocker` is the newest token that the last refusal has named."""
         admission, clock = self._admission, self._clock
+        has_had_turn = self._taken is admission.seats and not self._keeps_seat
+        self._turn_seconds *= 4 if 0 < self._blocker < blocker else 1
+        self._blocker = blocker or self._blocker
         if self._taken is admission.places:
             # Not at once: the places then limit how many calls of a burst join a line in one turn of the event loop.
             asyncio.get_running_loop().call_soon(admission.places.leave)
             self._taken = None
         self._leave()
-        if await self._wait_for_front():
+        if not has_had_turn and await self._wait_for_front():
             is_default_queued = self._default_wait and admission.seats.free <= 0
             until = math.inf if self._default_wait else self.wait_until
             if await self._enter(admission.seats, until):
@@ -72,7 +76,6 @@ class Waiter:
                     admission.seats_moved_at = clock.now()
                 self._sit(keeps_seat=admission.kept_seats < admission.capacity.seats)
                 return
-        self.wait_until = clock.now()
         await admission.places.enter(CONTINUING, self.wait_until)
         self._taken = admission.places
 
@@ -90,12 +93,11 @@ class Waiter:
                 gate.leave()
 
     def _is_at_front(self) -> bool:
-        front = self._admission.count_front()
-        for line in self._lines.values():
-            if len(line) > front and self not in islice(line, front):
-                is_holding = self._holds.is_holding(self._holder)
-                return is_holding and self._admission.capacity.detects_deadlocks
-        return True
+        front, capacity = self._admission.count_front(), self._admission.capacity
+        if all(self in islice(line, front) for line in self._lines.values()):
+            return True
+        has_room = 4 * self._admission.kept_seats < 3 * capacity.seats
+        return capacity.detects_deadlocks and has_room and self._holds.is_holding(self._holder)
 
     async def _wait_for_front(self) -> bool:
         held_back = self._admission.held_back
@@ -132,8 +134,8 @@ class Waiter:
             self.wait_until, self._default_wait = now + self._default_wait, 0.0
         self._taken, self._keeps_seat = seats, keeps_seat
         self._admission.kept_seats += keeps_seat
-        turn = math.inf if keeps_seat else TURN_SECONDS * min(max(seats.free + 1, 1), 30)
-        self.seated_until = min(self.wait_until, now + turn)
+        turn = max(self._turn_seconds, min(seats.free, 30))  # seats to spare make it longer
+        self.seated_until = self.wait_until if keeps_seat else min(self.wait_until, now + turn)
 
     def _leave(self) -> None:
         self._admission.kept_seats -= self._keeps_seat

@@ -6,6 +6,7 @@ A framework is watched only if the program has imported it, and has declared a f
 
 from __future__ import annotations
 
+import functools
 import inspect
 import logging
 import os
@@ -97,11 +98,17 @@ class Frameworks(NamedTuple):
 
 def load_frameworks() -> Frameworks:
     """Return the supported frameworks that the program has imported so far. This is the client's only import of a higher layer."""
+    has_orm = "sqlalchemy.orm" in sys.modules and sys.modules["sqlalchemy"].__version__[:2] == "2."
+    return _import_frameworks("django.db" in sys.modules, has_orm)
+
+
+@functools.cache
+def _import_frameworks(has_django: bool, has_orm: bool) -> Frameworks:
     django: _Django | None = None
     sqlalchemy: _SQLAlchemy | None = None
-    if "django.db" in sys.modules:
+    if has_django:
         from holdfast.contrib import _django_transactions as django
-    if "sqlalchemy.orm" in sys.modules and sys.modules["sqlalchemy"].__version__.startswith("2."):
+    if has_orm:
         from holdfast.contrib import _sqlalchemy_transactions as sqlalchemy
     return Frameworks(django, sqlalchemy)
 

@@ -21,17 +21,16 @@ import contextlib
 import logging
 import threading
 from concurrent import futures
-from functools import partial
 from sys import get_asyncgen_hooks
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from holdfast.errors import ClientClosed
 from holdfast.runtime import forks
-from holdfast.runtime.background import find_running_loop
+from holdfast.runtime.background import find_running_loop, start_task
 from holdfast.runtime.threads import SharedExecutor
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 
     from holdfast.connection.sharing import TransportUse
     from holdfast.sessions.pool import SessionPool
@@ -41,6 +40,8 @@ log: logging.Logger = logging.getLogger("holdfast")
 T = TypeVar("T")
 
 DISCARD_SECONDS: Final = 10.0
+DISCONNECT_SECONDS: Final = 0.2
+"""The wait for the transport of a closed loop, whose unfinished calls never end."""
 _discarding: Final = SharedExecutor("closed loops", 1)
 """The thread that unwinds the coroutines of closed loops. On a caller's thread they would take its task for their own."""
 _watching: Final = forks.ProcessLocal[dict["EventLoopBinding", "AsyncGenerator[None]"]](dict)
@@ -146,12 +147,16 @@ class EventLoopBinding:
         """End the tasks and connections of a loop that was closed without running them. Its sessions resume or expire."""
         self._sessions.warn_about_held_locks()
         for task in filter(_is_own_task, asyncio.all_tasks(self.current)):
-            _try_on_closed_loop(
-                partial(asyncio.Future.cancel, task)
-            )  # `Task.cancel` needs the loop
-            _try_on_closed_loop(task.get_coro().close)
-        disconnect = self._transport.disconnect(is_final=self._sessions.is_closed)
-        _try_on_closed_loop(partial(asyncio.run, disconnect))
+            with _allow_closed_loop():
+                asyncio.Future.cancel(task)  # `Task.cancel` needs the loop
+            with _allow_closed_loop():
+                task.get_coro().close()
+        work = _try_briefly(self._transport.disconnect(is_final=self._sessions.is_closed))
+        if find_running_loop():  # gevent has made this thread a greenlet
+            start_task(work, "close")
+        else:
+            with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+                runner.run(work)
         _watching.get().pop(self, None)
 
     async def _clean_up_at_loop_shutdown(self) -> AsyncGenerator[None]:
@@ -177,9 +182,16 @@ def _is_own_task(task: asyncio.Task[Any]) -> bool:
     return task.get_name().startswith("holdfast:")
 
 
-def _try_on_closed_loop(step: Callable[[], object]) -> None:
+async def _try_briefly(disconnect: Awaitable[None]) -> None:
+    with _allow_closed_loop():
+        async with asyncio.timeout(DISCONNECT_SECONDS):
+            await disconnect
+
+
+@contextlib.contextmanager
+def _allow_closed_loop() -> Iterator[None]:
     try:
-        step()
+        yield
     except Exception:  # each step ends where it first needs the loop
         log.debug("a cleanup stopped early, because its event loop is closed", exc_info=True)
 

@@ -42,7 +42,7 @@ from holdfast.connection.stream.stream_frames import (
     release_entry,
 )
 from holdfast.connection.transport import PushTransport, Response
-from holdfast.errors import HoldfastError, LossCode, UnknownOutcome, Unreachable
+from holdfast.errors import ClientClosed, HoldfastError, LossCode, UnknownOutcome, Unreachable
 from holdfast.keys.key_validation import describe_keys
 from holdfast.options import DEFAULTS
 from holdfast.protocol import bodies
@@ -432,7 +432,11 @@ class Session:
             self._background.spawn(self._retry_cleanup(hold, request), "clean up")
 
     async def _retry_cleanup(self, hold: ClientHold, request: Request) -> None:
-        response = await cleanup.send_until_acknowledged(self._requester, request, self.lease.ttl)
+        try:
+            sending = cleanup.send_until_acknowledged(self._requester, request, self.lease.ttl)
+            response = await sending
+        except ClientClosed:
+            return  # the closing session sends the request
         self._cleaning.discard(hold)
         self.end_if_cluster_ended_it(response)
         self._finish(hold)

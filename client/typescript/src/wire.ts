@@ -7,6 +7,7 @@ export interface Problem {
   code: string;
   field?: string;
   closed?: ClosedKey;
+  holders?: { token: number }[];
   retry_after_ms?: number;
 }
 

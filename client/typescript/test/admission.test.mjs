@@ -216,6 +216,22 @@ test("the default wait outlasts the queue for a seat, but not a line that stands
   await Promise.all(standbys);
 });
 
+test("a waiter that takes turns gets a key whose queue lasts longer than the shortest turn", async () => {
+  const admission = new Admission(15_000, { places: 1, keptSeats: 1 });
+  const refuse = ({ seatedUntil }) => sleep(Math.max(0, seatedUntil - performance.now()), HELD);
+  const standbys = range(4, (key) =>
+    admission.acquire({ keys: [key], waitMs: 90_000 }, [], refuse),
+  );
+  let token = 0;
+  const queueFor10Seconds = async (terms) => {
+    if (!terms.seatedUntil) return { problem: { code: "held", holders: [{ token: ++token }] } };
+    return terms.seatedUntil - performance.now() > 10_000 ? { hold: true } : refuse(terms);
+  };
+  const { hold } = await admission.acquire({ keys: ["a"], waitMs: 60_000 }, [], queueFor10Seconds);
+  assert.equal(hold, true);
+  await Promise.all(standbys);
+});
+
 for (const seed of range(20, (index) => index + 1)) {
   test(`random calls stay within tiny capacities, and are refused only after their wait (seed ${seed})`, async () => {
     let state = seed;

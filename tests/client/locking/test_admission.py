@@ -251,15 +251,18 @@ async def test_every_key_up_to_the_limit_has_a_waiter_at_the_store_however_long_
 
 
 @pytest.mark.parametrize("standbys", [CAPACITY.seats, CAPACITY.seats + 3 * CAPACITY.places])
-async def test_waiter_beyond_the_seats_gets_a_key_that_is_never_free(shop, standbys):
+@pytest.mark.parametrize(("hold_seconds", "wait"), [(0.2, 10), (4, 60)])
+async def test_waiter_beyond_the_seats_gets_a_key_that_is_never_free(
+    shop, standbys, hold_seconds, wait
+):
     async def contend():
         while not waiter.done():
             async with shop.other.lock("hot", wait=None):
-                await shop.cluster.sleep(0.2)
+                await shop.cluster.sleep(hold_seconds)
 
     keys, waiters = await start_standbys(shop, standbys)
     assert sum(map(shop.cluster.waiting, keys)) <= CAPACITY.seats + CAPACITY.places
-    waiter = asyncio.create_task(shop.cycle("hot", wait=10))
+    waiter = asyncio.create_task(shop.cycle("hot", wait=wait))
     await shop.run(contend() for _ in range(3))
     assert errors([waiter.result()]) == {}
     await finish_standbys(shop, keys, waiters)
@@ -460,3 +463,27 @@ async def test_default_wait_in_a_standing_line_ends_although_standbys_take_turns
     with pytest.raises(holdfast.NotAcquired):
         await shop.cluster.run(work(1), limit=32)
     await finish_standbys(shop, keys, waiters)
+
+
+async def test_holders_that_wait_for_one_key_leave_seats_for_other_keys(shop):
+    async def nest(number):
+        async with shop.hf.lock(f"own/{number}"):
+            return await shop.cycle("hot", wait=None)
+
+    await shop.other.acquire_lock("hot")
+    holders = await shop.start(map(nest, range(2 * CAPACITY.seats)))
+    await shop.cluster.advance(8)
+    keys, waiters = await start_standbys(shop, CAPACITY.seats // 4)
+    assert shop.cluster.waiting("hot") == CAPACITY.seats * 3 // 4
+    assert all(map(shop.cluster.waiting, keys))
+    await finish_standbys(shop, ["hot", *keys], holders + waiters)
+
+
+async def test_closing_with_many_queued_cancels_logs_nothing_and_leaves_no_waiter(shop, caplog):
+    keys, waiters = await start_standbys(shop, 5 * CAPACITY.places)
+    for each in waiters:
+        each.cancel()
+    await shop.cluster.settle()
+    await shop.cluster.run(shop.hf.aclose())
+    assert caplog.messages == []
+    assert not any(map(shop.cluster.waiting, keys))

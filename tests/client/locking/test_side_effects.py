@@ -202,3 +202,26 @@ def test_request_id_is_not_settled_wherever_another_thread_interrupts_its_alloca
     sys.settrace(outer)
     assert list(ids.unsettled) == [own.request_id]
     assert max(settled) == own.request_id - 1
+
+
+async def test_job_that_awaits_an_acquire_of_its_parent_releases_that_permit(virtual):
+    semaphore = virtual.connect().semaphore("provider", 3)
+
+    async def job(acquiring, seconds):
+        grant = await acquiring
+        await virtual.sleep(seconds)
+        was_held = grant.remaining() > 0
+        await semaphore.release()
+        return was_held, grant.remaining()
+
+    jobs = asyncio.gather(*[job(semaphore.acquire(), seconds) for seconds in (2, 1, 3)])
+    assert await virtual.run(jobs) == [(True, 0)] * 3
+
+
+async def test_block_whose_grant_was_released_early_ends_no_other_permit_at_its_exit(virtual):
+    hf = virtual.connect()
+    semaphore = hf.semaphore("provider", 2)
+    other = await asyncio.create_task(semaphore.__aenter__())
+    async with semaphore as grant:
+        assert await hf.release_lock(grant)
+    assert other.remaining() > 0

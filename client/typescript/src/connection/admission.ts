@@ -18,7 +18,7 @@ import { Gate, type Signals } from "./gate.js";
 const CAPACITY = { places: 128, keptSeats: 512 };
 /** The waiters of one line at the cluster: enough that a release always finds a successor there. */
 const FRONT = 8;
-/** The shortest turn. A turn is longer by this for each seat that nobody wants. */
+/** The shortest turn. Spare seats make it longer, and so does each new holder of the key, until a turn outlasts the key's queue. */
 const TURN_MS = 1_000;
 
 /** The order in which requests get a place. A read is `continuing`, and an acquire under `n` locks has the rank `new - n`. */
@@ -80,7 +80,10 @@ export class Admission {
       const outcome = await askOnce(waitUntil);
       if (!isKeyBusy(outcome.problem)) return outcome;
     } else this.places.leave();
-    const askSeated: Ask<T> = (terms) => ask({ ...terms, isBusy: asksFirst });
+    const askSeated: Ask<T> = async (terms) => {
+      if (terms.seatedUntil) return ask({ ...terms, isBusy: asksFirst });
+      return askOnce(await this.enter(signals, RANK.continuing, terms.timeoutFrom - now()));
+    };
     const { hold, problem } =
       (await this.#wait(name, call, signals, waitUntil, askSeated)) ??
       (await askOnce(await this.enter(signals, RANK.continuing)));
@@ -125,14 +128,20 @@ export class Admission {
         line.movedAt = now();
       }
       until = Math.max(until, now() + graceMs);
+      let [shortestMs, blocker] = [TURN_MS, Infinity];
       do {
         const kept = this.#keptSeats < this.capacity.keptSeats ? 1 : 0;
-        const turnMs = kept ? Infinity : Math.min(TURN_MS * (1 + seats.free), WAIT_MS_MAX);
+        const spareMs = Math.min(TURN_MS * seats.free, WAIT_MS_MAX);
+        const turnMs = kept ? Infinity : Math.max(shortestMs, spareMs);
         const terms = { seatedUntil: Math.min(until, now() + turnMs), timeoutFrom: until };
         this.#keptSeats += kept;
-        const outcome = await ask(terms).finally(() => ((this.#keptSeats -= kept), seats.leave()));
+        let outcome = await ask(terms).finally(() => ((this.#keptSeats -= kept), seats.leave()));
+        if (terms.seatedUntil < until && isKeyBusy(outcome.problem))
+          outcome = await ask({ seatedUntil: 0, timeoutFrom: until });
         if (outcome.hold) line.movedAt = now();
         if (terms.seatedUntil === until || !isKeyBusy(outcome.problem)) return outcome;
+        const token = Math.max(0, ...(outcome.problem?.holders ?? []).map((each) => each.token));
+        [shortestMs, blocker] = [shortestMs * (token > blocker ? 4 : 1), token || blocker];
       } while (await seats.enter(signals, { findEnd: () => until }));
       return undefined;
     } finally {
