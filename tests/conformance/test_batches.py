@@ -60,7 +60,7 @@ async def test_waiter_beyond_the_seats_gets_its_key_while_all_standbys_go_on_wai
 
     assert all([await active.acquire_lock(each) for each in shards])
     standbys = [asyncio.create_task(stand_by(each)) for each in shards]
-    await until(lambda: hf._core.requester.admission.seats.queued)
+    await until(lambda: hf._core.requester.admission.turns.queued)
     await active.release_lock(shards[-1])
     assert await standbys[-1] == shards[-1]
     assert all([await active.release_lock(each) for each in shards[:-1]])

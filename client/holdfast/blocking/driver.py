@@ -285,7 +285,7 @@ class BlockingDriver:
             return False
 
     def _try_directly(self, entry: Entry) -> FirstTry | None:
-        """Make the first try of a mark, a completion or a release on this thread, like `Requester.try_fast_path`."""
+        """Make the first try of a mark, a completion or a release on this thread."""
         return self._exchange(entry, self._now())  # type: ignore[return-value]  # only an acquire gets a grant
 
     def _exchange(

@@ -8,14 +8,13 @@ Renewals, and the opening and closing of sessions, need neither. Admission may d
 * A queued call fails only where its request would have failed too. It has then sent nothing.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from holdfast.connection.gate import Gate
+from holdfast.connection.transport import Response
 from holdfast.errors import Unreachable
 
 FINISHING: Final = -math.inf
@@ -35,52 +34,47 @@ class Capacity(NamedTuple):
 
     places: int
     seats: int
-    detects_deadlocks: bool = True
+    holders: int = 32
 
 
-TABLE_CAPACITY: Final = Capacity(places=256, seats=8000)
-"""For the stream to a cluster, and for memory. It fills several log entries, and stays within a node's window and limits."""
-HTTP_CAPACITY: Final = Capacity(places=128, seats=680)
-"""For plain HTTP to a cluster, where each acquire takes one of 1,000 connections."""
-REDIS_CAPACITY: Final = Capacity(places=32, seats=4000, detects_deadlocks=False)
-"""It keeps the client's connections busy, and leaves one for renewals."""
-SQL_CAPACITY: Final = Capacity(places=32, seats=1400, detects_deadlocks=False)
-"""Each waiter costs a transaction every ten seconds, to extend its wait."""
+TABLE_CAPACITY: Final = Capacity(256, 6000, 4000)  # within a node's window for one stream
+HTTP_CAPACITY: Final = Capacity(128, 400, 200)  # each acquire takes one of 1,000 connections
+REDIS_CAPACITY: Final = Capacity(32, 3000)  # leaves a connection for renewals
+SQL_CAPACITY: Final = Capacity(32, 1200)  # each waiter costs a transaction every ten seconds
 
 
 class Line(OrderedDict[object, Gate | None]):
     """A client's waiters for one key in order of arrival. One that is held back has the gate that wakes it."""
 
     granted_at: float = -math.inf
+    refusal: tuple[float, object, Response | None] = (-math.inf, None, None)
 
 
 class Admission:
     """The places, seats and lines of one client on one event loop. `timeout` is the client's, in seconds."""
 
+    answered_at: float = -math.inf
+    turns_moved_at: float = -math.inf
+    seated: int = 0
+
     def __init__(self, capacity: Capacity = TABLE_CAPACITY, timeout: float = math.inf) -> None:
         self.capacity: Final = capacity
         self.timeout: Final = timeout
+        self.front: int = WAITERS_PER_KEY_MAX
         self.places: Final = Gate(capacity.places)
-        self.seats: Final = Gate(capacity.seats + capacity.places)
-        self.kept_seats: int = 0
-        """The seats that are taken for a whole wait. Those beyond `capacity.seats` are taken in turns."""
+        self.seats: Final = Gate(capacity.seats)  # only for the first waiter of a line
+        self.next_seats: Final = Gate(math.ceil(capacity.seats / 4))
+        self.holder_seats: Final = Gate(capacity.holders)
+        self.turns: Final = Gate(capacity.places)
         self.lines: Final[dict[str, Line]] = {}
-        self.held_back: Final[dict[object, dict[Gate, None]]] = {}
-        """The gates of the waiters that are held back in a line, by their task or thread."""
-        self.answered_at: float = -math.inf
-        self.seats_moved_at: float = -math.inf
+        self.held_back: Final[dict[object, dict[Gate, None]]] = {}  # by task or thread
         self._failing_since = self._failed_at = self._sweep_at = -math.inf
-
-    def count_front(self) -> int:
-        """Return how many waiters of a line may take a seat. Three quarters of the seats are only for the first ones."""
-        return WAITERS_PER_KEY_MAX if 4 * self.kept_seats < self.capacity.seats else 1
 
     def is_clear(self, keys: tuple[str, ...]) -> bool:
         """Return whether an acquire of `keys` would overtake no queued call. Only this method is safe from any thread."""
-        if self.places.free <= 0 or not self.lines:
-            return self.places.free > 0
-        longest = max([len(self.lines.get(key, ())) for key in keys])
-        return longest < self.count_front() and self.kept_seats < self.capacity.seats
+        ahead = max([len(self.lines.get(key, ())) for key in keys]) if self.lines else 0
+        seats = self.next_seats if ahead else self.seats
+        return self.places.free > 0 and seats.free > 0 and ahead < self.front
 
     def note_silence(self, since: float, tried_at: float, now: float, cause: str) -> None:
         """Fail the queued requests that would have timed out, given one whose tries from `since` to `tried_at` got no answer."""
@@ -94,6 +88,6 @@ class Admission:
 
     def fail_all(self, build_error: Callable[[], Exception]) -> None:
         """Fail all queued calls, because the client closes, or has no session and cannot open one."""
-        for gates in ((self.places, self.seats), *self.held_back.values()):
+        for gates in ((self.places, self.turns), *self.held_back.values()):
             for gate in gates:
                 gate.fail(build_error)

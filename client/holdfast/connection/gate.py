@@ -1,7 +1,5 @@
 """`Gate`, a counting semaphore whose queue has ranks and starves nobody."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

@@ -132,9 +132,13 @@ class Requester:
         else:
             await places.enter(rank, self.clock.now())
         try:
-            if first is None and entry is not None:
-                seconds = min(HEDGED_TRY_SECONDS, admission.timeout)
-                first = await self.try_fast_path(entry, seconds)
+            seconds = min(HEDGED_TRY_SECONDS, admission.timeout)
+            if first is None and entry and (sent := self.send_on_fast_path(entry, seconds)):
+                try:
+                    first = self.read_acknowledgement(sent, entry, await sent.future)
+                except BaseException:
+                    sent.abandon()
+                    raise
             response = ACKNOWLEDGED
             if first is not ACKNOWLEDGED:
                 give_up_at = self.clock.now() + admission.timeout
@@ -146,21 +150,6 @@ class Requester:
             return response
         finally:
             places.leave()
-
-    async def try_fast_path(self, entry: Entry, seconds: float) -> FirstTry | None:
-        """Make the first try of a request on an open WebSocket, and return its outcome, or None if no connection is ready.
-
-        Unless the outcome is `ACKNOWLEDGED`, pass it as `first` to `send_and_retry`. `Session` does the same for an acquire and a
-        plain release without this coroutine, which would cost a tenth of a lock cycle.
-        """
-        if (sent := self.send_on_fast_path(entry, seconds)) is None:
-            return None
-        try:
-            result = await sent.future
-        except BaseException:
-            sent.abandon()
-            raise
-        return self.read_acknowledgement(sent, entry, result)
 
     def read_acknowledgement(self, sent: PendingCall, entry: Entry, result: CallResult) -> FirstTry:
         """Decode the `result` of the call `sent`, which carries the release, completion or mark `entry`."""

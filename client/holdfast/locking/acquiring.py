@@ -10,9 +10,9 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import math
 import re
+from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
@@ -40,7 +40,7 @@ from holdfast.protocol.decoding import decode_problem
 from holdfast.results.granted import GrantResponse
 from holdfast.results.refusals import HELD_CODES
 from holdfast.runtime.contexts import TaskAndThreadNames
-from holdfast.sessions.hold import MANUAL, ClientHold
+from holdfast.sessions.hold import MANUAL, NO_HOOKS, ClientHold
 from holdfast.sessions.lease import HoldTimeLimit
 
 if TYPE_CHECKING:
@@ -49,7 +49,6 @@ if TYPE_CHECKING:
     from holdfast.connection.requester import FirstTry, Requester
     from holdfast.grant import Grant
     from holdfast.options import LockOptions
-    from holdfast.sessions.hold import ClientHold
     from holdfast.sessions.holds import HoldRegistry
     from holdfast.sessions.pool import SessionPool
     from holdfast.sessions.session import Session
@@ -216,11 +215,8 @@ class Acquirer:
         waiter = Waiter(self._requester, self._holds, holder, keys) if wait else None
         is_granted = False
         try:
-            if waiter is not None:
-                is_default = type(options) is AttemptOptions and options.has_default_wait
-                default_wait = wait if is_default else 0.0
-                if not waiter.begin(wait_until, default_wait, is_sent=first is not None):
-                    await waiter.wait_for_seat()
+            if waiter and not waiter.begin(options, wait_until, is_sent=first is not None):
+                await waiter.wait_for_seat()
             replaced = 0
             while True:
                 if session is None and own_ttl is None:
@@ -342,12 +338,9 @@ class Acquirer:
     ) -> None:
         now = self._requester.admission.answered_at = self._clock.now()
         if waiter is not None and response.code in HELD_CODES:
-            if now < waiter.wait_until:
-                self._check_open()
-                tokens = [each.token for each in decode_problem(response.body).holders or ()]
-                return await waiter.wait_for_seat(max(tokens, default=0))
-            response = dataclasses.replace(response, code=wire.Code.WAIT_TIMEOUT.value)
-        elif waiter and now < waiter.wait_until and _is_behind_own_release(response, options):
+            self._check_open()
+            return await waiter.wait_for_seat(response)
+        if waiter and now < waiter.wait_until and _is_behind_own_release(response, options):
             return await self._clock.sleep_until(min(now + OWN_RELEASE_SECONDS, waiter.wait_until))
         raise error_from_response(response, keys)
 
@@ -382,6 +375,8 @@ class Acquirer:
                 hold.time_limit = _build_time_limit(options, self._clock.now())
             if options.mode != "exclusive":
                 make = _new_shared_grant
+        if hold.hooks is not NO_HOOKS:
+            hold.context = copy_context()
         wrap_hold(make(), hold)
 
 

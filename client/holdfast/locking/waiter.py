@@ -2,27 +2,28 @@
 
     a place --> asks without waiting --> held --> the front of its lines --> a seat --> waits at the store
 
-* A waiter is held back only behind earlier waiters for one of its keys, and not if deadlock detection needs it.
-* If all seats are kept, the further waiters take turns at the store in order of arrival. A waiter asks again after
-  each turn. If its key has a new holder, the next turn is longer, until one outlasts the key's queue.
-* Only the store refuses. A wait that ends in the client makes a last try.
+* A waiter is held back only behind earlier waiters for one of its keys. A holder is not, because deadlock detection needs it.
+* First waiters without a seat take turns at the store in order of arrival, and ask again after each turn. If the key has a new
+  holder, the next turn is longer, until one outlasts the key's queue.
+* Only the store refuses. A wait that ends in the client makes a last try, unless an equal request has been refused since then.
 * The default wait of `once` and `payment` lasts while the client's queues move, and begins again at the store. Otherwise a batch
   with several payments for each customer would fail as soon as it took longer than that wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
+from dataclasses import replace
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from holdfast.connection.admission import CONTINUING, Line
+from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.gate import Gate
-
-if TYPE_CHECKING:
-    from holdfast.connection.requester import Requester
-    from holdfast.sessions.holds import HoldRegistry
+from holdfast.connection.requester import Requester
+from holdfast.connection.transport import Response
+from holdfast.options import AttemptOptions, LockOptions
+from holdfast.protocol.decoding import decode_problem
+from holdfast.sessions.holds import HoldRegistry
 
 TURN_SECONDS: Final = 1.0
 
@@ -30,54 +31,57 @@ TURN_SECONDS: Final = 1.0
 class Waiter:
     """An acquire that may wait. It takes over its caller's place. Call `end` however the acquire ends."""
 
+    seated_until: float = -math.inf
+    """The end of the next request's wait at the store."""
+
     def __init__(
         self, requester: Requester, holds: HoldRegistry, holder: object, keys: tuple[str, ...]
     ) -> None:
-        self.wait_until: float = -math.inf
-        self.seated_until: float = -math.inf
-        """The end of the next request's wait at the store."""
         self._admission, self._clock = requester.admission, requester.clock
-        self._holds, self._holder = holds, holder
+        self._holds, self._holder, self._keys = holds, holder, keys
         self._taken: Gate | None = self._admission.places
-        self._keeps_seat, self._default_wait = False, 0.0
         self._turn_seconds, self._blocker = TURN_SECONDS, 0
         self._lines = {key: self._admission.lines.setdefault(key, Line()) for key in keys}
         for line in self._lines.values():
             line[self] = None
 
-    def begin(self, wait_until: float, default_wait: float, *, is_sent: bool) -> bool:
-        """Return whether a request may be sent at once. Otherwise call `wait_for_seat`. `default_wait` is 0 for a chosen wait."""
-        admission, self.wait_until, self._default_wait = self._admission, wait_until, default_wait
-        if not (is_sent or self._is_at_front()):
-            return len(self._lines) > 1  # another key may decide at once, as a finished one does
+    def begin(self, options: LockOptions, wait_until: float, *, is_sent: bool) -> bool:
+        """Return whether a request may be sent at once. Otherwise call `wait_for_seat`."""
+        self.wait_until: float = wait_until
+        is_default = type(options) is AttemptOptions and options.has_default_wait
+        self._default_wait, self._mode = options.wait_seconds if is_default else 0.0, options.mode
+        admission, seats = self._admission, self._choose_seats()
+        is_free = seats is not None and seats is not admission.turns
         # A waiting acquire looks like a slow one. So only a few take a seat without evidence that their key is held.
-        if is_sent or admission.kept_seats < admission.capacity.places // 2:
+        if is_sent or (is_free and admission.seated < admission.capacity.places // 2):
             admission.places.leave()
-            admission.seats.free -= 1
-            self._sit(keeps_seat=True)
-        return True
+            self._sit(seats if seats and is_free else admission.seats)
+        return is_sent or seats is not None or len(self._lines) > 1  # another key may be done
 
-    async def wait_for_seat(self, blocker: int = 0) -> None:
-        """Queue for a seat, or for a place to ask again. `blocker` is the newest token that the last refusal has named."""
-        admission, clock = self._admission, self._clock
-        has_had_turn = self._taken is admission.seats and not self._keeps_seat
-        self._turn_seconds *= 4 if 0 < self._blocker < blocker else 1
-        self._blocker = blocker or self._blocker
-        if self._taken is admission.places:
+    async def wait_for_seat(self, refusal: Response | None = None) -> None:
+        """Queue for a seat, or for a place to ask again. Raise `NotAcquired` if the keys are held at the end of the wait."""
+        admission, line, taken = self._admission, self._lines[self._keys[0]], self._taken
+        if refusal is not None:
+            line.refusal = self._clock.now(), (self._keys, self._mode), refusal
+            self._raise_if_refused(line)
+            token = max((it.token for it in decode_problem(refusal.body).holders or ()), default=0)
+            self._turn_seconds *= 4 if 0 < self._blocker < token else 1
+            self._blocker = token or self._blocker
+        if taken is admission.places:
             # Not at once: the places then limit how many calls of a burst join a line in one turn of the event loop.
             asyncio.get_running_loop().call_soon(admission.places.leave)
             self._taken = None
         self._leave()
-        if not has_had_turn and await self._wait_for_front():
-            is_default_queued = self._default_wait and admission.seats.free <= 0
-            until = math.inf if self._default_wait else self.wait_until
-            if await self._enter(admission.seats, until):
-                if is_default_queued:
-                    admission.seats_moved_at = clock.now()
-                self._sit(keeps_seat=admission.kept_seats < admission.capacity.seats)
-                return
+        seats = None if taken is admission.turns else await self._wait_for_front()
+        if seats and await self._enter(seats, math.inf if self._default_wait else self.wait_until):
+            seats.free += 1
+            if seats is admission.turns and self._default_wait:
+                admission.turns_moved_at = self._clock.now()
+            self._sit(self._choose_seats() or seats)
+            return seats.leave(0)  # passes the turn on if a seat has become free meanwhile
         await admission.places.enter(CONTINUING, self.wait_until)
         self._taken = admission.places
+        return self._raise_if_refused(line)
 
     def end(self, *, is_granted: bool) -> None:
         """Free all that the acquire has taken, and wake the waiters that have reached the front."""
@@ -86,39 +90,41 @@ class Waiter:
             del line[self]
             if not line:
                 del self._admission.lines[key]
-                continue
-            if is_granted:
+            elif is_granted:
                 line.granted_at = self._clock.now()
-            for gate in filter(None, islice(line.values(), self._admission.count_front())):
+            for gate in filter(None, islice(line.values(), self._admission.front)):
                 gate.leave()
 
-    def _is_at_front(self) -> bool:
-        front, capacity = self._admission.count_front(), self._admission.capacity
-        if all(self in islice(line, front) for line in self._lines.values()):
-            return True
-        has_room = 4 * self._admission.kept_seats < 3 * capacity.seats
-        return capacity.detects_deadlocks and has_room and self._holds.is_holding(self._holder)
+    def _choose_seats(self) -> Gate | None:
+        admission, lines = self._admission, self._lines.values()
+        is_first = all(next(iter(line)) is self for line in lines)
+        if is_first and admission.seats.free > 0:
+            return admission.seats
+        is_next = not is_first and all(self in islice(line, admission.front) for line in lines)
+        if is_next and admission.next_seats.free > 0:
+            return admission.next_seats
+        if admission.holder_seats.free > 0 and self._holds.is_holding(self._holder):
+            return admission.holder_seats
+        return admission.turns if is_first else None
 
-    async def _wait_for_front(self) -> bool:
-        held_back = self._admission.held_back
-        while not self._is_at_front():
+    async def _wait_for_front(self) -> Gate | None:
+        held_back, lines = self._admission.held_back, self._lines.values()
+        while (seats := self._choose_seats()) is None:
             if self._default_wait:
-                grants = [each.granted_at for each in self._lines.values()]
-                moved_at = max(self._admission.seats_moved_at, *grants)
+                moved_at = max(self._admission.turns_moved_at, *(it.granted_at for it in lines))
                 self.wait_until = max(self.wait_until, moved_at + self._default_wait)
             if self._clock.now() >= self.wait_until:
-                return False
+                break
             gate, gates = Gate(0), held_back.setdefault(self._holder, {})
-            gates[gate] = None
-            for line in self._lines.values():
-                line[self] = gate
+            for line in lines:
+                line[self], gates[gate] = gate, None
             try:
                 await self._enter(gate, self.wait_until)
             finally:
                 del gates[gate]
                 if not gates:
                     del held_back[self._holder]
-        return True
+        return seats if self._default_wait or self._clock.now() < self.wait_until else None
 
     async def _enter(self, gate: Gate, until: float) -> bool:
         try:
@@ -128,17 +134,21 @@ class Waiter:
             return False
         return True
 
-    def _sit(self, *, keeps_seat: bool) -> None:
-        seats, now = self._admission.seats, self._clock.now()
+    def _raise_if_refused(self, line: Line) -> None:
+        refused_at, request, response = line.refusal
+        if response and refused_at >= self.wait_until and request == (self._keys, self._mode):
+            raise error_from_response(replace(response, code="wait_timeout"), self._keys)
+
+    def _sit(self, seats: Gate) -> None:
+        seats.free -= 1
+        self._admission.seated += 1
         if self._default_wait:
-            self.wait_until, self._default_wait = now + self._default_wait, 0.0
-        self._taken, self._keeps_seat = seats, keeps_seat
-        self._admission.kept_seats += keeps_seat
-        turn = max(self._turn_seconds, min(seats.free, 30))  # seats to spare make it longer
-        self.seated_until = self.wait_until if keeps_seat else min(self.wait_until, now + turn)
+            self.wait_until, self._default_wait = self._clock.now() + self._default_wait, 0.0
+        turn = self._turn_seconds if seats is self._admission.turns else math.inf
+        self._taken, self.seated_until = seats, min(self.wait_until, self._clock.now() + turn)
 
     def _leave(self) -> None:
-        self._admission.kept_seats -= self._keeps_seat
         if self._taken is not None:
+            self._admission.seated -= self._taken is not self._admission.places
             self._taken.leave()
-        self._taken, self._keeps_seat, self.seated_until = None, False, -math.inf
+        self._taken, self.seated_until = None, -math.inf

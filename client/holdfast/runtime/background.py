@@ -13,7 +13,7 @@ from contextvars import Context
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Callable, Coroutine, Iterable
 
 log: logging.Logger = logging.getLogger("holdfast")
 
@@ -51,11 +51,14 @@ class BackgroundTasks:
         return task
 
     def spawn_callbacks(
-        self, callbacks: tuple[Callable[..., object], ...], *arguments: object
+        self,
+        hooks: Iterable[Callable[..., object]],
+        *values: object,
+        context: Context | None = None,
     ) -> None:
-        """Run each user callback, synchronous or asynchronous, in a background task."""
-        for callback in callbacks:
-            self.spawn(_run_callback(callback, *arguments), "callback")
+        """Run each user callback, synchronous or asynchronous, in a background task that has the variables of `context`."""
+        for hook in hooks:
+            self.spawn(_run_callback(hook, context or Context(), *values), "callback")
 
     def cancel_all(self) -> None:
         """Cancel all background tasks except the current one."""
@@ -70,8 +73,10 @@ class BackgroundTasks:
             await asyncio.wait(rest)
 
 
-async def _run_callback(callback: Callable[..., object], *arguments: object) -> None:
-    outcome = callback(*arguments)
+async def _run_callback(callback: Callable[..., object], context: Context, *values: object) -> None:
+    for variable, value in context.items():
+        variable.set(value)
+    outcome = callback(*values)
     if inspect.isawaitable(outcome):
         await outcome
 

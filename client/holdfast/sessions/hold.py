@@ -17,7 +17,7 @@ from holdfast.sessions.handover import END, Handover
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from contextvars import Token
+    from contextvars import Context, Token
 
     from holdfast.connection.requester import FirstTry
     from holdfast.results.granted import GrantResponse
@@ -184,6 +184,7 @@ class ClientHold(Handover):
         "caller",
         "checkpoint_number",
         "client",
+        "context",
         "context_token",
         "error_name",
         "error_type",
@@ -243,6 +244,8 @@ class ClientHold(Handover):
         self.lenders: tuple[ClientHold, ...] = ()
         """The holds, kept by a transaction, from which this hold has borrowed keys."""
         self.hooks: Hooks = NO_HOOKS
+        self.context: Context | None = None
+        """The context variables of the acquire, for its callbacks."""
         self.time_limit: HoldTimeLimit | None = None
         self.is_attempt: bool = False
         self.is_reentered: bool = False

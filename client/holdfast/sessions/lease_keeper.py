@@ -125,7 +125,9 @@ class LeaseKeeper:
     def notify_at_risk(self, hold: ClientHold) -> None:
         """Call the `on_at_risk` callbacks of `hold`, to warn the application that the lock may soon be lost."""
         if (grant := hold.grant) is not None:  # otherwise its thread has just released it
-            self._callbacks.spawn_callbacks(hold.hooks.on_at_risk, grant, hold.remaining())
+            self._callbacks.spawn_callbacks(
+                hold.hooks.on_at_risk, grant, hold.remaining(), context=hold.context
+            )
 
     def explain_expiry(self) -> str:
         """Return why the lease has run out. A monitor that woke late is the evidence of a blocked event loop."""

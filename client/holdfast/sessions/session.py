@@ -480,6 +480,7 @@ class Session:
         try:
             requester = self._requester.find_local() or self._requester
             places = requester.admission.places
+            # The first try of `send_in_turn`, without the cost of its coroutine and of the general request.
             if (
                 entry
                 and first is None
@@ -661,7 +662,7 @@ class Session:
         for stop_body in list(hold.users.values()):
             if stop_body is not None:
                 stop_body()
-        self._callbacks.spawn_callbacks(hold.hooks.on_lost, hold.grant)
+        self._callbacks.spawn_callbacks(hold.hooks.on_lost, hold.grant, context=hold.context)
         return True
 
     # -- ending

@@ -36,9 +36,6 @@ class Proxy:
     def distrust_connection(self, endpoint, since):
         self.has_lost_stream = True
 
-    def try_queue_request(self, entry, seconds):
-        return self._call
-
     def abandon_call(self, sent):
         pass
 
@@ -56,8 +53,8 @@ class Proxy:
     async def release_on_fast_path(self, result, seconds):
         future = asyncio.get_running_loop().create_future()
         future.set_result(result)
-        self._call = PendingCall(self, 1, self._pass_time(seconds), math.inf, math.inf, future)
-        await self.requester.try_fast_path(ShortReleaseEntry(0, SESSION, 1), 3.0)
+        call = PendingCall(self, 1, self._pass_time(seconds), math.inf, math.inf, future)
+        self.requester.read_acknowledgement(call, ShortReleaseEntry(0, SESSION, 1), result)
 
     @property
     def hedge_delay(self):

@@ -6,7 +6,7 @@ import holdfast
 from holdfast.connection.admission import Admission, Capacity
 from holdfast.protocol import bodies
 
-CAPACITY = Capacity(places=4, seats=36)
+CAPACITY = Capacity(places=4, seats=36, holders=10)
 TIMEOUT = 15.0
 
 
@@ -58,6 +58,8 @@ class Shop:
 
     def require_all_free(self):
         admission, capacity = self.admission, self.admission.capacity
-        assert (admission.places.free, admission.kept_seats) == (capacity.places, 0)
-        assert admission.seats.free == capacity.seats + capacity.places
+        idle = Admission(capacity)
+        for name in ("places", "seats", "next_seats", "holder_seats", "turns"):
+            assert getattr(admission, name).free == getattr(idle, name).free
+        assert admission.seated == 0
         assert admission.lines == admission.held_back == admission.places.queued == {}

@@ -207,7 +207,7 @@ async def test_holder_reenters_its_key_past_a_full_line(shop):
     assert errors(await shop.cluster.run(hold_and_reenter())) == {}
 
 
-async def test_wait_that_ends_in_the_line_is_refused_by_the_store_after_one_request(shop):
+async def test_wait_that_ends_in_the_line_is_refused_on_time_after_a_few_requests(shop):
     await shop.other.acquire_lock("hot")
     patient = await shop.start(shop.cycle("hot", wait=60) for _ in range(WAITERS_PER_KEY_MAX))
     await shop.cluster.advance(2)
@@ -216,9 +216,9 @@ async def test_wait_that_ends_in_the_line_is_refused_by_the_store_after_one_requ
     assert {(type(error), error.code) for error, _ in endings} == {
         (holdfast.NotAcquired, "wait_timeout")
     }
-    assert all(3 <= at - began < 3.1 + 100 * shop.latency / CAPACITY.places for _, at in endings)
+    assert all(3 <= at - began < 3.2 for _, at in endings)
     assert all(error.holders for error, _ in endings)
-    assert len(shop.acquired) == 100
+    assert len(shop.acquired) <= CAPACITY.places
     await shop.other.release_lock("hot")
     assert errors(await shop.run(patient)) == {}
 
@@ -244,9 +244,9 @@ async def finish_standbys(shop, keys, waiters):
 
 
 async def test_every_key_up_to_the_limit_has_a_waiter_at_the_store_however_long_the_lines_are(shop):
-    keys, waiters = await start_standbys(shop, CAPACITY.seats * 3 // 4, each=10)
+    keys, waiters = await start_standbys(shop, CAPACITY.seats, each=10)
     assert all(map(shop.cluster.waiting, keys))
-    assert shop.admission.seats.free >= CAPACITY.places  # nobody takes turns
+    assert shop.admission.turns.free == CAPACITY.places
     await finish_standbys(shop, keys, waiters)
 
 
@@ -460,6 +460,7 @@ async def test_default_wait_in_a_standing_line_ends_although_standbys_take_turns
         return number
 
     keys, waiters = await start_standbys(shop, CAPACITY.seats + 2 * CAPACITY.places)
+    waiters += await shop.start(shop.cycle("shard0", wait=None) for _ in range(WAITERS_PER_KEY_MAX))
     with pytest.raises(holdfast.NotAcquired):
         await shop.cluster.run(work(1), limit=32)
     await finish_standbys(shop, keys, waiters)
@@ -473,8 +474,8 @@ async def test_holders_that_wait_for_one_key_leave_seats_for_other_keys(shop):
     await shop.other.acquire_lock("hot")
     holders = await shop.start(map(nest, range(2 * CAPACITY.seats)))
     await shop.cluster.advance(8)
-    keys, waiters = await start_standbys(shop, CAPACITY.seats // 4)
-    assert shop.cluster.waiting("hot") == CAPACITY.seats * 3 // 4
+    keys, waiters = await start_standbys(shop, CAPACITY.seats - 1)
+    assert shop.cluster.waiting("hot") == WAITERS_PER_KEY_MAX + CAPACITY.holders
     assert all(map(shop.cluster.waiting, keys))
     await finish_standbys(shop, ["hot", *keys], holders + waiters)
 
@@ -487,3 +488,16 @@ async def test_closing_with_many_queued_cancels_logs_nothing_and_leaves_no_waite
     await shop.cluster.run(shop.hf.aclose())
     assert caplog.messages == []
     assert not any(map(shop.cluster.waiting, keys))
+
+
+async def test_standbys_beyond_the_seats_delay_neither_a_holder_nor_the_rest_of_a_line(shop):
+    async def nest():
+        async with shop.hf.lock("outer"):
+            return await shop.cycle("inner", wait=None)
+
+    keys, waiters = await start_standbys(shop, 3 * CAPACITY.seats)
+    await shop.other.acquire_lock("inner")
+    waiters += await shop.start([nest(), *(shop.cycle(keys[0], wait=None) for _ in range(20))])
+    await shop.cluster.advance(2)
+    assert list(map(shop.cluster.waiting, ["inner", keys[0]])) == [1, WAITERS_PER_KEY_MAX]
+    await finish_standbys(shop, ["inner", *keys], waiters)

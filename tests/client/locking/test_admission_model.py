@@ -123,13 +123,15 @@ class AdmissionMachine(RuleBasedStateMachine):
         for world in self.worlds:
             self.runner.run(step(world))
 
-    @initialize(places=st.integers(1, 3), seats=st.sampled_from([1, 4, 12]), detects=st.booleans())
-    def connect(self, places, seats, detects):
+    @initialize(
+        places=st.integers(1, 3), seats=st.sampled_from([1, 4, 12]), holders=st.integers(0, 2)
+    )
+    def connect(self, places, seats, holders):
         self.small, self.unlimited = self.worlds = (
-            World(Capacity(places, seats, detects)),
+            World(Capacity(places, seats, holders)),
             World(Capacity(UNLIMITED, UNLIMITED)),
         )
-        self.unlimited.admission.count_front = lambda: UNLIMITED
+        self.unlimited.admission.front = UNLIMITED
         self.in_both(World.prepare)
 
     @rule(calls=list_calls(WAITING_KINDS + PROMPT_KINDS))
@@ -169,6 +171,7 @@ class AdmissionMachine(RuleBasedStateMachine):
 
     @rule(calls=list_calls(WAITING_KINDS))
     def stall_beyond_the_timeout(self, calls):
+        self.advance(4)  # time to renew the lease after an earlier stall
         self.compare()
         self.runner.run(self.small.stop_polling())
         for world in self.worlds:
@@ -197,9 +200,7 @@ class AdmissionMachine(RuleBasedStateMachine):
         self.in_both(catch_up)
         assert self.small.collect_results() == self.unlimited.collect_results()
         capacity, keys = self.small.admission.capacity, set(waiting.values())
-        holders = sum(self.wanted[each][0] == "nested" for each in waiting)
-        assert 0 <= self.small.admission.kept_seats <= capacity.seats
-        if len(keys) + holders <= capacity.seats * 3 // 4:
+        if len(keys) <= capacity.seats:
             self.runner.run(self.small.cluster.run(self.see_waiters(keys), limit=CATCH_UP_SECONDS))
 
     async def see_waiters(self, keys):

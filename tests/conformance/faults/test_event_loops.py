@@ -103,8 +103,10 @@ def test_overlapping_loops_exclude_each_other_and_reuse_their_sessions(hf, key, 
     assert [each.message for each in caplog.records if each.levelname != "INFO"] == []
 
 
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # of the loops that it closes by hand
 def test_locks_that_pass_between_short_loops_stay_exclusive_and_are_released(address, store):
     assert check_event_loops(address, STORES.index(store), 300 if store == "memory" else 10) == []
+    gc.collect()
 
 
 def test_once_runs_once_for_two_loops(hf, key, store):

@@ -9,7 +9,7 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { AcquireCall } from "../once.js";
-import { isKeyBusy, type Problem, WAIT_MS_MAX } from "../wire.js";
+import { isKeyBusy, type Problem } from "../wire.js";
 import { now } from "./clock.js";
 import { runDetached } from "./context.js";
 import { Gate, type Signals } from "./gate.js";
@@ -18,7 +18,7 @@ import { Gate, type Signals } from "./gate.js";
 const CAPACITY = { places: 128, keptSeats: 512 };
 /** The waiters of one line at the cluster: enough that a release always finds a successor there. */
 const FRONT = 8;
-/** The shortest turn. Spare seats make it longer, and so does each new holder of the key, until a turn outlasts the key's queue. */
+/** The first turn. Each new holder of the key makes the next turn longer, until one outlasts the key's queue. */
 const TURN_MS = 1_000;
 
 /** The order in which requests get a place. A read is `continuing`, and an acquire under `n` locks has the rank `new - n`. */
@@ -128,12 +128,11 @@ export class Admission {
         line.movedAt = now();
       }
       until = Math.max(until, now() + graceMs);
-      let [shortestMs, blocker] = [TURN_MS, Infinity];
+      let [turnMs, blocker] = [TURN_MS, Infinity];
       do {
         const kept = this.#keptSeats < this.capacity.keptSeats ? 1 : 0;
-        const spareMs = Math.min(TURN_MS * seats.free, WAIT_MS_MAX);
-        const turnMs = kept ? Infinity : Math.max(shortestMs, spareMs);
-        const terms = { seatedUntil: Math.min(until, now() + turnMs), timeoutFrom: until };
+        const seatedUntil = kept ? until : Math.min(until, now() + turnMs);
+        const terms = { seatedUntil, timeoutFrom: until };
         this.#keptSeats += kept;
         let outcome = await ask(terms).finally(() => ((this.#keptSeats -= kept), seats.leave()));
         if (terms.seatedUntil < until && isKeyBusy(outcome.problem))
@@ -141,7 +140,7 @@ export class Admission {
         if (outcome.hold) line.movedAt = now();
         if (terms.seatedUntil === until || !isKeyBusy(outcome.problem)) return outcome;
         const token = Math.max(0, ...(outcome.problem?.holders ?? []).map((each) => each.token));
-        [shortestMs, blocker] = [shortestMs * (token > blocker ? 4 : 1), token || blocker];
+        [turnMs, blocker] = [turnMs * (token > blocker ? 4 : 1), token || blocker];
       } while (await seats.enter(signals, { findEnd: () => until }));
       return undefined;
     } finally {

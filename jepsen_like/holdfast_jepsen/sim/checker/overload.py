@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from holdfast.protocol.requests import Request
     from holdfast_jepsen.workload.recorder import TryOutcome
 
-CAPACITY: Final = Capacity(places=4, seats=5)
+CAPACITY: Final = Capacity(places=4, seats=2, holders=1)
 WAITERS_PER_KEY: Final = 2
 OWN_PREFIX: Final = "own/"
 """The prefix of the keys that only one call wants."""
@@ -123,7 +123,7 @@ class OverloadChecker(ClientRequestChecker):
         cleanups = sum(len(each._cleaning) for each in library._core.sessions._open)
         if not 0 <= admission.capacity.places - admission.places.free <= cleanups:
             self._report(f"an idle client has {admission.places.free} free places")
-        if admission.lines or admission.held_back or admission.kept_seats or self._count_seated():
+        if admission.lines or admission.held_back or self._count_seated():
             self._report(
                 f"an idle client has {self._count_seated()} seats taken, and lines {[*admission.lines]}"
             )
@@ -134,8 +134,7 @@ class OverloadChecker(ClientRequestChecker):
         return self._libraries[0]._core.requester.admission
 
     def _count_seated(self) -> int:
-        capacity = self._admission.capacity
-        return capacity.seats + capacity.places - self._admission.seats.free
+        return self._admission.seated
 
     def _check_turn(self, request: Any) -> None:
         if (context := self._find_context(request)) not in self._calls:
@@ -161,7 +160,7 @@ class OverloadChecker(ClientRequestChecker):
 
     def _check_capacity(self, requests: list[Any]) -> None:
         waiting: list[Any] = [each for each in requests if type(each) is ACQUIRE and each.wait_ms]
-        seated = min(self._count_seated(), CAPACITY.seats + CAPACITY.places)
+        seated = min(self._count_seated(), sum(CAPACITY) + 1)  # with the turns, and one next seat
         if len(requests) > CAPACITY.places + seated or len(waiting) > seated:
             self._report(
                 f"{len(requests)} requests are in flight, and {len(waiting)} wait in {seated} seats"
