@@ -6,6 +6,7 @@ import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import http from "node:http";
 import { test } from "node:test";
+import threads from "node:worker_threads";
 import { connect, LockLost } from "../dist/index.mjs";
 import { block, sleep, stopTimeFor } from "./time.mjs";
 
@@ -24,7 +25,9 @@ function runUnderAgedLease(t, work) {
   });
   const hf = connect(undefined, { ttlMs: TTL_MS, timeoutMs: TTL_MS });
   t.after(() => hf.close());
-  return stopTimeFor(hf.withLock(randomUUID(), work));
+  // A renewal that is read before the work begins would arm the standby for minutes of real time.
+  const { mock } = t.mock.method(threads, "receiveMessageOnPort", () => undefined);
+  return stopTimeFor(hf.withLock(randomUUID(), (grant) => (mock.restore(), work(grant))));
 }
 
 /** Block the event loop until the standby has renewed the lease. */
