@@ -87,7 +87,7 @@ class SharableLock(ActsWhenUsed):
     _refused: weakref.WeakSet[object] | None = None
     _prune_at = 0
 
-    def _list_entry(self, *, is_block: bool) -> LockEntry:
+    def _list_entry(self, is_block: bool) -> LockEntry:
         """Begin a use that the caller's context remembers. Only the first block of an object needs none."""
         if not is_block and len(self._entries) >= self._prune_at:
             self._forget_released()
@@ -210,8 +210,8 @@ class Lock(SharableLock, Generic[G]):
         entry = self._prepare_release(caller or asyncio.current_task(), failed=failed)
         await self.__aexit__(None, None, None, entry)
 
-    async def __aenter__(self, entry: LockEntry | None = None) -> G:
-        entry = entry or (self._list_entry(is_block=True) if self._is_used else LockEntry())
+    async def __aenter__(self, entry: LockEntry | None = None, *, is_block: bool = True) -> G:
+        entry = entry or (self._list_entry(is_block) if self._is_used else LockEntry(is_block))
         self._is_used = True
         core = self._client._current_core()  # noqa: SLF001 - the client's interface for its locks
         task = core.loop.bind_and_get_task()

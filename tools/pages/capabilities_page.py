@@ -44,6 +44,7 @@ def render_reference_page() -> str:
             for each in _MEANINGS[name]
         ),
         "",
+        _ORDER_OF_WAITERS,
         "## Notes on each store",
         "",
         "[PostgreSQL](../operations/postgresql.md) and [MySQL and MariaDB](../operations/mysql.md) have their own pages.",
@@ -86,6 +87,18 @@ They are granted keys that are done or in doubt. |
 """
 
 
+_ORDER_OF_WAITERS = """\
+## The order of waiters
+
+A store grants a key to its waiters in the order in which they reached it. A client sends
+[at most eight](client.md#many-calls-at-once) of its waiters for one key at a time. So:
+
+* Waiters of one client get the key in the order of their calls, but requests that are under way together can arrive in any order.
+* Clients alternate. A waiter of another client waits behind eight of a client's thousand.
+* Callers that hold another lock are sent at once, up to a limit, ahead of the waiters that their client holds back.
+* If a client waits for more keys than it has seats, the further keys take turns, and join the end of the store's queue each time.
+"""
+
 _MEANINGS: Final[dict[str, tuple[str, ...]]] = {
     "fencing": (
         "`none`: no fencing tokens",
@@ -106,7 +119,7 @@ _MEANINGS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "fairness": (
         "`none`: the first request after the release gets the lock",
-        "`queue`: the longest waiter gets it",
+        "`queue`: the waiter that reached the store first gets it; see [the order of waiters](#the-order-of-waiters)",
     ),
     "clock": (
         "`wall`: the server's wall clock. Setting it forward ends leases early",

@@ -70,8 +70,8 @@ class BlockingLock(SharableLock, Generic[G]):
     def _find_caller(self) -> object:
         return self._client._find_caller()  # noqa: SLF001 - the client's interface for its locks
 
-    def __enter__(self, entry: LockEntry | None = None) -> G:
-        entry = entry or (self._list_entry(is_block=True) if self._is_used else LockEntry())
+    def __enter__(self, entry: LockEntry | None = None, *, is_block: bool = True) -> G:
+        entry = entry or (self._list_entry(is_block) if self._is_used else LockEntry(is_block))
         self._is_used = True
         entry.driver, holder = driver_and_holder(self._client)
         entry.hold = entry.driver.acquire(self._keys, self._options, holder, entry)
