@@ -94,6 +94,7 @@ A store grants a key to its waiters in the order in which they reached it. A cli
 [at most eight](client.md#many-calls-at-once) of its waiters for one key at a time. So:
 
 * Waiters of one client get the key in the order of their calls, but requests that are under way together can arrive in any order.
+* A first or last try without waiting gets a key that is free at the store, even if the client holds back other waiters.
 * Clients alternate. A waiter of another client waits behind eight of a client's thousand.
 * Callers that hold another lock are sent at once, up to a limit, ahead of the waiters that their client holds back.
 * If a client waits for more keys than it has seats, the further keys take turns, and join the end of the store's queue each time.

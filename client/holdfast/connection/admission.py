@@ -17,11 +17,9 @@ from holdfast.connection.gate import Gate
 from holdfast.connection.transport import Response
 from holdfast.errors import Unreachable
 
-FINISHING: Final = -math.inf
-"""The rank of a mark, a checkpoint, a completion, a release or a cancel."""
-CONTINUING: Final = -1e30
-"""The rank of a read, of a holder's acquire, and of a waiter's last try."""
-NEW: Final = math.inf
+FINISHING: Final = -math.inf  # the rank of a mark, checkpoint, completion, release or cancel
+CONTINUING: Final = -1e30  # the rank of a read, of a holder's acquire, and of a waiter's next try
+NEW: Final = math.inf  # the rank of an acquire under no lock
 
 WAITERS_PER_KEY_MAX: Final = 8
 """The waiters for one key at the store. A few keep the key busy, and each further one slows its hand-over."""
@@ -35,12 +33,13 @@ class Capacity(NamedTuple):
     places: int
     seats: int
     holders: int = 32
+    detects_deadlocks: bool = True
 
 
 TABLE_CAPACITY: Final = Capacity(256, 6000, 4000)  # within a node's window for one stream
 HTTP_CAPACITY: Final = Capacity(128, 400, 200)  # each acquire takes one of 1,000 connections
-REDIS_CAPACITY: Final = Capacity(32, 3000)  # leaves a connection for renewals
-SQL_CAPACITY: Final = Capacity(32, 1200)  # each waiter costs a transaction every ten seconds
+REDIS_CAPACITY: Final = Capacity(32, 3000, 32, False)  # leaves a connection for renewals
+SQL_CAPACITY: Final = Capacity(32, 1200, 32, False)  # a waiter costs a transaction every 10 s
 
 
 class Line(OrderedDict[object, Gate | None]):
@@ -53,10 +52,6 @@ class Line(OrderedDict[object, Gate | None]):
 class Admission:
     """The places, seats and lines of one client on one event loop. `timeout` is the client's, in seconds."""
 
-    answered_at: float = -math.inf
-    turns_moved_at: float = -math.inf
-    seated: int = 0
-
     def __init__(self, capacity: Capacity = TABLE_CAPACITY, timeout: float = math.inf) -> None:
         self.capacity: Final = capacity
         self.timeout: Final = timeout
@@ -67,7 +62,10 @@ class Admission:
         self.holder_seats: Final = Gate(capacity.holders)
         self.turns: Final = Gate(capacity.places)
         self.lines: Final[dict[str, Line]] = {}
-        self.held_back: Final[dict[object, dict[Gate, None]]] = {}  # by task or thread
+        self.held_back: Final[dict[object, dict[Gate, None]]] = {}  # by caller, or `holder_seats`
+        self.seated: int = 0
+        self.answered_at: float = -math.inf
+        self.turns_moved_at: float = -math.inf
         self._failing_since = self._failed_at = self._sweep_at = -math.inf
 
     def is_clear(self, keys: tuple[str, ...]) -> bool:

@@ -3,6 +3,7 @@
     a place --> asks without waiting --> held --> the front of its lines --> a seat --> waits at the store
 
 * A waiter is held back only behind earlier waiters for one of its keys. A holder is not, because deadlock detection needs it.
+* It joins its lines in the order of their keys, each from the front of the last, so that waiters cannot block each other here.
 * First waiters without a seat take turns at the store in order of arrival, and ask again after each turn. If the key has a new
   holder, the next turn is longer, until one outlasts the key's queue.
 * Only the store refuses. A wait that ends in the client makes a last try, unless an equal request has been refused since then.
@@ -14,7 +15,6 @@ import asyncio
 import math
 from dataclasses import replace
 from itertools import islice
-from typing import Final
 
 from holdfast.connection.admission import CONTINUING, Line
 from holdfast.connection.error_responses import error_from_response
@@ -25,25 +25,21 @@ from holdfast.options import AttemptOptions, LockOptions
 from holdfast.protocol.decoding import decode_problem
 from holdfast.sessions.holds import HoldRegistry
 
-TURN_SECONDS: Final = 1.0
+TURN_SECONDS: float = 1.0
 
 
 class Waiter:
     """An acquire that may wait. It takes over its caller's place. Call `end` however the acquire ends."""
 
-    seated_until: float = -math.inf
-    """The end of the next request's wait at the store."""
-
     def __init__(
         self, requester: Requester, holds: HoldRegistry, holder: object, keys: tuple[str, ...]
     ) -> None:
+        self.seated_until: float = -math.inf  # the end of the next request's wait at the store
         self._admission, self._clock = requester.admission, requester.clock
         self._holds, self._holder, self._keys = holds, holder, keys
         self._taken: Gate | None = self._admission.places
         self._turn_seconds, self._blocker = TURN_SECONDS, 0
-        self._lines = {key: self._admission.lines.setdefault(key, Line()) for key in keys}
-        for line in self._lines.values():
-            line[self] = None
+        self._lines: dict[str, Line] = {}
 
     def begin(self, options: LockOptions, wait_until: float, *, is_sent: bool) -> bool:
         """Return whether a request may be sent at once. Otherwise call `wait_for_seat`."""
@@ -56,13 +52,14 @@ class Waiter:
         if is_sent or (is_free and admission.seated < admission.capacity.places // 2):
             admission.places.leave()
             self._sit(seats if seats and is_free else admission.seats)
-        return is_sent or seats is not None or len(self._lines) > 1  # another key may be done
+        return is_sent or seats is not None or len(self._keys) > 1  # another key may be done
 
     async def wait_for_seat(self, refusal: Response | None = None) -> None:
         """Queue for a seat, or for a place to ask again. Raise `NotAcquired` if the keys are held at the end of the wait."""
-        admission, line, taken = self._admission, self._lines[self._keys[0]], self._taken
+        admission, line, taken = self._admission, self._line, self._taken
         if refusal is not None:
-            line.refusal = self._clock.now(), (self._keys, self._mode), refusal
+            known_at = refusal.sent_at if taken is admission.places else self._clock.now()
+            line.refusal = known_at, (self._keys, self._mode), refusal
             self._raise_if_refused(line)
             token = max((it.token for it in decode_problem(refusal.body).holders or ()), default=0)
             self._turn_seconds *= 4 if 0 < self._blocker < token else 1
@@ -95,17 +92,25 @@ class Waiter:
             for gate in filter(None, islice(line.values(), self._admission.front)):
                 gate.leave()
 
+    def _may_skip(self) -> bool:
+        # A default wait would begin at the store behind all other holders, so it skips only for deadlock detection.
+        is_useful = self._admission.capacity.detects_deadlocks or not self._default_wait
+        return is_useful and self._holds.is_holding(self._holder)
+
     def _choose_seats(self) -> Gate | None:
-        admission, lines = self._admission, self._lines.values()
-        is_first = all(next(iter(line)) is self for line in lines)
-        if is_first and admission.seats.free > 0:
-            return admission.seats
-        is_next = not is_first and all(self in islice(line, admission.front) for line in lines)
-        if is_next and admission.next_seats.free > 0:
-            return admission.next_seats
-        if admission.holder_seats.free > 0 and self._holds.is_holding(self._holder):
+        admission = self._admission
+        front = admission.front if admission.next_seats.free > 0 else 1
+        for key in sorted(set(self._keys))[max(len(self._lines) - 1, 0) :]:  # from its last line
+            self._line: Line = admission.lines.setdefault(key, Line())
+            self._lines.setdefault(key, self._line).setdefault(self)
+            if not (is_at_front := self in islice(self._line, front)):
+                break
+        is_next = front > 1 and any(next(iter(it)) is not self for it in self._lines.values())
+        if is_at_front and (seats := admission.next_seats if is_next else admission.seats).free > 0:
+            return seats
+        if admission.holder_seats.free > 0 and self._may_skip():
             return admission.holder_seats
-        return admission.turns if is_first else None
+        return admission.turns if is_at_front else None
 
     async def _wait_for_front(self) -> Gate | None:
         held_back, lines = self._admission.held_back, self._lines.values()
@@ -115,15 +120,15 @@ class Waiter:
                 self.wait_until = max(self.wait_until, moved_at + self._default_wait)
             if self._clock.now() >= self.wait_until:
                 break
-            gate, gates = Gate(0), held_back.setdefault(self._holder, {})
-            for line in lines:
-                line[self], gates[gate] = gate, None
+            gate = self._line[self] = Gate(0)
+            group = self._admission.holder_seats if self._may_skip() else self._holder
+            held_back.setdefault(group, {})[gate] = None
             try:
                 await self._enter(gate, self.wait_until)
             finally:
-                del gates[gate]
-                if not gates:
-                    del held_back[self._holder]
+                del held_back[group][gate]
+                if not held_back[group]:
+                    del held_back[group]
         return seats if self._default_wait or self._clock.now() < self.wait_until else None
 
     async def _enter(self, gate: Gate, until: float) -> bool:
@@ -148,7 +153,9 @@ class Waiter:
         self._taken, self.seated_until = seats, min(self.wait_until, self._clock.now() + turn)
 
     def _leave(self) -> None:
-        if self._taken is not None:
-            self._admission.seated -= self._taken is not self._admission.places
-            self._taken.leave()
+        if (taken := self._taken) is not None:
+            self._admission.seated -= taken is not self._admission.places
+            taken.leave()
+            for gate in islice(self._admission.held_back.get(taken, ()), max(taken.free, 0)):
+                gate.leave()
         self._taken, self.seated_until = None, -math.inf

@@ -286,8 +286,9 @@ class Session:
         request_id = hold.request_id
         if request_id - self.ids.settled_before(request_id) >= RETAINED_OUTCOMES_MAX:
             self.stop_accepting_acquires()
+        request_for = partial(self._build_acquire, request_id, keys, context, options)
         try:
-            final = await self._send_acquire(keys, request_id, until, context, options, first)
+            final = await self._send_acquire(request_for, until, first)
             if final is None:
                 return None
             response = final.response
@@ -308,29 +309,18 @@ class Session:
         return response if is_own_refusal else None
 
     async def _send_acquire(
-        self,
-        keys: tuple[str, ...],
-        request_id: int,
-        until: tuple[float, float],
-        context: str | None,
-        options: LockOptions,
-        first: FirstTry | None,
+        self, build: Callable[[int], Request], until: tuple[float, float], first: FirstTry | None
     ) -> FinalResponse | None:
         now, requester = self._now(), self._requester
-        request_for = partial(self._build_acquire, request_id, keys, context, options)
         give_up_at = max(now, until[1]) + self._request_timeout
         if until[0] > now:
             return await requester.send_waiting_acquire(
-                request_for,
-                wait_until=until[0],
-                give_up_at=give_up_at,
-                ended=self.ended,
-                first=first,
+                build, wait_until=until[0], give_up_at=give_up_at, ended=self.ended, first=first
             )
         ended = self.ended if until[1] > now else None
         try:
             return await requester.send_and_retry(
-                request_for(0), give_up_at=give_up_at, ended=ended, first=first
+                build(0), give_up_at=give_up_at, ended=ended, first=first
             )
         except (Unreachable, UnknownOutcome):
             if ended is None or not ended.done():

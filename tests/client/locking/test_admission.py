@@ -501,3 +501,40 @@ async def test_standbys_beyond_the_seats_delay_neither_a_holder_nor_the_rest_of_
     await shop.cluster.advance(2)
     assert list(map(shop.cluster.waiting, ["inner", keys[0]])) == [1, WAITERS_PER_KEY_MAX]
     await finish_standbys(shop, ["inner", *keys], waiters)
+
+
+async def test_waiters_that_are_held_back_for_one_key_do_not_block_the_line_of_their_next(shop):
+    await shop.other.acquire_lock("a")
+    waiters = await shop.start(shop.cycle(keys, wait=None) for keys in ["a"] * 8 + [["a", "b"]] * 8)
+    await shop.cluster.advance(2)
+    assert errors([await shop.cluster.run(shop.cycle("b", wait=None), limit=1)]) == {}
+    await finish_standbys(shop, ["a"], waiters)
+
+
+async def test_holder_that_was_held_back_reaches_the_store_when_other_holders_leave(shop):
+    async def nest(number):
+        async with shop.hf.lock(f"own/{number}"):
+            return await shop.cycle("shard0", wait=None)
+
+    keys, waiters = await start_standbys(shop, 1, each=20)
+    holders = await shop.start(map(nest, range(CAPACITY.holders + 2)))
+    await shop.cluster.advance(3)
+    for each in holders[:-2]:
+        each.cancel()
+    await shop.cluster.advance(3)
+    assert shop.cluster.waiting("shard0") == WAITERS_PER_KEY_MAX + 2
+    await finish_standbys(shop, keys, waiters + holders[-2:])
+
+
+async def test_default_waits_under_outer_locks_outlast_their_line_without_deadlock_detection():
+    async with Cluster() as cluster:
+        shop = Shop(cluster, CAPACITY._replace(detects_deadlocks=False))
+
+        @shop.hf.locked("orders/{number}")
+        @shop.hf.once("posts/{number}", lock="account")
+        async def post(number):
+            await cluster.sleep(3)
+            return number
+
+        shop.latency = 0.0
+        assert await shop.run(map(post, range(30))) == list(range(30))

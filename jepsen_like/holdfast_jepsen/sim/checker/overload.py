@@ -160,7 +160,9 @@ class OverloadChecker(ClientRequestChecker):
 
     def _check_capacity(self, requests: list[Any]) -> None:
         waiting: list[Any] = [each for each in requests if type(each) is ACQUIRE and each.wait_ms]
-        seated = min(self._count_seated(), sum(CAPACITY) + 1)  # with the turns, and one next seat
+        seated = min(
+            self._count_seated(), sum(CAPACITY[:3]) + 1
+        )  # with the turns, and one next seat
         if len(requests) > CAPACITY.places + seated or len(waiting) > seated:
             self._report(
                 f"{len(requests)} requests are in flight, and {len(waiting)} wait in {seated} seats"
