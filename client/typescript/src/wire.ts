@@ -6,9 +6,21 @@ export interface Problem {
   detail: string;
   code: string;
   field?: string;
+  holders?: Array<Holder>;
   closed?: ClosedKey;
-  holders?: { token: number }[];
   retry_after_ms?: number;
+}
+
+export interface Holder {
+  token: number;
+  session_ref: string;
+  owner: string | null;
+  context: string | null;
+  mode: string;
+  limit: number | null;
+  held_ms: number;
+  remaining_ms: number;
+  redis?: boolean;
 }
 
 export interface ClosedKey {
