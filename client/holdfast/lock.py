@@ -47,7 +47,16 @@ class CoreProvider(Protocol):
 class LockEntry:
     """One use of a lock object, from its acquire to its release. It is the user of its hold."""
 
-    __slots__ = ("__weakref__", "cancelling_before", "client", "driver", "has_cancelled", "hold", "is_block", "task")  # fmt: skip
+    __slots__ = (
+        "__weakref__",
+        "cancelling_before",
+        "client",
+        "driver",
+        "has_cancelled",
+        "hold",
+        "is_block",
+        "task",
+    )
 
     hold: ClientHold
     driver: Any
@@ -63,7 +72,7 @@ class LockEntry:
 
     @property
     def is_open(self) -> bool:
-        """Whether the use still needs its exit or `release`. `release_lock(grant)` also ends one that began with `acquire`."""
+        """False if this entry came from `acquire()`, and the program has released its lock with `release_lock(grant)`."""
         return self.is_block or self in self.hold.users
 
     def cancel_task(self) -> None:
@@ -88,7 +97,7 @@ class SharableLock(ActsWhenUsed):
     _prune_at = 0
 
     def _list_entry(self, is_block: bool) -> LockEntry:
-        """Begin a use that the caller's context remembers. Only the first block of an object needs none."""
+        """Create a `LockEntry` and record it in the caller's context, so that the release finds it among other callers' entries."""
         if not is_block and len(self._entries) >= self._prune_at:
             self._forget_released()
         return _list_in_context(LockEntry(is_block))
@@ -97,6 +106,7 @@ class SharableLock(ActsWhenUsed):
         self, find_caller: Callable[[], object], is_block: bool = True
     ) -> LockEntry | None:
         """Return the use that the caller ends: its own innermost one, or else the oldest, which was begun on another thread."""
+        # The copy is counted again, because another thread may enter meanwhile.
         if len(self._entries) == 1 and len(entries := [*self._entries]) == 1:
             return entries[0]
         caller = find_caller()

@@ -17,7 +17,7 @@ hand_overs: Final = [0]
 
 
 class Gate:
-    """A limited number of places on one event loop. A freed place goes to the first caller of the lowest rank, or to the oldest."""
+    """A semaphore that serves the lowest rank first, but gives every `OLDEST_EVERY`th permit (place) to the oldest caller."""
 
     def __init__(self, places: int) -> None:
         self.free: int = places

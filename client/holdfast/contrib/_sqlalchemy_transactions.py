@@ -183,7 +183,7 @@ def _watch_session(session: Session) -> Callable[[], str | None]:
 
 
 def watch_other_sessions(named: Session | None) -> Callable[[], str | None]:
-    """Return a function like that of `_watch_session` for all the caller's SQLAlchemy sessions except `named`."""
+    """Return a function that names a new uncommitted change in any of the caller's sessions except `named`, or returns None."""
     checks = {each: _watch_session(each) for each in list_own_sessions()}
 
     def describe_changes() -> str | None:

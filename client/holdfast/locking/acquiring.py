@@ -381,7 +381,7 @@ class Acquirer:
 
 
 def _rank_acquire() -> float:
-    """Rank the child tasks of decorated functions by their lock, newest first, so that started work finishes first."""
+    """Return an acquire's rank in the admission. One under a decorated function precedes new work, the newest function first."""
     grant = running_grant.get()
     return NEW if grant is None else -hold_of(grant).response.sent_at
 

@@ -55,7 +55,7 @@ class Waiter:
         return is_sent or seats is not None or len(self._keys) > 1  # another key may be done
 
     async def wait_for_seat(self, refusal: Response | None = None) -> None:
-        """Queue for a seat, or for a place to ask again. Raise `NotAcquired` if the keys are held at the end of the wait."""
+        """Block until the acquire may send its next request. Raise `NotAcquired` if its keys are held at the end of its wait."""
         admission, line, taken = self._admission, self._line, self._taken
         if refusal is not None:
             known_at = refusal.sent_at if taken is admission.places else self._clock.now()
