@@ -428,16 +428,11 @@ def _check_history(state: State) -> None:
         all(token <= state.last_token for token in tokens), "an ended hold has a future token"
     )
     _assert_invariant(history.horizon <= state.last_token, "the history horizon is a future token")
-    heap = history.previous_heap
-    is_ranked = len(tokens) <= history.unranked_max if heap is None else len(heap) >= len(tokens)
-    _assert_invariant(is_ranked, "an ended hold is missing from the eviction heap")
-    _assert_invariant(
-        list(history.endings) == list(history.ending_order), "ended holds are out of order"
-    )
+    order = sorted(zip(tokens, history.previous, strict=True))
+    is_ordered = list(history.previous.iterate_eviction_order()) == order
+    _assert_invariant(is_ordered, "the eviction order of the ended holds is wrong")
     forced = {token for token, (_, how) in history.endings.items() if how == "forced"}
     _assert_invariant(set(history.forced) == forced, "the index of force-released holds is wrong")
-    ended = list(history.ended_sessions) == list(history.ended_order)
-    _assert_invariant(ended, "ended sessions are out of order")
     _assert_invariant(
         all(token not in state.holds for token in history.endings), "an ended hold is active"
     )

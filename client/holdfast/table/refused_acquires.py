@@ -13,11 +13,11 @@ Invariant: the memory is bounded in count and in bytes. When it is full it forge
 from __future__ import annotations
 
 import hashlib
-from collections import OrderedDict
 from typing import Any, Final
 
 from msgspec.structs import astuple
 
+from holdfast.table.containers.chained_dict import ChainedDict
 from holdfast.table.entities import Fingerprint, RequestId
 from holdfast.table.formats.codec import encode_lock_options
 from holdfast.table.formats.packing import pack, unpack
@@ -38,7 +38,7 @@ class RefusedAcquires:
     __slots__ = ("by_name", "size")
 
     def __init__(self) -> None:
-        self.by_name: OrderedDict[str, bytes] = OrderedDict()
+        self.by_name: ChainedDict[str, bytes] = ChainedDict()
         self.size = 0
 
     def remember(
@@ -49,11 +49,11 @@ class RefusedAcquires:
             return
         self.add(name, pack([fingerprint and _hash(fingerprint), encode_refusal(refusal)]))
         while len(self.by_name) > REFUSALS_MAX or self.size > REFUSAL_BYTES_MAX:
-            self.size -= len(self.by_name.popitem(last=False)[1])
+            self.size -= len(self.by_name.pop_oldest()[1])
 
     def add(self, name: str, data: bytes) -> None:
         """Add an encoded refusal as the newest one."""
-        self.by_name[name] = data
+        self.by_name.put(name, data)
         self.size += len(data)
 
     def find(

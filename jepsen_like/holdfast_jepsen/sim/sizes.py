@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast.connection import admission, retry
 from holdfast.protocol.history import history_search
 from holdfast.sessions import session
-from holdfast.table import cleanup, deadlines, event_log, history, refused_acquires
-from holdfast.table.containers import steps, swept_heap
+from holdfast.table import cleanup, deadlines, event_log, last_holds, refused_acquires
+from holdfast.table.containers import chained_dict, steps, swept_heap
 from holdfast.table.formats import snapshot as table_snapshot
 from holdfast.table.formats import stored_records
 from holdfast.table.limits import room
@@ -56,7 +56,7 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((library,), "ENTRIES_PER_APPEND_MAX", (1, 2, SHIPPED)),
     ((replication,), "REPLICATION_BYTES_PER_TICK", (0, 100, 1000, SHIPPED)),
     ((apply,), "APPLY_PER_TICK_MAX", (1, 4, SHIPPED)),
-    ((swept_heap, deadlines, history, stored_records), "STALE_ITEMS_SLACK", (0, 3, SHIPPED)),
+    ((swept_heap, deadlines, stored_records), "STALE_ITEMS_SLACK", (0, 3, SHIPPED)),
     ((steps,), "RECORDS_VISITED_PER_STEP", (1, SHIPPED)),
     ((steps,), "STEPS_BEFORE_PAUSE", (1, 3, SHIPPED)),
     ((event_log,), "EVENT_BLOCK_RECORDS", (1, 7, SHIPPED)),
@@ -70,7 +70,7 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((node,), "RESPONSES_BEFORE_YIELD", (0, 1, SHIPPED)),
     ((batch_delay,), "EXPECTED_CALLERS_MIN", (1, 3, SHIPPED)),
     ((batch_delay,), "BATCH_TARGET_OPERATIONS", (2, SHIPPED)),
-    ((history,), "EVICTION_HEAP_THRESHOLD", (0, 2, SHIPPED)),
+    ((chained_dict,), "ITEMS_PER_DICT", (1, 4, SHIPPED)),
     ((swept_heap,), "SWEEP_BATCH_SIZE", (1, 5, SHIPPED)),
     ((done_records,), "EXPIRIES_PER_ENTRY", (0, SHIPPED)),
     ((done_records,), "EXPIRIES_PER_MS", (0, SHIPPED)),
@@ -103,6 +103,7 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     # A reader of a crowded key inherits the fence of ended readers, which the histories' model forbids. Only the walks shrink it.
     ((cleanup,), "CROWDED_KEYS", (SHIPPED,)),
     ((room,), "SPARE_KEYS", (0, 1, SHIPPED)),
+    ((last_holds,), "TOKENS_PER_CHUNK", (4,)),
 )
 """For each threshold: the modules that read it, its name, and the values to draw from (minimal, small and shipped)."""
 LIMIT_CHOICES: Final[dict[str, tuple[int, ...]]] = {

@@ -256,9 +256,7 @@ def test_state_stays_bounded_after_10000_single_use_locks() -> None:
     assert written < 100 * (event_log.last_revision - event_log.first_revision + 1)
     assert len(machine.snapshot()) - written < 10_000 + 100 * len(event_log.blocks)
     assert len(machine.state.deadlines.heap) < 100
-    heap = machine.state.history.previous_heap
-    assert heap is not None
-    assert len(heap) < 200
+    assert len(list(machine.state.history.previous.iterate_eviction_order())) < 200
 
 
 def test_acquire_is_refused_when_the_fencing_token_range_is_exhausted() -> None:

@@ -15,7 +15,6 @@ from __future__ import annotations
 import dataclasses
 import sys
 from collections.abc import Callable, Generator, Iterator
-from functools import lru_cache
 from typing import Any, Final, Literal, cast
 
 import msgpack
@@ -35,7 +34,7 @@ from holdfast.table.formats.levels import (
 )
 from holdfast.table.formats.packing import open_unpacker, pack
 from holdfast.table.formats.stored_records import StoredRecords
-from holdfast.table.history import HoldAndSessionEndHistory
+from holdfast.table.history import HoldAndSessionEndHistory, share_hold_end
 from holdfast.table.limits import quotas
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.limits.limit_rules import build_set_limits, read_new_limits
@@ -103,9 +102,9 @@ def encode_state(state: State, stored: StoredPart = "all") -> bytes:
                 for session in state.sessions.values()
                 if session.requests
             ],
-            [(key, *_encode_last_hold_record(each)) for key, each in history.previous.items()],
+            _encode_last_holds(history),
             _encode_hold_end_records(history),
-            [[name, history.ended_sessions[name]] for name in history.ended_order],
+            list(history.ended_sessions.iterate_items()),
             [_encode_closed_key(closure) for closure in state.closures.values()],
             [_encode_keyed_checkpoint(state, key) for key in state.checkpoints],
             event_log.blocks,
@@ -293,30 +292,22 @@ def _restore_request_cache(state: State, session: str, settled: int, by_id: list
 
 def _restore_last_hold_record(state: State, key: str, token: int, ended: Any, *more: Any) -> None:
     previous = outcomes.Previous(token, cast("outcomes.Ended", sys.intern(ended)), *more)
-    state.history.restore_last_hold_record(key, previous)
-
-
-@lru_cache(maxsize=1_024)
-def _share_hold_end(session: str, ended: outcomes.Ended) -> tuple[str, outcomes.Ended]:
-    """Return a cached `(session, ended)` tuple. Sharing equal tuples saves 200 bytes for each ended lock in memory."""
-    return session, cast("outcomes.Ended", sys.intern(ended))
+    state.history.previous.put(key, previous)
 
 
 def _restore_hold_end_record(
     state: State, token: int, session: str, ended: outcomes.Ended, *more: Any
 ) -> None:
-    state.history.endings[token] = _share_hold_end(session, ended)
-    state.history.ending_order.append(token)
+    state.history.endings.put(token, share_hold_end(session, sys.intern(ended)))
     if ended == "completed" and more:
-        state.history.completed[token] = tuple(more)
+        state.history.completed.put(token, tuple(more))
     elif more:
         keys, floor = more
         state.history.forced[token] = (tuple(keys), floor)
 
 
 def _restore_ended_session(state: State, session: str, ended: outcomes.Ended) -> None:
-    state.history.ended_sessions[session] = cast("outcomes.Ended", sys.intern(ended))
-    state.history.ended_order.append(session)
+    state.history.ended_sessions.put(session, cast("outcomes.Ended", sys.intern(ended)))
 
 
 def _restore_closed_key(state: State, *fields: Any) -> None:
@@ -435,7 +426,7 @@ def _restore_generation(state: State, key: str, generation: int, deadline_ms: in
 
 def _encode_level_11_sections(state: State) -> list[Any]:
     progress = [state.cleanup_allowance, state.waiters_examined, *filter(None, [state.crowded_key])]
-    return [list(state.refused.by_name.items()), [progress] if state.is_behind else []]
+    return [list(state.refused.by_name.iterate_items()), [progress] if state.is_behind else []]
 
 
 def _restore_refused_acquire(state: State, name: str, data: bytes) -> None:
@@ -461,11 +452,19 @@ def _restore_period(state: State, prefix: str, *fields: Any) -> None:
     state.periods = {**state.periods, prefix: entities.VerificationPeriod(*fields)}
 
 
-def _encode_hold_end_records(history: HoldAndSessionEndHistory) -> list[tuple[Any, ...]]:
-    endings, forced, completed = history.endings, history.forced.get, history.completed.get
+def _encode_last_holds(history: HoldAndSessionEndHistory) -> list[tuple[Any, ...]]:
     return [
-        (token, *endings[token], *(forced(token) or completed(token, ())))
-        for token in history.ending_order
+        (key, end, "released", None, False)
+        if isinstance(end, int)
+        else (key, *_encode_last_hold_record(end))
+        for key, end in history.previous.stored.iterate_items()
+    ]
+
+
+def _encode_hold_end_records(history: HoldAndSessionEndHistory) -> list[tuple[Any, ...]]:
+    details = {**dict(history.completed.iterate_items()), **history.forced}
+    return [
+        (token, *end, *details.get(token, ())) for token, end in history.endings.iterate_items()
     ]
 
 

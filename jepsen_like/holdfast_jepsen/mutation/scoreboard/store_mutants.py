@@ -44,7 +44,7 @@ def _load_with_own_limits(data: bytes, limits: Any) -> Any:
 
 
 def _keep_with_clean_ends(history: Any, key: str, end: Any) -> None:
-    history._record_last_holds(end.token, {key: end})
+    history._record_last_holds({key: end})
 
 
 def _attach_without_deletions(records: Any, store: Any) -> None:
