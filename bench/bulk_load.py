@@ -30,6 +30,7 @@ from holdfast.table.operations import Entry
 from holdfast_coordinator.node.node_store import CHANGES_BEFORE_SNAPSHOT
 from holdfast_coordinator.raft.snapshot import attachments, snapshots
 from holdfast_coordinator.record_store.generation import StoreGeneration
+from holdfast_coordinator.record_store.update import collect_update
 
 DAY_MS: Final = 24 * 3600 * 1000
 EXPIRY_MS: Final = 5_000
@@ -87,7 +88,8 @@ def write_backup(path: Path, count: int, *, expiring: bool) -> None:
                     deadline_ms = EXPIRY_MS if expiring else 30 * DAY_MS - age_ms
                     add_payment(machine, key, deadline_ms, now_ms - age_ms, number % 2 == 0)
                     number += 1
-                generation.write(machine, INDEX, {})
+                generation.write(collect_update(machine), INDEX, {})
+                machine.attach_store(generation.records)
             if number % 1_000_000 < len(keys):
                 say(f"{number:,} of {count:,} records are written")
         manifest = attachments.seal_directory(directory, ())

@@ -282,11 +282,9 @@ def build_node(
     secret, secondary_secret = _reveal_secrets(config)
     highest = config.format_level_max
     levels = FormatLevelRange(highest=highest, held=highest < HIGHEST_LEVEL)
-    snapshot_parameters = compaction.serialize_history_settings(config.history)
 
     def replay_with(limits: Limits) -> None:
         node.use_initial_limits(limits)
-        snapshot_parameters.update(compaction.serialize_limits(limits))
 
     engine_config = EngineConfig(
         node=name,
@@ -304,7 +302,7 @@ def build_node(
         certificates=None if config.raft_tls is None else config.raft_tls.files_for_node(name),
         compaction=CompactionConfig(
             command=compaction.snapshot_subprocess_command(),
-            parameters=snapshot_parameters,
+            parameters=compaction.serialize_history_settings(config.history),
             after_entries=config.snapshots.after_entries,
             after_bytes=config.snapshots.after_mib << 20,
             keep_entries=config.snapshots.keep_entries,

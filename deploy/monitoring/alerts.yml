@@ -232,6 +232,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot take a snapshot; its journal grows."
           runbook: docs/operations/runbook.md#holdfastsnapshotsfail
+      - alert: HoldfastReplicasDiffer
+        expr: holdfast_differing_peers > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The lock table of {{ $labels.instance }} differs from that of another node."
+          runbook: docs/operations/runbook.md#holdfastreplicasdiffer
       - alert: HoldfastStoreDamaged
         expr: >-
           holdfast_store_damaged == 1

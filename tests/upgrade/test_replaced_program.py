@@ -16,7 +16,7 @@ from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Entry
 from holdfast_coordinator.node import compaction
-from holdfast_coordinator.raft.snapshot.compactor import JOB_VERSION, SnapshotJob
+from holdfast_coordinator.raft.snapshot.job import JOB_VERSION, SnapshotJob
 from holdfast_jepsen.doubles.entries import encode_entry
 
 PARAMETERS = compaction.serialize_limits(Limits())

@@ -39,6 +39,7 @@ from holdfast.health.doubts import check_doubts
 from holdfast.health.finding import Finding, Severity
 from holdfast.health.incarnation import check_incarnation
 from holdfast.health.reconcilers import check_reconcilers
+from holdfast.health.replicas import check_replicas
 from holdfast.health.slow_disks import explain_slow_disks
 from holdfast.health.snapshot_backlog import check_snapshots
 from holdfast.health.stalled_nodes import find_stalls
@@ -418,6 +419,7 @@ _CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (
     _check_disks,
     check_disk_space,
     check_snapshots,
+    check_replicas,
     check_config_concerns,
 )
 _LOCK_TABLE_CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (

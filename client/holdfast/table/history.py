@@ -123,7 +123,7 @@ class HoldAndSessionEndHistory:
     def _record_token_end(
         self, token: int, session: str, keys: tuple[str, ...], ended: Ended, floor: int | None
     ) -> None:
-        self.endings.put(token, share_hold_end(session, ended))
+        self.endings.append(token, share_hold_end(session, ended))
         if floor is not None:
             self.forced[token] = (keys, floor)
         if self.endings.count > self.endings_max:

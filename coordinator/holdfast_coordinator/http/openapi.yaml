@@ -2792,12 +2792,13 @@ components:
           items:
             description: A peer's connection state and version.
             type: object
-            required: [name, connected, version, format_level_max]
+            required: [name, connected, version, format_level_max, differs]
             properties:
               name: {type: string}
               connected: {type: boolean}
               version: {type: [string, 'null'], description: Null if the peer has not reported its version.}
               format_level_max: {type: [integer, 'null']}
+              differs: {type: boolean, description: Whether the peer's lock table differed from this node's after the same log entry.}
         syncs:
           description: The durations of up to 1000 recent journal syncs, in microseconds; all 0 before the first sync.
           type: object

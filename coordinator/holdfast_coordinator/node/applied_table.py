@@ -98,6 +98,11 @@ class LockTableReplica:
             await self._wait_for_change()
         return self._machine
 
+    async def wait_between_entries(self) -> None:
+        """Wait until the current entry, if any, is applied and all its outcomes are delivered."""
+        while self._steps is not None:
+            await self._wait_for_change()
+
     async def _wait_for_change(self) -> None:
         woken = asyncio.get_running_loop().create_future()
         self._waiting_readers.add(woken)
@@ -131,6 +136,8 @@ class LockTableReplica:
         if next(steps, _STEPS_EXHAUSTED) is None:
             return False
         self._steps = None
+        if self._waiting_readers:
+            self._wake_readers()
         self._ended_ns = self._clock_ns()
         self.last_apply_seconds = (self._ended_ns - self._entry_began_ns) / 1e9
         return True

@@ -1,7 +1,4 @@
-"""The entry point of the snapshot subprocess, which replays the log onto the lock table.
-
-It applies entries exactly as the node does, with the same limits. The node runs `python -m
-holdfast_coordinator.node.compaction` and sends the job on standard input (raft/snapshot/compactor.py).
+"""The lock table's part of a snapshot, and the entry point of the snapshot subprocess (raft/snapshot/compactor.py).
 
 Keep this module path and the job format stable: during an upgrade, a running older node starts the new program.
 """
@@ -15,8 +12,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from holdfast.table.formats.codec import EMPTY_ENTRY, decode_entry
 from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
+from holdfast.table.formats.snapshot import encode_state
 from holdfast.table.limits.definitions import Limits, Quota
 from holdfast.table.machine import Machine
 from holdfast_coordinator.process.allocator import tune_allocator
@@ -25,9 +25,11 @@ from holdfast_coordinator.raft.membership.configuration import split_snapshot_pa
 from holdfast_coordinator.raft.snapshot import attachments, compactor, snapshots
 from holdfast_coordinator.record_store.database import StoreDamaged
 from holdfast_coordinator.record_store.generation import StoreGeneration
+from holdfast_coordinator.record_store.update import StoreUpdate, collect_update
 
 if TYPE_CHECKING:
     from holdfast_coordinator.config import HistorySettings
+    from holdfast_coordinator.raft.snapshot.job import SnapshotJob
 
 
 def snapshot_subprocess_command() -> tuple[str, ...]:
@@ -35,8 +37,22 @@ def snapshot_subprocess_command() -> tuple[str, ...]:
     return (sys.executable, "-m", "holdfast_coordinator.node.compaction")
 
 
+def capture_table(machine: Machine) -> tuple[bytes, StoreUpdate | None]:
+    """Return a lock table's next snapshot, and the update of its record store if it has one. This does not call RocksDB."""
+    has_store = machine.level >= STORED_RECORDS_LEVEL
+    return encode_state(machine.state, "none"), collect_update(machine) if has_store else None
+
+
+def write_update(directory: Path, job: SnapshotJob, update: object) -> None:
+    """Write a captured `StoreUpdate` to the RocksDB databases in `directory`, and close the databases."""
+    with _reporting_damage():
+        generation = StoreGeneration(directory, writable=True)
+        generation.write(msgspec.convert(update, StoreUpdate), job.index, job.parameters)
+        generation.close()
+
+
 def serialize_limits(limits: Limits) -> dict[str, Any]:
-    """Serialize the lock table's limits for the snapshot subprocess, since they affect the replay."""
+    """Serialize the lock table's limits for a `LockTableReplayer`, since they affect the replay."""
     return {"limits": dataclasses.asdict(limits)}
 
 
@@ -76,7 +92,7 @@ def inspect_snapshot(path: Path) -> dict[str, object]:
 
 
 class LockTableReplayer:
-    """The lock table's implementation of `compactor.AttachingReplayer`, which rebuilds state from log entries.
+    """A `replay.AttachingReplayer`, which rebuilds a lock table from log entries for an older node or an offline backup.
 
     The constructor raises `ValueError` for an unreadable snapshot.
     """
@@ -108,7 +124,8 @@ class LockTableReplayer:
         """Write the replayed records and events to the RocksDB databases in `directory`, and close the databases."""
         with _reporting_damage():
             generation = self._generation or StoreGeneration(directory, writable=True)
-            generation.write(self.machine, index, self._parameters)
+            generation.write(collect_update(self.machine), index, self._parameters)
+            self.machine.attach_store(generation.records)
             generation.close()
             self.history_warnings = generation.list_history_warnings()
 
@@ -143,4 +160,4 @@ def _reporting_damage() -> Iterator[None]:
 
 if __name__ == "__main__":
     tune_allocator()
-    sys.exit(compactor.main(LockTableReplayer))
+    sys.exit(compactor.main(write_update, LockTableReplayer))

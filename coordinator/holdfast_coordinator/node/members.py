@@ -102,10 +102,14 @@ class MembershipView:
             match_index = status.last_index if name == self._name else status.match_index.get(name)
             yield NodeStatus(name, http, raft, state, match_index, votes)
 
-    def peer_reports(self, connected: Collection[str]) -> Iterator[PeerReport]:
-        """Yield each peer's connection state and software version."""
+    def peer_reports(
+        self, connected: Collection[str], differing: Collection[str]
+    ) -> Iterator[PeerReport]:
+        """Yield each peer's connection state and software version, and whether it is among the `differing` replicas."""
         for name, *_ in self._nodes:
             if name != self._name:
                 report = self._levels.get_report(name)
-                version = (None, None) if report is None else (report.version, report.highest)
-                yield PeerReport(name, name in connected, *version)
+                version, level = (
+                    (None, None) if report is None else (report.version, report.highest)
+                )
+                yield PeerReport(name, name in connected, version, level, name in differing)

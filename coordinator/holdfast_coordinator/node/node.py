@@ -7,7 +7,7 @@ the table, and everything runs on one event loop.
 
 The parts are `admission` and `throttle` (load limits), `submissions` (pending requests), `forwarding` (to the leader), `batcher`
 and `batch_delay` (log entries), `applied_table` (applying them), `orphans` (cleanup after disconnected callers), `diagnostics`,
-`leader_loss`, `members`, `peer_levels` and `node_store` (records on disk). None depends on HTTP or pysyncobj.
+`leader_loss`, `members`, `peer_levels`, `snapshot_turns` and `node_store` (records on disk). None depends on HTTP or pysyncobj.
 """
 
 from __future__ import annotations
@@ -42,6 +42,8 @@ from holdfast_coordinator.node.admission import AdmissionController
 from holdfast_coordinator.node.applied_table import STEPS_PER_TURN, LockTableReplica
 from holdfast_coordinator.node.batcher import TICK_INTERVAL_MS, LogEntryBatcher, zero_wall_clock
 from holdfast_coordinator.node.cleanup_driver import CleanupDriver
+from holdfast_coordinator.node.compaction import capture_table
+from holdfast_coordinator.node.diagnostics.divergence import DivergenceCheck
 from holdfast_coordinator.node.diagnostics.lag import LAG_MS_MAX, ReplicationLag
 from holdfast_coordinator.node.diagnostics.report import NodeReport, ProcessHealth
 from holdfast_coordinator.node.forwarding import OperationForwarder, UnreadableMessage
@@ -50,6 +52,7 @@ from holdfast_coordinator.node.leader_loss import LeaderLoss
 from holdfast_coordinator.node.members import MembershipView
 from holdfast_coordinator.node.node_store import CHANGES_BEFORE_SNAPSHOT, NodeStore
 from holdfast_coordinator.node.orphans import OrphanCleaner
+from holdfast_coordinator.node.snapshot_turns import is_turn_of
 from holdfast_coordinator.node.submissions import (
     DAMAGED,
     NO_LEADER,
@@ -58,7 +61,6 @@ from holdfast_coordinator.node.submissions import (
     SubmissionTracker,
 )
 from holdfast_coordinator.node.throttle import (
-    BacklogReport,
     Throttle,
     is_new_work,
     paused_node_refusal,
@@ -176,7 +178,8 @@ class Node:
         self._admission = AdmissionController()
         self._throttle = Throttle(name, clock_ns, self._admit_delayed)
         self._is_paused = False
-        self._reported_backlogs: dict[str, BacklogReport] = {}
+        self._reported: dict[str, peer_levels.NodeCondition] = {}
+        self._divergence = DivergenceCheck()
         self._housekeeping: asyncio.TimerHandle | None = None
         self.rejected_messages = 0
         self._leader_changes = 0
@@ -415,7 +418,9 @@ class Node:
             format_level_max=own.highest,
             clock_us=self._clock_ns() // 1_000,
             boot=engine.boot_number,
-            peers=tuple(self._members.peer_reports(engine.connected_peers)),
+            peers=tuple(
+                self._members.peer_reports(engine.connected_peers, self._divergence.differing_peers)
+            ),
             vitals=self.hooks.read_vitals(),
             timing=engine.timing,
             backlog=engine.backlog,
@@ -493,6 +498,8 @@ class Node:
         level = self._table.level
         outcomes: list[tuple[Origin, TableOutcome]] = []
         yield from self._table.apply_entry_in_steps(entry, outcomes)
+        state = self._table.machine_in_any_state.state
+        self._divergence.record(index, state)
         if self._table.level > level:
             log.info("format_level_raised", format_level=self._table.level, index=index)
         if self.leader == self.name:
@@ -525,7 +532,7 @@ class Node:
                     submission.respond(outcome)
                 if number >= RESPONSES_BEFORE_YIELD:
                     yield
-        if self._table.machine_in_any_state.state.is_behind and self.leader == name:
+        if state.is_behind and self.leader == name:
             self._cleanup.schedule()
         for callback in self._apply_callbacks.values():
             callback()
@@ -570,9 +577,27 @@ class Node:
 
     @property
     def wants_snapshot(self) -> bool:
-        """Whether to snapshot early, because many changed records wait in memory or the event history must be rebuilt."""
+        """Whether to snapshot early, because it is this node's turn or the event history must be rebuilt."""
+        reports = self._levels.list_reports(self.engine.connected_peers)
+        ages = {peer: each.snapshot_age for peer, each in reports.items() if each.snapshot_age}
+        own = self.engine.snapshot_age
+        return self._store.is_salvage_due or (
+            own is not None and is_turn_of(self.name, {**ages, self.name: own})
+        )
+
+    async def wait_between_entries(self) -> None:
+        """Wait until no entry is partly applied."""
+        await self._table.wait_between_entries()
+
+    def capture(self) -> tuple[bytes, object]:
+        """Return the lock table's next snapshot, and the update of its record store."""
+        return capture_table(self._table.machine)
+
+    @property
+    def unstored_percent(self) -> int:
+        """The changed records that wait in memory, in percent of the number that makes a snapshot due."""
         records = self._table.machine_in_any_state.state.records
-        return records.change_count >= CHANGES_BEFORE_SNAPSHOT or self._store.is_salvage_due
+        return 100 * records.change_count // CHANGES_BEFORE_SNAPSHOT
 
     @property
     def unstored_bytes(self) -> int:
@@ -656,7 +681,7 @@ class Node:
         if report.level > own.highest:
             raise EngineFailure(f"the log of {peer} {own.explain_unsupported(report.level)}")
         if is_repeated and report.backlog is not None:
-            return  # only the backlog is news, and the housekeeping reads it
+            return  # only the condition is news, and the housekeeping reads it
         self.engine.on_peer_limits(peer, report.initial_limits)
         if report.highest < self._table.level:
             log.warning("peer_is_too_old", peer=peer, version=report.version, knows=report.highest)
@@ -671,10 +696,22 @@ class Node:
             self._forwarding.resend_outstanding()
 
     def _send_version_report(self, peer: str) -> None:
-        backlog = self._throttle.report
-        payload = self._levels.encode_report(self._table.level, self._limits, backlog)
+        condition = self._describe_condition()
+        payload = self._levels.encode_report(self._table.level, self._limits, *condition)
         if self.engine.send_to_peer(peer, payload):
-            self._reported_backlogs[peer] = backlog
+            self._reported[peer] = condition
+
+    def _describe_condition(self) -> peer_levels.NodeCondition:
+        return self._throttle.report, self.engine.snapshot_age, self._divergence.newest
+
+    def _exchange_reports(self) -> None:
+        """Compare the peers' digests with this node's, and tell the peers of any change in this node's condition."""
+        condition = self._describe_condition()
+        for peer, report in self._levels.list_reports(self.engine.connected_peers).items():
+            if report.digest is not None:
+                self._divergence.compare(peer, *report.digest)
+            if report.backlog is not None and self._reported.get(peer) != condition:
+                self._send_version_report(peer)
 
     def on_leader_change(self, leader: str | None, term: int) -> None:
         """Handle a change of leader or term by resending the outstanding operations."""
@@ -744,7 +781,7 @@ class Node:
         self._forwarding.forward_soon()
 
     def _update_throttle(self) -> None:
-        """Recompute the write throttle from how far each node's snapshots lag, and inform the Raft engine and the peers."""
+        """Recompute the write throttle from how far each node's snapshots lag, and inform the Raft engine."""
         engine, throttle = self.engine, self._throttle
         backlog, peers = engine.backlog, self._levels.list_backlogs(engine.connected_peers)
         throttle.update(
@@ -759,10 +796,6 @@ class Node:
         paused = frozenset(name for name, each in reports.items() if each.condition == "paused")
         engine.set_paused_nodes(paused)
         self._is_paused = self.name in paused and not engine.is_leader
-        for peer in peers:
-            report = self._levels.get_report(peer)
-            if report and report.backlog and self._reported_backlogs.get(peer) != throttle.report:
-                self._send_version_report(peer)
 
     def _refuse_until_upgraded(self, operation: Operation) -> Refused:
         """Refuse an operation that needs a newer log format, as retryable if the upgrade may be imminent."""
@@ -809,6 +842,7 @@ class Node:
             now_ns, applied=pending.applied_count, oldest_ns=pending.oldest_admitted_ns
         )
         self._update_throttle()
+        self._exchange_reports()
         self._time_out_requests()
         self._orphans.withdraw_unclaimed_waiters(now_ns)
         self._forwarding.resend_if_stalled(now_ns)

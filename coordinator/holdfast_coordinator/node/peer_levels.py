@@ -7,7 +7,7 @@ An upgrade proceeds like this:
     time 2   the leader is connected with all of them, and has all reports: its next entry is of level 2
 
 * A node sends its version report on connecting. The report is valid only for that connection, because the node may return as
-  another version. The report also says how far the node's snapshots lag, and is resent when that lag changes (throttle.py).
+  another version. The report also has the node's `NodeCondition`, and is resent when that changes.
 * The level rises only when every member has reported support for it on its current connection to the leader. A
   disconnected node holds the level back.
 * The level never falls. A node that sees a level above those it supports stops with an error.
@@ -26,6 +26,7 @@ import msgpack
 from holdfast.table.formats.levels import LEVEL_MAX, FormatLevelRange
 from holdfast_coordinator.node.initial_limits import encode_limits
 from holdfast_coordinator.node.throttle import CONDITIONS, NO_BACKLOG, BacklogReport
+from holdfast_coordinator.raft.ports import SnapshotAge
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -38,6 +39,9 @@ MESSAGE_VERSION: Final = 2
 
 VERSION_CHARS_MAX: Final = 64
 """The maximum length of the version string that a peer reports."""
+
+NodeCondition = tuple[BacklogReport, SnapshotAge | None, tuple[int, int] | None]
+"""What a node tells its peers for throttle.py, snapshot_turns.py and diagnostics/divergence.py."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +58,9 @@ class VersionReport:
     """Whether the peer sends its snapshot to a damaged node that asks for it."""
     backlog: BacklogReport | None = None
     """The peer's backlog, or None if its version does not report it. Such a peer gets no repeated reports."""
+    snapshot_age: SnapshotAge | None = None
+    digest: tuple[int, int] | None = None
+    """A recent log index, and the digest of the peer's lock table after that entry."""
 
 
 class InvalidVersionReport(ValueError):
@@ -77,14 +84,18 @@ class FormatLevelTracker:
         self._others = tuple(sorted(set(members) - {self._node}))
 
     def encode_report(
-        self, level: int, initial_limits: Limits | None = None, backlog: BacklogReport = NO_BACKLOG
+        self,
+        level: int,
+        initial_limits: Limits | None = None,
+        backlog: BacklogReport = NO_BACKLOG,
+        snapshot_age: SnapshotAge | None = None,
+        digest: tuple[int, int] | None = None,
     ) -> bytes:
-        """Encode the message that tells peers this node's version, log format `level`, initial limits and snapshot backlog."""
+        """Encode the message that tells peers this node's version, log format `level`, initial limits and condition."""
         limits = None if initial_limits is None else encode_limits(initial_limits)
         own = self.supported
-        packed: bytes = msgpack.packb(
-            [MESSAGE_VERSION, own.lowest, own.highest, level, self._version, limits, True, backlog]
-        )
+        versions = [MESSAGE_VERSION, own.lowest, own.highest, level, self._version]
+        packed: bytes = msgpack.packb([*versions, limits, True, backlog, snapshot_age, digest])
         return packed
 
     def forget_peer_version(self, peer: str) -> None:
@@ -100,10 +111,15 @@ class FormatLevelTracker:
         """Return the peer's latest version report, or None."""
         return self._reports.get(peer)
 
+    def list_reports(self, connected: Collection[str]) -> dict[str, VersionReport]:
+        """Return the latest report of each connected peer that has sent one, sorted by name."""
+        return {peer: each for peer, each in sorted(self._reports.items()) if peer in connected}
+
     def list_backlogs(self, connected: Collection[str]) -> dict[str, BacklogReport]:
         """Return how far each connected peer's snapshots lag, as last reported. An older release counts as not lagging."""
-        reports = sorted(self._reports.items())
-        return {peer: each.backlog or NO_BACKLOG for peer, each in reports if peer in connected}
+        return {
+            peer: each.backlog or NO_BACKLOG for peer, each in self.list_reports(connected).items()
+        }
 
     def highest_common_level(self, connected: Collection[str]) -> int:
         """Return the highest format level that all members support, or 0 if any is disconnected or has not reported."""
@@ -139,9 +155,16 @@ def decode_version_report(payload: bytes) -> VersionReport:
             "a peer's version report has an invalid message tag or version string"
         )
     limits = later[0] if later and type(later[0]) is bytes else None
-    return VersionReport(
-        lowest, highest, level, version, limits, later[1:2] == [True], _decode_backlog(later[2:3])
-    )
+    age, digest = _decode_pair(later[3:4]), _decode_pair(later[4:5])
+    condition = (_decode_backlog(later[2:3]), SnapshotAge(*age) if age else None, digest)
+    return VersionReport(lowest, highest, level, version, limits, later[1:2] == [True], *condition)
+
+
+def _decode_pair(fields: list[object]) -> tuple[int, int] | None:
+    match fields:
+        case [[int(first), int(second), *_]]:
+            return first, second
+    return None
 
 
 def _decode_backlog(fields: list[object]) -> BacklogReport | None:

@@ -56,7 +56,7 @@ CONDITIONS: Final = get_args(Condition)
 class BacklogReport(NamedTuple):
     """A node's report to its peers of its health and its backlog, the memory that its next snapshots will free.
 
-    `percent` is 100 when a snapshot is due. Values up to `SLOW_PERCENT` are reported as 0, so a healthy cluster sends no updates.
+    `percent` is 100 when a snapshot is due. Values up to `SLOW_PERCENT` are reported as 0.
     """
 
     percent: int = 0

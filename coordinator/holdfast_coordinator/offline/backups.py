@@ -35,6 +35,7 @@ from holdfast_coordinator.raft.snapshot import attachments, snapshots
 from holdfast_coordinator.raft.storage import seeding
 from holdfast_coordinator.record_store.database import StoreDamaged
 from holdfast_coordinator.record_store.generation import StoreGeneration
+from holdfast_coordinator.record_store.update import collect_update
 
 PROBE_TIMEOUT_SECONDS: Final = 1.0
 """Connection timeout after which a node is assumed to be stopped."""
@@ -161,7 +162,9 @@ def restore(
             machine.attach_store(generation.records)
             state = begin_incarnation()
             first_revision = generation.archive.first_revision
-            generation.archive_events(machine, serialize_history_settings(config.history))
+            generation.archive_events(
+                collect_update(machine), serialize_history_settings(config.history)
+            )
         warnings.extend(generation.list_history_warnings())
         if (archive := generation.archive).is_cut_short and archive.first_revision > first_revision:
             warnings.append(

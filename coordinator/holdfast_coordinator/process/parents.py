@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import importlib.util
 import sys
+from collections.abc import Callable
+from functools import cache
 from typing import Final
 
 _PR_SET_PDEATHSIG: Final = 1
@@ -14,8 +16,15 @@ def request_signal_on_parent_death(number: int) -> bool:
 
     Return False if that is not possible: outside Linux, or on a Python built without `ctypes`.
     """
+    prctl = find_prctl()
+    return prctl is not None and prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0) == 0
+
+
+@cache
+def find_prctl() -> Callable[..., int] | None:
+    """Return the C library's `prctl`, or None if it cannot be called."""
     if not sys.platform.startswith("linux") or importlib.util.find_spec("_ctypes") is None:
-        return False
+        return None
     import ctypes
 
-    return bool(ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0) == 0)
+    return ctypes.CDLL(None).prctl

@@ -190,6 +190,12 @@ class AdminCommands:
         store, journal = resources.snapshots, resources.journal
         if kernel is None or store is None or journal is None:
             raise AdminRefused("no_leader", f"{self._node} is not running; try another node")
+        if resources.scrubber is not None and resources.snapshot_index >= kernel.applied_index:
+            try:
+                await resources.scrubber.scrub_snapshot_file()  # no new snapshot will replace it
+            except OSError as error:
+                detail = f"{self._node} cannot read its snapshot ({error}); try another node"
+                raise AdminRefused("conflict", detail) from error
         applied = kernel.applied_index
         await self._wait_until(
             lambda: journal.durable_index >= applied, BACKUP_SYNC_TIMEOUT_SECONDS

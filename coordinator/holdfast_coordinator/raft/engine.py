@@ -29,7 +29,7 @@ from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.engine_stats import EngineStats
 from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
-from holdfast_coordinator.raft.ports import StorageStatus
+from holdfast_coordinator.raft.ports import SnapshotAge, StorageStatus
 from holdfast_coordinator.raft.resources import EngineResources
 from holdfast_coordinator.raft.scheduler import RoundScheduler
 from holdfast_coordinator.raft.snapshot.scrub import ScrubStats
@@ -187,6 +187,12 @@ class Engine:
         )
 
     @property
+    def snapshot_age(self) -> SnapshotAge | None:
+        """The age of the last snapshot, or None if this node takes no snapshots now."""
+        compactor = self._resources.compactor
+        return None if compactor is None else compactor.age
+
+    @property
     def backlog(self) -> BacklogStatus:
         """The memory held by applied entries that no snapshot covers yet; zero if this node takes no snapshots."""
         compactor = self._resources.compactor
@@ -288,6 +294,8 @@ class Engine:
             failure = EngineFailure(f"node {self.node} stopped itself: {error!r}")
             failure.__cause__ = error
         self._resources.healthy_kernel = None
+        if self._resources.compactor is not None:
+            self._resources.compactor.abort()  # the state may no longer match the applied index
         if not self.failed.done():
             self.failed.set_exception(failure)
             self.failed.exception()  # logged below; suppresses the asyncio warning

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, runtime_checkable
 
 from holdfast.protocol.cluster.node_report import BacklogStatus, TimingStatus
 
@@ -81,6 +81,13 @@ class PartlyAppliedMarker(Enum):
 UNFINISHED: Final = PartlyAppliedMarker.UNFINISHED
 
 
+class SnapshotAge(NamedTuple):
+    """The log index of a node's running or last snapshot, and how near the next one is: it is due at 100 percent."""
+
+    log_index: int
+    percent: int
+
+
 class Host(Protocol):
     """The application that proposes and applies log entries: a node, or a test."""
 
@@ -131,6 +138,20 @@ class Host(Protocol):
         """Handle a change of leader or term; `leader` is None while no leader is known."""
 
 
+class CapturableHost(Protocol):
+    """A host whose state can be captured for a snapshot."""
+
+    @property
+    def wants_snapshot(self) -> bool:
+        """Whether to take a snapshot now, although none may be due."""
+
+    async def wait_between_entries(self) -> None:
+        """Wait until no entry is partly applied. The next entry does not begin before the caller awaits again."""
+
+    def capture(self) -> tuple[bytes, object]:
+        """Return the encoded state, and the update of its attachments or None. This runs in a fork (snapshot/forking.py)."""
+
+
 @runtime_checkable
 class AttachmentHost(Protocol):
     """A host whose snapshots may have attachments (snapshot/attachments.py)."""
@@ -144,8 +165,8 @@ class AttachmentHost(Protocol):
         """Read the attachments of a snapshot that has just become the newest. All others are removed afterwards."""
 
     @property
-    def wants_snapshot(self) -> bool:
-        """Whether so much belongs in attachments that a snapshot is due, however short the journal is."""
+    def unstored_percent(self) -> int:
+        """How much belongs in attachments. At 100 a snapshot is due, however short the journal is."""
 
     @property
     def unstored_bytes(self) -> int:
@@ -282,6 +303,10 @@ class EnginePort(Protocol):
     @property
     def storage_status(self) -> StorageStatus:
         """Journal and snapshot statistics."""
+
+    @property
+    def snapshot_age(self) -> SnapshotAge | None:
+        """The age of the last snapshot, or None if this node takes no snapshots now."""
 
     @property
     def backlog(self) -> BacklogStatus:

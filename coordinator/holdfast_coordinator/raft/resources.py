@@ -165,12 +165,7 @@ class EngineResources:
                 config.compaction.scrub_seconds,
                 clock=self._clock,
                 fail=self._fail,
-                rewritable=RewritableState(
-                    directory.path,
-                    self.journal,
-                    self._file_owners,
-                    lambda: stats.snapshots.failed,
-                ),
+                rewritable=RewritableState(directory.path, self.journal, self._file_owners),
             )
         return stats
 

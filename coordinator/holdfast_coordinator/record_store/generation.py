@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from holdfast.table.machine import Machine
+    from holdfast_coordinator.record_store.update import StoreUpdate
 
 
 class StoreGeneration:
@@ -98,25 +99,26 @@ class StoreGeneration:
         machine.attach_store(self.records)
         machine.event_log.attach_archive(self.archive)
 
-    def write(self, machine: Machine, applied_index: int, parameters: dict[str, Any]) -> None:
-        """Store the records and events that a lock table has only in memory, which frees its records.
+    def write(self, update: StoreUpdate, applied_index: int, parameters: dict[str, Any]) -> None:
+        """Store the records and events that a lock table has only in memory.
 
         Raises:
+            StoreDamaged: The records are damaged, or are not those that `update` continues.
             OSError: The disk is full or failing.
         """
-        stored = machine.state.records
-        self.records.write(
-            stored.sorted_changes(), writes=stored.writes, applied_index=applied_index
-        )
-        machine.attach_store(self.records)
-        self.archive_events(machine, parameters)
+        if self.records.writes != update.base_writes:
+            raise StoreDamaged(
+                f"{self.directory} includes {self.records.writes} changes, not {update.base_writes}"
+            )
+        self.records.write(update.changes, writes=update.writes, applied_index=applied_index)
+        self.archive_events(update, parameters)
 
-    def archive_events(self, machine: Machine, parameters: dict[str, Any]) -> None:
+    def archive_events(self, update: StoreUpdate, parameters: dict[str, Any]) -> None:
         """Store the sealed event blocks that the history lacks, and prune it as the snapshot job's `parameters` say."""
         damage = self.archive.damage
         if self._history is not None:
             try:
-                archive_events(self._history, machine, parameters)
+                archive_events(self._history, update, parameters)
                 self._history.settle()
             except StoreDamaged as error:
                 damage = str(error)
@@ -124,7 +126,7 @@ class StoreGeneration:
         if self._history is None:
             self.salvaged_damage = damage
             self._history = history_salvage.salvage_history(
-                self.directory, machine, parameters, self._base_index
+                self.directory, update, parameters, self._base_index
             )
         self.archive = HistoryArchive(self._history)
 

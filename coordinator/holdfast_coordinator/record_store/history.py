@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from holdfast.table.event_log import EventQuery, SealedEventBlock
-    from holdfast.table.machine import Machine
     from holdfast_coordinator.record_store.database import Database
+    from holdfast_coordinator.record_store.update import StoreUpdate
 
 DEFAULT_RETENTION_MS: Final = 30 * 24 * 3600 * 1000
 DEFAULT_BYTES_MAX: Final = 16 << 30
@@ -34,15 +34,15 @@ _NO_CAP: Final = INTEGER_MAX
 """The cap on a file system that reports no size."""
 
 
-def archive_events(database: Database, machine: Machine, parameters: Mapping[str, Any]) -> None:
+def archive_events(database: Database, update: StoreUpdate, parameters: Mapping[str, Any]) -> None:
     """Copy the new, completed blocks of events from the lock table to the history database, then prune it by age and size.
 
     Args:
         database: The `history` database of the snapshot being built, open for writing.
-        machine: The lock table, which holds the unwritten events in memory.
+        update: The events that the lock table holds in memory.
         parameters: The snapshot job's parameters. `history` may give `retention_ms` and `bytes_max`, or `keeps_all`.
     """
-    finish_archive(create_writer(database, parameters), machine)
+    finish_archive(create_writer(database, parameters), update)
 
 
 def create_writer(
@@ -57,13 +57,14 @@ def create_writer(
     return HistoryWriter(database, retention_ms, bytes_max, catalog)
 
 
-def finish_archive(writer: HistoryWriter, machine: Machine) -> None:
-    """Pass the completed blocks of events that are still only in memory from `machine` to `writer`, then call `writer.finish`."""
-    before, blocks = machine.event_log.copy_blocks_in_memory(writer.catalog.last_revision)
-    for block in blocks:
-        writer.append_block(before, block)
+def finish_archive(writer: HistoryWriter, update: StoreUpdate) -> None:
+    """Pass the blocks of `update` that the history lacks to `writer`, then call `writer.finish`."""
+    before = update.before
+    for block in update.blocks:
+        if block.last > writer.catalog.last_revision:
+            writer.append_block(before, block)
         before = block.hash
-    writer.finish(machine.cluster_time_ms, machine.state.wall_ms)
+    writer.finish(update.cluster_ms, update.wall_ms)
 
 
 def _measure_disk_cap(database: Database) -> int:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from holdfast.table.event_log import SealedEventBlock
-    from holdfast.table.machine import Machine
+    from holdfast_coordinator.record_store.update import StoreUpdate
 
 REWRITE_BYTES_MAX: Final = 1 << 30
 """The maximum uncompressed bytes that one salvage rewrites, which bounds its time and disk space. Newer segments have priority."""
@@ -45,13 +45,13 @@ def describe_damage(marked: Mapping[str, str]) -> str:
 
 
 def salvage_history(
-    directory: Path, machine: Machine, parameters: Mapping[str, Any], base_index: int
+    directory: Path, update: StoreUpdate, parameters: Mapping[str, Any], base_index: int
 ) -> Database:
     """Rebuild a damaged event history database, add the newest events, and return the new database, open for writing.
 
     Args:
         directory: The new snapshot's RocksDB directory. Its history database must be closed. Its damage marker file is removed.
-        machine: The lock table, which holds the newest events in memory.
+        update: The newest events, which the lock table holds in memory.
         parameters: The snapshot job's parameters.
         base_index: The log index of the previous snapshot, from which `directory` was copied.
 
@@ -75,7 +75,7 @@ def salvage_history(
 
     def rebuild(*, without: set[str]) -> Database:
         _create_database(damaged, path, tables - without, without)
-        return _fill_database(path, damaged, catalogs, machine, parameters, base_index)
+        return _fill_database(path, damaged, catalogs, update, parameters, base_index)
 
     try:
         database = rebuild(without=unusable)
@@ -104,7 +104,7 @@ def _fill_database(
     path: Path,
     damaged: Path,
     catalogs: Sequence[layout.Catalog],
-    machine: Machine,
+    update: StoreUpdate,
     parameters: Mapping[str, Any],
     base_index: int,
 ) -> Database:
@@ -122,7 +122,7 @@ def _fill_database(
         old = max(candidates, key=lambda each: each.last_revision, default=layout.Catalog())
         database = Database(path, "history", writable=True)
         try:
-            _Salvage(database, sources, old, parameters, base_index).run(machine)
+            _Salvage(database, sources, old, parameters, base_index).run(update)
             database.settle()
         except StoreDamaged:
             database.abandon()
@@ -154,11 +154,10 @@ class _Salvage:
         )
         self._writer = history.create_writer(database, parameters, self._catalog)
 
-    def run(self, machine: Machine) -> None:
-        """Recover the readable events on disk, append the newer events from `machine`, and write the new table of contents."""
-        event_log, sizes = machine.event_log, _measure_segments(self._sources[0])
-        end = event_log.first_revision_in_memory
-        # The machine has the newest events, even if the catalog says that they were pruned.
+    def run(self, update: StoreUpdate) -> None:
+        """Recover the readable events on disk, append the newer events from `update`, and write the new table of contents."""
+        end, sizes = update.first_revision, _measure_segments(self._sources[0])
+        # The update has the newest events, even if the catalog says that they were pruned.
         self._catalog.last_revision = min(self._catalog.last_revision, end - 1)
         described = {each.first: each for each in self._old.segments}
         firsts = sorted(first for first in {*sizes, *described} if first < end)
@@ -183,10 +182,10 @@ class _Salvage:
                 self._writer.append_block(before, block)
         following = layout.build_catalog_key(self._catalog)
         self._database.delete_range(following, layout.AFTER_ALL_KEYS)
-        before, blocks = event_log.copy_blocks_in_memory()
-        wall_ms = decode_event_heads(blocks[0])[0].wall_ms if blocks else machine.state.wall_ms
+        before, blocks = update.before, update.blocks
+        wall_ms = decode_event_heads(blocks[0])[0].wall_ms if blocks else update.wall_ms
         self._record_gap(before, end, wall_ms)
-        history.finish_archive(self._writer, machine)
+        history.finish_archive(self._writer, update)
 
     def _keep_segment(self, segment: layout.Segment) -> None:
         oldest, newest = (self._read_block(segment.first, each) for each in (0, segment.blocks - 1))

@@ -25,6 +25,7 @@ class ScriptedEngine:
         self.applied_index = 0
         self.timing = TimingStatus()
         self.backlog = BacklogStatus()
+        self.snapshot_age = None
         self.paused_nodes: frozenset[str] = frozenset()
         self.leader_commit_index: int | None = None
         self.members: tuple[Member, ...] = ()

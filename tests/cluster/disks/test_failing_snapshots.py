@@ -21,8 +21,8 @@ if "holdfast_coordinator.node.compaction" in sys.orig_argv:
         print("the installation is broken", flush=True)
         os._exit(1)
 elif "--config" in sys.orig_argv:
-    from holdfast_coordinator.raft.snapshot import compaction, steps
-    steps.DUE_BYTES_MIN, compaction.URGENT_RETRY_SECONDS = 1 << 20, 0.5
+    from holdfast_coordinator.raft.snapshot import compaction
+    compaction.DUE_BYTES_MIN, compaction.URGENT_RETRY_SECONDS = 1 << 20, 0.5
 """
 """A snapshot subprocess fails while its node has a marker file. A node's backlog is full at 2.25 MiB."""
 

@@ -11,7 +11,8 @@ from holdfast_coordinator.node import compaction
 from holdfast_coordinator.node.node_store import NodeStore
 from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION, ENTRY_NO_OP
 from holdfast_coordinator.raft.snapshot.attachments import split_manifest
-from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob, build_snapshot
+from holdfast_coordinator.raft.snapshot.compactor import write_capture
+from holdfast_coordinator.raft.snapshot.job import Capture, SnapshotJob
 from holdfast_coordinator.raft.snapshot.snapshots import (
     SnapshotStore,
     file_name,
@@ -36,6 +37,7 @@ class StoredNode:
         self.snapshots = SnapshotStore(self.directory.files, cluster="c", life=1)
         self.machine, self.twin = Machine(self.limits), Machine(self.limits)
         self.machine.state.records.expects_store = True
+        self.machine.event_log.keep_unarchived()
         self.damage = []
         self.store = NodeStore(self.damage.append)
         self.sequence = 0
@@ -78,7 +80,11 @@ class StoredNode:
 
     def build_snapshot(self):
         job = self.build_job()
-        return job.output, build_snapshot(self.directory.files, job, compaction.LockTableReplayer)
+        state, update = compaction.capture_table(self.machine)
+        capture = Capture(state, self.snapshots.manifest, update)
+        return job.output, write_capture(
+            self.directory.files, job, capture, compaction.write_update
+        )
 
     def commit_snapshot(self, name, info):
         self.snapshots.commit_temporary(name, info)

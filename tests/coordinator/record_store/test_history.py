@@ -20,6 +20,7 @@ from holdfast.wire import INTEGER_MAX
 from holdfast_coordinator.record_store import history_layout, history_writer
 from holdfast_coordinator.record_store.database import Database
 from holdfast_coordinator.record_store.history import HistoryArchive, archive_events
+from holdfast_coordinator.record_store.update import collect_update
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -60,7 +61,9 @@ class Node:
         """Archive the event blocks and reopen the archive's database, as a node does at a snapshot."""
         self.close()
         writer = Database(self.path, "history", writable=True)
-        archive_events(writer, self.machine, {"history": settings} if settings else {})
+        archive_events(
+            writer, collect_update(self.machine), {"history": settings} if settings else {}
+        )
         writer.close()
         self.database = Database(self.path, "history", writable=False)
         archive = HistoryArchive(self.database)

@@ -27,7 +27,7 @@ class Scrubbed:
         self.node, self.now, self.host = node, 0.0, self
         self.damage, self.stats = None, SimpleNamespace(repairs=0)
         self.repair = SimpleNamespace(damage_to_recheck=None)
-        self.found, self.failures, self.failed_snapshots = [], [], 0
+        self.found, self.failures = [], []
         self.scrubber = Scrubber(
             node.snapshots,
             self,
@@ -38,7 +38,6 @@ class Scrubbed:
                 node.path,
                 node.journal,
                 (node.directory, node.journal),
-                lambda: self.failed_snapshots,
             ),
         )
 

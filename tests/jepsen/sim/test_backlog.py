@@ -6,7 +6,7 @@ import pytest
 
 from holdfast_coordinator.node.throttle import Throttle
 from holdfast_coordinator.raft.core.follower import Follower
-from holdfast_coordinator.raft.snapshot import compaction, compactor, steps
+from holdfast_coordinator.raft.snapshot import compaction
 from holdfast_jepsen.sim.probes import Probe, count_situations
 from holdfast_jepsen.sim.reach.storage import SCENARIOS
 from holdfast_jepsen.sim.run import run
@@ -15,15 +15,12 @@ PROBES = (
     Probe("new work is delayed", Throttle, "delay"),
     Probe("a paused node drops entries", Follower, "on_append",
           before=lambda follower, _, append: append.entries and follower._replica.config.node in follower._replica.paused),
-    Probe("a step leaves entries for the next", compaction.Compactor, "_build_job",
-          after=lambda job, compactor, _: job.index < compactor._durable_applied_index()),
 )  # fmt: skip
 
 
 def run_with_heavy_entries(seed, monkeypatch, fault_seconds):
     """Run a simulation in which each log entry counts as 4 MiB, so that about 30 entries fill the backlog."""
-    for module in (steps, compaction, compactor):
-        monkeypatch.setattr(module, "ENTRY_OVERHEAD_BYTES", 4 << 20)
+    monkeypatch.setattr(compaction, "ENTRY_OVERHEAD_BYTES", 4 << 20)
     with count_situations(PROBES) as counts:
         result = run(seed, run_options=SCENARIOS["store-generations"], fault_seconds=fault_seconds)
     return result, counts

@@ -57,7 +57,7 @@ def test_long_lived_keys_do_not_lengthen_the_chain(monkeypatch):
 
 
 def test_ended_lock_takes_under_250_bytes_with_its_key(monkeypatch):
-    monkeypatch.setattr(chained_dict, "ITEMS_PER_DICT", 682)
+    monkeypatch.setattr(chained_dict, "ITEMS_PER_DICT", 1_365)
     limits = Limits(previous_max=3_125, endings_max=3_125)  # like the dicts, a 64th of the default
     history = HoldAndSessionEndHistory(limits, StoredRecords())
     tracemalloc.start()

@@ -29,6 +29,8 @@ class PeerReport(msgspec.Struct, frozen=True):
     version: str | None = None
     """Null if the peer has not reported its version."""
     format_level_max: int | None = None
+    differs: bool = False
+    """Whether the peer's lock table differed from this node's after the same log entry."""
 
 
 class DiskSyncTimes(msgspec.Struct, frozen=True):

@@ -14,8 +14,8 @@ K = TypeVar("K")
 V = TypeVar("V")
 Default = TypeVar("Default")
 
-ITEMS_PER_DICT: Final = 43_690
-"""The items that fill one of CPython's table sizes exactly. Growing to that size takes about a millisecond."""
+ITEMS_PER_DICT: Final = 87_381
+"""The items that fill one of CPython's table sizes exactly. Growing to that size takes about two milliseconds."""
 
 FULL_DICTS_MAX: Final = 8
 """Beyond this many full dicts, new dicts are larger, so that lookups stay fast under a raised limit."""
@@ -67,11 +67,15 @@ class ChainedDict(Mapping[K, V]):
             if key in each:
                 replaced, each[key] = each[key], value
                 return replaced
+        self.append(key, value)
+        return None
+
+    def append(self, key: K, value: V) -> None:
+        """Store a value other than None under a key that is known to be absent."""
         if len(self._dicts[-1]) >= self._size_max:
             self._begin_dict()
         self._dicts[-1][key] = value
         self.count += 1
-        return None
 
     def pop(self, key: K) -> V | None:
         """Remove a key and return its value, or None if it is absent."""

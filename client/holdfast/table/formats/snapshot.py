@@ -63,8 +63,11 @@ _CLOSURE_FIELDS: Final = 7  # those before the details
 _DETAILS_FIELDS: Final = 11  # those before `is_imported`
 
 
-StoredPart = Literal["all", "changes", "checksum"]
-"""What a snapshot contains of `State.records`. Only "changes", which depends on the replica's store, is not canonical."""
+StoredPart = Literal["all", "changes", "none", "checksum"]
+"""What a snapshot contains of `State.records`. Only "changes", which depends on the replica's store, is not canonical.
+
+With "none", the snapshot belongs to a store that has all records.
+"""
 
 
 class SnapshotUnreadable(ValueError):
@@ -298,7 +301,7 @@ def _restore_last_hold_record(state: State, key: str, token: int, ended: Any, *m
 def _restore_hold_end_record(
     state: State, token: int, session: str, ended: outcomes.Ended, *more: Any
 ) -> None:
-    state.history.endings.put(token, share_hold_end(session, sys.intern(ended)))
+    state.history.endings.append(token, share_hold_end(session, sys.intern(ended)))
     if ended == "completed" and more:
         state.history.completed.put(token, tuple(more))
     elif more:
@@ -393,6 +396,8 @@ def _encode_limits(state: State) -> object:
 def _encode_record_sections(stored: StoredRecords, part: StoredPart) -> list[Any]:
     store = stored.store if part == "changes" else None
     totals = [stored.writes, stored.counts, stored.result_bytes, stored.checksum]
+    if part == "none":
+        return [[[*totals, stored.writes]], []]
     if store is not None:
         return [[[*totals, store.writes]], stored.sorted_changes()]
     return [[[*totals, None]], [] if part == "checksum" else list(stored)]

@@ -309,6 +309,11 @@ class _NodeMetricsCollector(Collector):
                 "Other nodes that this one is connected with.",
                 sum(peer.connected for peer in report.peers),
             ),
+            (
+                "differing_peers",
+                "Other nodes whose lock table differs from this one's.",
+                sum(peer.differs for peer in report.peers),
+            ),
             ("raft_peers", "Cluster members other than this node.", len(report.peers)),
             ("format_level", "The format level of the log, as applied here.", report.format_level),
             (

@@ -15,7 +15,6 @@ from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.core.pysyncobj_adapter import LEADER
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.ports import UNFINISHED
-from holdfast_coordinator.raft.snapshot.steps import ENTRY_OVERHEAD_BYTES
 
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.replica import Damage, Replica
@@ -75,7 +74,7 @@ class EntryApplier:
         for index in range(damage.skipped_index + 1, commit_index + 1):
             command = log[index - first][0]
             damage.skipped_index = index
-            damage.skipped_bytes += len(command) + ENTRY_OVERHEAD_BYTES
+            damage.skipped_bytes += len(command) + messages.ENTRY_OVERHEAD_BYTES
             if command[:1] != messages.ENTRY_APPLICATION:
                 self._apply_internal_entry(index, command)
 

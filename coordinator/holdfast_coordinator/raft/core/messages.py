@@ -30,6 +30,9 @@ ENTRY_APPLICATION = b"\x10"
 The value is outside the range 0 to 3, which pysyncobj interprets and unpickles.
 """
 
+ENTRY_OVERHEAD_BYTES = 150
+"""The memory that a log entry uses in addition to its command."""
+
 ENTRY_NO_OP = b"\x01"
 """The empty log entry that pysyncobj appends when a node becomes leader."""
 

@@ -8,6 +8,7 @@ memory, and ignores what the node itself uses.
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Final
@@ -64,6 +65,12 @@ def find_memory_limits(proc: Path = OWN_PROC_DIRECTORY) -> list[MemoryLimit]:
     except OSError:
         return []
     return [limit for group in groups if (limit := _read_limit(*group)) is not None]
+
+
+def prefer_as_oom_victim() -> None:
+    """Make this process the first that Linux kills when memory runs out."""
+    with suppress(OSError):  # Linux only
+        (OWN_PROC_DIRECTORY / "oom_score_adj").write_bytes(b"1000")
 
 
 def _list_memory_groups(proc: Path) -> Iterator[tuple[Path, str]]:

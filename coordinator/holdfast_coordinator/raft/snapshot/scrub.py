@@ -6,9 +6,8 @@ page cache, and large files are read in a thread.
 * The newest snapshot's RocksDB files (attachments) are checked against their SHA-256. Damage starts a repair (repair.py). If a new
   snapshot is taken during a scan, the scan continues with the files that both share. New files were just hashed, and are skipped.
 * During a repair the attachments are verified repeatedly at full speed, and the node resumes if they are intact.
-* The snapshot file, the journal and the small files are compared with what the node has written. It still has their contents in
-  memory, so it rewrites a damaged one by itself. This part also runs during a repair, and after each failed snapshot, because
-  snapshots read the journal from the disk.
+* The snapshot file, the journal and the small files are compared with what the node has written. It has a copy of each, so it
+  rewrites a damaged one by itself. This part also runs during a repair.
 """
 
 from __future__ import annotations
@@ -65,13 +64,11 @@ class RewritableState:
         path: The data directory.
         journal: The log.
         owners: The components that can rewrite the metadata files, such as the vote file.
-        count_failed_snapshots: Returns how many snapshots have failed since the start.
     """
 
     path: Path
     journal: Journal
     owners: Sequence[FileOwner]
-    count_failed_snapshots: Callable[[], int]
 
 
 @dataclass(slots=True)
@@ -109,7 +106,6 @@ class Scrubber:
         self._rewritable = rewritable
         self._store_due_at = clock() + min(interval_seconds, FIRST_PASS_SECONDS)
         self._rewritable_due_at = self._store_due_at
-        self._failed_snapshots = 0
         self._is_store_verified = self._has_rewritable_failed = False
         """A pass is complete once the record store is verified and the last scrub of the rewritable files has succeeded."""
         self._retry_at = float("-inf")
@@ -147,10 +143,7 @@ class Scrubber:
         return is_due and self._kernel.damage is None
 
     def _is_rewritable_due(self) -> bool:
-        return self._rewritable is not None and (
-            self._clock() >= self._rewritable_due_at
-            or self._rewritable.count_failed_snapshots() > self._failed_snapshots
-        )
+        return self._rewritable is not None and self._clock() >= self._rewritable_due_at
 
     async def _run_pass(self) -> None:
         began_at, rewritable = self._clock(), self._rewritable
@@ -180,7 +173,7 @@ class Scrubber:
         """Verify the snapshot's files at `pace` bytes a second. Return False if a repair of the node interrupts the scan."""
         store, kernel = self._store, self._kernel
         manifest, suspicions, repairs = store.manifest, store.suspicions, kernel.stats.repairs
-        await self._scrub_snapshot_file()
+        await self.scrub_snapshot_file()
         damaged = set()
         for file in manifest:
             await self._scrub_rewritable_if_due(pace)  # a large store takes hours
@@ -195,7 +188,8 @@ class Scrubber:
             store.damaged_history = frozenset(each for each in damaged if each.is_expendable)
         return kernel.damage is None
 
-    async def _scrub_snapshot_file(self) -> None:
+    async def scrub_snapshot_file(self) -> None:
+        """Verify the newest snapshot's file and rewrite it if it is damaged, or raise `OSError`."""
         if (info := self._store.newest) is None:
             return
         path = self._store.path(info.index)
@@ -246,7 +240,7 @@ class Scrubber:
         """Try to repair this node without a peer, by replaying the journal onto an intact local snapshot or an empty state."""
         repair, began_at, snapshot = self._kernel.repair, self._clock(), None
         try:
-            await self._scrub_snapshot_file()
+            await self.scrub_snapshot_file()
             for index in self._store.snapshot_indices():
                 snapshot = snapshot or await self._load_if_intact(index, damage)
             if repair.can_resume_from(None if snapshot is None else snapshot[0].info):
@@ -294,7 +288,6 @@ class Scrubber:
         if (state := self._rewritable) is None or not self._is_rewritable_due():
             return
         self._rewritable_due_at = self._clock() + self._interval_seconds
-        self._failed_snapshots = state.count_failed_snapshots()
         try:
             self._scrub_small_files(state)
             await self._scrub_journal(state.journal, pace)

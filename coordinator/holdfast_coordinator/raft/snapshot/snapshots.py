@@ -5,7 +5,7 @@
 * Only the node renames files. A snapshot subprocess that outlives its node leaves only a temporary file (D1 and D32 in
   docs/internals/engine.md).
 * A file that does not match its header raises `SnapshotFileError`; storage/recovery.py decides what follows.
-* A running node keeps the newest file's contents in memory, and so can write the file again if it is damaged.
+* A running node keeps a spare copy of the newest file (spare_copy.py), and so can write the file again if it is damaged.
 
 The file format:
 
@@ -23,7 +23,7 @@ import hashlib
 import logging
 import re
 import struct
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Protocol
 
@@ -32,6 +32,7 @@ from crc32c import crc32c
 from holdfast_coordinator.raft.errors import SnapshotError
 from holdfast_coordinator.raft.errors import SnapshotFileError as SnapshotFileError
 from holdfast_coordinator.raft.snapshot import attachments, members_file
+from holdfast_coordinator.raft.snapshot.spare_copy import SpareCopy
 from holdfast_coordinator.raft.storage import disk
 from holdfast_coordinator.raft.storage.disk import TEMPORARY_SUFFIX, Directory, File
 
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+    from holdfast_coordinator.raft.membership.configuration import Configuration
     from holdfast_coordinator.raft.snapshot.attachments import Manifest
 
 log = logging.getLogger("holdfast_coordinator.raft.scrub")
@@ -401,21 +403,28 @@ class SnapshotReader:
     def __init__(
         self,
         info: SnapshotInfo,
-        payload: bytes,
-        attached: attachments.AttachmentReader | None = None,
+        payload: File | bytes,
+        length: int,
+        attached: attachments.AttachmentReader | None,
     ) -> None:
         self.info = info
         self._payload = payload
+        self._payload_length = length
         self._attached = attached
 
     def read(self, offset: int, length: int) -> bytes:
         """Read up to `length` bytes at `offset` within the stream."""
-        if offset >= len(self._payload) and self._attached is not None:
-            return self._attached.read(offset - len(self._payload), length)
-        return self._payload[offset : offset + length]
+        if (left := self._payload_length - offset) <= 0:
+            return b"" if self._attached is None else self._attached.read(-left, length)
+        if isinstance(self._payload, bytes):
+            return self._payload[offset : offset + length]
+        return self._payload.read(HEADER_BYTES + offset, min(length, left))
 
     def close(self) -> None:
         """Close the snapshot's files."""
+        payload, self._payload = self._payload, b""
+        if not isinstance(payload, bytes):
+            payload.close()
         if self._attached is not None:
             self._attached.close()
 
@@ -435,8 +444,11 @@ class SnapshotStore:
         """The current snapshot's attachments."""
         self.damaged_history: frozenset[attachments.AttachedFile] = frozenset()
         """The expendable attachments that the last complete scrub found damaged."""
-        self._contents: tuple[SnapshotHeader, bytes] | None = None
-        """The header and the payload of the current snapshot."""
+        self.members: Configuration | None = None
+        """The current snapshot's membership, or None if the cluster had its initial members."""
+        self.is_file_damaged = False
+        """Whether the current snapshot's file is damaged and could not be rewritten, so that a new snapshot must replace it."""
+        self._contents: tuple[SnapshotHeader, SpareCopy] | None = None
         self.suspicions = self.verified_suspicions = 0
         """How often `suspect` was called, and how many of these calls were followed by a complete scrub."""
         self._files = files
@@ -477,11 +489,22 @@ class SnapshotStore:
         names = filter(_ATTACHMENTS_PATTERN.fullmatch, self._files.list_files())
         return [self._files.path / name for name in names if not is_temporary(name)]
 
-    def set_newest(self, header: SnapshotHeader, payload: bytes) -> None:
+    def set_newest(self, header: SnapshotHeader, payload: bytes | SpareCopy) -> None:
         """Make an existing snapshot the current one, and save its membership; raise `SnapshotError` if the disk fails."""
+        copy = (
+            payload
+            if isinstance(payload, SpareCopy)
+            else SpareCopy(
+                self._files,
+                lambda at, length: payload[at : at + length],
+                len(payload),
+                header.info.digest,
+            )
+        )
         self._replaced_index = 0 if self.newest is None else self.newest.index
-        self.newest, self.attached_bytes = header.info, header.info.length - len(payload)
-        self._contents, self.manifest = (header, payload), list_attachments(payload)
+        self.newest, self.attached_bytes = header.info, header.info.length - copy.length
+        self._contents, self.manifest = (header, copy), list_attachments(copy.head)
+        self.members, self.is_file_damaged = members_file.read_members(copy.head), False
         (members,) = self.list_rewritable_files()
         try:
             if not members.is_intact(self.read_members_file()):
@@ -495,13 +518,14 @@ class SnapshotStore:
     def forget_newest(self) -> None:
         """Continue without a snapshot, because the state was rebuilt from the whole log. The next snapshot removes old files."""
         self.newest, self.attached_bytes, self._contents, self.manifest = None, 0, None, ()
+        self.members = None
 
     def list_rewritable_files(self) -> list[disk.RewritableFile]:
         """Return the `members` file, so that the background checksum scan can verify and rewrite it."""
         if self._contents is None:
             return []
-        header, payload = self._contents
-        data = members_file.encode(header.info.index, header.info.term, payload)
+        header, copy = self._contents
+        data = members_file.encode(header.info.index, header.info.term, copy.head)
         return [disk.RewritableFile.with_contents(self._files, members_file.NAME, data)]
 
     def read_members_file(self) -> bytes:
@@ -515,12 +539,22 @@ class SnapshotStore:
         """Return the current snapshot's file, if any, in a list. The file may be too large to verify on the event loop."""
         if self._contents is None:
             return []
-        header, payload = self._contents
-        name, data = file_name(header.info.index), encode_header(header) + payload
-        return [disk.RewritableFile.with_contents(self._files, name, data)]
+        header, copy = self._contents
+        name, start = file_name(header.info.index), encode_header(header)
+
+        def is_intact(data: bytes) -> bool:
+            digest = hashlib.sha256(memoryview(data)[HEADER_BYTES:]).digest()
+            return data.startswith(start) and digest == header.info.digest
+
+        def rewrite() -> None:
+            self.is_file_damaged = True
+            disk.replace_file(self._files, name, start + copy.read_payload())
+            self.is_file_damaged = False
+
+        return [disk.RewritableFile(name, is_intact, rewrite)]
 
     def rewrite_newest(self, reason: object) -> None:
-        """Rewrite the current snapshot's damaged file from memory and log `reason`, or raise `OSError`."""
+        """Rewrite the current snapshot's damaged file from its spare copy and log `reason`, or raise `OSError`."""
         for file in self.list_newest_file():
             path = self._files.path / file.name
             log.error("file_damaged", extra={"reason": f"{path}: {reason}"})
@@ -573,22 +607,31 @@ class SnapshotStore:
         return header, payload
 
     def open_reader(self, info: SnapshotInfo, *, skips_damage: bool = False) -> SnapshotReader:
-        """Open the snapshot `info` for sending in chunks. Its RocksDB files are not verified here, but by the receiver.
+        """Open the snapshot `info` for sending in chunks. Its files are not verified here, but by the receiver.
 
         With `skips_damage`, the corrupt event history files in `damaged_history` are sent as empty files. The receiver then
         rebuilds the history from the remaining files.
         """
-        name, contents = file_name(info.index), self._contents
+        name = file_name(info.index)
         try:
-            is_in_memory = contents is not None and contents[0].info == info
-            payload = contents[1] if contents and is_in_memory else self.read_payload(name, info)
-            manifest, directory = list_attachments(payload), self.attachments_path(name)
-            if skips_damage and not self.damaged_history.isdisjoint(manifest):
-                payload = attachments.empty_files(payload, self.damaged_history)
-                info = compute_snapshot_info(info.index, info.term, payload)
-                manifest = tuple(each for each in manifest if each not in self.damaged_history)
-            attached = attachments.AttachmentReader(directory, manifest) if manifest else None
-            return SnapshotReader(info, payload, attached)
+            with ExitStack() as stack:
+                file = stack.enter_context(closing(self._files.open(name)))
+                manifest = self.manifest if info == self.newest else _read_manifest(file)
+                length, payload = info.length - attachments.total_size(manifest), b""
+                if skips_damage and not self.damaged_history.isdisjoint(manifest):
+                    payload = attachments.empty_files(
+                        _read_verified_payload(file, info), self.damaged_history
+                    )
+                    info, length = (
+                        compute_snapshot_info(info.index, info.term, payload),
+                        len(payload),
+                    )
+                    manifest = tuple(each for each in manifest if each not in self.damaged_history)
+                directory = self.attachments_path(name)
+                attached = attachments.AttachmentReader(directory, manifest) if manifest else None
+                if not payload:
+                    stack.pop_all()
+                return SnapshotReader(info, payload or file, length, attached)
         except (OSError, SnapshotFileError) as error:
             raise SnapshotError(f"{self.path(info.index)} cannot be read: {error}") from error
 
@@ -612,7 +655,24 @@ class SnapshotStore:
         except (OSError, SnapshotFileError) as error:
             raise SnapshotError(f"{self._files.path / name} cannot be read: {error}") from error
 
-    def commit_temporary(self, name: str, info: SnapshotInfo, payload: bytes | None = None) -> None:
+    def copy_payload(self, name: str, info: SnapshotInfo) -> SpareCopy:
+        """Verify the finished snapshot file `name` and return a spare copy of it, or raise `SnapshotError`. This blocks."""
+        try:
+            with closing(self._files.open(name)) as file:
+                length = _read_payload_length(file, info)
+                return SpareCopy(
+                    self._files,
+                    lambda at, count: file.read(HEADER_BYTES + at, count),
+                    length,
+                    info.digest,
+                    syncs=True,
+                )
+        except (OSError, SnapshotFileError) as error:
+            raise SnapshotError(f"{self._files.path / name} cannot be read: {error}") from error
+
+    def commit_temporary(
+        self, name: str, info: SnapshotInfo, payload: bytes | SpareCopy | None = None
+    ) -> None:
         """Durably rename the temporary file `name`, making it the current snapshot. If `payload` is None, it is read from disk.
 
         Raises:

@@ -224,10 +224,7 @@ class OsDirectory:
         except BaseException:
             os.close(descriptor)
             raise
-        if size > LARGE_FILE_BYTES:
-            threading.Thread(target=_shrink_and_close, args=(descriptor, size), daemon=True).start()
-        else:
-            os.close(descriptor)
+        close_unlinked_file(descriptor, size)
 
     def sync(self) -> None:
         """Flush the directory's entries to disk."""
@@ -371,6 +368,14 @@ def remove_tree_slowly(path: Path) -> None:
     except OSError as error:
         if path.exists():
             logging.getLogger(__name__).warning("%s cannot be removed: %s", path, error)
+
+
+def close_unlinked_file(descriptor: int, size: int) -> None:
+    """Close a file that has no name, freeing a large file's space in a background thread."""
+    if size > LARGE_FILE_BYTES:
+        threading.Thread(target=_shrink_and_close, args=(descriptor, size), daemon=True).start()
+    else:
+        os.close(descriptor)
 
 
 def _shrink_and_close(descriptor: int, size: int) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from holdfast_coordinator.raft.membership.configuration import Configuration, VoterSet
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
-from holdfast_coordinator.raft.snapshot import compactor
+from holdfast_coordinator.raft.snapshot import compaction
 from holdfast_jepsen.nemesis.schedule import MEMBERSHIP_KINDS
 
 if TYPE_CHECKING:
@@ -83,5 +83,5 @@ MEMBERSHIP_MUTANTS: Final = (
     MembershipMutant("removes-anybody", "a leader removes itself, or a voter that the quorum needs",
          Membership, "_check_removal", lambda membership, name: None, ("kill", "kill-minority")),
     MembershipMutant("members-not-in-snapshots", "a snapshot omits the members",
-         compactor, "build_snapshot_payload", lambda members, state: state, ("kill", "kill-all", "lost-chunks")),
+         compaction, "build_snapshot_payload", lambda members, state: state, ("kill", "kill-all", "lost-chunks")),
 )  # fmt: skip

@@ -10,7 +10,10 @@ The engine implements `raft.ports.EnginePort`, so the product's node runs on it 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar, cast
+
+import msgspec
 
 from holdfast.protocol.cluster.node_report import BacklogStatus, TimingStatus
 from holdfast_coordinator.node import compaction
@@ -18,9 +21,10 @@ from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.membership.peers import PeerRegistry
-from holdfast_coordinator.raft.ports import StorageStatus
+from holdfast_coordinator.raft.ports import SnapshotAge, StorageStatus
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
-from holdfast_coordinator.raft.snapshot.compactor import build_snapshot
+from holdfast_coordinator.raft.snapshot.compactor import write_capture
+from holdfast_coordinator.raft.snapshot.job import Capture
 from holdfast_coordinator.raft.snapshot.scrub import Scrubber
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
@@ -39,7 +43,7 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.raft.core.messages import Message
     from holdfast_coordinator.raft.ports import Host
-    from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob
+    from holdfast_coordinator.raft.snapshot.job import SnapshotJob
     from holdfast_jepsen.sim.node.server import Server
     from holdfast_jepsen.sim.world import Entry
 
@@ -61,8 +65,9 @@ def member_of(name: str) -> Member:
 class InlineCompactor(Compactor):
     """A compactor that builds snapshots in the simulator's own process, instead of a subprocess."""
 
-    def _run_subprocess(self, job: SnapshotJob) -> SnapshotInfo:
-        return build_snapshot(self._directory.files, job, compaction.LockTableReplayer)
+    def _start_subprocess(self, job: SnapshotJob) -> Callable[[], SnapshotInfo]:
+        capture = msgspec.msgpack.decode(msgspec.msgpack.encode(self._capture(job)), type=Capture)
+        return lambda: write_capture(self._directory.files, job, capture, compaction.write_update)
 
 
 class MessageEngine:
@@ -158,6 +163,11 @@ class MessageEngine:
     def storage_status(self) -> StorageStatus:
         """Return an empty storage status, because this engine collects no storage statistics."""
         return StorageStatus()
+
+    @property
+    def snapshot_age(self) -> SnapshotAge | None:
+        """The age of the last snapshot, or None if this node takes no snapshots now."""
+        return None if self._compactor is None else self._compactor.age
 
     @property
     def backlog(self) -> BacklogStatus:
@@ -434,4 +444,6 @@ class MessageEngine:
         if self.failure is None:
             failure = error if isinstance(error, EngineFailure) else EngineFailure(repr(error))
             self.failure = failure
+            if self._compactor is not None:
+                self._compactor.abort()
             self.server.on_failure(failure)

@@ -61,6 +61,16 @@ class ObservedHost:
         self.suspend = node.suspend
         self.can_repair_from = node.can_repair_from
         self.on_attachment_damaged = node.on_attachment_damaged
+        self.wait_between_entries = node.wait_between_entries
+
+    @property
+    def wants_snapshot(self) -> bool:
+        """Whether the node wants a snapshot before it is due."""
+        return self._node.wants_snapshot
+
+    def capture(self) -> tuple[bytes, object]:
+        """Return the node's state with all its records, because its disk has no subdirectories for a record store."""
+        return self._node.machine.snapshot(), None
 
     @property
     def has_waiting_callers(self) -> bool:
@@ -100,6 +110,8 @@ class ObservedHost:
             if index not in self._invariants.states:
                 check_invariants(machine)
             state = *state, machine.state_hash()
+            for peer in sorted(self._node._divergence.differing_peers):
+                self._invariants.report_violation(f"{self._server.name} differs from {peer}")
         self._invariants.on_applied(self._server, index, state)
 
     def _check_outcomes(self, outcomes: Sequence[tuple[Origin, TableOutcome]]) -> None:
@@ -182,10 +194,14 @@ class ObservedStoreHost(ObservedHost):
     Each time the node switches to the database of a newer snapshot, this wrapper checks that the records are consistent.
     """
 
+    def capture(self) -> tuple[bytes, object]:
+        """Return the node's state and the update of its record store."""
+        return self._node.capture()
+
     @property
-    def wants_snapshot(self) -> bool:
-        """Return whether the node has so many changed records that a snapshot is due."""
-        return self._node.wants_snapshot
+    def unstored_percent(self) -> int:
+        """Return how near the node's changed records are to making a snapshot due."""
+        return self._node.unstored_percent
 
     @property
     def unstored_bytes(self) -> int:

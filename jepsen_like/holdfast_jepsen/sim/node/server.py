@@ -16,7 +16,6 @@ from holdfast.protocol.problems import Problem
 from holdfast.table.formats.levels import LOWEST_LEVEL, SUPPORTED_LEVELS, FormatLevelRange
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.operations import Acquire
-from holdfast_coordinator.node import compaction
 from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.errors import EngineFailure
@@ -104,7 +103,7 @@ class NodeSettings:
         history = {} if self.store is None else {"history": asdict(self.store)}
         return CompactionConfig(
             (),
-            compaction.serialize_limits(self.limits) | history,
+            history,
             after_entries=self.compact_after,
             keep_entries=self.compact_keep,
             scrub_seconds=self.scrub_seconds,

@@ -15,7 +15,7 @@ from unittest import mock
 
 from holdfast.table.machine import Machine
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
-from holdfast_coordinator.raft.snapshot import attachments, compactor, received_parts, snapshots
+from holdfast_coordinator.raft.snapshot import attachments, received_parts, snapshots
 from holdfast_coordinator.raft.snapshot.backup_reader import BackupReader
 from holdfast_coordinator.raft.storage import disk
 from holdfast_coordinator.record_store import database, history, history_salvage
@@ -71,7 +71,6 @@ def simulated_stores() -> Iterator[None]:
             disk=SimpleNamespace(**{**vars(disk), **directories}),
             os=SimpleNamespace(link=memory_paths.link),
         ),
-        mock.patch.object(compactor, "OsDirectory", TreeDirectory),
         mock.patch.object(database, "rocksdict", memory_rocksdb.LIBRARY),
         mock.patch.object(history, "shutil", files),
         mock.patch.object(history_salvage, "shutil", files),

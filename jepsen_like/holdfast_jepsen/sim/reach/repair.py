@@ -101,7 +101,7 @@ PROBES: Final[tuple[Probe, ...]] = (
           before=lambda repair, peer, index: peer == repair._replica.config.node),
     Probe("a changed membership outlives its snapshot", members_file, "decode",
           after=lambda members, data, journal: members),
-    Probe("a snapshot file is rewritten from memory", SnapshotStore, "rewrite_newest"),
+    Probe("a snapshot file is rewritten from its spare copy", SnapshotStore, "rewrite_newest"),
     Probe("a journal is rewritten from memory", Journal, "rewrite"),
     Probe("a snapshot is sent without its damaged history", attachments, "empty_files"),
     Probe("a damaged node's log is full", follower, "_is_log_full", after=lambda is_full, *_: is_full),

@@ -9,6 +9,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast.table.formats.stored_records import StoredRecords
+from holdfast_coordinator.node import node
+from holdfast_coordinator.node.diagnostics.divergence import DivergenceCheck
 from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.node.node_store import NodeStore
 from holdfast_coordinator.offline import backups
@@ -171,6 +173,12 @@ PROBES: Final[tuple[Probe, ...]] = (
     Probe("a store is received from the leader", AttachmentWriter, "verify_and_close",
           before=lambda writer: writer._directory is not None and writer._directory.parts[0].endswith(".tmp")),
     Probe("a transfer reuses a file", ReceivedParts, "on_reused"),
+    Probe("a node's turn for a snapshot comes early", node, "is_turn_of",
+          after=lambda is_turn, name, ages: is_turn and ages[name].percent < 100),
+    Probe("a snapshot is captured before its last entry is durable", Compactor, "_capture",
+          before=lambda compactor, job: compactor._journal.durable_index < job.index),
+    Probe("two replicas compare their digests", DivergenceCheck, "compare",
+          before=lambda check, _peer, index, _digest: index in check._digests),
     Probe("the leader's snapshot overtakes a node's own", Compactor, "_on_task_done",
           before=lambda compactor, task: compactor._store.newest is not None and not task.cancelled()
           and task.exception() is None and task.result() is None and compactor.stats.superseded),

@@ -48,3 +48,10 @@ def test_doctor_advises_to_repair_the_snapshots_of_a_paused_node():
     _, paused = find_problems(n3=report("disk full", "paused", 0, "n3"))
     assert "has paused" in paused.seen
     assert "repair the snapshots of n3" in paused.advice
+
+
+def test_doctor_names_the_peers_whose_lock_tables_differ():
+    peers = [{"name": name, "connected": True, "differs": True} for name in ("n1", "n3")]
+    (finding,) = find_problems(n2={"peers": peers})
+    assert (finding.severity, finding.nodes) == ("bad", ("n2",))
+    assert "differs from that of n1 and n3" in str(finding)

@@ -21,6 +21,7 @@ from holdfast_coordinator.http.routes import history
 from holdfast_coordinator.http.server.time_slices import TimeSliceScheduler
 from holdfast_coordinator.record_store.database import Database
 from holdfast_coordinator.record_store.history import HistoryArchive, archive_events
+from holdfast_coordinator.record_store.update import collect_update
 
 from ..openapi import validator
 
@@ -148,7 +149,7 @@ def archive(node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     database = Database(tmp_path / "history", "history", writable=True)
 
     def move() -> None:
-        archive_events(database, node.machine, {})
+        archive_events(database, collect_update(node.machine), {})
         node.machine.event_log.attach_archive(HistoryArchive(database))
 
     yield move

@@ -14,7 +14,8 @@ import msgpack
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.core.messages import Message, decode, encode
 from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig, trim_journal
-from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob, build_snapshot
+from holdfast_coordinator.raft.snapshot.job import SnapshotJob
+from holdfast_coordinator.raft.snapshot.replay import build_snapshot
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
@@ -35,7 +36,7 @@ def through_the_codec(message: Message) -> Message:
 class ListHost:
     """A Raft host whose state is the list of all applied entries."""
 
-    has_waiting_callers = False
+    has_waiting_callers = wants_snapshot = False
 
     def __init__(self) -> None:
         self.queue: deque[bytes] = deque()
@@ -61,6 +62,10 @@ class ListHost:
     def snapshot(self) -> bytes:
         return json.dumps(self.state).encode()
 
+    def capture(self):
+        return self.snapshot(), None
+
+    async def wait_between_entries(self): ...
     def on_message(self, peer: str, payload: bytes) -> None: ...
     def on_peer_connected(self, peer: str) -> None: ...
     def on_leader_change(self, leader: str | None, term: int) -> None: ...
@@ -149,7 +154,7 @@ class Life:
         )
 
     def take_snapshot(self, keep: int = KEEP) -> SnapshotInfo:
-        """Take a snapshot in this process, with the same steps as the compactor subprocess and its parent."""
+        """Take a snapshot in this process, by replaying the journal, and commit it as a node does."""
         job = self.job()
         info = build_snapshot(self.directory.files, job, replayer)
         self.commit_temporary(job, info, keep)

@@ -1,4 +1,4 @@
-"""Tests of the compactor subprocess that builds a snapshot from the journal, and of how the node runs it."""
+"""Tests of the compactor subprocess that writes a snapshot, and of how the node runs it."""
 
 from __future__ import annotations
 
@@ -23,19 +23,16 @@ from holdfast_coordinator.node import compaction as machine_compaction
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.core.messages import encode_directory_admission_entry
 from holdfast_coordinator.raft.errors import SnapshotError
-from holdfast_coordinator.raft.snapshot import compaction
+from holdfast_coordinator.raft.snapshot import forking
 from holdfast_coordinator.raft.snapshot.compaction import (
     CompactionConfig,
     Compactor,
     first_retained_index,
-    is_snapshot_due,
 )
-from holdfast_coordinator.raft.snapshot.compactor import (
-    EXIT_PARENT_GONE,
-    SnapshotJob,
-    build_snapshot,
-)
+from holdfast_coordinator.raft.snapshot.compactor import EXIT_PARENT_GONE
+from holdfast_coordinator.raft.snapshot.job import SnapshotJob
 from holdfast_coordinator.raft.snapshot.memory_limits import MemoryLimit
+from holdfast_coordinator.raft.snapshot.replay import build_snapshot
 from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotReceiver
 from holdfast_coordinator.raft.snapshot.snapshots import (
     SnapshotInfo,
@@ -205,13 +202,6 @@ def test_gap_between_base_snapshot_and_journal_is_detected() -> None:
 # When, and what stays.
 
 
-def test_snapshot_is_due_at_entry_or_byte_threshold() -> None:
-    config = CompactionConfig(command=(), after_entries=100, after_bytes=1000)
-    assert not is_snapshot_due(config, entries=99, size=999)
-    assert is_snapshot_due(config, entries=100, size=0)
-    assert is_snapshot_due(config, entries=1, size=1000)
-
-
 def test_compaction_retains_log_tail_before_snapshot() -> None:
     log = [(b"x" * 10, index, 1) for index in range(5, 30)]
     config = CompactionConfig(command=(), keep_entries=4, keep_bytes=1000)
@@ -246,7 +236,7 @@ import sys
 sys.path.insert(0, {tests!r})
 from snapshot_lives import replayer
 from holdfast_coordinator.raft.snapshot import compactor
-sys.exit(compactor.main(replayer))
+sys.exit(compactor.main(None, replayer))
 """
 
 
@@ -399,7 +389,7 @@ async def test_node_kills_compactor_before_cgroup_memory_limit(
     (tmp_path / "memory.stat").write_text(f"anon {300 << 20}\n")
     (tmp_path / "grown").write_text(f"anon {1950 << 20}\n")
     limits = [MemoryLimit(tmp_path, "cgroup2", 2 << 30)]
-    monkeypatch.setattr(compaction, "find_memory_limits", lambda: limits)
+    monkeypatch.setattr(forking, "find_memory_limits", lambda: limits)
     script = 'read job; echo warning; mv "$0/grown" "$0/memory.stat"; exec sleep 50'
     compactor = life.compactor(("sh", "-c", script, str(tmp_path)))
     assert await compactor.take_snapshot_now() is None
@@ -419,11 +409,9 @@ async def test_compactor_is_preferred_oom_killer_victim(
     life.propose(*words(10))
     (tmp_path / "memory.stat").write_text(f"anon {700 << 20}\nfile {1348 << 20}\n")
     limits = [MemoryLimit(tmp_path, "cgroup2", 2 << 30)]
-    monkeypatch.setattr(compaction, "find_memory_limits", lambda: limits)
+    monkeypatch.setattr(forking, "find_memory_limits", lambda: limits)
     check = """
-def replayer(*arguments, replayer=replayer):
-    assert sys.platform != "linux" or open("/proc/self/oom_score_adj").read() == "1000\\n"
-    return replayer(*arguments)
+assert sys.platform != "linux" or open("/proc/self/oom_score_adj").read() == "1000\\n"
 sys.exit("""
     code = LIST_PROCESS.format(tests=str(Path(__file__).parent)).replace("\nsys.exit(", check)
     assert await life.compactor((sys.executable, "-c", code)).take_snapshot_now() is not None

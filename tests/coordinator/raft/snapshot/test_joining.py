@@ -92,7 +92,8 @@ class Host:
     def can_repair_from(self, peer):
         return True
 
-    wants_snapshot = has_waiting_callers = False
+    has_waiting_callers = False
+    unstored_percent = 0
     apply = use_attachments = on_leader_change = on_attachment_damaged = lambda *_: ()
 
 

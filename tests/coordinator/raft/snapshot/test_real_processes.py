@@ -17,7 +17,8 @@ from holdfast.table.machine import Machine
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.raft.snapshot.attachments import split_manifest
-from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob, build_snapshot
+from holdfast_coordinator.raft.snapshot.job import SnapshotJob
+from holdfast_coordinator.raft.snapshot.replay import build_snapshot
 from holdfast_coordinator.raft.snapshot.snapshots import HEADER_BYTES, parse_snapshot_index
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal

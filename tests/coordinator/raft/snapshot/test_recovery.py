@@ -17,7 +17,7 @@ from holdfast_coordinator.raft.core.messages import (
     SnapshotOffer,
 )
 from holdfast_coordinator.raft.errors import SnapshotError
-from holdfast_coordinator.raft.snapshot.compactor import build_snapshot
+from holdfast_coordinator.raft.snapshot.replay import build_snapshot
 from holdfast_coordinator.raft.snapshot.snapshots import (
     HEADER_BYTES,
     SnapshotHeader,
