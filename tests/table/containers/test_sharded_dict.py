@@ -53,3 +53,10 @@ def test_lock_table_gives_the_same_results_and_snapshot_with_sharded_and_plain_d
     assert type(sharded.state.holds) is type(sharded.state.occupants) is ShardedDict
     assert outcomes == expected
     assert sharded.snapshot() == plain.snapshot()
+
+
+def test_sharding_a_dict_bypasses_the_slow_insertion_of_single_items(monkeypatch):
+    monkeypatch.setattr(ShardedDict, "__setitem__", None)
+    items = {number << 15: number for number in range(9)}
+    sharded = ShardedDict(sharded_dict.shard_of_token, items)
+    assert (len(sharded), list(sharded.items())) == (9, list(items.items()))

@@ -6,6 +6,7 @@ locks that takes over 100 ms, on every node at the same log entry. Here only one
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, ValuesView
 from itertools import chain
 from typing import Any, Final, TypeVar
@@ -36,9 +37,10 @@ class ShardedDict(MutableMapping[K, V]):
 
     def __init__(self, shard_of: Callable[[K], int], items: Mapping[K, V]) -> None:
         self._shard_of = shard_of
-        self._shards: dict[int, dict[K, V]] = {}
-        self._count = 0
-        self.update(items)
+        shards: defaultdict[int, dict[K, V]] = defaultdict(dict)
+        for key, value in items.items():  # `update` would pause the node much longer
+            shards[shard_of(key)][key] = value
+        self._shards, self._count = dict(shards), len(items)
 
     def __len__(self) -> int:
         return self._count
