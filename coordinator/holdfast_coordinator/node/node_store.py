@@ -6,7 +6,8 @@ fetched from a peer but salvaged: the next snapshot rebuilds it from the readabl
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+import asyncio
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import structlog
@@ -27,6 +28,19 @@ log = structlog.get_logger("holdfast.node")
 
 CHANGES_BEFORE_SNAPSHOT: Final = 50_000
 """The number of changed records in memory (about 30 MiB) at which a snapshot moves them to the record store."""
+
+FREED_PER_TURN: Final = 1_000
+"""The number of stored changes that are freed in one iteration of the event loop: about a millisecond."""
+
+
+def _free_in_steps(containers: list[dict[str, Any] | list[Any]]) -> None:
+    """Free the items of unused containers over several iterations of the event loop."""
+    if sum(map(len, containers)) > FREED_PER_TURN:
+        largest = max(containers, key=len)
+        pop = largest.popitem if isinstance(largest, dict) else largest.pop
+        for _ in range(min(len(largest), FREED_PER_TURN)):
+            pop()
+        asyncio.get_running_loop().call_soon(_free_in_steps, containers)
 
 
 class NodeStore:
@@ -58,7 +72,9 @@ class NodeStore:
                 generation = StoreGeneration(
                     directory, on_damage=self._report_damage, history_damage=damage
                 )
+                replaced = machine.state.records.list_containers()
                 generation.attach_to(machine)
+                _free_in_steps(replaced)
         except (StoreDamaged, ValueError) as error:
             raise AttachmentsDamaged.because(error) from error
         except OSError as error:

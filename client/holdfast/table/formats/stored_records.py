@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from heapq import heapify, heappop, heappush, merge
-from typing import Final, NoReturn
+from itertools import takewhile
+from typing import Any, Final, NoReturn
 
 from holdfast.table.containers.swept_heap import STALE_ITEMS_SLACK
 from holdfast.table.entities import Closure
@@ -44,16 +45,33 @@ class _UnattachedStore:
     get = scan = scan_index = _fail
 
 
+class _Changes(dict[str, tuple[int, bytes | None, int]]):
+    """The write number, data and position of each changed key, ordered by write number.
+
+    A full garbage collection stops tracking a plain dict of such tuples. The next insertion would make it young again, and the
+    collector would visit all its items three more times. A subclass stays tracked.
+    """
+
+    __slots__ = ()
+
+
 class _DropOrder:
     """The queues that decide which record is deleted next: one for memory and one for disk. Entries may be outdated."""
 
-    __slots__ = ("changed", "dropped_until", "read_from", "stored")
+    __slots__ = ("changed", "read_from", "stored")
 
     def __init__(self) -> None:
         self.changed: list[tuple[int, str, int]] = []  # a heap of position, key and write number
         self.stored: deque[RecordSummary] = deque()
-        self.dropped_until = (0, "")
-        self.read_from: tuple[int, str] | None = None  # None: the store has no more
+        self.read_from: tuple[int, str] | None = (0, "")  # None: the store has no more
+
+    def switch_store(self, changed: list[tuple[int, str, int]]) -> None:
+        """Continue on a store that lacks only `changed`, from the head of the queues: no current record comes before it."""
+        heads = [queue[0][:2] for queue in (self.changed, self.stored) if queue]
+        self.read_from = min(filter(None, (*heads, self.read_from)), default=None)
+        self.stored.clear()
+        self.changed = changed
+        heapify(self.changed)
 
 
 class StoredRecords:
@@ -78,7 +96,7 @@ class StoredRecords:
         self.writes = 0
         self.change_bytes = 0
         self.store: RecordStore | None = None
-        self._changes: dict[str, tuple[int, bytes | None]] = {}
+        self._changes = _Changes()
         self._orders = (_DropOrder(), _DropOrder())
         self._absent: set[str] = set()
 
@@ -130,7 +148,8 @@ class StoredRecords:
         self.delete(key)
         self.writes += 1
         self._count(kind, summary, 1)
-        self._changes[key] = (self.writes, data)
+        self._changes.pop(key, None)
+        self._changes[key] = (self.writes, data, summary.position)
         self.change_bytes += CHANGE_OVERHEAD_BYTES + len(key) + len(data)
         order = self._orders[kind]
         heappush(order.changed, (summary.position, key, self.writes))
@@ -140,11 +159,10 @@ class StoredRecords:
     def _remove(self, kind: int, summary: RecordSummary) -> None:
         self.writes += 1
         self._count(kind, summary, -1)
+        self._changes.pop(summary.key, None)
         if self.expects_store:
-            self._changes[summary.key] = (self.writes, None)
+            self._changes[summary.key] = (self.writes, None, 0)
             self.change_bytes += CHANGE_OVERHEAD_BYTES + len(summary.key)
-        else:
-            del self._changes[summary.key]
 
     def _count(self, kind: int, summary: RecordSummary, by: int) -> None:
         self.counts[kind] += by
@@ -166,7 +184,6 @@ class StoredRecords:
             summary = first
         else:
             summary = record_store.summarize_record(first[1], self._changes[first[1]][1] or b"")
-        self._orders[kind].dropped_until = (summary.position, summary.key)
         self._remove(kind, summary)
         return summary
 
@@ -225,8 +242,14 @@ class StoredRecords:
             yield from (each for each in found if each[0] not in self._changes)
             start = found[-1][0] + "\0"
 
+    def list_containers(self) -> list[dict[str, Any] | list[Any]]:
+        """Return the containers that `attach_store` will replace, so that the caller can then free their items in steps."""
+        return [self._changes, *(order.changed for order in self._orders)]
+
     def attach_store(self, store: RecordStore) -> None:
         """Read records from `store` from now on, and free the in-memory changes that `store` already contains.
+
+        Only the changes that `store` lacks are visited.
 
         Raises:
             ValueError: The store is older than the previous one, or ahead of this table.
@@ -237,18 +260,18 @@ class StoredRecords:
                 f"the store includes {store.writes} changes, but the lock table needs {lowest} to {self.writes}"
             )
         self.store, self.expects_store = store, True
-        included = store.writes
-        self._changes = {key: each for key, each in self._changes.items() if each[0] > included}
-        self.change_bytes = sum(
-            CHANGE_OVERHEAD_BYTES + len(key) + len(data or b"")
-            for key, (_, data) in self._changes.items()
-        )
+        included, before = store.writes, self._changes
+        kept = list(takewhile(lambda key: before[key][0] > included, reversed(before)))
+        self._changes, self.change_bytes = _Changes(), 0
+        items: tuple[list[tuple[int, str, int]], ...] = ([], [])
+        for key in reversed(kept):
+            write, data, position = self._changes[key] = before[key]
+            self.change_bytes += CHANGE_OVERHEAD_BYTES + len(key) + len(data or b"")
+            if data is not None:
+                items[record_store.read_record_kind(data)].append((position, key, write))
         self._absent.clear()
-        for order in self._orders:
-            order.changed = [item for item in order.changed if item[2] > included]
-            heapify(order.changed)
-            order.stored.clear()
-            order.read_from = order.dropped_until
+        for order, changed in zip(self._orders, items, strict=True):
+            order.switch_store(changed)
 
     def require_store(self, writes: int) -> None:
         """Fail every read until a record store with `writes` changes is attached, as when loading a snapshot."""
@@ -256,8 +279,9 @@ class StoredRecords:
 
     def restore_change(self, key: str, data: bytes | None) -> None:
         """Reinsert a change from a snapshot, which restores the totals separately."""
-        self._changes[key] = (self.writes, data)
+        position = 0 if data is None else record_store.summarize_record(key, data).position
+        self._changes[key] = (self.writes, data, position)
         self.change_bytes += CHANGE_OVERHEAD_BYTES + len(key) + len(data or b"")
         if data is not None:
-            item = (record_store.summarize_record(key, data).position, key, self.writes)
+            item = (position, key, self.writes)
             heappush(self._orders[record_store.read_record_kind(data)].changed, item)
