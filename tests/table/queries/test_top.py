@@ -73,7 +73,7 @@ def test_top_locks_listing_omits_a_lock_released_while_the_listing_is_computed(
     search = TopKeysSearch("waiters", ("",), 10, 2)
     assert not search.step(table.machine.state)
     table.do(Release(ALICE, 2), Acquire(("later",), ALICE))
-    assert keys(table, search) == ["0", "2", "3", "4"]
+    assert keys(table, search) == ["0", "2", "3", "4", "later"]
 
 
 def test_top_locks_search_restarts_after_a_snapshot_install(table: Table) -> None:

@@ -11,7 +11,7 @@ from heapq import nlargest, nsmallest
 from itertools import chain, islice
 from typing import Final, Literal, NamedTuple
 
-from holdfast.table.entities import Hold, Queue, RedisKey, Session, Waiter
+from holdfast.table.entities import Hold, RedisKey, Session, Waiter
 from holdfast.table.queries.scanning import is_key_held_or_awaited
 from holdfast.table.rules.deadlocks import blocking_holds
 from holdfast.table.state import State
@@ -19,7 +19,7 @@ from holdfast.table.table import visible_holds_on
 
 RankBy = Literal["waiters", "held"]
 
-RECORDS_PER_STEP: Final = 8_000
+RECORDS_PER_STEP: Final = 2_000
 """Records examined per search step, which takes two to three milliseconds."""
 
 CHAIN_LINKS_MAX: Final = 20
@@ -35,20 +35,18 @@ class _IncrementalTopSearch:
         self._limit = limit
         self._per_step = per_step
         self._state: State | None = None
-        self._rest: Iterator[_Record] = iter(())
+        self._rest: Iterator[_Record] | None = None
         self.found: dict[str, None] = {}
 
     def step(self, state: State) -> bool:
         """Advance the search and return whether it is complete. It restarts if a snapshot has replaced the state."""
         if state is not self._state:
-            self._state, self.found = state, {}
+            self._state, self.found, self._rest = state, {}, None
             # Most searches end here, without a copy of the records.
-            if self._collect_keys_or_session_ids(
-                state, islice(self._records(state), self._per_step)
-            ):
-                return True
+            first = islice(self._records(state), self._per_step)
+            return self._collect_keys_or_session_ids(state, first)
+        if self._rest is None:
             self._rest = iter(list(self._records(state)))
-            return False
         return self._collect_keys_or_session_ids(state, islice(self._rest, self._per_step))
 
     def _collect_keys_or_session_ids(self, state: State, records: Iterator[_Record]) -> bool:
@@ -86,7 +84,7 @@ class TopKeysSearch(_IncrementalTopSearch):
         self._by = by
         self._permits = permits
         self._prefixes = tuple(prefixes)
-        self._queues: list[tuple[str, Queue]] | None = None
+        self._queues: list[str] | None = None
         self._longest: list[tuple[int, int, str]] = []
         self._redis_buckets: list[int] | None = None
         self._oldest_redis_keys: list[tuple[int, str]] = []
@@ -112,14 +110,16 @@ class TopKeysSearch(_IncrementalTopSearch):
 
     def _rank_next_queue_batch(self, state: State) -> bool:
         if self._queues is None:
-            self._queues = list(state.queues.items())
+            self._queues = list(state.queues)
         batch = self._queues[-self._per_step :]
         del self._queues[-self._per_step :]
         lengths = (
             # Break ties in favor of the queue with the older first request.
             (len(queue), -next(iter(queue), 0), key)
-            for key, queue in batch
-            if key.startswith(self._prefixes) and self._permits(key)
+            for key in batch
+            if key.startswith(self._prefixes)
+            and self._permits(key)
+            and (queue := state.queues.get(key))
         )
         self._longest = nlargest(self._limit, chain(self._longest, lengths))
         return not self._queues
@@ -167,15 +167,6 @@ class TopSessionsSearch(_IncrementalTopSearch):
         session = state.find_open_session(name)
         if session is not None and name not in self.found and self._matches(session):
             yield name
-
-
-def resolve_session_owner(session: Session) -> str | None:
-    """Return the owner of a session, falling back to the first owner named by its holds or waiters."""
-    if session.owner:
-        return session.owner
-    holds = (hold.owner for hold in session.holds.values())
-    waiters = (waiter.owner for waiter in (session.waiters or {}).values())
-    return next(filter(None, chain(holds, waiters)), None)
 
 
 class HolderWaitLink(NamedTuple):

@@ -31,6 +31,7 @@ from holdfast_coordinator.config import HistorySettings
 from holdfast_coordinator.http.auth import ownership
 from holdfast_coordinator.http.auth.visibility import redact_deadlock_cycle
 from holdfast_coordinator.http.routes.late_writes import RejectedStaleWriteLog
+from holdfast_coordinator.http.routes.sliced_read import ReadSteps, SlicedRead
 from holdfast_coordinator.http.server import media, problem_responses
 from holdfast_coordinator.http.server.backup_monitor import BackupMonitor
 from holdfast_coordinator.http.server.doubt_monitor import DoubtMonitor
@@ -216,6 +217,12 @@ class HandlerContext:
         while (page := await self.run_in_time_slice(step)) is None:
             pass
         return self.add_lag_if_local_read(page, consistency)
+
+    async def read_in_slices(
+        self, read: Callable[[State], ReadSteps[S]], consistency: queries.Consistency
+    ) -> S:
+        """Run a generator that reads the lock table in time slices, and return its result."""
+        return await self.scan_in_slices(SlicedRead(read), consistency, lambda _, scan: scan.result)
 
     def add_lag_if_local_read(self, view: S, consistency: queries.Consistency) -> S:
         """Return `view`, marked with this node's lag if the read was local."""

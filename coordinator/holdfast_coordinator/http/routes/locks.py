@@ -54,6 +54,7 @@ from holdfast_coordinator.http.server.rate_limits import enforce_rate_limits
 
 if TYPE_CHECKING:
     from holdfast.table.machine import Machine
+    from holdfast.table.outcomes import LockView
     from holdfast_coordinator.access import Identity
     from holdfast_coordinator.http.server.rate_limits import RateLimiter
 
@@ -61,7 +62,7 @@ HOLDERS_AND_WAITERS_PER_PAGE_MAX: Final = 3_000
 """Number of holders and waiters at which a page of locks is cut short; building that many takes about 10 ms."""
 
 DESCRIPTIONS_PER_SLICE: Final = 200
-"""Number of listed payments that are described in one time slice; that many unfinished ones take about 10 ms."""
+"""Number of listed locks or payments that are described in one time slice; that many unfinished payments take about 10 ms."""
 
 
 class LockHandlers:
@@ -197,8 +198,7 @@ class LockHandlers:
         read = operations.parse_read_locks_request(body, context.limits.list_limit_max)
         identity = get_identity(request)
 
-        def state(machine: Machine, key: str) -> views.LockState:
-            lock = machine.lock(key, shown_max)
+        def describe(lock: LockView) -> views.LockState:
             view = views.build_lock_state_view(lock, node.session_ref, shown_max)
             closed = view.closed and add_payment(view.closed)
             return redact_lock_state(identity, replace(view, closed=closed))
@@ -207,22 +207,31 @@ class LockHandlers:
             key = read.key
             authorize(identity, "GET /v1/locks", (key,))
             return await context.respond_with_table_read(
-                request, consistency, lambda machine: state(machine, key)
+                request, consistency, lambda machine: describe(machine.lock(key, shown_max))
             )
 
+        locks: list[LockView] = []
+
         def page(machine: Machine, scan: KeyPageScan) -> views.LockPage:
-            locks: list[views.LockState] = []
+            """Read all `locks` at one moment, and return the page that later time slices fill."""
             shown = 0
             for key in scan.keys:
                 if shown >= HOLDERS_AND_WAITERS_PER_PAGE_MAX:
-                    return views.LockPage(locks, locks[-1].key)
-                locks.append(state(machine, key))
+                    return views.LockPage([], locks[-1].key)
+                locks.append(machine.lock(key, shown_max))
                 shown += len(locks[-1].holders) + len(locks[-1].waiters)
-            return views.LockPage(locks, scan.following)
+            return views.LockPage([], scan.following)
+
+        def describe_more(_: Machine) -> None:
+            found.locks.extend(map(describe, locks[:DESCRIPTIONS_PER_SLICE]))
+            del locks[:DESCRIPTIONS_PER_SLICE]
 
         readable = select_readable_keys(identity, read.prefix)
         scan = _scan_readable_keys(IN_USE, readable, read.after, read.limit)
-        return build_response(request, await context.scan_in_slices(scan, consistency, page))
+        found = await context.scan_in_slices(scan, consistency, page)
+        while locks:
+            await context.run_in_time_slice(describe_more)
+        return build_response(request, found)
 
     async def check_token_holds_lock(self, request: web.Request) -> web.Response:
         """Respond with whether a fencing token belongs to a current holder of the lock."""

@@ -6,8 +6,10 @@ URLs.
 
 from __future__ import annotations
 
+import sys
 from collections import OrderedDict
 from datetime import UTC, datetime
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -19,16 +21,11 @@ from holdfast.health.finding import Finding
 from holdfast.protocol import bodies, operations, queries
 from holdfast.protocol.cluster.node_report import NodeReportView
 from holdfast.results.reports import parse_node_report
-from holdfast.table.queries.top import (
-    TopKeysSearch,
-    TopSessionsSearch,
-    resolve_session_owner,
-    trace_wait_chain,
-)
+from holdfast.table.queries.scanning import is_key_held_or_awaited
+from holdfast.table.queries.top import TopKeysSearch, TopSessionsSearch, trace_wait_chain
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.auth.rights import authorize, select_readable_keys
-from holdfast_coordinator.http.auth.visibility import filter_readable_keys
 from holdfast_coordinator.http.routes.cluster import read_node_report
 from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
@@ -47,20 +44,17 @@ from holdfast_coordinator.http.routes.overview_views import (
     TopLocks,
     WaitChain,
 )
+from holdfast_coordinator.http.routes.sliced_read import STEP_COST, ReadSteps
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterator
 
     from holdfast.table.entities import Session
     from holdfast.table.machine import Machine
-    from holdfast_coordinator.access import Identity
+    from holdfast.table.state import State
 
 SESSION_REF_CACHE_SIZE: Final = 2_048
 """Number of recently listed sessions that can be found by public reference without a full scan."""
-
-SESSION_REFS_PER_STEP: Final = 2_000
-"""Session references hashed per scan step, which takes 2 to 3 ms."""
-
 
 SINGLE_NODE_CHECKS: Final = frozenset(
     {
@@ -95,14 +89,20 @@ class OverviewHandlers:
         body = await read_body(request, bodies.decode_top)
         read = operations.parse_top_locks_request(body, context.limits.list_limit_max)
         readable = select_readable_keys(identity, read.prefix)
-        scan = TopKeysSearch(read.by, readable.prefixes, read.limit, permits=readable.permits)
 
-        def page(machine: Machine, scan: TopKeysSearch) -> TopLocks:
-            builder = OverviewBuilder(machine.state, identity, context.node.session_ref)
+        def read_table(state: State) -> ReadSteps[TopLocks]:
+            search = TopKeysSearch(read.by, readable.prefixes, read.limit, permits=readable.permits)
+            while not search.step(state):
+                yield STEP_COST
+            builder, locks = OverviewBuilder(state, identity, context.node.session_ref), []
+            for key in search.keys:
+                if is_key_held_or_awaited(state, key):
+                    lock = yield from builder.describe_lock(key)
+                    locks.append(lock)
             late = context.late_writes.find_recent(lambda each: readable.includes(each.key))
-            return TopLocks([builder.describe_lock(key) for key in scan.keys], late)
+            return TopLocks(locks, late)
 
-        return build_response(request, await context.scan_in_slices(scan, consistency, page))
+        return build_response(request, await context.read_in_slices(read_table, consistency))
 
     async def get_wait_chain(self, request: web.Request) -> web.Response:
         """Respond with the chain of lock holders that wait for one another, starting at the requested key."""
@@ -136,44 +136,40 @@ class OverviewHandlers:
         def matches(session: Session) -> bool:
             if not is_listing:
                 return context.node.session_ref(session.id) == read.session_ref
-            owner = resolve_session_owner(session) or ""
-            return owner.startswith(read.owner) and _can_see_session(identity, session)
+            return not session.owner or session.owner.startswith(read.owner)
 
-        def page(machine: Machine, scan: TopSessionsSearch) -> SessionRows:
-            return self._build_session_rows(machine, identity, scan.found, shown_max)
-
-        if is_listing:
-            scan = TopSessionsSearch(matches, read.limit)
-            return build_response(request, await context.scan_in_slices(scan, consistency, page))
-        if read.session_ref is not None and read.session_ref not in self._refs:
-            scan = TopSessionsSearch(matches, 1, SESSION_REFS_PER_STEP)
-            return build_response(request, await context.scan_in_slices(scan, consistency, page))
-
-        def read_table(machine: Machine) -> SessionRows:
-            name = self._refs.get(read.session_ref or "")
+        def find_candidates(state: State) -> Iterator[str | None]:
+            """Yield the ids of the sessions that may match, and None between the steps of a search."""
             if read.token is not None:
-                hold = machine.state.holds.get(read.token)
-                name = None if hold is None else hold.session
-            return self._build_session_rows(
-                machine, identity, () if name is None else (name,), shown_max
-            )
+                if hold := state.holds.get(read.token):
+                    yield hold.session
+            elif name := self._refs.get(read.session_ref or ""):
+                yield name
+            else:
+                search, count = TopSessionsSearch(matches, sys.maxsize if is_listing else 1), 0
+                while True:
+                    is_complete, found = search.step(state), search.found
+                    yield from reversed(list(islice(reversed(found), len(found) - count)))
+                    if is_complete:
+                        return
+                    count = len(found)
+                    yield None
 
-        return await context.respond_with_table_read(request, consistency, read_table)
+        def read_table(state: State) -> ReadSteps[SessionRows]:
+            builder, rows = OverviewBuilder(state, identity, context.node.session_ref), []
+            for name in find_candidates(state):
+                if name is None:
+                    yield STEP_COST
+                elif row := (yield from builder.describe_session(name, shown_max, read.owner)):
+                    rows.append(row)
+                    self._refs[row.session_ref] = name
+                    if len(self._refs) > SESSION_REF_CACHE_SIZE:
+                        self._refs.popitem(last=False)
+                    if len(rows) >= read.limit:
+                        break
+            return SessionRows(rows)
 
-    def _build_session_rows(
-        self, machine: Machine, identity: Identity, names: Iterable[str], shown_max: int
-    ) -> SessionRows:
-        state = machine.state
-        builder = OverviewBuilder(state, identity, self._context.node.session_ref)
-        rows = []
-        for name in names:
-            session = state.find_open_session(name)
-            if session is not None and _can_see_session(identity, session):
-                rows.append(builder.describe_session(session, shown_max))
-                self._refs[rows[-1].session_ref] = name
-        while len(self._refs) > SESSION_REF_CACHE_SIZE:
-            self._refs.popitem(last=False)
-        return SessionRows(rows)
+        return build_response(request, await context.read_in_slices(read_table, consistency))
 
     async def get_health_findings(self, request: web.Request) -> web.Response:
         """Respond with the health problems that this node can detect by itself."""
@@ -186,15 +182,6 @@ class OverviewHandlers:
             for each in found
         ]
         return build_response(request, HealthFindings(report.node, views))
-
-
-def _can_see_session(identity: Identity, session: Session) -> bool:
-    """Return whether `identity` may read all keys, or at least one that the session holds or waits for."""
-    if identity.can_access_all_keys(Right.READ):
-        return True
-    wanted = [hold.keys for hold in session.holds.values()]
-    wanted += [waiter.keys for waiter in (session.waiters or {}).values()]
-    return any(filter_readable_keys(identity, keys) for keys in wanted)
 
 
 def _diagnose_node(report: NodeReportView, now_ms: int) -> list[Finding]:

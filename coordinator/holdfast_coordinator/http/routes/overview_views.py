@@ -5,26 +5,33 @@ Responses omit the keys that the client may not read.
 
 from __future__ import annotations
 
-from itertools import islice
-from typing import TYPE_CHECKING, Annotated, Final
+from itertools import chain
+from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
 import msgspec
 
 from holdfast import wire
 from holdfast.protocol.history.history_views import LateWrites
 from holdfast.protocol.views import flag_redis_holder
-from holdfast.table.queries.top import find_queued_request_of_holder, resolve_session_owner
+from holdfast.table.queries.top import find_queued_request_of_holder
 from holdfast.table.table import read_visible_lease, remaining_lease_ms, visible_holds_on
 from holdfast.wire import document
+from holdfast_coordinator.access import Right
 from holdfast_coordinator.http.auth.visibility import filter_readable_keys
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.table.entities import Hold, Session, Waiter
+    from holdfast.table.entities import Hold, Waiter
     from holdfast.table.queries.top import HolderWaitLink
     from holdfast.table.state import State
     from holdfast_coordinator.access import Identity
+    from holdfast_coordinator.http.routes.sliced_read import ReadSteps
+
+R = TypeVar("R", "Hold", "Waiter")
+
+ROW_COST: Final = 8
+"""The cost of describing one lock, session, hold or wait, in the unit of `ReadSteps`."""
 
 ITEMS_PER_SESSION_MAX: Final = 5
 """Maximum holds, and maximum waits, shown for each session in a listing."""
@@ -163,16 +170,17 @@ class OverviewBuilder:
     def __init__(self, state: State, identity: Identity, session_ref: Callable[[str], str]) -> None:
         self._state = state
         self._identity = identity
+        self._reads_all = identity.can_access_all_keys(Right.READ)
         self._session_ref = session_ref
 
-    def describe_lock(self, key: str) -> TopLock:
+    def describe_lock(self, key: str) -> ReadSteps[TopLock]:
         """Summarize the oldest holder and the wait queue of a lock."""
         state = self._state
         holds, queue = visible_holds_on(state, key), state.queues.get(key)
         hold = next(iter(holds), None)
         wait = None if hold is None else find_queued_request_of_holder(state, hold)
         first = None if queue is None else next(iter(queue.values()))
-        return TopLock(
+        lock = TopLock(
             key,
             None if hold is None else self._describe_lease(hold),
             [] if wait is None else filter_readable_keys(self._identity, wait.keys),
@@ -180,6 +188,9 @@ class OverviewBuilder:
             0 if queue is None else len(queue),
             None if first is None else state.cluster_time_ms - first.since_ms,
         )
+        session = None if hold is None else state.sessions.get(hold.session)
+        yield ROW_COST + len((session and session.waiters) or ()) // 8  # for the search for `wait`
+        return lock
 
     def describe_chain_link(self, link: HolderWaitLink) -> WaitChainLink:
         """Build the response form of one step in a wait chain."""
@@ -190,23 +201,50 @@ class OverviewBuilder:
             filter_readable_keys(self._identity, waits_for),
         )
 
-    def describe_session(self, session: Session, shown_max: int) -> SessionRow:
-        """Summarize a session, listing at most `shown_max` of its holds and of its waits."""
-        holds = list(filter(self._has_readable_key, session.holds.values()))
-        waits = list(filter(self._has_readable_key, (session.waiters or {}).values()))
+    def describe_session(
+        self, name: str, shown_max: int, owner_prefix: str
+    ) -> ReadSteps[SessionRow | None]:
+        """Summarize a session, listing at most `shown_max` of the holds and of the waits that it has at the first step.
+
+        A session without an owner takes the first that its holds or waits name. Returns None if the session has ended, if its
+        owner lacks the prefix, or if a restricted identity may read none of its keys.
+        """
+        if (session := self._state.find_open_session(name)) is None:
+            return None
+        holds, waits = list(session.holds.values()), list((session.waiters or {}).values())
+        owner, remaining_ms = session.owner, remaining_lease_ms(self._state, session)
+        yield ROW_COST + (len(holds) + len(waits)) // 16
+        owners = chain((each.owner for each in holds), (each.owner for each in waits))
+        for named in () if owner else owners:
+            if owner := named:
+                break
+            yield 1
+        if not (owner or "").startswith(owner_prefix):
+            return None
+        if not self._reads_all:
+            holds = yield from self._select_readable(holds)
+            waits = yield from self._select_readable(waits)
+            if not (holds or waits):
+                return None
+        yield sum(ROW_COST + len(each.keys) for each in holds[:shown_max] + waits[:shown_max])
         return SessionRow(
-            self._session_ref(session.id),
-            resolve_session_owner(session),
+            self._session_ref(name),
+            owner or None,
             session.ttl_ms,
-            remaining_lease_ms(self._state, session),
-            [self._describe_hold(each) for each in islice(holds, shown_max)],
+            remaining_ms,
+            [self._describe_hold(each) for each in holds[:shown_max]],
             len(holds),
-            [self._describe_waiter(each) for each in islice(waits, shown_max)],
+            [self._describe_waiter(each) for each in waits[:shown_max]],
             len(waits),
         )
 
-    def _has_readable_key(self, record: Hold | Waiter) -> bool:
-        return bool(filter_readable_keys(self._identity, record.keys))
+    def _select_readable(self, records: list[R]) -> ReadSteps[list[R]]:
+        readable = []
+        for record in records:
+            if filter_readable_keys(self._identity, record.keys):
+                readable.append(record)
+            yield len(record.keys)
+        return readable
 
     def _describe_lease(self, hold: Hold) -> HolderLease:
         state = self._state

@@ -9,6 +9,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import structlog
 
+from holdfast.table.queries.top import TopSessionsSearch
+from holdfast_coordinator.http.routes import locks, overview_views, sliced_read
+from holdfast_coordinator.http.routes.handler_context import HandlerContext
+
 from ..access import access_of, bearer, grant, identity
 
 if TYPE_CHECKING:
@@ -118,6 +122,67 @@ async def test_unreadable_keys_appear_in_no_response(serve, node):
         assert b"mine/1" in answer.raw
         assert b"secret" not in answer.raw
     assert (await post("me", "/v1/locks/wait-chain", {"key": "secret/1"})).code == "forbidden"
+
+
+@pytest.mark.parametrize(("who", "count"), [("all", 60), ("me", 30)])
+async def test_listings_examine_few_holds_in_each_time_slice(serve, node, monkeypatch, who, count):
+    everybody = identity("all", grant("read"), grant("acquire"))
+    caller = await serve(node, access=access_of(everybody, identity("me", grant("read", "1/"))))
+    calls, run = [0], HandlerContext.run_in_time_slice
+
+    async def post(who: str, path: str, body: dict[str, Any]) -> Any:
+        return (await caller.send("POST", f"/v1/{path}", json=body, headers=bearer(who))).body
+
+    def count_calls(owner: Any, name: str) -> None:
+        function = getattr(owner, name)
+
+        def counted(*arguments: Any) -> Any:
+            calls[-1] += 1
+            return function(*arguments)
+
+        monkeypatch.setattr(owner, name, counted)
+
+    def begin_slice(*arguments: Any) -> Any:
+        calls.append(0)
+        return run(*arguments)
+
+    await post("all", "sessions", {"session": ALICE, "ttl_ms": 10_000})
+    for number in range(60):
+        await post("all", "locks/acquire", {"session": ALICE, "key": f"{number % 2}/{number}"})
+    await post("all", "locks/acquire", {"ttl_ms": 10_000, "key": "1/last"})
+    monkeypatch.setattr(sliced_read, "STEP_COST", 10)
+    monkeypatch.setattr(locks, "DESCRIPTIONS_PER_SLICE", 10)
+    monkeypatch.setattr(TopSessionsSearch.__init__, "__defaults__", (10,))
+    monkeypatch.setattr(HandlerContext, "run_in_time_slice", begin_slice)
+    count_calls(overview_views, "filter_readable_keys")
+    count_calls(overview_views, "find_queued_request_of_holder")
+    count_calls(locks, "redact_lock_state")
+    rows = (await post(who, "sessions/read", {}))["sessions"]
+    assert [(row["hold_count"], len(row["holds"])) for row in rows] == [(count, 5), (1, 1)]
+    assert (await post(who, "sessions/read", {"limit": 1}))["sessions"] == rows[:1]
+    for path in ("locks/top", "locks/read"):
+        assert len((await post(who, path, {"limit": 100}))["locks"]) == count + 1
+    assert max(calls) <= 10
+
+
+async def test_session_without_an_owner_is_found_by_the_first_owner_of_its_holds(caller):
+    await caller.open(ALICE)
+    await caller.acquire("a", session=ALICE)
+    for owner in ("first", "second"):
+        await caller.acquire(owner, session=ALICE, owner=owner)
+    for prefix, owners in (("fir", ["first"]), ("sec", [])):
+        rows = (await caller.post("/v1/sessions/read", {"owner": prefix})).body["sessions"]
+        assert [row["owner"] for row in rows] == owners
+
+
+def test_sliced_read_restarts_when_the_state_is_replaced():
+    def read(state):
+        yield sliced_read.STEP_COST
+        return state
+
+    scan = sliced_read.SlicedRead(read)
+    states: list[Any] = ["old", "new", "new"]
+    assert ([scan.step(each) for each in states], scan.result) == ([False, False, True], "new")
 
 
 async def test_health_warnings_include_severity_and_advice(caller, node):
