@@ -86,6 +86,26 @@ def read_peak_mib(pid: int) -> float:
     return parse_peak_mib(Path(f"/proc/{pid}/status").read_text())
 
 
+def reset_peak(pid: int) -> None:
+    """Lower the peak resident memory of a process to its current size."""
+    Path(f"/proc/{pid}/clear_refs").write_text("5")
+
+
+def read_proportional_mib(pid: int) -> float:
+    """Return the PSS of a process, which divides shared pages among their users, or 0 if it has ended. This takes milliseconds."""
+    try:
+        rollup = Path(f"/proc/{pid}/smaps_rollup").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return 0.0
+    return sum(map(int, re.findall(r"\nPss:\s*(\d+) kB", rollup))) / 1024
+
+
+def read_parent(pid: int) -> int | None:
+    """Return the id of the parent of a process, or None if the process has ended."""
+    fields = _stat(pid)
+    return None if fields is None else int(fields[1])
+
+
 def _stat(pid: int) -> list[str] | None:
     """The fields behind the name, from the state on. None: there is no such process any more."""
     try:

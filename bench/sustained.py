@@ -1,196 +1,260 @@
-"""Measure the sustained rate of `once` calls, and the memory of three nodes under that load.
+"""Measure three nodes of Holdfast and of etcd under minutes of load, snapshots included.
 
-    python bench/sustained.py                  3 million calls
-    python bench/sustained.py --calls 300000
+    python bench/sustained.py                             lock cycles beside etcd; five to seven minutes
+    python bench/sustained.py --rate 0                    without the load at a fixed rate
+    python bench/sustained.py --work payment --rate 500   `payment` (or `once`); Holdfast only
+    python bench/sustained.py --processes 32 --rate 400   blocking clients
+    python bench/sustained.py --baseline CHECKOUT         also the nodes of another checkout, with this tree's client
 
-Every call has a new key. The nodes, their snapshot subprocesses and the client share this machine's cores; on a large machine,
-restrict them with `taskset -c 0,1`. Memory is the kernel's peak resident size. The run fails if a call fails, a record is missing,
-or a node exceeds 400 MiB.
+Each system in turn gets a new cluster with default settings, and three loads: a warm-up at saturation, which fills Holdfast's
+caches of ended locks; saturation; and arrivals at a fixed rate. Every cycle has a new key. Latency runs from the scheduled
+arrival (at saturation: from the call) to the end of the cycle, so it covers all its commits. The CPU time of snapshots is that
+of the nodes' subprocesses. Written bytes are those of the whole disk, so use an idle machine.
+
+At a rate that etcd can keep, a snapshot comes about once in one or two minutes. Holdfast's load at the fixed rate is therefore
+repeated once if it has seen none. For more snapshots, raise --seconds, or lower --snapshot-entries.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import itertools
-import os
-import re
-import sys
+import math
 import tempfile
-from dataclasses import asdict, dataclass
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from time import perf_counter
 from typing import Any, Final
 
-import aiohttp
-import uvloop
-from drivers.payment_workers import KEY, RETAIN_SECONDS, charge_async, payments
-from measuring import (
-    answer,
-    busy_seconds,
-    cpu_seconds,
-    parser,
-    read_peak_mib,
-    say,
-    tree_cpu_seconds,
+from drivers.timed_cycles import Load, Recording, start_clients
+from measuring import answer, family, parser, percentile, say
+from node_usage import NodeUsage
+from peers import etcd, holdfast_cluster
+from rounds import START_DELAY_SECONDS
+
+Cluster = holdfast_cluster.Server | etcd.Server
+Figures = dict[str, Any]
+
+CLIENT_BY_WORK: Final = {"lock": "holdfast", "payment": "holdfast-payment", "once": "holdfast-once"}
+QUICK_SECONDS, QUICK_WARM_UP_SECONDS = 5, 2
+SETTLE_SECONDS_MAX: Final = 40
+PERCENTILES: Final = {"p50_ms": 0.5, "p99_ms": 0.99, "p999_ms": 0.999, "max_ms": 1.0}
+ROWS: Final = (
+    ("per_second", "cycles a second", 0),
+    ("worst_second", "worst second", 0),
+    ("best_second", "best second", 0),
+    ("snapshot_percent", "share of snapshots in the servers' CPU time, %", 0),
+    ("overlap_seconds", "seconds in which two or three nodes take a snapshot", 1),
+    ("snapshot_seconds", "seconds in which any node takes a snapshot", 1),
+    ("snapshots", "snapshots of all nodes", 0),
+    ("node_mib", "a node's peak memory (RSS), MiB", 0),
+    ("with_subprocess_mib", "the same with its subprocess (PSS), MiB", 0),
+    ("p50_ms", "p50, ms", 1),
+    ("p99_ms", "p99, ms", 1),
+    ("p999_ms", "p99.9, ms", 1),
+    ("max_ms", "maximum, ms", 1),
+    ("snapshot_p99_ms", "p99 during snapshots, ms", 1),
+    ("failed", "cycles that failed or were never served", 0),
+    ("server_us", "CPU time of all servers, µs a cycle", 0),
+    ("client_us", "CPU time of the clients, µs a cycle", 0),
+    ("written_bytes", "bytes written to the disk, a cycle", 0),
+    ("other_cores", "cores used by other programs", 2),
+    ("stolen_cores", "cores taken by the hypervisor", 2),
 )
-
-import holdfast
-from holdfast_coordinator.local_cluster import LocalCluster
-
-CALLS, QUICK_CALLS = 3_000_000, 20_000
-TASKS: Final = 256
-NODE_MIB_MAX: Final = 400
-PROGRESS_SECONDS: Final = 10.0
+"""The key, label and decimal places of each row of a table."""
 
 
-@dataclass(slots=True)
-class NodeUsage:
-    """The peak memory and the CPU time of one node, and of its snapshot subprocesses."""
-
-    node_mib: float = 0.0
-    subprocess_mib: float = 0.0
-    node_cpu_seconds: float = 0.0
-    subprocess_cpu_seconds: float = 0.0
-    snapshots: int = 0
-
-
-def parse_subprocess_peaks(log: str) -> list[int]:
-    """Return the peak memory in MiB that each snapshot in a node's log has needed."""
-    return [int(each) for each in re.findall(r"subprocess_peak_mib\W+(\d+)", log)]
+def summarize_rates(ends: Sequence[float], seconds: float) -> Figures:
+    """Return the rates of cycles that ended at these times after the start. The worst second may begin at any tenth."""
+    tenths = Counter(int(end * 10) for end in ends)
+    windows = [sum(tenths[at + step] for step in range(10)) for at in range(int(seconds * 10) - 9)]
+    return {
+        "per_second": sum(end < seconds for end in ends) / seconds,
+        "worst_second": min(windows),
+        "best_second": max(windows),
+        "each_second": windows[::10],
+    }
 
 
-class SustainedRun:
-    """The calls of one run, and the samples taken meanwhile."""
-
-    def __init__(self, cluster: LocalCluster, calls: int) -> None:
-        self.usages = {name: NodeUsage() for name in cluster.names}
-        self.completed = 0
-        self.is_stopped = False
-        self._cluster = cluster
-        self._calls = calls
-
-    async def pay(self, tasks: int) -> None:
-        """Make all calls."""
-        wanted = itertools.islice(payments, self._calls)
-        keys = itertools.takewhile(lambda _: not self.is_stopped, wanted)
-        async with holdfast.connect(self._cluster.endpoints, ttl=60) as client:
-            once = client.once(KEY, retain=24 * RETAIN_SECONDS)(charge_async)
-
-            async def work() -> None:
-                for key in keys:
-                    await once(key, 1999)
-                    self.completed += 1
-
-            async with asyncio.TaskGroup() as group:
-                for _ in range(tasks):
-                    group.create_task(work())
-
-    def sample(self) -> None:
-        """Read what the nodes have used so far. The kernel and the logs keep the peaks, so none is missed."""
-        for name, usage in self.usages.items():
-            pid, peaks = self._cluster.pid(name), parse_subprocess_peaks(self._cluster.log(name))
-            usage.node_mib = read_peak_mib(pid)
-            usage.subprocess_mib, usage.snapshots = max(peaks, default=0), len(peaks)
-            usage.node_cpu_seconds = cpu_seconds([pid])
-            usage.subprocess_cpu_seconds = tree_cpu_seconds([pid]) - usage.node_cpu_seconds
-
-    async def show_progress(self) -> None:
-        """Print the progress until cancelled."""
-        while True:
-            began, before = perf_counter(), self.completed
-            await asyncio.sleep(PROGRESS_SECONDS)
-            rate = (self.completed - before) / (perf_counter() - began)
-            self.sample()
-            peaks = ", ".join(
-                f"{name} {usage.node_mib:.0f} + {usage.subprocess_mib:.0f}"
-                for name, usage in self.usages.items()
-            )
-            done = f"{self.completed:,} of {self._calls:,} calls, {rate:,.0f} a second"
-            say(f"{done}; peak MiB of node + subprocess: {peaks}")
-
-
-async def count_done_records(cluster: LocalCluster) -> int:
-    """Return the number of done records on the node that has applied most."""
-    counts = []
-    async with aiohttp.ClientSession() as http:
-        for name in cluster.names:
-            async with http.get(f"{cluster.url(name)}/v1/cluster/node") as response:
-                counts.append(int((await response.json())["locks"]["done"]))
-    return max(counts)
-
-
-async def measure(directory: Path, calls: int, tasks: int) -> dict[str, Any]:
-    async with LocalCluster(directory) as cluster:
-        run = SustainedRun(cluster, calls)
-        began, busy_before = perf_counter(), busy_seconds()
-        watching = asyncio.create_task(run.show_progress())
-        try:  # the faster event loop cannot start the nodes, so it gets a thread
-            await asyncio.to_thread(uvloop.run, run.pay(tasks))
-        finally:
-            run.is_stopped = True
-            watching.cancel()
-        seconds = perf_counter() - began
-        run.sample()
-        return {
-            "calls": calls,
-            "done_records": await count_done_records(cluster),
-            "seconds": round(seconds, 1),
-            "per_second": round(calls / seconds),
-            "busy_cores": round((busy_seconds() - busy_before) / seconds, 2),
-            "client_cpu_seconds": cpu_seconds([os.getpid()]),
-            "nodes": {name: asdict(usage) for name, usage in run.usages.items()},
+def summarize(load: Load, start: float, recordings: list[Recording], usage: NodeUsage) -> Figures:
+    """Return the figures of a load that has just ended. A figure that was not measured is left out."""
+    used = usage.read_totals()
+    cycles = [
+        pair for each in recordings for pair in zip(each.times[::2], each.times[1::2], strict=True)
+    ]
+    errors = sum((each.errors for each in recordings), Counter[str]())
+    if not cycles:
+        raise RuntimeError(f"no cycle of {load.client} succeeded: {dict(errors)}")
+    latencies = sorted(1000 * (end - due) for due, end in cycles)
+    in_snapshots = sorted(1000 * (end - due) for due, end in cycles if usage.has_snapshot_at(due))
+    count, server_cpu = len(cycles), used["server_cpu"]
+    client_cpu = sum(each.cpu_seconds for each in recordings)
+    figures = {
+        **{name: percentile(latencies, share) for name, share in PERCENTILES.items()},
+        "failed": math.ceil(load.rate * load.seconds - 1e-6) - count
+        if load.rate
+        else errors.total(),
+        "node_mib": usage.node_mib,
+        "with_subprocess_mib": usage.with_subprocess_mib,
+        "server_us": server_cpu / count * 1e6,
+        "client_us": client_cpu / count * 1e6,
+        "written_bytes": used["written_bytes"] / count,
+        "other_cores": max(0.0, used["machine_cpu"] - server_cpu - client_cpu) / used["seconds"],
+        "stolen_cores": used["stolen_cpu"] / used["seconds"],
+    }
+    if load.client.startswith("holdfast"):
+        figures |= {
+            "snapshot_percent": 100 * max(0.0, 1 - used["node_cpu"] / server_cpu)
+            if server_cpu
+            else 0.0,
+            "overlap_seconds": usage.count_snapshot_seconds(nodes=2),
+            "snapshot_seconds": usage.count_snapshot_seconds(nodes=1),
+            "snapshot_p99_ms": percentile(in_snapshots, 0.99),
         }
+    return {
+        **summarize_rates([end - start for _, end in cycles], load.seconds),
+        **{name: value for name, value in figures.items() if not math.isnan(value)},
+        "errors": dict(errors),
+    }
 
 
-def format_result(result: dict[str, Any]) -> str:
-    summary = (
-        "{calls:,} calls in {seconds:,.0f} s: {per_second:,} a second, with {busy_cores} cores busy; "
-        "the client used {client_cpu_seconds:.0f} s of CPU"
+async def measure_load(cluster: Cluster, directory: Path, load: Load) -> Figures:
+    async with start_clients(load) as run, asyncio.TaskGroup() as group:
+        usage, snapshots_before = NodeUsage(cluster.pids, directory), cluster.count_snapshots()
+        sampling = group.create_task(usage.keep_sampling())
+        start = perf_counter() + START_DELAY_SECONDS
+        recordings = await run(start)
+        sampling.cancel()
+    snapshots = cluster.count_snapshots() - snapshots_before
+    return summarize(load, start, recordings, usage) | {"snapshots": snapshots}
+
+
+async def wait_for_snapshots(cluster: Cluster) -> None:
+    """Give the snapshots of the previous load time to end."""
+    for _ in range(SETTLE_SECONDS_MAX):
+        if family(cluster.pids) == set(cluster.pids):
+            return
+        await asyncio.sleep(1)
+    say(f"a snapshot still runs after {SETTLE_SECONDS_MAX} s, and counts towards the next load")
+
+
+async def measure_cluster(
+    name: str, cluster: Cluster, arguments: argparse.Namespace
+) -> dict[str, Figures]:
+    """Run all loads on a started cluster, and return their figures by title."""
+    results: dict[str, Figures] = {}
+
+    async def run(title: str, seconds: float, rate: float | None = None) -> None:
+        client, address = CLIENT_BY_WORK[arguments.work], cluster.address
+        if name == "etcd":
+            from peers.etcd_client import leader_port
+
+            client, address = "etcd", await leader_port(address)
+        client += "" if arguments.processes else "-async"
+        load = Load(client, address, arguments.processes or 1, arguments.tasks, seconds, rate)
+        figures = results[title] = await measure_load(cluster, arguments.directory, load)
+        progress = "{per_second:,.0f} a second, {snapshots} snapshots".format(**figures)
+        say(f"{name}, {title}: {progress}, errors: {figures['errors'] or 'none'}")
+
+    if arguments.warm_up:
+        await run("warm-up", arguments.warm_up)
+    await run("saturation", arguments.seconds)
+    if arguments.rate:
+        await wait_for_snapshots(cluster)
+        await run("fixed", arguments.seconds, arguments.rate)
+        if name != "etcd" and not results["fixed"]["snapshots"]:
+            await run("fixed", arguments.seconds, arguments.rate)
+    return results
+
+
+def create_clusters(arguments: argparse.Namespace) -> dict[str, Cluster]:
+    entries = arguments.snapshot_entries
+    clusters: dict[str, Cluster] = {"Holdfast": holdfast_cluster.Server(snapshot_entries=entries)}
+    if arguments.baseline:
+        checkout = arguments.baseline.resolve()
+        theirs = {"PYTHONPATH": f"{checkout}/client:{checkout}/coordinator"}
+        clusters["baseline"] = holdfast_cluster.Server(environment=theirs, snapshot_entries=entries)
+    if arguments.work == "lock" and not arguments.no_etcd:
+        clusters["etcd"] = etcd.Server(snapshot_entries=entries)
+        if (why := clusters["etcd"].missing()) is not None:
+            raise SystemExit(f"pass --no-etcd, or install {why}")
+    return clusters
+
+
+async def measure(arguments: argparse.Namespace) -> dict[str, dict[str, Figures]]:
+    results = {}
+    for name, cluster in create_clusters(arguments).items():
+        with tempfile.TemporaryDirectory(
+            prefix="run-", dir=arguments.directory.resolve()
+        ) as folder:
+            try:
+                await cluster.start(Path(folder))
+                results[name] = await measure_cluster(name, cluster, arguments)
+            finally:
+                await cluster.stop()
+    return results
+
+
+def format_table(title: str, columns: Mapping[str, Figures]) -> str:
+    """Return a Markdown table with the figures of each system, and their ratios to the last system."""
+    *others, base = columns
+    header = [title, *columns, *(f"{name} to {base}" for name in others)]
+    lines = [header, ["---", *["---:"] * (len(header) - 1)]]
+    for key, label, digits in ROWS:
+        values = [each.get(key, math.nan) for each in columns.values()]
+        divisor = values[-1] if values[-1] and not key.endswith("_cores") else math.nan
+        cells = [f"{each:,.{digits}f}" for each in values]
+        cells += [f"{each / divisor:.2f}" for each in values[:-1]]
+        lines.append([label, *("" if cell == "nan" else cell for cell in cells)])
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def format_results(results: dict[str, dict[str, Figures]], arguments: argparse.Namespace) -> str:
+    shape = (
+        f"{arguments.processes} processes" if arguments.processes else f"{arguments.tasks} tasks"
     )
-    row = "| {name} | {node_mib:.0f} | {subprocess_mib:.0f} | {snapshots} | {node_cpu_seconds:.0f} | {subprocess_cpu_seconds:.0f} |"
-    lines = [
-        summary.format(**result),
-        "",
-        "| node | peak, MiB | subprocess peak, MiB | snapshots | CPU, s | subprocess CPU, s |",
-        "|---|---:|---:|---:|---:|---:|",
-        *(row.format(name=name, **usage) for name, usage in result["nodes"].items()),
-    ]
-    return "\n".join(lines)
-
-
-def find_failures(result: dict[str, Any]) -> list[str]:
-    """Return a sentence for each promise that a run has broken."""
-    failures = [
-        f"{name} reached {usage['node_mib']:.0f} MiB; the bound is {NODE_MIB_MAX} MiB"
-        for name, usage in result["nodes"].items()
-        if usage["node_mib"] > NODE_MIB_MAX
-    ]
-    if result["done_records"] != result["calls"]:
-        failures.append(f"{result['calls']:,} calls left {result['done_records']:,} done records")
-    return failures
+    parts = []
+    for load, pace in (("saturation", "saturation"), ("fixed", f"{arguments.rate:,g} a second")):
+        if load in results["Holdfast"]:
+            title = f"`{arguments.work}`, {shape}, {arguments.seconds} s at {pace}"
+            parts.append(format_table(title, {name: each[load] for name, each in results.items()}))
+            if not results["Holdfast"][load]["snapshots"]:
+                parts.append("Holdfast finished no snapshot under this load; raise --seconds.")
+    for name, each in results.items():
+        parts.append(f"{name} at saturation, second by second: {each['saturation']['each_second']}")
+    return "\n\n".join(parts)
 
 
 def parse_arguments() -> argparse.Namespace:
     options = parser(__doc__)
-    options.add_argument("--calls", type=int, help=f"default: {CALLS:,}")
-    options.add_argument("--tasks", type=int, default=TASKS, help="concurrent callers")
+    add = options.add_argument
+    add("--work", choices=CLIENT_BY_WORK, default="lock")
+    add("--seconds", type=int, default=60, help="length of each load (default: 60)")
+    add("--warm-up", type=int, default=30, help="seconds (default: 30)")
+    add("--rate", type=float, default=600, help="the fixed rate (default: 600); 0 omits that load")
+    add("--tasks", type=int, default=256, help="tasks of the asynchronous client (default: 256)")
+    add("--processes", type=int, default=0, help="blocking clients, instead of the tasks")
+    add("--baseline", type=Path, help="also measure the nodes of this checkout")
+    add("--snapshot-entries", type=int, help="log entries between snapshots, for all systems")
+    add("--no-etcd", action="store_true", help="do not measure etcd")
     arguments = options.parse_args()
-    if arguments.calls is None:
-        arguments.calls = QUICK_CALLS if arguments.quick else CALLS
-    if min(arguments.calls, arguments.tasks) < 1:
-        options.error("--calls and --tasks must be at least 1")
+    if arguments.quick:
+        arguments.seconds, arguments.warm_up = QUICK_SECONDS, QUICK_WARM_UP_SECONDS
+    if min(arguments.seconds, arguments.tasks) < 1:
+        options.error("--seconds and --tasks must be at least 1")
+    if min(arguments.warm_up, arguments.rate, arguments.processes) < 0:
+        options.error("--warm-up, --rate and --processes must not be negative")
+    if arguments.baseline and not (arguments.baseline / "client" / "holdfast").is_dir():
+        options.error(f"{arguments.baseline} is not a checkout of Holdfast")
     return arguments
 
 
 def main() -> None:
     arguments = parse_arguments()
     arguments.directory.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="run-", dir=arguments.directory) as folder:
-        result = asyncio.run(measure(Path(folder), arguments.calls, arguments.tasks))
-    answer(result, as_json=arguments.json, table=format_result(result))
-    if failures := find_failures(result):
-        sys.exit("\n".join(failures))
+    results = asyncio.run(measure(arguments))
+    answer(results, as_json=arguments.json, table=format_results(results, arguments))
 
 
 if __name__ == "__main__":

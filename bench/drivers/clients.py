@@ -109,16 +109,42 @@ def connect_dbos(url: str) -> Cycle:
     return cycle
 
 
-async def connect_holdfast_async(address: dict[str, Any]) -> AsyncCycle:
+async def _open_async_client(address: dict[str, Any]) -> Any:
     import holdfast
 
-    client = await holdfast.connect(address["endpoints"], **_holdfast_options(address)).__aenter__()
+    return await holdfast.connect(address["endpoints"], **_holdfast_options(address)).__aenter__()
+
+
+async def connect_holdfast_async(address: dict[str, Any]) -> AsyncCycle:
+    client = await _open_async_client(address)
 
     async def cycle(payment: str) -> None:
         async with client.lock(f"payments/{payment}/collect"):
             pass
 
     return cycle
+
+
+async def connect_holdfast_payment_async(address: dict[str, Any]) -> AsyncCycle:
+    import holdfast
+
+    client = await _open_async_client(address)
+
+    @client.payment(KEY, find=lambda *_: None, book=lambda *_: None, resend_for=timedelta(hours=23))
+    async def charge(payment: str, amount: int) -> holdfast.Outcome:
+        return holdfast.Paid(payment)
+
+    return lambda payment: charge(payment, 1999)
+
+
+async def connect_holdfast_once_async(address: dict[str, Any]) -> AsyncCycle:
+    client = await _open_async_client(address)
+
+    @client.once(KEY, retain=RETAIN_SECONDS)
+    async def charge(payment: str, amount: int) -> dict[str, Any]:
+        return {"id": payment, "amount": amount, "status": "succeeded"}
+
+    return lambda payment: charge(payment, 1999)
 
 
 def connect_redis(port: int) -> Cycle:
@@ -206,6 +232,8 @@ CLIENTS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "etcd-hot": ("peers.etcd_client", stores.connect_etcd_lock),
     "dbos": ("dbos", connect_dbos),
     "holdfast-async": ("holdfast", connect_holdfast_async),
+    "holdfast-payment-async": ("holdfast", connect_holdfast_payment_async),
+    "holdfast-once-async": ("holdfast", connect_holdfast_once_async),
     "redis-port": ("redis", connect_redis_port),
     "redis": ("redis", connect_redis),
     "redis-async": ("glide", connect_redis_async),

@@ -28,7 +28,9 @@ class Server:
 
     title = "etcd"
 
-    def __init__(self, *, delayed: bool = False) -> None:
+    def __init__(self, *, delayed: bool = False, snapshot_entries: int | None = None) -> None:
+        self._options = ["--snapshot-count", str(snapshot_entries)] if snapshot_entries else []
+        self._snapshots: set[Path] = set()
         self._delayed = delayed
         self._dialed: list[int] = []
         self._processes = Processes()
@@ -66,7 +68,7 @@ class Server:
              "--listen-client-urls", client, "--advertise-client-urls", client,
              "--listen-peer-urls", own, "--initial-advertise-peer-urls", dialed,
              "--initial-cluster", cluster, "--initial-cluster-state", "new",
-             "--logger", "zap", "--log-level", "error"],
+             "--logger", "zap", "--log-level", "error", *self._options],
             self._directory,
         )  # fmt: skip
 
@@ -88,6 +90,11 @@ class Server:
     @property
     def pids(self) -> list[int]:
         return self._processes.pids
+
+    def count_snapshots(self) -> int:
+        """Return the number of snapshot files that all calls have seen. A node keeps only its last five files."""
+        self._snapshots.update(self._directory.glob("n?/member/snap/*.snap"))
+        return len(self._snapshots)
 
     def version(self) -> str:
         command = [str(program()), "--version"]

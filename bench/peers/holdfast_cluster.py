@@ -59,6 +59,7 @@ class Server:
         delayed: Whether the network and the disks have the delays of `peers.delays`.
         backup: A backup to restore before the start.
         environment: Additional variables for the nodes, such as the `PYTHONPATH` of another checkout.
+        snapshot_entries: The number of log entries between snapshots, or None for the default.
     """
 
     restricted: bool = False
@@ -66,6 +67,7 @@ class Server:
     delayed: bool = False
     backup: Path | None = None
     environment: Mapping[str, str] = field(default_factory=dict)
+    snapshot_entries: int | None = None
 
     title = "Holdfast"
 
@@ -101,6 +103,8 @@ class Server:
         settings: dict[str, Any] = {}
         if self.backup is not None:
             settings["incarnation"] = 1
+        if self.snapshot_entries is not None:
+            settings["snapshots"] = {"after_entries": self.snapshot_entries}
         if self._token is not None:
             identity = {
                 "name": "payments",
@@ -116,19 +120,27 @@ class Server:
         return settings
 
     @property
-    def address(self) -> dict[str, Any]:
+    def nodes(self) -> Nodes:
         if self._nodes is None:
-            raise ServerError("Holdfast has no address yet; start it first")
+            raise ServerError("Holdfast has no nodes yet; start it first")
+        return self._nodes
+
+    @property
+    def address(self) -> dict[str, Any]:
         return {
-            "endpoints": self._nodes.endpoints.split(","),
+            "endpoints": self.nodes.endpoints.split(","),
             "token": self._token,
             "ca": self._ca,
-            "redis_ports": [_parse_port(each) for each in self._nodes.redis.values()],
+            "redis_ports": [_parse_port(each) for each in self.nodes.redis.values()],
         }
 
     @property
     def pids(self) -> list[int]:
         return [] if self._nodes is None else list(map(self._nodes.pid, self._nodes.running))
+
+    def count_snapshots(self) -> int:
+        """Return the number of snapshots that all nodes have taken, across restarts."""
+        return sum(self.nodes.log(name).count("snapshot_taken") for name in NAMES)
 
     def version(self) -> str:
         return holdfast.__version__

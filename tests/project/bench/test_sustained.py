@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -9,15 +12,41 @@ import pytest
 BENCH = Path(__file__).parents[3] / "bench"
 
 
-@pytest.mark.usefixtures("node_processes")
-async def test_sustained_benchmark_reports_every_node_and_fails_above_the_memory_bound(
-    tmp_path, monkeypatch
-):
+@pytest.fixture
+def sustained(monkeypatch):
     monkeypatch.syspath_prepend(str(BENCH))
     import sustained
 
-    result = await sustained.measure(tmp_path, 300, 16)
-    assert sustained.find_failures(result) == []
-    assert "| n3 | " in sustained.format_result(result)
-    monkeypatch.setattr(sustained, "NODE_MIB_MAX", 10)
-    assert len(sustained.find_failures(result | {"done_records": 299})) == 4
+    return sustained
+
+
+@pytest.mark.usefixtures("node_processes")
+def test_short_run_of_payments_prints_a_table_without_failures_for_each_load(tmp_path):
+    options = ["--work=payment", "--seconds=1", "--warm-up=0", "--rate=50", "--tasks=8"]
+    command = [sys.executable, BENCH / "sustained.py", *options, "--directory", tmp_path]
+    output = subprocess.check_output(command, text=True, timeout=120)  # noqa: S603 - our own program
+    assert "1 s at saturation | Holdfast |" in output
+    assert "1 s at 50 a second | Holdfast |" in output
+    assert output.count("| cycles that failed or were never served | 0 |") == 2
+
+
+def test_worst_second_shows_a_pause_that_spans_two_whole_seconds(sustained):
+    rates = sustained.summarize_rates([0.15, 0.45, 1.55, 1.95, 2.5], seconds=2)
+    assert rates == {"per_second": 2, "worst_second": 0, "best_second": 2, "each_second": [2, 2]}
+
+
+def test_table_has_ratios_to_the_last_system_and_empty_cells_for_missing_figures(sustained):
+    ours, theirs = {"worst_second": 30, "overlap_seconds": 4}, {"worst_second": 20}
+    table = sustained.format_table("locks", {"Holdfast": ours, "etcd": theirs})
+    assert "| worst second | 30 | 20 | 1.50 |" in table
+    assert "| seconds in which two or three nodes take a snapshot | 4.0 |  |  |" in table
+
+
+def test_one_node_with_a_subprocess_counts_as_a_snapshot_but_not_as_an_overlap(sustained, tmp_path):
+    from measuring import read_proportional_mib
+
+    with subprocess.Popen([sys.executable, "-c", "open(0).read()"], stdin=subprocess.PIPE) as child:
+        usage = sustained.NodeUsage([os.getpid(), child.pid], tmp_path)
+        usage.sample(now=0)
+    assert [usage.count_snapshot_seconds(nodes) for nodes in (1, 2)] == [0.2, 0]
+    assert read_proportional_mib(os.getpid()) > read_proportional_mib(child.pid) == 0
