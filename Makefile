@@ -35,7 +35,7 @@ OPTIMIZED_VENV ?= .venv-optimized
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install setup programs demo test test-full test-all quick packaging wheel lowest newest check docs format bench bench-publish bench-harness mutants kill sim torture live day conformance audit clean
+.PHONY: help install setup programs demo test test-full test-all quick packaging wheel lowest newest check docs format bench bench-publish bench-harness mutants kill soak sim torture live day conformance audit clean
 
 help: ## list these targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-13s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -116,6 +116,9 @@ conformance: $(VENV)/.ready-with-servers ## run one suite on memory, SQLite, Pos
 
 kill: $(VENV)/.ready-to-develop ## kill nodes under load 200 times, and check that nothing acknowledged is lost (ARGS="--all --compaction --minutes 10")
 	$(BIN)/python tools/kill_loop.py $(ARGS)
+
+soak: $(VENV)/.ready-to-develop ## run a mixed load with leader kills for 45 minutes; check books, rate, memory and descriptors
+	$(BIN)/python bench/soak.py $(ARGS)
 
 sim: $(VENV)/.ready-to-develop ## simulate 30 seeds, which must reach every probe, and run the state machine test of Raft
 	$(BIN)/python -m holdfast_jepsen sim --seeds 30 --jobs 2
