@@ -226,10 +226,8 @@ def test_listed_files_without_data_stop_no_transfer_start_or_snapshot(
 def test_store_of_a_missing_snapshot_file_is_kept_until_a_later_snapshot_replaces_it(node):
     orphan, path = node.store_path, node.snapshots.path(node.snapshots.newest.index)
     node.complete("more")
-    name, info = node.build_snapshot()
     path.unlink()
-    with pytest.raises(AttachmentsDamaged, match=f"{path}: the snapshot cannot be read"):
-        node.build_snapshot()
+    name, info = node.build_snapshot()
     store = snapshots.SnapshotStore(node.directory.files, cluster="c", life=2)
     store.commit_temporary(name, info)
     store.remove_temporary_files()

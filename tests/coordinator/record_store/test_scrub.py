@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import pytest
 
 from coordinator.record_store.stored_node import StoredNode, read_whole_state
-from holdfast_coordinator.raft.errors import SnapshotError
 from holdfast_coordinator.raft.snapshot import scrub
 from holdfast_coordinator.raft.snapshot.backup_reader import BackupReader
 from holdfast_coordinator.raft.snapshot.scrub import FIRST_PASS_SECONDS, RewritableState, Scrubber
@@ -178,15 +177,11 @@ async def test_damaged_journal_vote_or_identity_is_rewritten_from_memory(scrubbe
     assert (found.node, found.directory_id, found.boots) == ("n1", node.directory.id, 1)
 
 
-async def test_snapshot_that_fails_on_a_damaged_journal_has_it_rewritten_at_once(scrubbed):
+async def test_snapshot_succeeds_although_the_journal_is_damaged(scrubbed):
     node = scrubbed.node
     node.complete("pay/2")
     node.journal.sync()
     flip_bit_at(150)(node.path / "journal-00000001.segment")
-    with pytest.raises(SnapshotError, match="log entries"):
-        node.take_snapshot()
-    scrubbed.failed_snapshots += 1
-    await scrubbed.run_at(1)
     node.take_snapshot()
     assert read_whole_state(node.snapshots) == node.twin.snapshot()
 

@@ -7,10 +7,10 @@ Invariant: a read returns the same result whether a change is in memory or on di
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterator
 from heapq import heapify, heappop, heappush, merge
-from itertools import takewhile
 from typing import Any, Final, NoReturn
 
 from holdfast.table.containers.swept_heap import STALE_ITEMS_SLACK
@@ -45,8 +45,12 @@ class _UnattachedStore:
     get = scan = scan_index = _fail
 
 
-class _Changes(dict[str, tuple[int, bytes | None, int]]):
-    """The write number, data and position of each changed key, ordered by write number.
+_Change = tuple[int, str, int, bytes | None]
+"""The position, key, write number and data of a changed record. A deletion has no data."""
+
+
+class _Changes(dict[str, _Change]):
+    """The last change of each key, ordered by write number.
 
     A full garbage collection stops tracking a plain dict of such tuples. The next insertion would make it young again, and the
     collector would visit all its items three more times. A subclass stays tracked.
@@ -61,11 +65,11 @@ class _DropOrder:
     __slots__ = ("changed", "read_from", "stored")
 
     def __init__(self) -> None:
-        self.changed: list[tuple[int, str, int]] = []  # a heap of position, key and write number
+        self.changed: list[_Change] = []  # a heap
         self.stored: deque[RecordSummary] = deque()
         self.read_from: tuple[int, str] | None = (0, "")  # None: the store has no more
 
-    def switch_store(self, changed: list[tuple[int, str, int]]) -> None:
+    def switch_store(self, changed: list[_Change]) -> None:
         """Continue on a store that lacks only `changed`, from the head of the queues: no current record comes before it."""
         heads = [queue[0][:2] for queue in (self.changed, self.stored) if queue]
         self.read_from = min(filter(None, (*heads, self.read_from)), default=None)
@@ -133,7 +137,7 @@ class StoredRecords:
 
     def _read(self, key: str) -> bytes | None:
         if (change := self._changes.get(key)) is not None:
-            return change[1]
+            return change[3]
         if self.store is None or key in self._absent:
             return None
         data = self.store.get(key)
@@ -149,10 +153,10 @@ class StoredRecords:
         self.writes += 1
         self._count(kind, summary, 1)
         self._changes.pop(key, None)
-        self._changes[key] = (self.writes, data, summary.position)
+        self._changes[key] = change = (summary.position, key, self.writes, data)
         self.change_bytes += CHANGE_OVERHEAD_BYTES + len(key) + len(data)
         order = self._orders[kind]
-        heappush(order.changed, (summary.position, key, self.writes))
+        heappush(order.changed, change)
         if len(order.changed) > 2 * len(self._changes) + STALE_ITEMS_SLACK:
             self._discard_outdated_items(order)
 
@@ -161,7 +165,7 @@ class StoredRecords:
         self._count(kind, summary, -1)
         self._changes.pop(summary.key, None)
         if self.expects_store:
-            self._changes[summary.key] = (self.writes, None, 0)
+            self._changes[summary.key] = (0, summary.key, self.writes, None)
             self.change_bytes += CHANGE_OVERHEAD_BYTES + len(summary.key)
 
     def _count(self, kind: int, summary: RecordSummary, by: int) -> None:
@@ -180,14 +184,12 @@ class StoredRecords:
         """Delete and return the record of one kind with the lowest position. There must be one."""
         first = self._find_first(kind)
         assert first is not None
-        if isinstance(first, RecordSummary):
-            summary = first
-        else:
-            summary = record_store.summarize_record(first[1], self._changes[first[1]][1] or b"")
-        self._remove(kind, summary)
-        return summary
+        if not isinstance(first, RecordSummary):
+            first = record_store.summarize_record(first[1], first[3] or b"")
+        self._remove(kind, first)
+        return first
 
-    def _find_first(self, kind: int) -> RecordSummary | tuple[int, str, int] | None:
+    def _find_first(self, kind: int) -> RecordSummary | _Change | None:
         order, changes = self._orders[kind], self._changes
         changed, stored = order.changed, order.stored
         while changed and not self._is_current(changed[0]):
@@ -207,9 +209,8 @@ class StoredRecords:
         order.read_from = (found[-1].position, found[-1].key + "\0") if found else None
         return bool(found)
 
-    def _is_current(self, item: tuple[int, str, int]) -> bool:
-        change = self._changes.get(item[1])
-        return change is not None and change[0] == item[2] and change[1] is not None
+    def _is_current(self, item: _Change) -> bool:
+        return self._changes.get(item[1]) is item
 
     def _discard_outdated_items(self, order: _DropOrder) -> None:
         order.changed = list(filter(self._is_current, order.changed))
@@ -229,7 +230,7 @@ class StoredRecords:
     def sorted_changes(self) -> list[tuple[str, bytes | None]]:
         """Return `(key, data)` for each change that is not yet on disk, sorted by key. `data` is None for a deletion."""
         changes = self._changes
-        return [(key, changes[key][1]) for key in sorted(changes)]
+        return [(key, changes[key][3]) for key in sorted(changes)]
 
     def __iter__(self) -> Iterator[tuple[str, bytes]]:
         """Iterate over all encoded records, sorted by key. This reads the whole record store."""
@@ -260,18 +261,15 @@ class StoredRecords:
                 f"the store includes {store.writes} changes, but the lock table needs {lowest} to {self.writes}"
             )
         self.store, self.expects_store = store, True
-        included, before = store.writes, self._changes
-        kept = list(takewhile(lambda key: before[key][0] > included, reversed(before)))
-        self._changes, self.change_bytes = _Changes(), 0
-        items: tuple[list[tuple[int, str, int]], ...] = ([], [])
-        for key in reversed(kept):
-            write, data, position = self._changes[key] = before[key]
-            self.change_bytes += CHANGE_OVERHEAD_BYTES + len(key) + len(data or b"")
-            if data is not None:
-                items[record_store.read_record_kind(data)].append((position, key, write))
+        kept = list(self._changes.values())
+        del kept[: bisect_right(kept, store.writes, key=lambda each: each[2])]
+        self._changes = _Changes({each[1]: each for each in kept})
+        sizes = [len(key) + len(data or b"") for _, key, _, data in kept]
+        self.change_bytes = CHANGE_OVERHEAD_BYTES * len(kept) + sum(sizes)
         self._absent.clear()
-        for order, changed in zip(self._orders, items, strict=True):
-            order.switch_store(changed)
+        read_kind = record_store.read_record_kind
+        for kind, order in enumerate(self._orders):
+            order.switch_store([each for each in kept if each[3] and read_kind(each[3]) == kind])
 
     def require_store(self, writes: int) -> None:
         """Fail every read until a record store with `writes` changes is attached, as when loading a snapshot."""
@@ -280,8 +278,7 @@ class StoredRecords:
     def restore_change(self, key: str, data: bytes | None) -> None:
         """Reinsert a change from a snapshot, which restores the totals separately."""
         position = 0 if data is None else record_store.summarize_record(key, data).position
-        self._changes[key] = (self.writes, data, position)
+        self._changes[key] = change = (position, key, self.writes, data)
         self.change_bytes += CHANGE_OVERHEAD_BYTES + len(key) + len(data or b"")
         if data is not None:
-            item = (position, key, self.writes)
-            heappush(self._orders[record_store.read_record_kind(data)].changed, item)
+            heappush(self._orders[record_store.read_record_kind(data)].changed, change)

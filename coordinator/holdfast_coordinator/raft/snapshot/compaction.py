@@ -6,7 +6,8 @@
 * One snapshot is taken at a time. A failure is counted, logged and retried with backoff, while the node throttles new requests. A
   corrupt file starts a repair (repair.py), during which no snapshot is taken.
 * A leader's snapshot or a repair supersedes the snapshot in progress.
-* Some entries before the snapshot are retained, so that a slightly lagging peer needs no snapshot.
+* Some entries before the snapshot are retained, so that a slightly lagging peer needs no snapshot. They are freed once
+  more than `keep_bytes` follow the snapshot.
 * Entries that a connected peer still needs are retained too (`trim_journal`). Otherwise:
 
       time 0  a new node begins to receive a snapshot of several hundred megabytes
@@ -20,7 +21,7 @@ import asyncio
 import json
 import logging
 import signal
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
@@ -223,8 +224,15 @@ class Compactor:
         return SnapshotAge(self._last_snapshot_index(), min(100, self._measure_due_percent()))
 
     def start_if_due(self) -> None:
-        """Start a snapshot if one is due; called about once a second."""
-        self._highest_index = max(self._highest_index, self._last_snapshot_index())
+        """Start a snapshot if one is due, and free retained entries that have become old; called about once a second."""
+        kernel, last = self._kernel, self._last_snapshot_index()
+        self._highest_index = max(self._highest_index, last)
+        if (
+            kernel.bytes_since_snapshot > self._config.keep_bytes
+            and self._can_start()
+            and self._journal[0][1] < last
+        ):
+            trim_journal(kernel, self._journal, last, replace(self._config, keep_entries=0))
         if self._task is None and self._can_start() and self._is_retry_due() and self._is_due():
             self._start_snapshot()
 

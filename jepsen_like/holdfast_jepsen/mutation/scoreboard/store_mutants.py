@@ -49,7 +49,7 @@ def _keep_with_clean_ends(history: Any, key: str, end: Any) -> None:
 
 def _attach_without_deletions(records: Any, store: Any) -> None:
     _attach_store(records, store)
-    records._changes = {key: each for key, each in records._changes.items() if each[1] is not None}
+    records._changes = {key: each for key, each in records._changes.items() if each[3] is not None}
 
 
 def _attach_with_stale_absences(records: Any, store: Any) -> None:

@@ -158,7 +158,7 @@ def _has_unstored(records: StoredRecords, store: Any, *, deletion: bool) -> bool
         write > store.writes
         and (data is None) == deletion
         and key.encode() in cast("Any", store)._records._rocks._items
-        for key, (write, data) in records._changes.items()
+        for _, key, write, data in records._changes.values()
     )
 
 

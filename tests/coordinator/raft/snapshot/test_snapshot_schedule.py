@@ -57,6 +57,15 @@ async def test_snapshot_is_due_at_its_threshold_and_covers_the_whole_backlog(lif
     assert (life.store.load(12)[1], compactor.backlog.size_bytes) == (life.host.snapshot(), 0)
 
 
+async def test_entries_before_a_snapshot_are_freed_once_as_many_bytes_follow_it(life):
+    compactor, _ = build_inline_compactor(life, keep_bytes=100)
+    life.propose(*words(10))
+    info = await compactor.take_snapshot_now()
+    for retained in (3, 0):
+        life.propose(b"x" * 60)
+        assert (await run_if_due(compactor), life.journal[0][1]) == (1, info.index - retained)
+
+
 @pytest.mark.timeout(60)  # the fault is a loop that never yields
 async def test_request_in_the_turn_in_which_a_snapshot_ends_waits_for_the_next_one(life):
     life.propose(b"one")
@@ -112,7 +121,7 @@ async def test_capture_waits_for_the_end_of_an_entry_unless_the_node_stops(life,
     entry_ended = asyncio.Event()
     life.host.wait_between_entries = entry_ended.wait
     taken = asyncio.create_task(compactor.take_snapshot_now())
-    await until(lambda: compactor._task)
+    await until(lambda: compactor._task is not None)
     life.propose(b"two")
     if is_stopped:
         await compactor.stop()

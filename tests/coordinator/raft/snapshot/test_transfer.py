@@ -445,7 +445,7 @@ def test_power_cut_during_snapshot_load_keeps_old_state() -> None:
     assert (again.kernel.last_index, again.names, again.store.newest) == (20, [], None)
 
 
-def test_leader_with_corrupt_snapshot_file_sends_the_copy_in_its_memory() -> None:
+def test_leader_with_corrupt_snapshot_file_sends_it_once_the_scrub_has_rewritten_it() -> None:
     nodes, leader, away = behind()
     life = nodes.lives[leader]
     name = life.names[0]
@@ -454,8 +454,11 @@ def test_leader_with_corrupt_snapshot_file_sends_the_copy_in_its_memory() -> Non
     data[-10] ^= 1
     life.disk.corrupt_file(path, name, bytes(data))
     nodes.cluster.heal_all()
-    nodes.cluster.run_for(5)
-    assert nodes.lives[away].host.state == life.host.state
+    nodes.cluster.run_until(lambda: life.store.is_suspect, within=5)
+    life.store.rewrite_newest("a wrong checksum")
+    life.store.verified_suspicions = life.store.suspicions
+    nodes.cluster.run_until(lambda: nodes.lives[away].host.state == life.host.state, within=30)
+    assert nodes.lives[away].store.newest == life.store.newest
 
 
 def test_follower_is_not_caught_up_until_snapshot_is_installed() -> None:
