@@ -35,7 +35,9 @@ class GcTuner:
         self._since_sweep = 0
 
     def install(self) -> None:
-        """Apply the garbage collector tuning; call once per process."""
+        """Apply the garbage collector tuning; call once per process, after the imports."""
+        # Otherwise the first full collection would visit every imported module, and delay the requests of that moment by 50 ms.
+        gc.freeze()
         gc.set_threshold(*GC_THRESHOLDS)
         gc.callbacks.append(self._freeze_or_unfreeze_on_full_gc)
 
