@@ -24,6 +24,8 @@ NEWEST_TESTS := tests/client tests/interruption tests/testing -k "not mariadb_ur
 # `make newest` also runs the framework integration tests, except those that start brokers, clusters, MySQL or web servers.
 NEWEST_CONTRIB_TESTS := tests/contrib -k "not mysql and not mariadb" \
   $(foreach name,celery_tasks/test_celery_brokers celery_tasks/test_celery_prefork test_examples test_forking_servers,--ignore tests/contrib/$(name).py)
+# `make newest` runs the tests of the snapshot's fork even with `--tier fast`, because Python versions differ in how they fork.
+NEWEST_FORK_TESTS := tests/cluster/test_forked_snapshots.py tests/coordinator/raft/snapshot/test_forking.py -k "not sandbox"
 NEWEST_PYTEST := $(VENV)/newest/bin/pytest --numprocesses 2 --dist worksteal --quiet $(ARGS)
 # The duration of `make torture`. Raise it for an overnight run.
 TORTURE_MINUTES ?= 10
@@ -72,9 +74,10 @@ wheel: $(BIN)/python ## install a wheel into a new environment, and run a cluste
 lowest: $(VENV)/.ready-to-develop ## install the lowest declared dependency versions and take locks on a cluster
 	$(BIN)/python tools/lowest_versions.py
 
-newest: $(VENV)/.ready-for-newest ## run the client's tests on the newest supported Python, from the PATH or else conda-forge
+newest: $(VENV)/.ready-for-newest ## test the client and the snapshot's fork on the newest supported Python, from the PATH or else conda-forge
 	@$(VENV)/newest/bin/python --version
 	$(NEWEST_PYTEST) $(NEWEST_TESTS); status=$$?; \
+	$(subst --tier fast,,$(NEWEST_PYTEST)) --numprocesses 0 $(NEWEST_FORK_TESTS) || status=1; \
 	$(NEWEST_PYTEST) $(NEWEST_CONTRIB_TESTS) && exit $$status
 
 # Run every tool even if an earlier one fails, so that one run reports all problems.
