@@ -214,6 +214,7 @@ rows:
         text: 'Counts are of the last day.'
         queries:
           - {legend: '{{instance}}: damaged now', expr: 'holdfast_store_damaged{$C}'}
+          - {legend: '{{instance}}: peers that differ', expr: 'holdfast_differing_peers{$C}'}
           - {legend: '{{instance}}: repairs', expr: 'increase(holdfast_store_repairs_total{$C}[1d])'}
           - {legend: '{{instance}}: damaged files', expr: 'increase(holdfast_scrub_damaged_files_total{$C}[1d])'}
           - {legend: '{{instance}}: scrubs', expr: 'increase(holdfast_scrub_passes_total{$C}[1d])'}

@@ -11,12 +11,20 @@ if TYPE_CHECKING:
 
 
 def check_replicas(poll: ClusterPoll) -> list[Finding]:
-    """Report each node that has found a peer's lock table different from its own."""
-    advice = "stop the node that differs from all others, keep a copy of its data directory, and replace it: holdfast replace-node"
-    return [
-        Finding(
-            "replicas", "bad", (each.node,), f"its lock table differs from that of {peers}", advice
-        )
+    """Report the pairs of nodes whose lock tables differ, and name the node that is in all of them, if there is only one."""
+    pairs = {
+        frozenset((each.node, peer.name))
         for each in poll.views
-        if (peers := " and ".join(peer.name for peer in each.peers if peer.differs))
-    ]
+        for peer in each.peers
+        if peer.differs
+    }
+    if not pairs:
+        return []
+    suspects = sorted(frozenset.intersection(*pairs) or frozenset.union(*pairs))
+    seen = "the lock tables differ between " + ", and between ".join(
+        sorted(" and ".join(sorted(each)) for each in pairs)
+    )
+    advice = "start all nodes, and repeat this check to see which one differs from all others"
+    if len(suspects) == 1:
+        advice = f"stop {suspects[0]}, keep a copy of its data directory, and replace that node (docs/operations/members.md)"
+    return [Finding("replicas", "bad", tuple(suspects), seen, advice)]

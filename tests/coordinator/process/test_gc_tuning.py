@@ -56,3 +56,9 @@ def test_frozen_reference_cycle_is_still_freed_within_a_few_collections(
         gc.collect()
         found += 1
     assert 0 < found < 4
+
+
+def test_first_full_collection_does_not_visit_what_existed_at_the_start(request) -> None:
+    imported = Cycle()
+    request.getfixturevalue("collector")
+    assert not any(each is imported for each in gc.get_objects())

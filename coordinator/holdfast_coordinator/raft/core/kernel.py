@@ -238,6 +238,15 @@ class Kernel:
         others = self._replica.configuration.names - {self.config.node}
         return {name: matches[self._replica.peers[name]] for name in sorted(others)}
 
+    @property
+    def are_all_members_following(self) -> bool:
+        """Whether all other members are connected to this node, and none has paused."""
+        replica = self._replica
+        return (
+            self.latest_membership.names - {replica.config.node}
+            <= replica.connected - replica.paused
+        )
+
     def has_follower_behind_index(self, index: int) -> bool:
         """Return whether any connected follower still needs log entries before `index`. Paused followers are ignored."""
         connected = self._replica.connected - self._replica.paused

@@ -7,7 +7,7 @@
   corrupt file starts a repair (repair.py), during which no snapshot is taken.
 * A leader's snapshot or a repair supersedes the snapshot in progress.
 * Some entries before the snapshot are retained, so that a slightly lagging peer needs no snapshot. They are freed once
-  more than `keep_bytes` follow the snapshot.
+  more than `keep_bytes` follow the snapshot, unless a member is absent.
 * Entries that a connected peer still needs are retained too (`trim_journal`). Otherwise:
 
       time 0  a new node begins to receive a snapshot of several hundred megabytes
@@ -224,15 +224,10 @@ class Compactor:
         return SnapshotAge(self._last_snapshot_index(), min(100, self._measure_due_percent()))
 
     def start_if_due(self) -> None:
-        """Start a snapshot if one is due, and free retained entries that have become old; called about once a second."""
-        kernel, last = self._kernel, self._last_snapshot_index()
-        self._highest_index = max(self._highest_index, last)
-        if (
-            kernel.bytes_since_snapshot > self._config.keep_bytes
-            and self._can_start()
-            and self._journal[0][1] < last
-        ):
-            trim_journal(kernel, self._journal, last, replace(self._config, keep_entries=0))
+        """Start a snapshot if one is due, and free what the last one no longer needs; called about once a second."""
+        self._highest_index = max(self._highest_index, self._last_snapshot_index())
+        self._store.make_room()
+        self._free_retained_entries()
         if self._task is None and self._can_start() and self._is_retry_due() and self._is_due():
             self._start_snapshot()
 
@@ -275,6 +270,14 @@ class Compactor:
     def _can_start(self) -> bool:
         has_entries = self._kernel.applied_index > self._last_snapshot_index()
         return has_entries and not self._kernel.damage and not self._is_stopped
+
+    def _free_retained_entries(self) -> None:
+        kernel, last = self._kernel, self._last_snapshot_index()
+        are_old = (
+            kernel.bytes_since_snapshot > self._config.keep_bytes and self._journal[0][1] < last
+        )
+        if are_old and self._can_start() and kernel.are_all_members_following:
+            trim_journal(kernel, self._journal, last, replace(self._config, keep_entries=0))
 
     def _is_retry_due(self) -> bool:
         now = self._clock()
@@ -369,6 +372,7 @@ class Compactor:
             "index": info.index,
             "bytes": info.length,
             "seconds": round(self.stats.last_seconds, 3),
+            "niceness": 0,  # a released field; the subprocess has the node's priority
             "subprocess_peak_mib": self.stats.last_peak_mib,
         }
         log.info("snapshot_taken", extra=log_fields)

@@ -190,8 +190,7 @@ class SnapshotSender:
         self._refusals[peer] = _Refusal(index, pause, now + pause)
         fields = {"peer": peer, "index": index, "reason": reason, "pause_seconds": pause}
         log.error("snapshot_transfer_refused", extra=fields)
-        if store.manifest:  # the payload was sent from memory
-            store.suspect()
+        store.suspect()
 
     def finish_if_caught_up(self, peer: str, index: int) -> bool:
         """End a peer's snapshot transfer if its acknowledged log index has reached the snapshot.

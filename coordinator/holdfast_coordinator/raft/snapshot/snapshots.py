@@ -518,7 +518,7 @@ class SnapshotStore:
     def forget_newest(self) -> None:
         """Continue without a snapshot, because the state was rebuilt from the whole log. The next snapshot removes old files."""
         self.newest, self.attached_bytes, self._contents, self.manifest = None, 0, None, ()
-        self.members = None
+        self.members, self.is_file_damaged = None, False
 
     def list_rewritable_files(self) -> list[disk.RewritableFile]:
         """Return the `members` file, so that the background checksum scan can verify and rewrite it."""
@@ -560,6 +560,11 @@ class SnapshotStore:
             log.error("file_damaged", extra={"reason": f"{path}: {reason}"})
             file.rewrite()
             log.info("file_rewritten", extra={"file": str(path)})
+
+    def make_room(self) -> None:
+        """Give up the disk space of the current snapshot's spare copy, if the disk is nearly full."""
+        if self._contents is not None:
+            self._contents[1].leave_full_disk()
 
     def find_file_damage(self) -> str | None:
         """Describe the damage in the current snapshot's main file, or return None if intact. RocksDB files are not checked."""

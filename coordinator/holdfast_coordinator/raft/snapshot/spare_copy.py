@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import errno
 import hashlib
-import logging
 import os
 import tempfile
 import weakref
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.raft.errors import SnapshotFileError
@@ -21,7 +21,8 @@ from holdfast_coordinator.raft.storage import disk
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-log = logging.getLogger("holdfast_coordinator.raft.scrub")
+FREE_BYTES_MIN: Final = 256 << 20
+"""The room that the copy leaves for the journal and the record store, besides that for the next snapshot and its copy."""
 
 HEAD_BYTES: Final = 256 << 10
 """The bytes after the manifest that stay in memory, which include the members."""
@@ -31,7 +32,7 @@ class SpareCopy:
     """A copy of the payload of `length` bytes that `read(offset, length)` returns. Its `head` has the manifest and the members.
 
     With `syncs`, it is written in synced pieces, which is slow but spares the journal's syncs one large write. If the disk has no
-    room, only `head` is kept.
+    room, `head` has the whole payload.
 
     Raises:
         SnapshotFileError: The payload does not have the SHA-256 `digest`.
@@ -48,45 +49,47 @@ class SpareCopy:
     ) -> None:
         self.head = read(0, min(length, attachments.read_manifest(read)[1] + HEAD_BYTES))
         self.length = length
+        self._files = files
         self._digest = digest
         self._rest: disk.OsFile | None = None
-        found, can_write = hashlib.sha256(self.head), True
-        for offset in range(len(self.head), length, attachments.SYNC_BYTES):
-            piece = read(offset, min(attachments.SYNC_BYTES, length - offset))
-            found.update(piece)
-            can_write = can_write and self._append(files, piece, syncs=syncs)
+        found = hashlib.sha256(self.head)
+        try:
+            for offset in range(len(self.head), length, attachments.SYNC_BYTES):
+                self._rest = rest = self._rest or self._create_unnamed_file()
+                found.update(piece := read(offset, min(attachments.SYNC_BYTES, length - offset)))
+                rest.write(offset - len(self.head), piece)
+                if syncs:
+                    rest.sync()
+        except OSError:  # if it was a read that failed, the next one raises
+            self.head, self._rest = read(0, length), None
+            found = hashlib.sha256(self.head)
         if found.digest() != digest:
             raise SnapshotFileError(
                 "the snapshot is corrupt: its payload does not match its SHA-256"
             )
 
     def read_payload(self) -> bytes:
-        """Return the whole payload, or raise `OSError` if the copy is incomplete or damaged."""
+        """Return the whole payload, or raise `OSError` if the copy is damaged."""
         payload = self.head + (self._rest.read(0, self.length) if self._rest else b"")
         if hashlib.sha256(payload).digest() != self._digest:
             raise OSError(errno.EIO, "the snapshot has no intact spare copy")
         return payload
 
-    def _append(self, files: disk.Directory, piece: bytes, *, syncs: bool) -> bool:
-        try:
-            self._rest = rest = self._rest or _create_unnamed_file(files, self.length)
-            rest.write(rest.size(), piece)
-            if syncs:
-                rest.sync()
-        except OSError as error:
-            self._rest = None
-            log.warning(
-                "scrub_failed", extra={"reason": f"the snapshot has no spare copy: {error}"}
-            )
-        return self._rest is not None
+    def leave_full_disk(self) -> None:
+        """Move the copy into memory if the disk has become too full for it."""
+        with suppress(OSError):  # an unreadable copy is reported when it is needed
+            if self._rest is not None and not self._has_room():
+                self.head, self._rest = self.read_payload(), None
 
+    def _has_room(self) -> bool:
+        return self._files.free_bytes() >= 3 * self.length + FREE_BYTES_MIN
 
-def _create_unnamed_file(files: disk.Directory, size: int) -> disk.OsFile:
-    """Create a file that is freed with the returned object, unless `size` bytes would leave no room for the next snapshot."""
-    if files.free_bytes() < 3 * size + disk.SPARE_BYTES:
-        raise OSError(errno.ENOSPC, "the disk is nearly full")
-    with tempfile.TemporaryFile(dir=files.path) as created:
-        descriptor = os.dup(created.fileno())
-    file = disk.OsFile("spare copy", descriptor)
-    weakref.finalize(file, disk.close_unlinked_file, descriptor, size).atexit = False
-    return file
+    def _create_unnamed_file(self) -> disk.OsFile:
+        """Create a file that is freed with the returned object."""
+        if not self._has_room():
+            raise OSError(errno.ENOSPC, "the disk is nearly full")
+        with tempfile.TemporaryFile(dir=self._files.path) as created:
+            descriptor = os.dup(created.fileno())
+        file = disk.OsFile("spare copy", descriptor)
+        weakref.finalize(file, disk.close_unlinked_file, descriptor, self.length).atexit = False
+        return file

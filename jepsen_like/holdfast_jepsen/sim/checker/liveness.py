@@ -119,6 +119,7 @@ class LivenessChecker:
             led_since > since
             or not server.is_healthy_since(since)
             or server.transfer_requested_at > since
+            or (server.node is not None and server.node._throttle.status.state == "paused")
         ):
             return
         followers = [

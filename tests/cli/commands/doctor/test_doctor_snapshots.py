@@ -50,8 +50,11 @@ def test_doctor_advises_to_repair_the_snapshots_of_a_paused_node():
     assert "repair the snapshots of n3" in paused.advice
 
 
-def test_doctor_names_the_peers_whose_lock_tables_differ():
-    peers = [{"name": name, "connected": True, "differs": True} for name in ("n1", "n3")]
-    (finding,) = find_problems(n2={"peers": peers})
-    assert (finding.severity, finding.nodes) == ("bad", ("n2",))
-    assert "differs from that of n1 and n3" in str(finding)
+@pytest.mark.parametrize(
+    ("witnesses", "suspects"), [(("n1", "n3"), ("n2",)), (("n1",), ("n1", "n2"))]
+)
+def test_doctor_blames_a_replica_only_if_it_differs_from_two_others(witnesses, suspects):
+    peers = [{"name": "n2", "connected": True, "differs": True}]
+    (finding,) = find_problems(**{name: {"peers": peers} for name in witnesses})
+    assert (finding.severity, finding.nodes) == ("bad", suspects)
+    assert ("stop n2" in str(finding)) == (len(suspects) == 1)

@@ -16,8 +16,20 @@ async def test_node_report_has_version_clock_peers_disk_and_counts(caller: Any) 
     assert body["format_levels"] == {"current": 1, "min": 1, "max": 2}
     assert (body["clock_us"], body["boot"], body["stalls"]) == (5_000_000, 3, 4)
     assert body["peers"] == [
-        {"name": "n2", "connected": False, "version": None, "format_level_max": None},
-        {"name": "n3", "connected": True, "version": "0.2", "format_level_max": 3},
+        {
+            "name": "n2",
+            "connected": False,
+            "version": None,
+            "format_level_max": None,
+            "differs": False,
+        },
+        {
+            "name": "n3",
+            "connected": True,
+            "version": "0.2",
+            "format_level_max": 3,
+            "differs": False,
+        },
     ]
     assert body["syncs"] == {
         "count": 1_000,

@@ -66,6 +66,18 @@ async def test_entries_before_a_snapshot_are_freed_once_as_many_bytes_follow_it(
         assert (await run_if_due(compactor), life.journal[0][1]) == (1, info.index - retained)
 
 
+def test_paused_or_disconnected_member_is_not_following():
+    nodes = Nodes(seed=3)
+    kernel = nodes.lives[leader := nodes.elect()].kernel
+    other = min(set(nodes.names) - {leader})
+    assert kernel.are_all_members_following
+    kernel.set_paused_nodes(frozenset([other]))
+    assert not kernel.are_all_members_following
+    kernel.set_paused_nodes(frozenset())
+    kernel.on_peer_disconnected(other)
+    assert not kernel.are_all_members_following
+
+
 @pytest.mark.timeout(60)  # the fault is a loop that never yields
 async def test_request_in_the_turn_in_which_a_snapshot_ends_waits_for_the_next_one(life):
     life.propose(b"one")
@@ -140,8 +152,8 @@ async def test_snapshot_that_runs_for_minutes_is_reported(life):
     await compactor.stop()
 
 
-@pytest.mark.parametrize("spare", ["intact", "damaged", "no room"])
-async def test_large_damaged_snapshot_is_rewritten_or_replaced_without_a_copy_in_memory(
+@pytest.mark.parametrize("spare", ["intact", "damaged", "no room", "no room later"])
+async def test_large_damaged_snapshot_is_rewritten_or_replaced_and_only_a_full_disk_keeps_its_copy_in_memory(
     life, monkeypatch, spare
 ):
     life.propose(*[b"x" * 100_000] * 20)
@@ -150,17 +162,20 @@ async def test_large_damaged_snapshot_is_rewritten_or_replaced_without_a_copy_in
     compactor, _ = build_inline_compactor(life)
     info = await compactor.take_snapshot_now()
     copy = life.store._contents[1]
-    assert len(copy.head) < info.length / 5
+    if spare == "no room later":
+        monkeypatch.setattr(life.directory.files, "free_bytes", lambda: 0)
+    compactor.start_if_due()
+    assert (len(copy.head) < info.length / 5) == bool(copy._rest) == ("room" not in spare)
     life.store.path(info.index).write_bytes(b"damaged")
     if spare == "damaged":
         copy._rest.write(1_000, b"damaged")
-    if spare == "intact":
+    if spare != "damaged":
         life.store.rewrite_newest("a test")
     else:
         with pytest.raises(OSError, match="no intact spare copy"):
             life.store.rewrite_newest("a test")
     life.propose(b"more")
-    assert await run_if_due(compactor) == (1 if spare == "intact" else 2)
+    assert await run_if_due(compactor) == (1 if spare != "damaged" else 2)
     assert life.store.find_file_damage() is None
 
 
