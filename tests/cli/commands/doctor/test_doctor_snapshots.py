@@ -54,7 +54,7 @@ def test_doctor_advises_to_repair_the_snapshots_of_a_paused_node():
     ("witnesses", "suspects"), [(("n1", "n3"), ("n2",)), (("n1",), ("n1", "n2"))]
 )
 def test_doctor_blames_a_replica_only_if_it_differs_from_two_others(witnesses, suspects):
-    peers = [{"name": "n2", "connected": True, "differs": True}]
+    peers = [{"name": name, "connected": True, "differs": name == "n2"} for name in NAMES]
     (finding,) = find_problems(**{name: {"peers": peers} for name in witnesses})
     assert (finding.severity, finding.nodes) == ("bad", suspects)
     assert ("stop n2" in str(finding)) == (len(suspects) == 1)
