@@ -511,9 +511,9 @@ class Session:
             )
             return False
         if response.code in cleanup.HOLD_ENDED_CODES:
-            log_lost_locks(
-                [hold], f"it had ended before its release ({error_from_response(response)})"
-            )
+            if decode_problem(response.body).ended != "completed":  # by a cancelled call
+                cause = f"it had ended before its release ({error_from_response(response)})"
+                log_lost_locks([hold], cause)
         elif response.code is not None:
             self.warn(
                 "release of token %d was refused: %s", hold.token, error_from_response(response)

@@ -312,3 +312,14 @@ async def test_force_release_removes_all_holders_of_a_large_semaphore(
     assert sorted(forced.tokens) == sorted(each.token for each in grants)
     assert (await admin.read_lock("s")).holders == ()
     assert forced.floor > max(forced.tokens)
+
+
+@pytest.mark.parametrize(("ended", "is_lost"), [("expired", True), ("completed", False)])
+async def test_release_logs_a_lost_lock_unless_the_holder_has_completed_it(
+    kit, step, caplog, ended, is_lost
+):
+    kit.cluster.script("locks/release", not_held(step, ended))
+    client = kit.client()
+    assert await client.acquire_lock("k")
+    await client.release_lock("k")
+    assert ("lost the lock" in caplog.text) == is_lost
