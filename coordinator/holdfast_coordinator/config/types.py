@@ -218,7 +218,7 @@ class SnapshotThresholds(msgspec.Struct, forbid_unknown_fields=True, frozen=True
     """The thresholds at which a node compacts its journal into a snapshot; nodes may differ."""
 
     after_entries: int = 100_000
-    """Log entries between snapshots. A restart replays them; 100,000 take a few seconds."""
+    """Most log entries between snapshots. A restart replays them; 100,000 take a few seconds."""
     after_mib: int = 64
     """Journal size that triggers a snapshot if it is reached before `after_entries`."""
     keep_entries: int = 10_000

@@ -83,7 +83,7 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         workload=PAYMENT,
         settings=lambda drawn: replace(drawn, engine_class=MessageEngine),
         parameters=lambda drawn, rng: replace(
-            drawn, clients=5, keys=tuple(f"k{n}" for n in range(8))
+            drawn, clients=6, keys=tuple(f"k{n}" for n in range(10))
         ),
         model_checked_share=0.0,
         older_backup_share=0.0,
