@@ -39,9 +39,9 @@ FILTER_BITS_PER_KEY: Final = 12
 """The size of the Bloom filters, with which 99 % of the lookups of absent keys need no read, which may go to the disk."""
 
 OPEN_FILES_MAX: Final = 20
-"""RocksDB's lowest limit on open files, of which ten are tables. It applies to the readers of `order` and `history`.
+"""RocksDB's lowest limit on open files, of which ten are tables. It applies to a reader of the history.
 
-Their keys rise with time, so each snapshot adds a file that is never merged. Opening all of them would take ever longer.
+The history grows to hundreds of files that are rarely read. A node would otherwise open all of them after every snapshot.
 """
 
 WRITE_BUFFER_BYTES: Final = 32 << 20
@@ -81,7 +81,7 @@ class Database:
         self._is_writable = writable
         access = rocksdict.AccessType.read_write() if writable else rocksdict.AccessType.read_only()
         options = _build_options(kind, create=writable and not path.exists())
-        if not writable and kind != "records":
+        if not writable and kind == "history":
             options.set_max_open_files(OPEN_FILES_MAX)
             options.set_table_cache_num_shard_bits(0)
         if not writable and not path.is_dir():
