@@ -195,6 +195,7 @@ def test_transfer_recovers_from_lost_or_corrupt_chunks(how: str, seed: int) -> N
     for _ in range(400):
         nodes.cluster.run_for(0.1)
         life = nodes.lives[leader]
+        life.store.verified_suspicions = life.store.suspicions  # as the scrub does
         if life.store.newest.index < life.kernel.wanted_snapshot_index <= life.kernel.applied_index:
             life.take_snapshot()  # as the compactor does after a refusal
         if nodes.lives[away].host.restored:
