@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from holdfast.table.containers.chained_dict import ChainedDict
 from holdfast.table.formats.record_store import UNCLEAN_END
 from holdfast.table.formats.stored_records import StoredRecords
-from holdfast.table.last_holds import LastHolds
+from holdfast.table.last_holds import LastHolds, expand_hold_end
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.outcomes import UNCLEAN, Ended, Previous, is_unresolved_unclean_end
 
@@ -66,7 +66,9 @@ class HoldAndSessionEndHistory:
 
     def last_hold(self, key: str) -> Previous | None:
         """Return how the last hold of a key ended, or None if that is not retained."""
-        return self.previous.get(key) or self.records.find_unclean_end(key)
+        if (end := self.previous.stored.get(key)) is not None:
+            return expand_hold_end(end)
+        return self.records.find_unclean_end(key) if self.records.counts[UNCLEAN_END] else None
 
     def record_hold_end(
         self,
@@ -129,7 +131,8 @@ class HoldAndSessionEndHistory:
         if self.endings.count > self.endings_max:
             oldest, _ = self.endings.pop_oldest()
             self.forced.pop(oldest, None)
-            self.completed.pop(oldest)
+            if self.completed.count:
+                self.completed.pop(oldest)
 
     def _record_last_holds(self, by_key: dict[str, Previous]) -> None:
         previous, stored = self.previous, self.previous.stored

@@ -7,13 +7,18 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import Final
 
 from holdfast.table.containers.chained_dict import ChainedDict
 from holdfast.table.outcomes import Previous
 
 TOKENS_PER_CHUNK: Final = 256
 """The range of tokens in one chunk of the eviction order, small enough that a change moves little memory."""
+
+
+def expand_hold_end(end: Previous | int) -> Previous:
+    """Return the record that a value of `LastHolds.stored` stands for."""
+    return Previous(end, "released") if isinstance(end, int) else end
 
 
 class LastHolds(Mapping[str, Previous]):
@@ -33,13 +38,7 @@ class LastHolds(Mapping[str, Previous]):
         return iter(self.stored)
 
     def __getitem__(self, key: str) -> Previous:
-        end = self.stored[key]
-        return Previous(end, "released") if isinstance(end, int) else end
-
-    def get(self, key: str, default: Any = None) -> Any:
-        """Return the last hold of a key, or `default`."""
-        end = self.stored.get(key)
-        return Previous(end, "released") if isinstance(end, int) else end or default
+        return expand_hold_end(self.stored[key])
 
     def put(self, key: str, end: Previous) -> None:
         """Store the last hold of a key."""
@@ -49,9 +48,13 @@ class LastHolds(Mapping[str, Previous]):
             chunk = self._chunks[number] = ([], [])
             self._chunk_numbers.insert(bisect_left(self._chunk_numbers, number), number)
         tokens, keys = chunk
-        at = _find_position(*chunk, token, key) if tokens and tokens[-1] >= token else len(tokens)
-        tokens.insert(at, token)
-        keys.insert(at, key)
+        if tokens and tokens[-1] >= token:
+            at = _find_position(tokens, keys, token, key)
+            tokens.insert(at, token)
+            keys.insert(at, key)
+        else:
+            tokens.append(token)
+            keys.append(key)
         if replaced is not None:
             self._remove_from_order(key, replaced)
 

@@ -43,7 +43,7 @@ from holdfast_coordinator.node.applied_table import STEPS_PER_TURN, LockTableRep
 from holdfast_coordinator.node.batcher import TICK_INTERVAL_MS, LogEntryBatcher, zero_wall_clock
 from holdfast_coordinator.node.cleanup_driver import CleanupDriver
 from holdfast_coordinator.node.compaction import capture_table
-from holdfast_coordinator.node.diagnostics.divergence import DivergenceCheck
+from holdfast_coordinator.node.diagnostics.divergence import ENTRIES_PER_DIGEST, DivergenceCheck
 from holdfast_coordinator.node.diagnostics.lag import LAG_MS_MAX, ReplicationLag
 from holdfast_coordinator.node.diagnostics.report import NodeReport, ProcessHealth
 from holdfast_coordinator.node.forwarding import OperationForwarder, UnreadableMessage
@@ -499,7 +499,8 @@ class Node:
         outcomes: list[tuple[Origin, TableOutcome]] = []
         yield from self._table.apply_entry_in_steps(entry, outcomes)
         state = self._table.machine_in_any_state.state
-        self._divergence.record(index, state)
+        if index % ENTRIES_PER_DIGEST == 0:
+            self._divergence.record(index, state)
         if self._table.level > level:
             log.info("format_level_raised", format_level=self._table.level, index=index)
         if self.leader == self.name:
@@ -702,7 +703,7 @@ class Node:
             self._reported[peer] = condition
 
     def _describe_condition(self) -> peer_levels.NodeCondition:
-        return self._throttle.report, self.engine.snapshot_age, self._divergence.newest
+        return self._throttle.report, self.engine.snapshot_age, self._divergence.reported
 
     def _exchange_reports(self) -> None:
         """Compare the peers' digests with this node's, and tell the peers of any change in this node's condition."""

@@ -28,6 +28,7 @@ async def test_wrong_replica_differs_from_both_peers_and_is_logged_once(cluster,
         for _ in range(2):
             for _ in range(divergence.ENTRIES_PER_DIGEST):
                 await done(cluster, "n1", op.Barrier())
+                cluster.advance_ms(100)
             await set_backlogs(cluster)
     found = [
         (name, peer.name)

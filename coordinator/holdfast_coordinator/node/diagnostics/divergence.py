@@ -20,6 +20,9 @@ if TYPE_CHECKING:
 log = structlog.get_logger("holdfast.node")
 
 ENTRIES_PER_DIGEST: Final = 64
+REPORT_INTERVAL_MS: Final = 5_000
+"""The cluster time between two digests that are sent. Each message wakes the peers, which costs lock cycles."""
+
 DIGESTS_MAX: Final = 1_024
 """The number of digests that are kept for peers that lag."""
 
@@ -46,22 +49,26 @@ class DivergenceCheck:
     """The recent digests of this node's lock table.
 
     Attributes:
-        newest: The log index and the value of the newest digest, or None.
+        reported: The log index and the value of the digest to send to the peers, or None.
         differing_peers: The peers whose last comparable digest was different.
     """
 
     def __init__(self) -> None:
-        self.newest: tuple[int, int] | None = None
+        self.reported: tuple[int, int] | None = None
         self.differing_peers: set[str] = set()
         self._digests: dict[int, int] = {}
+        self._report_at_ms = 0
 
     def record(self, index: int, state: State) -> None:
-        """Keep the digest of the state after log entry `index`, if the nodes compare that entry."""
-        if index % ENTRIES_PER_DIGEST == 0:
-            self._digests[index] = digest = compute_digest(state)
-            self.newest = (index, digest)
-            if len(self._digests) > DIGESTS_MAX:
-                del self._digests[next(iter(self._digests))]
+        """Keep the digest of the state after log entry `index`, a multiple of `ENTRIES_PER_DIGEST`."""
+        self._digests[index] = digest = compute_digest(state)
+        if len(self._digests) > DIGESTS_MAX:
+            del self._digests[next(iter(self._digests))]
+        if state.cluster_time_ms >= self._report_at_ms:
+            self.reported, self._report_at_ms = (
+                (index, digest),
+                state.cluster_time_ms + REPORT_INTERVAL_MS,
+            )
 
     def compare(self, peer: str, index: int, digest: int) -> None:
         """Compare a peer's digest with this node's, if it has one of that entry, and log a new difference."""

@@ -55,6 +55,8 @@ DUE_BYTES_MIN = 64 << 20
 """The backlog at which a snapshot is due, unless `snapshots.after_mib` is higher. The backlog is the memory that it will free."""
 URGENT_PERCENT = 110
 """The backlog, in percent of that size, from which a failed snapshot is retried early."""
+AGE_STEP_PERCENT = 3
+"""The precision of a snapshot's age. Every change is sent to the peers."""
 DURABLE_POLL_SECONDS = 0.01
 SNAPSHOT_TIMEOUT_SECONDS = 600.0
 """The timeout for the snapshot subprocess; beyond it, the process is stuck or the machine is overloaded."""
@@ -221,7 +223,8 @@ class Compactor:
             return None
         if self._job is not None:
             return SnapshotAge(self._job.index, 0)
-        return SnapshotAge(self._last_snapshot_index(), min(100, self._measure_due_percent()))
+        percent = min(100, self._measure_due_percent())
+        return SnapshotAge(self._last_snapshot_index(), percent - percent % AGE_STEP_PERCENT)
 
     def start_if_due(self) -> None:
         """Start a snapshot if one is due, and free what the last one no longer needs; called about once a second."""
