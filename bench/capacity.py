@@ -5,7 +5,7 @@
     python bench/capacity.py --only history-cost --baseline CHECKOUT
 
 The records come from `bulk_load.py` and are restored like any backup. The backups stay in the directory for the next run.
-Three nodes and their clients share this machine. The output is the tables of docs/operations/sizing.md.
+Three nodes and their clients share this machine. The first table of the output is in docs/operations/sizing.md.
 """
 
 from __future__ import annotations

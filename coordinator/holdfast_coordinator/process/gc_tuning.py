@@ -14,7 +14,7 @@ from typing import Any, Final
 COLLECTIONS_PER_SWEEP: Final = 1_000
 """The number of full garbage collections between scans of frozen objects.
 
-At one collection per second, this gives one long pause every quarter of an hour.
+A full collection needs over 100,000 new objects that stay alive, so this long pause is rare.
 """
 
 
