@@ -12,7 +12,6 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 
 import aiohttp
@@ -22,6 +21,7 @@ import trustme
 import holdfast
 from holdfast_coordinator.local_cluster import LocalCluster
 from kit import unit_sandbox
+from kit.strict_clusters import SandboxedCluster, WarningCluster, build_sandbox_command
 from kit.waiting import until
 
 pytestmark = [pytest.mark.timeout(240), pytest.mark.usefixtures("node_processes")]
@@ -45,23 +45,6 @@ for call in (
 ):
     print(errno.errorcode[ctypes.get_errno()] if call() == -1 else "ok")
 """
-
-
-class WarningCluster(LocalCluster):
-    """A cluster whose nodes print the warnings that Python hides by default, such as that of a fork with threads."""
-
-    def build_command(self, name: str) -> Sequence[str]:
-        python, *arguments = super().build_command(name)
-        return (python, "-W", "default", *arguments)
-
-
-class SandboxedCluster(WarningCluster):
-    def build_command(self, name: str) -> Sequence[str]:
-        return (*build_sandbox_command(self.directory / "data"), *super().build_command(name))
-
-
-def build_sandbox_command(state: Path) -> Sequence[str]:
-    return (sys.executable, "-P", unit_sandbox.__file__, str(state))
 
 
 @pytest.fixture

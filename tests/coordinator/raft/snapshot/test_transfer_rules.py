@@ -11,7 +11,6 @@ from snapshot_lives import PATH, MemoryDisk
 
 from holdfast_coordinator.raft.core.messages import SnapshotOffer, SnapshotResponse
 from holdfast_coordinator.raft.snapshot import snapshot_transfer
-from holdfast_coordinator.raft.snapshot.attachments import AttachedFile
 from holdfast_coordinator.raft.snapshot.snapshot_transfer import (
     STALL_SECONDS_MAX,
     WINDOW_CHUNKS,
@@ -66,6 +65,11 @@ class Leader:
         return self.sender.next_offer(
             "n2", term=4, index_min=index_min, now=self.now, new_stamp=lambda: next(self.stamps)
         )
+
+    def refuse_and_scrub(self, index: int) -> None:
+        """Let the peer refuse a snapshot, which the leader's scrub then finds intact."""
+        self.sender.on_refusal("n2", index, self.now)
+        self.store.verified_suspicions = self.store.suspicions
 
     def sends(self, received: int, *, stamp: int = 99, index: int = 12) -> list[int]:
         """Deliver a response that reports `received` bytes, and return the offsets of the chunks sent next."""
@@ -160,9 +164,9 @@ class TestTheLeader:
     def test_refused_snapshot_is_logged_and_a_later_one_is_preferred(self, caplog) -> None:
         leader = Leader()
         leader.offer()
-        leader.sender.on_refusal("n2", 11, leader.now)
+        leader.refuse_and_scrub(11)
         assert leader.sends(40, stamp=1), "a refusal of another snapshot is out of date"
-        leader.sender.on_refusal("n2", 12, leader.now)
+        leader.refuse_and_scrub(12)
         (line,) = logged(caplog, "snapshot_transfer_refused")
         assert (line.levelname, line.peer, line.index) == ("ERROR", "n2", 12)
         assert leader.sends(0) == []
@@ -174,7 +178,7 @@ class TestTheLeader:
     def test_refused_snapshot_is_offered_again_if_no_later_one_comes(self) -> None:
         leader = Leader()
         leader.offer()
-        leader.sender.on_refusal("n2", 12, leader.now)
+        leader.refuse_and_scrub(12)
         assert leader.offer(after=6).index == 12
 
     @pytest.mark.parametrize("wishes", [(14, 20), (20, 14)])
@@ -190,20 +194,19 @@ class TestTheLeader:
         leader = Leader()
         leader.offer()
         for index, pause in enumerate([1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300], 12):
-            leader.sender.on_refusal("n2", index, leader.now)
+            leader.refuse_and_scrub(index)
             leader.receive_chunk(index + 1)
             assert leader.offer(after=pause - 0.5) is None
             assert leader.offer(after=0.5).index == index + 1
         leader.sender.finish_if_caught_up("n2", 23)
         leader.offer()
-        leader.sender.on_refusal("n2", 23, leader.now)
+        leader.refuse_and_scrub(23)
         leader.receive_chunk(24)
         assert leader.offer(after=1).index == 24
 
-    def test_refused_snapshot_with_attachments_is_verified_before_the_next_offer(self) -> None:
+    def test_refused_snapshot_is_verified_before_the_next_offer(self) -> None:
         leader = Leader()
         leader.offer()
-        leader.store.manifest = (AttachedFile("records/1.sst", 1, b""),)
         leader.sender.on_refusal("n2", 12, leader.now)
         leader.receive_chunk(13)
         assert leader.store.is_suspect
