@@ -151,7 +151,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
         "section", None, "When a node replaces its journal by a snapshot. May differ by node."
     ),
     "snapshots.after_entries": SettingDoc(
-        "entries", _SNAPSHOTS_RANGE, "Log entries between snapshots. A restart replays them."
+        "entries", _SNAPSHOTS_RANGE, "Most log entries between snapshots. A restart replays them."
     ),
     "snapshots.after_mib": SettingDoc("MiB", _SNAPSHOTS_RANGE, "Journal growth that triggers a snapshot before `after_entries`. "
         "While a follower catches up, the leader's journal may grow to four times both limits, "
