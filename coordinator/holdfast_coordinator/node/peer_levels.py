@@ -41,7 +41,7 @@ VERSION_CHARS_MAX: Final = 64
 """The maximum length of the version string that a peer reports."""
 
 NodeCondition = tuple[BacklogReport, SnapshotAge | None, tuple[int, int] | None]
-"""What a node tells its peers for throttle.py, snapshot_turns.py and diagnostics/divergence.py."""
+"""A node's snapshot backlog, the age of its last snapshot, and a recent log index with the digest of its lock table."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +91,7 @@ class FormatLevelTracker:
         snapshot_age: SnapshotAge | None = None,
         digest: tuple[int, int] | None = None,
     ) -> bytes:
-        """Encode the message that tells peers this node's version, log format `level`, initial limits and condition."""
+        """Encode this node's report to its peers: version, format level, initial limits, snapshot progress and state digest."""
         limits = None if initial_limits is None else encode_limits(initial_limits)
         own = self.supported
         versions = [MESSAGE_VERSION, own.lowest, own.highest, level, self._version]

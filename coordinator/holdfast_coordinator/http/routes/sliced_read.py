@@ -13,7 +13,7 @@ ReadSteps = Generator[int, None, T]
 """A read that yields the cost of its work, in keys examined. The lock table may change at every `yield`."""
 
 STEP_COST: Final = 2_000
-"""The cost at which a step ends: two to three milliseconds."""
+"""The number of keys that a read examines before it lets the event loop run, which takes two to three milliseconds."""
 
 
 class SlicedRead(Generic[T]):

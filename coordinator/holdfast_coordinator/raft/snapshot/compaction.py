@@ -338,7 +338,7 @@ class Compactor:
                 info, copy = await asyncio.to_thread(
                     self._wait_and_copy, job, self._start_subprocess(job)
                 )
-                while self._journal.durable_index < job.index and not self._is_stopped:  # noqa: ASYNC110 - rarely once
+                while self._journal.durable_index < job.index and not self._is_stopped:  # noqa: ASYNC110 - the journal has no event
                     await asyncio.sleep(DURABLE_POLL_SECONDS)
         except (SnapshotError, OSError) as error:
             if self._process is not None:

@@ -47,9 +47,9 @@ OUTPUT_BYTES_MAX: Final = 1 << 16
 
 
 class ForkedProcess:
-    """A child that calls `encode` and then executes `command`. The constructor raises `OSError` if it cannot fork.
+    """A fork of the node that serializes its state with `encode`, and then executes `command` to write the snapshot.
 
-    Call `communicate` exactly once, on any thread.
+    The constructor raises `OSError` if it cannot fork. Call `communicate` exactly once, on any thread.
     """
 
     def __init__(self, command: Sequence[str], encode: Callable[[], bytes]) -> None:

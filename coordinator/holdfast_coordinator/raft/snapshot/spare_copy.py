@@ -29,8 +29,9 @@ HEAD_BYTES: Final = 256 << 10
 
 
 class SpareCopy:
-    """A copy of the payload of `length` bytes that `read(offset, length)` returns. Its `head` has the manifest and the members.
+    """A second copy of a snapshot's payload, kept on disk so that a damaged snapshot file can be rewritten.
 
+    It copies `length` bytes from `read(offset, length)`. Only `head`, with the manifest and the members, stays in memory.
     With `syncs`, it is written in synced pieces, which is slow but spares the journal's syncs one large write. If the disk has no
     room, `head` has the whole payload.
 
@@ -69,7 +70,7 @@ class SpareCopy:
             )
 
     def read_payload(self) -> bytes:
-        """Return the whole payload, or raise `OSError` if the copy is damaged."""
+        """Return the snapshot's whole payload, or raise `OSError` if this spare copy is damaged."""
         payload = self.head + (self._rest.read(0, self.length) if self._rest else b"")
         if hashlib.sha256(payload).digest() != self._digest:
             raise OSError(errno.EIO, "the snapshot has no intact spare copy")
