@@ -410,7 +410,8 @@ class AsyncClient(ClusterCalls):
         """Decorate an `async def` that sends a payment, so that money moves once for each key and each outcome is booked.
 
         The function returns `Paid`, `Declined` or `Processing`, and the caller gets the payment's current outcome. Every
-        exception means that the outcome is unknown or not yet booked: deliver the message again, or leave it to `reconcile`.
+        exception means that the outcome is unknown or not yet booked: repeat the call, from your queue or from a sweep of your
+        pending rows. `reconcile` does not replace that, because a call that fails before its request leaves no record.
         Send `holdfast.current_grant().idempotency_key` to the provider. The arguments are stored until the key is finished.
 
         Args:
@@ -423,7 +424,8 @@ class AsyncClient(ClusterCalls):
             resend_for: The window after the first send in which a payment that `find` misses is resent. It must fit the provider's
                 idempotency window, and 0 means never. Later, a payment that was not made ends as `Declined("not_found")`.
             **keywords: `processing_max`, after which a processing payment is reported as in doubt; the default is 21 days.
-                Also `lock`, `payload`, `renamed` and `transaction` of `once`.
+                Also `lock`, `payload`, `renamed`, `transaction` and `wait` of `once`. A web view needs a shorter `wait` than the
+                default of 30 s, which is also the time after which gunicorn kills a worker.
 
         Returns:
             The decorator, which keeps the parameters of the function.

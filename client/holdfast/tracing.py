@@ -122,8 +122,10 @@ class SpanRecorder:
             span.set_attribute("error.type", loss[0].value)
         elif hold.error_type is not None and issubclass(hold.error_type, _CANCELLATIONS):
             outcome = "cancelled"
-        elif (
-            hold.is_attempt and hold.error_type is not None and issubclass(hold.error_type, Pending)
+        elif hold.is_attempt and (
+            hold.error_name
+            == Pending.__name__  # a payment that returns `Processing` raises nothing
+            or (hold.error_type is not None and issubclass(hold.error_type, Pending))
         ):
             outcome = "pending"
         elif hold.kept is not None and hold.kept.completion is not None:

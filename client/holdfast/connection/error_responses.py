@@ -49,7 +49,8 @@ def error_from_response(response: Response, keys: tuple[str, ...] = ()) -> error
         message = (
             f"{describe_keys(keys[:1])} was first used with different arguments, and its work may have happened. If a deploy has "
             "changed the parameters, give their earlier names in renamed=, or leave the new ones out of payload=. "
-            "Types count too: a provider's metadata has '5' where the call had 5"
+            "Types count too: a provider's metadata has '5' where the call had 5. "
+            "A new attempt after a decline, such as with another card, needs a new key"
         )
         return errors.PayloadMismatch(message, **common)
     if code == wire.Code.CLUSTER_REPLACED:

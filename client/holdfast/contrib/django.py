@@ -1,4 +1,4 @@
-"""A Django management command that runs under a distributed lock (extra: `django`).
+"""The client of a Django project, and a management command that runs under a distributed lock (extra: `django`).
 
     class Command(LockedCommand):
         lock = "reports/nightly"
@@ -6,7 +6,7 @@
         def handle(self, *args, **options):
             write_report(fence=self.grant.fence)
 
-`settings.HOLDFAST_ADDRESS` is the address of the cluster or store. `handle` never runs without the lock. If the lock is
+A command uses the same store as `get_client`. `handle` never runs without the lock. If the lock is
 lost, the command is interrupted (`KeyboardInterrupt` in the main thread, which rolls back its transactions) and ends with an
 error. Only a fencing token check at the resource can reject writes that the command has already sent.
 
@@ -25,13 +25,13 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import django
 from asgiref.sync import sync_to_async
 from django.apps import apps
-from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 from django.db import close_old_connections
 
 import holdfast
 from holdfast import exit_codes
+from holdfast.contrib._django_client import PROJECT_CLIENT, read_store_settings
 from holdfast.contrib._django_transactions import list_open
 from holdfast.contrib._intercept import intercept_method
 from holdfast.exits import is_work_failure
@@ -44,9 +44,26 @@ if TYPE_CHECKING:
     from holdfast.blocking import BlockingGrant
     from holdfast.grant import Grant
 
-__all__ = ["LockedCommand"]
+__all__ = ["LockedCommand", "get_client"]
 
 log: Final = logging.getLogger("holdfast")
+
+
+def get_client() -> holdfast.Client:
+    """Return the project's blocking client. Nothing is read or opened yet, so a module may keep it in a global name.
+
+    Each call of the client uses the store at `settings.HOLDFAST_ADDRESS`, or else the database that Django's default connection
+    names at that time. With SQLite, the store is a file beside the database. A call raises `ImproperlyConfigured` if there is no
+    such store. `settings.HOLDFAST_OPTIONS` has further arguments of `connect_sync`. A test gets an empty store like this:
+
+        def setUp(self):
+            self.enterContext(override_settings(HOLDFAST_ADDRESS=f"memory://{uuid4()}", HOLDFAST_OPTIONS={}))
+            self.addCleanup(get_client().close)
+
+    Returns:
+        The same client for every call. It connects again after `close`, and a `with` block does not close it.
+    """
+    return PROJECT_CLIENT
 
 
 class LockedCommand(BaseCommand):
@@ -161,7 +178,8 @@ class LockedCommand(BaseCommand):
     def _acquire(self, stack: ExitStack, key: str, options: dict[str, Any]) -> bool:
         """Hold `key` until `stack` is closed. Return False if the command is to be skipped."""
         interrupter = _LockLossInterrupter()
-        lock = stack.enter_context(_connect_from_settings()).lock(
+        address, client_options = read_store_settings()
+        lock = stack.enter_context(holdfast.connect_sync(address, **client_options)).lock(
             key,
             wait=self.lock_wait,
             ttl=self.lock_ttl,
@@ -205,15 +223,6 @@ def _warn_of_open_transactions(command: str) -> None:
                 command,
                 connection.alias,
             )
-
-
-def _connect_from_settings() -> holdfast.Client:
-    address = getattr(settings, "HOLDFAST_ADDRESS", None)
-    if not address:
-        raise ImproperlyConfigured(
-            "settings.HOLDFAST_ADDRESS is not set; set it to the URLs of the cluster's nodes or of another lock store"
-        )
-    return holdfast.connect_sync(address, **getattr(settings, "HOLDFAST_OPTIONS", {}))
 
 
 class _LockLossInterrupter:

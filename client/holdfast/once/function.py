@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from holdfast.grant import Grant
     from holdfast.locking.flows import Flow
     from holdfast.once.flow import ErrorKind
+    from holdfast.once.stuck_log import StuckLog
     from holdfast.once.transactions import CommitClient
     from holdfast.options import CallbackWrapper
     from holdfast.settings import Settings
@@ -103,6 +104,8 @@ class OnceFunction:
 
     call_type: ClassVar[type[OnceCall]] = OnceCall
     """The class that represents one call of the function."""
+    stuck_log: StuckLog | None = None
+    """The log of keys that cannot be finished. Only a payment handler has one."""
 
     def __init__(
         self,

@@ -103,6 +103,8 @@ class _SelfReconciling(Protocol):
 
     def reconcile(self, *, has_all_arguments: bool) -> Flow: ...
 
+    def log_failed_booking(self, error: Exception) -> None: ...
+
 
 class KeyLookup:
     """The reconciliation of one key: lock the key, ask the provider what happened, and record the answer."""
@@ -193,6 +195,8 @@ class KeyLookup:
         """Return `report`, changed to `failed` or `uncommitted` if the commit failed or the result has not reached the store."""
         kept = self._call.kept
         if commit_error is not None:
+            if isinstance(self._call, _SelfReconciling):
+                self._call.log_failed_booking(commit_error)
             name = type(commit_error).__name__
             return self._report("failed", f"its commit has failed: {name}: {commit_error}")
         if kept is None or kept.is_stored or report.outcome not in ("settled", "declined"):

@@ -28,6 +28,7 @@ from holdfast.once.backlog import WINDOW_SECONDS, LoadMeter
 from holdfast.once.due_keys import DueKeys, QueuedKey, rank_repeated_last
 from holdfast.once.reconcile import KeyLookup, find_reason_to_wait, is_repeated, report_pending
 from holdfast.once.restoring import ArgumentsUnavailable, restore_calls
+from holdfast.once.stuck_log import NEEDS_A_PERSON
 from holdfast.results.parsing import parse_closed_key
 from holdfast.results.reconciliation import UPGRADE_MESSAGE, ReconciledKey, Reconciliation
 from holdfast.runtime.boot_clock import boot_seconds
@@ -391,13 +392,17 @@ class Scheduler:
             is_cut_short = self.is_stopped and isinstance(turn.error, LockLost)
             if not (is_cut_short or type(turn.error) in self._logged_errors):
                 self._logged_errors.add(type(turn.error))
-                log.warning("reconcile has left a key in doubt", exc_info=turn.error)
+                log.warning("reconcile has left %r in doubt", report.key, exc_info=turn.error)
         elif report is not None and report.outcome not in _NEUTRAL_OUTCOMES:
             handler.count_answer(seconds, now)
         if report is None:
             self._total -= 1
-        else:
-            self._add_report(report)
+            return
+        if report.outcome == "no_arguments":
+            for function, _ in handler.functions:
+                if function.templates is handler.templates and function.stuck_log:
+                    function.stuck_log.report(report.key, NEEDS_A_PERSON, report.detail)
+        self._add_report(report)
 
     def _add_report(self, report: ReconciledKey) -> None:
         self.reports.append(report)

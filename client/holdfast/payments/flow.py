@@ -13,14 +13,24 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
-from holdfast.errors import AlreadyDone, InDoubt, Pending, Refused, Unsuitable
+from holdfast.errors import (
+    AlreadyDone,
+    HoldfastError,
+    InDoubt,
+    PayloadMismatch,
+    Pending,
+    Refused,
+    Unsuitable,
+)
 from holdfast.locking.flows import Complete, Mark
 from holdfast.once import commits
 from holdfast.once.flow import NOT_DONE, OnceCall, OnceDefinition
+from holdfast.once.stuck_log import NEEDS_A_PERSON, StuckLog
 from holdfast.once.undecided import find_swallowed_undecided_error
 from holdfast.payments.outcomes import (
     UNKNOWN,
@@ -28,6 +38,7 @@ from holdfast.payments.outcomes import (
     Outcome,
     Paid,
     Processing,
+    Reversed,
     Unknown,
     take_handled_error,
 )
@@ -75,6 +86,7 @@ class PaymentDefinition(OnceDefinition, Protocol):
     begins_with_lookup: bool
     resend_for: float
     processing_max: float
+    stuck_log: StuckLog
 
     def build_book_call(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], outcome: Decision
@@ -85,7 +97,7 @@ class PaymentDefinition(OnceDefinition, Protocol):
 class PaymentCall(OnceCall):
     """One call of a payment handler."""
 
-    __slots__ = ("_open_report",)
+    __slots__ = ("_booking", "_open_report")
 
     function: PaymentDefinition
     options: AttemptOptions
@@ -94,6 +106,8 @@ class PaymentCall(OnceCall):
 
     _open_report: tuple[KeyOutcome, str]
     """Why the key stays open, if the flow ends without an exception and without finishing it."""
+    _booking: Outcome | None
+    """The payment's outcome, from the time when this call begins to book it."""
 
     def attempt(self, report: Callable[[ResultSource], object]) -> Flow:
         """Return the payment's stored outcome, or else get the outcome from `find` or by sending the payment."""
@@ -101,7 +115,9 @@ class PaymentCall(OnceCall):
         self.options = replace(self.options, lookup=self.function.begins_with_lookup)
         outcome = yield from self._run(report, may_send=True)
         if outcome is None:
-            raise InDoubt(f"{self.keys[0]!r} is in doubt: {self._open_report[1]}", keys=self.keys)
+            error = InDoubt(f"{self.keys[0]!r} is in doubt: {self._open_report[1]}", keys=self.keys)
+            self._note_if_unrecorded(error)
+            raise error
         return outcome
 
     def settle(self, report: Callable[[ResultSource], object]) -> Flow:
@@ -140,8 +156,13 @@ class PaymentCall(OnceCall):
                 yield from self.take_key()
             except AlreadyDone as done:
                 if done.closed.key != self.keys[0]:
+                    self._add_note(done, "may")
                     raise
                 text = done.result
+            except HoldfastError as error:
+                if not isinstance(error, PayloadMismatch):
+                    self._add_note(error, "may")
+                raise
         elif not may_send:
             yield from self._confirm_uncommitted(decode_note(text))
         if text is not None:
@@ -150,11 +171,34 @@ class PaymentCall(OnceCall):
         outcome = None
         try:
             outcome = yield from self._continue(may_send=may_send)
+        except Exception as error:
+            self._note_if_unrecorded(error)
+            raise
         finally:
             report(
                 "executed" if self.has_run_body else "not_done" if outcome is None else "recovered"
             )
         return outcome
+
+    def _note_if_unrecorded(self, error: Exception) -> None:
+        """Add a note to `error` if this call has taken a new key, and has neither sent the payment nor recorded an outcome."""
+        hold = self.hold
+        if hold.response.attempt.recovering is None and hold.outcome == "no_effect":
+            is_from_store = isinstance(error, HoldfastError) and not isinstance(error, InDoubt)
+            self._add_note(error, "may" if is_from_store or hold.find_loss() else "will")
+
+    def _add_note(self, error: Exception, verb: str) -> None:
+        note = f"reconcile {verb} not see the payment {self.keys[0]!r}; repeat this call, from your queue or your pending rows"
+        if note not in getattr(error, "__notes__", ()):
+            with contextlib.suppress(AttributeError):  # a frozen exception takes no note
+                error.add_note(note)
+
+    def log_failed_booking(self, error: Exception) -> None:
+        """Log that `book` or its commit has raised `error`, if money has moved."""
+        if isinstance(outcome := getattr(self, "_booking", None), Paid | Reversed):
+            problem = f"is {type(outcome).__name__.lower()}, but cannot be booked"
+            detail = f"{type(error).__name__}: {error}"
+            self.function.stuck_log.report(self.keys[0], problem, detail, error)
 
     def _confirm_uncommitted(self, progress: Progress) -> Flow:
         """Ask the provider again about a payment booked in a still open transaction. Raise `InDoubt` if the outcome differs."""
@@ -306,9 +350,8 @@ class PaymentCall(OnceCall):
         try:
             return decode_note(self.hold.response.attempt.doubt_note)
         except ValueError as error:
-            raise InDoubt(
-                f"the recorded outcome of {self.keys[0]!r} cannot be read ({error}); upgrade this client, or {_RESOLVE}",
-                keys=self.keys,
+            raise self._ask_for_person(
+                f"the recorded outcome of {self.keys[0]!r} cannot be read ({error}); upgrade this client, or {_RESOLVE}"
             ) from error
 
     def _has_whole_history(self) -> bool:
@@ -334,9 +377,8 @@ class PaymentCall(OnceCall):
         if advanced == progress:
             return progress
         if len((note := advanced.encode_note()).encode()) > NOTE_BYTES_MAX:
-            raise InDoubt(
-                f"find reports {found!r} for {self.keys[0]!r}, whose stored result is too long to record that; {_RESOLVE}",
-                keys=self.keys,
+            raise self._ask_for_person(
+                f"find reports {found!r} for {self.keys[0]!r}, whose stored result is too long to record that; {_RESOLVE}"
             )
         yield Mark("pending", 0, note)
         if isinstance(advanced.outcome, Paid) and isinstance(found, Declined):
@@ -350,7 +392,12 @@ class PaymentCall(OnceCall):
 
     def _finish(self, progress: Progress, found: _Finding) -> Flow:
         """Book the unbooked outcomes, store the key's result unless the key must stay open, and return the caller's outcome."""
-        yield from self._book(progress)
+        try:
+            yield from self._book(progress)
+        except Exception as error:
+            self.log_failed_booking(error)
+            raise
+        self.hold.raise_if_lost()
         if progress.second_reference is not None or progress.contradiction is not None:
             return (yield from self._keep_decided_open(progress, found))
         if progress.unbooked:
@@ -362,7 +409,7 @@ class PaymentCall(OnceCall):
     def _book(self, progress: Progress) -> Flow:
         function = self.function
         if progress.unbooked:
-            self.hold.outcome = None
+            self.hold.outcome, self._booking = None, progress.outcome
         for each in progress.unbooked:
             orm = function.transaction.frameworks.sqlalchemy
             describe_changes = orm.watch_other_sessions(self.session) if orm else None
@@ -375,7 +422,6 @@ class PaymentCall(OnceCall):
                     f"so {self.keys[0]!r} stays open; commit them in book, or pass the session to payment as transaction=. "
                     f"What counts as a change is {change}"
                 )
-        self.hold.raise_if_lost()
 
     # -- keys that stay open
 
@@ -388,7 +434,6 @@ class PaymentCall(OnceCall):
         if progress.second_reference is not None:
             detail = f"it is {progress.outcome!r}, but the provider also reports {progress.second_reference!r} as paid; "
             detail += "refund or book that charge, and close the key with `holdfast resolve`"
-            log.error("%r may have been paid twice: %s", self.keys[0], detail)
             self._leave_open("review", detail, "SecondPayment")
         elif isinstance(found, Exception):
             self._leave_open("failed", f"{type(found).__name__}: {found}", type(found).__name__)
@@ -411,7 +456,6 @@ class PaymentCall(OnceCall):
         left_ms = CONFIRM_AFTER_MS - max(0, age_ms - seen.reported_at_ms)
         if seen.is_confirmed:
             detail += ", and has confirmed that; book it yourself, and then close the key with `holdfast resolve`"
-            log.error("%r needs a person: %s", self.keys[0], detail)
             self._leave_open("review", detail, "Contradicted")
         elif left_ms > 0:
             yield Mark("pending", left_ms)
@@ -424,7 +468,7 @@ class PaymentCall(OnceCall):
 
     def _keep_processing(self, found: Outcome | Unknown | None) -> Flow:
         """Schedule the next provider check of a `Processing` payment, unless `found` is None or `processing_max` has passed."""
-        function, key = self.function, self.keys[0]
+        function = self.function
         due_ms = self.hold.response.attempt.doubt_check_after_ms
         age = self._measure_first_age()
         if age is None:
@@ -447,7 +491,6 @@ class PaymentCall(OnceCall):
         if due_ms != 0:  # a further mark would restart the time for which it is overdue
             yield Mark("pending", 0)
         detail = f"it has been processing for {age / 86_400:.1f} days, which exceeds processing_max; {_RESOLVE}"
-        log.warning("%r needs a person: %s", key, detail)
         self._leave_open("review", detail, "ProcessingTooLong")
         return found
 
@@ -455,6 +498,20 @@ class PaymentCall(OnceCall):
         self._open_report = (outcome, detail)
         self.hold.error_name = error_name
         self.hold.outcome = "failed" if self.has_run_body else "no_effect"
+        # Until its check is due, a processing payment that is not found may only be ahead of the provider's lookup.
+        is_early = (
+            error_name in (None, "NotFound") and self.hold.response.attempt.doubt_check_after_ms
+        )
+        if outcome in ("review", "missing") and not is_early:
+            problem = (
+                "may have been paid twice" if error_name == "SecondPayment" else NEEDS_A_PERSON
+            )
+            self.function.stuck_log.report(self.keys[0], problem, detail)
+
+    def _ask_for_person(self, message: str) -> InDoubt:
+        """Log that this payment needs a person, and return the error for the caller."""
+        self.function.stuck_log.report(self.keys[0], NEEDS_A_PERSON, message)
+        return InDoubt(message, keys=self.keys)
 
     def _leave_unused(self) -> None:
         self.hold.outcome = "unused"

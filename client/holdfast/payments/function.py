@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, TypedDict, Unpack, get_a
 from holdfast.locking.flows import Call
 from holdfast.once.function import DAY, OnceFunction
 from holdfast.once.serialization.results import ResultCodec
+from holdfast.once.stuck_log import StuckLog
 from holdfast.options import is_number
 from holdfast.payments.flow import PaymentCall
 from holdfast.payments.outcomes import Outcome
@@ -47,6 +48,7 @@ class PaymentKeywords(TypedDict, total=False):
     payload: str | Sequence[str] | None
     renamed: Mapping[str, str]
     transaction: object
+    wait: Duration | None
 
 
 class PaymentFunction(OnceFunction):
@@ -84,6 +86,7 @@ class PaymentFunction(OnceFunction):
             )
         self.keeper.alternative = "look it up inside the handler"
         self.keeper.infers_classes = True
+        self.stuck_log: StuckLog = StuckLog()
         self._options_for = functools.partial(self._build_options, self._options_for)
         self.can_find: bool = find is not None
         # Even without `find`, `reconcile` can book outcomes and report in-doubt keys.
