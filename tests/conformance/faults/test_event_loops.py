@@ -229,6 +229,8 @@ for factory in (asyncio.new_event_loop, uvloop.new_event_loop):
             if "stop" in ending:
                 loop.stop()
             if "close" in ending:
+                # In debug mode, aiohttp also logs its ResourceWarning for a stream that was just moving to the leader.
+                loop.set_debug(False)
                 loop.close()
 """
 
