@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session
 
 import holdfast
 from holdfast import tracing
+from kit.payments import PAID, Shop
 
 
 @pytest.fixture
@@ -150,3 +151,21 @@ def test_hold_whose_result_waits_for_a_commit_is_no_error(holdfast_cluster, span
     with Session() as session, session.begin():
         holdfast_cluster.connect_sync().once("k", transaction=session)(lambda: 1)()
     assert (outcomes(spans("hold")), errors(spans())) == (["released"], [])
+
+
+@pytest.mark.parametrize(
+    ("outcome", "ending"),
+    [(holdfast.Processing(), "pending"), (holdfast.Declined("x"), "released"), (PAID, "released")],
+    ids=repr,
+)
+def test_payment_has_an_error_span_only_if_it_raises(holdfast_cluster, spans, outcome, ending):
+    hf, shop = holdfast_cluster.connect_sync(), Shop([outcome])
+    collect = hf.payment("{payment}", **shop.options)(shop.send)
+    assert collect("p", 5) == hf.settle(collect, "p", 5) == outcome
+    assert outcomes(spans("hold")) == [ending] * 2
+    assert all(each.status.is_ok for each in spans())
+    shop.status = None
+    shop.fail("response")
+    with pytest.raises(TimeoutError):
+        collect("q", 5)
+    assert not spans("hold")[-1].status.is_ok

@@ -6,7 +6,7 @@ import contextvars
 from contextlib import suppress
 
 import pytest
-from sqlalchemy import text
+from sqlalchemy import event, text
 from sqlalchemy.orm import Session
 
 from holdfast import Declined, InDoubt, Processing, Reversed
@@ -214,3 +214,18 @@ def test_forgotten_commit_is_logged_once(shop, provider, caplog):
         assert "commit the transaction" not in caplog.text
         cluster.advance_sync(60)
         assert caplog.text.count("commit the transaction") == 1
+
+
+@only_alchemy
+def test_failed_commit_of_the_reconciler_is_logged_as_an_error(shop, provider, collect, caplog):
+    provider.fail("response")
+    with pytest.raises(TimeoutError):
+        collect("o")
+
+    def refuse(_session):
+        raise ViewFailed
+
+    event.listen(shop.database.session, "before_commit", refuse, once=True)
+    assert [each.outcome for each in shop.hf.reconcile(collect, older_than=0).keys] == ["failed"]
+    (error,) = (each.message for each in caplog.records if each.levelname == "ERROR")
+    assert f"{KEY.format(order='o')!r} is paid, but cannot be booked" in error

@@ -98,7 +98,7 @@ def build_address(connection: Any) -> str:
     name, given = str(database["NAME"] or ""), database["OPTIONS"]
     if vendor == "sqlite" and name and not re.search(":memory:|mode=memory", name):
         path = unquote(urlsplit(name).path) if name.startswith("file:") else name
-        return f"sqlite:///{os.path.realpath(path)}-holdfast"
+        return f"sqlite:///{os.path.realpath(path)}.holdfast"
     if vendor == "postgresql" and (name or "service" in given):
         options = {key: value for key, value in given.items() if not _NOT_FOR_LIBPQ.fullmatch(key)}
         if role := given.get("assume_role"):

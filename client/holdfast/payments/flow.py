@@ -190,7 +190,7 @@ class PaymentCall(OnceCall):
     def _add_note(self, error: Exception, verb: str) -> None:
         note = f"reconcile {verb} not see the payment {self.keys[0]!r}; repeat this call, from your queue or your pending rows"
         if note not in getattr(error, "__notes__", ()):
-            with contextlib.suppress(AttributeError):  # a frozen exception takes no note
+            with contextlib.suppress(AttributeError, TypeError):  # a frozen exception takes no note
                 error.add_note(note)
 
     def log_failed_booking(self, error: Exception) -> None:

@@ -214,7 +214,8 @@ export class Client {
   /**
    * Return a function that moves money once for each key, books each outcome, and returns the payment's outcome.
    *
-   * If that function throws, the outcome is unknown or not yet booked: deliver the message again.
+   * If that function throws, the outcome is unknown or not yet booked: repeat the call, from your queue or from a sweep of your
+   * pending rows. `reconcile` does not replace that, because a call that fails before its request leaves no record.
    *
    * @param key A template such as `payments/{payment}/collect`, which names properties of the arguments.
    * @param send Sends the request, with the attempt's `idempotencyKey`. It runs only after `find` has returned null.

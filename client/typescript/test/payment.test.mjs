@@ -4,9 +4,16 @@ import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { after, test } from "node:test";
 import { inspect } from "node:util";
-import { InDoubt, LockLost, NOT_DONE, PayloadMismatch, UNKNOWN } from "../dist/index.mjs";
+import {
+  InDoubt,
+  LockLost,
+  NOT_DONE,
+  NotAcquired,
+  PayloadMismatch,
+  UNKNOWN,
+} from "../dist/index.mjs";
 import { connect, post } from "./cluster.mjs";
-import { watchWarnings } from "./kit.mjs";
+import { range, watchWarnings } from "./kit.mjs";
 
 const hf = connect();
 after(() => hf.close());
@@ -325,4 +332,39 @@ test("a batch beyond the client's places is paid once each, beside an unrelated 
   const outcomes = await hf.withLock(prefix, payAll);
   assert.ok(outcomes.every((each) => each.status === "paid"));
   assert.deepEqual([sent.length, new Set(sent).size, new Set(booked).size], [600, 600, 600]);
+});
+
+test("only the error of a call that leaves no record says that reconcile will not see it", async () => {
+  const [first, sent, later] = ["first", "sent", "later"].map((each) => new Error(each));
+  const frozen = Object.freeze(new Error("frozen"));
+  const { call, key, reconcile } = script([first, frozen, null, sent, later, PAID]);
+  for (const each of [first, frozen]) await assert.rejects(call(), (error) => error === each);
+  assert.equal(await reconcile(), undefined);
+  assert.match(inspect(first), new RegExp(`reconcile will not see the payment '${key}'`));
+  for (const each of [sent, later])
+    await assert.rejects(call(), (error) => error === each && !error.holdfastNote);
+  assert.equal(await reconcile(), "settled");
+});
+
+test("waitMs ends the wait of a duplicate", { timeout: 25_000 }, async () => {
+  const duplicate = async () => {
+    const error = await call().catch((each) => each);
+    assert.ok(error instanceof NotAcquired);
+    assert.match(error.holdfastNote, /may not see/);
+    return PAID;
+  };
+  const { call } = script([null, duplicate], { waitMs: 0 });
+  assert.deepEqual(await call(), PAID);
+});
+
+test("each paid payment that cannot be booked gives one error, up to thirty in a minute", async (t) => {
+  const { mock } = t.mock.method(process, "emitWarning", () => {});
+  const find = ({ id }) => (id === "0" ? DECLINED : PAID);
+  const { call, prefix } = script([], { find, book: () => Promise.reject(LOST) });
+  for (const id of [0, 1, 1]) await assert.rejects(call({ id: String(id) }), /timeout/);
+  const listErrors = () => mock.calls.map((each) => each.arguments[0]);
+  const summary = listErrors().map(({ code, key, cause }) => [code, key, cause]);
+  assert.deepEqual(summary, [["HOLDFAST_PAYMENT_STUCK", `${prefix}/1`, LOST]]);
+  await Promise.allSettled(range(40, (id) => call({ id: String(id) })));
+  assert.equal(listErrors().length, 30);
 });

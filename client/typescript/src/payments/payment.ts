@@ -10,7 +10,16 @@
 import { inspect, isDeepStrictEqual } from "node:util";
 import { now } from "../connection/clock.js";
 import { untilAborted } from "../connection/gate.js";
-import { InDoubt, Pending, Refused, UnknownOutcome, Unsuitable, warn } from "../errors.js";
+import {
+  HoldfastError,
+  InDoubt,
+  PayloadMismatch,
+  Pending,
+  Refused,
+  UnknownOutcome,
+  Unsuitable,
+  warn,
+} from "../errors.js";
 import type { Attempt } from "../grant.js";
 import {
   type Arguments,
@@ -35,6 +44,7 @@ import {
 } from "../wire.js";
 import { checkOutcome, type Decision, type Outcome, type Processing, UNKNOWN } from "./outcomes.js";
 import * as record from "./progress.js";
+import { NEEDS_A_PERSON, StuckLog } from "./stuck.js";
 
 /** The time after which a request that has not reached the provider is assumed never to arrive. */
 const LATE_REQUEST_MS = HOUR_MS;
@@ -69,6 +79,8 @@ export interface PaymentOptions<
   resendForMs: number;
   /** The time after the first request from which a processing payment needs a person. The default is 21 days. */
   processingMaxMs?: number;
+  /** How long to wait for a concurrent call. The default is 30,000. */
+  waitMs?: number;
 }
 
 export type PaymentFunction<Args> = OnceFunction<Args, Outcome>;
@@ -78,6 +90,7 @@ export class PaymentDefinition extends Definition {
   readonly payment: PaymentOptions<Arguments> & { processingMaxMs: number };
   /** Whether a call takes a new key as a lookup, so that a crash in `find` leaves no doubt. That costs one more commit. */
   beginsWithLookup: boolean;
+  readonly stuckLog = new StuckLog();
   #hasWarnedOfUnreadKey = false;
 
   constructor(key: string, send: Definition["body"], options: PaymentOptions<Arguments>) {
@@ -86,7 +99,7 @@ export class PaymentDefinition extends Definition {
     checkNames(
       "payment",
       options,
-      "find, book, resendForMs, processingMaxMs, lock, payload, defaults, revive",
+      "find, book, resendForMs, processingMaxMs, lock, payload, defaults, revive, waitMs",
     );
     const { find, book, resendForMs, processingMaxMs = PROCESSING_MAX_MS, ...shared } = options;
     if (typeof find !== "function" && find !== null)
@@ -200,6 +213,23 @@ export class PaymentCall extends OnceCall {
         "payment needs format level 9, and a node runs an older version; upgrade all nodes",
         { cause },
       );
+    }
+  }
+
+  /** Add a note to the error of a call that has neither sent the payment nor recorded an outcome. */
+  protected override async readOrRun(work: () => Promise<unknown>): Promise<unknown> {
+    let isHeld = false;
+    try {
+      return await super.readOrRun(() =>
+        work().finally(() => (isHeld = this.hold.remainingMs() > 0)),
+      );
+    } catch (error) {
+      const isRecorded = this.hold?.response.recovering !== undefined || this.outcome === "failed";
+      if (isRecorded || error instanceof PayloadMismatch) throw error;
+      const isFromCluster = error instanceof HoldfastError && !(error instanceof InDoubt);
+      const note = `reconcile ${isHeld && !isFromCluster ? "will" : "may"} not see the payment '${this.key}'; repeat this call, from your queue or your pending rows`;
+      Reflect.set(Object(error), "holdfastNote", note); // a frozen error or a primitive takes no note
+      throw error;
     }
   }
 
@@ -358,7 +388,7 @@ export class PaymentCall extends OnceCall {
     try {
       return record.decodeNote(this.hold.response.doubt_note);
     } catch (error) {
-      throw this.#buildDoubt(
+      throw this.#askForPerson(
         `its recorded outcome cannot be read (${error}); upgrade this client, or ${RESOLVE}`,
       );
     }
@@ -386,7 +416,7 @@ export class PaymentCall extends OnceCall {
     if (advanced === progress) return progress;
     const note = record.encodeNote(advanced);
     if (Buffer.byteLength(note) > TEXT_BYTES_MAX)
-      throw this.#buildDoubt(
+      throw this.#askForPerson(
         `find reports ${inspect(found)}, but its stored result is too long to record that; ${RESOLVE}`,
       );
     await this.report(this.hold.mark("pending", 0, note));
@@ -404,7 +434,17 @@ export class PaymentCall extends OnceCall {
     if (progress.unbooked.length > 0) this.outcome = "failed";
     for (const each of progress.unbooked) {
       this.hold.throwIfLost();
-      await this.#callUser(() => book(this.args, { ...each }, this.attempt));
+      try {
+        await this.#callUser(() => book(this.args, { ...each }, this.attempt));
+      } catch (cause) {
+        const { status } = progress.outcome as Decision;
+        const detail = cause instanceof Error ? String(cause) : inspect(cause);
+        if (status !== "declined")
+          this.definition.stuckLog.report(this.key, `is ${status}, but cannot be booked`, detail, {
+            cause,
+          });
+        throw cause;
+      }
     }
     this.hold.throwIfLost();
     if (progress.secondReference !== undefined || progress.contradiction)
@@ -424,7 +464,6 @@ export class PaymentCall extends OnceCall {
     let processing = isProcessing(lookup.found) ? lookup.found : buildProcessing();
     if (secondReference !== undefined) {
       const detail = `it is ${inspect(outcome)}, but the provider also reports '${secondReference}' as paid; refund or book that charge, and close the key with \`holdfast resolve\``;
-      warn(`'${this.key}' may have been paid twice: ${detail}`);
       this.#leaveOpen("review", detail, "SecondPayment");
     } else if (lookup.found === undefined) {
       this.#leaveOpen("failed", String(lookup.error), this.errorName);
@@ -444,7 +483,6 @@ export class PaymentCall extends OnceCall {
     const leftMs = record.CONFIRM_AFTER_MS - Math.max(0, ageMs - (seen.reportedAtMs ?? 0));
     if (seen.isConfirmed) {
       const advice = `${detail}, and has confirmed that; book it yourself, and then close the key with \`holdfast resolve\``;
-      warn(`'${this.key}' needs a person: ${advice}`);
       this.#leaveOpen("review", advice, "Contradicted");
     } else if (leftMs > 0) {
       await this.report(this.hold.mark("pending", leftMs));
@@ -476,7 +514,6 @@ export class PaymentCall extends OnceCall {
     // A further mark would restart the time for which the key is overdue.
     if (dueMs !== 0) await this.report(this.hold.mark("pending", 0));
     const detail = `it has been processing for ${(ageMs / DAY_MS).toFixed(1)} days, which exceeds processingMaxMs; ${RESOLVE}`;
-    warn(`'${this.key}' needs a person: ${detail}`, "overdue");
     this.#leaveOpen("review", detail, "ProcessingTooLong");
     return found;
   }
@@ -484,6 +521,17 @@ export class PaymentCall extends OnceCall {
   #leaveOpen(outcome: Verdict[0], detail: string, errorName?: string): undefined {
     this.#openReport = [outcome, detail];
     [this.outcome, this.errorName] = [this.#hasSent ? "failed" : "no_effect", errorName];
+    // Until its check is due, a processing payment that is not found may only be ahead of the provider's lookup.
+    const isEarly =
+      (!errorName || errorName === "NotFound") && this.hold.response.doubt_check_after_ms;
+    const problem = errorName === "SecondPayment" ? "may have been paid twice" : NEEDS_A_PERSON;
+    if ((outcome === "review" || outcome === "missing") && !isEarly)
+      this.definition.stuckLog.report(this.key, problem, detail);
+  }
+
+  #askForPerson(detail: string): InDoubt {
+    this.definition.stuckLog.report(this.key, NEEDS_A_PERSON, detail);
+    return this.#buildDoubt(detail);
   }
 
   #buildDoubt(detail: string): InDoubt {

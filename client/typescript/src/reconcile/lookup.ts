@@ -19,7 +19,8 @@ import {
 } from "../errors.js";
 import { type Core, type Definition, NOT_DONE, type OnceCall, PENDING_NOT_FOUND } from "../once.js";
 import { checkNames, checkRange } from "../options.js";
-import { PaymentCall } from "../payments/payment.js";
+import { PaymentCall, PaymentDefinition } from "../payments/payment.js";
+import { NEEDS_A_PERSON } from "../payments/stuck.js";
 import { type ClosedKey, type ClosedPage, type Doubt, HOUR_MS } from "../wire.js";
 import { ArgumentUnavailable, restoreCalls, type RestoredCall } from "./restoring.js";
 import type { KeyOutcome, Verdict } from "./verdict.js";
@@ -187,9 +188,22 @@ export async function lookUpKey(
   settings: Settings,
   patience: AbortSignal,
 ): Promise<Verdict> {
+  const fitting = definitions.filter((each) => isKeyOf(each, closed));
+  const verdict = await restoreAndLookUp(core, fitting, closed, settings, patience);
+  if (verdict[0] === "no_arguments" && fitting[0] instanceof PaymentDefinition)
+    fitting[0].stuckLog.report(closed.key, NEEDS_A_PERSON, verdict[1] ?? "");
+  return verdict;
+}
+
+async function restoreAndLookUp(
+  core: Core,
+  [definition, ...others]: Definition[],
+  closed: ClosedKey,
+  settings: Settings,
+  patience: AbortSignal,
+): Promise<Verdict> {
   const waitMs = settings.concurrency === 1 ? 0 : CONCURRENT_WAIT_MS;
   const remedy = "deliver the message again, or resolve the key";
-  const [definition, ...others] = definitions.filter((each) => isKeyOf(each, closed));
   if (others.length > 0)
     return ["no_arguments", "the key fits several functions; give each its own key template"];
   let calls: RestoredCall[];

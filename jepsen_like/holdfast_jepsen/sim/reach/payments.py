@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from holdfast.once.stuck_log import StuckLog
 from holdfast.payments.flow import NOT_FOUND, PaymentCall
 from holdfast.payments.outcomes import Declined, Paid, Processing, Reversed
 from holdfast.payments.progress import Progress
@@ -48,6 +49,9 @@ def _is_recent(call: PaymentCall) -> bool:
 # fmt: off
 PROBES: Final[tuple[Probe, ...]] = (
     Probe("a payment is sent again", PaymentCall, "_send", before=lambda call: call.hold.response.attempt.recovering),
+    Probe("a call fails without a record, so only its repeat finishes it", PaymentCall, "_add_note",
+          before=lambda call, _, verb: verb == "will"),
+    Probe("a failed booking is logged", StuckLog, "report", before=lambda _, key, problem, *rest: "booked" in problem),
     Probe("settle finds no news of a finished payment", PaymentCall, "_finish",
           before=lambda call, progress, _: call.options.reopen and not progress.unbooked and not progress.contradiction),
     _probe_advance("an unfound payment is declined", lambda old, found, new: found is NOT_FOUND),
