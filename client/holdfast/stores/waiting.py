@@ -115,7 +115,7 @@ class Listener(ABC):
         self._clock = clock
         self._task: asyncio.Task[None] | None = None
         self._connect_attempted = asyncio.Event()
-        self._is_listening = self._is_closed = False
+        self._is_listening = self._is_closed = self._has_warned = False
 
     async def ensure_listening(self) -> bool:
         """Start listening if necessary, and return whether notifications are being received."""
@@ -135,6 +135,7 @@ class Listener(ABC):
 
     def _note_attempt(self, *, is_listening: bool) -> None:
         self._is_listening = is_listening
+        self._has_warned &= not is_listening
         self._connect_attempted.set()
         self._wakes.wake_all()  # earlier notifications were missed
 
@@ -145,9 +146,15 @@ class Listener(ABC):
             except self.errors as error:
                 if self._is_closed:
                     return None  # a connection error can mask this task's cancellation
-                log.warning("%s failed, so waiters poll instead: %s", self._name, error)
+                if not self._has_warned:
+                    self._has_warned = True
+                    log.warning("%s failed, so waiters poll instead: %s", self._name, error)
             self._note_attempt(is_listening=False)
             await self._clock.sleep_until(self._clock.now() + RECONNECT_SECONDS)
+            if not self._wakes.by_number:
+                self._task = None  # the next waiter starts another
+                self._connect_attempted.clear()
+                return None
 
 
 _polling: Final = ProcessLocal(
