@@ -30,12 +30,24 @@ if TYPE_CHECKING:
 
     from holdfast.stores.capabilities import Capabilities
 
-STORES = ("memory", "sqlite", "postgres", "mysql", "mariadb", "redis", "cluster", "plain")
-"""`cluster` is asked over the stream, as by default; `plain` is the same cluster, asked by a request for each call."""
+STORES = (
+    "memory",
+    "sqlite",
+    "postgres",
+    "mysql",
+    "mariadb",
+    "redis",
+    "sharded",
+    "cluster",
+    "plain",
+)
+"""`cluster` is asked over the stream, as by default; `plain` is the same cluster, asked by a request for each call.
+`sharded` is a Redis Cluster of three nodes."""
 NETWORKED = ("postgres", "mysql", "mariadb", "redis", "cluster", "plain")
 CLUSTERS = ("cluster", "plain")
 NEEDS = {
     **{each: f"{each}_server" for each in ("postgres", "mysql", "mariadb", "redis")},
+    "sharded": "redis_server",
     **dict.fromkeys(CLUSTERS, "node_processes"),
 }
 COLUMNS = (*STORES, "testing")

@@ -11,15 +11,19 @@ from typing import TYPE_CHECKING, Final
 
 import pytest
 import redis
+from redis.crc import key_slot
 
+from holdfast.stores.redis.functions import PREFIX
 from holdfast_jepsen.servers import CannotStart
 from holdfast_jepsen.servers.redis import RedisServer
+from holdfast_jepsen.servers.redis_cluster import run_cluster_command, run_redis_cluster
 from kit.requirements import cannot_run
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 GIVEN: Final = "HOLDFAST_TEST_REDIS"
+SLOT: Final = key_slot(PREFIX.encode())
 
 
 @pytest.fixture(scope="session")
@@ -31,6 +35,32 @@ def redis_server() -> Iterator[RedisServer]:
         except (CannotStart, OSError) as error:
             cannot_run("redis", str(error))
         yield server
+
+
+@pytest.fixture(scope="session")
+def redis_cluster(redis_server: RedisServer) -> Iterator[list[RedisServer]]:
+    """Yield the three nodes of the Redis Cluster that the test run shares. `redis_server` declares the requirement."""
+    with contextlib.ExitStack() as stack:
+        try:
+            nodes = stack.enter_context(run_redis_cluster())
+        except CannotStart as error:
+            cannot_run("redis-cluster", str(error))
+        yield nodes
+
+
+def order_by_ownership(nodes: list[RedisServer]) -> list[RedisServer]:
+    """Return the nodes of a Redis Cluster, beginning with the one that has Holdfast's slot."""
+    ranges = run_cluster_command(nodes[0], "SLOTS")
+    (port,) = (owner[1] for first, last, owner in ranges if first <= SLOT <= last)
+    return sorted(nodes, key=lambda node: node.port != port)
+
+
+@pytest.fixture
+def sharded_url(redis_cluster: list[RedisServer]) -> str:
+    """Empty the Redis Cluster, and return the URL of a node that redirects Holdfast's calls."""
+    owner, _, other = order_by_ownership(redis_cluster)
+    owner.empty()
+    return other.url
 
 
 if os.environ.get(GIVEN):

@@ -171,7 +171,7 @@ def parse_store_address(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> 
 
 
 def _refuse_redis_topologies(url: str) -> None:
-    """Raise `ValueError` if `url` names Redis Sentinel, Redis Cluster or another Redis scheme that the driver does not support."""
+    """Raise `ValueError` if `url` names Redis Sentinel, several hosts, or a Redis scheme that the driver does not support."""
     scheme = _scheme(url)
     kind, *variants = re.split(r"[+-]", scheme)
     if kind not in ("redis", "rediss", "unix", "sentinel", "sentinels", "rediscluster"):
@@ -184,8 +184,8 @@ def _refuse_redis_topologies(url: str) -> None:
     hosts = _HOSTS.match(_escape_password(url))
     if "cluster" in scheme or (hosts is not None and re.search("[,;]", hosts["hosts"])):
         raise ValueError(
-            f"{mask_passwords(url)} is not supported: the locks and their token counter must be on one Redis server, so "
-            "Redis Cluster and lists of hosts cannot work. Give the address of one primary (redis://host:6379/0)"
+            f"{mask_passwords(url)} is not supported: give the address of one Redis server (redis://host:6379/0). "
+            "In cluster mode any node will do, because the client follows its redirection"
         )
     if variants:
         raise ValueError(

@@ -250,10 +250,11 @@ REDIS: Final = Capabilities(
     notes={
         "fencing": "Tokens follow the server's clock, so they rise even if the server has lost data. They can repeat if this "
         "clock is set back, or if a replica with a slower clock takes over.",
-        "durability": "One primary. With `appendonly yes` and `appendfsync always` a restart loses no lock. A server that may "
-        "evict locks (`maxmemory-policy allkeys-...`) is refused.",
+        "durability": "One primary, also in cluster mode. With `appendonly yes` and `appendfsync always` a restart loses no lock. "
+        "A server that may evict locks (`maxmemory-policy allkeys-...`) is refused.",
         "failover": "Replication is asynchronous, so a replica that is promoted may lack the last grants. Their holders learn "
-        "it at the next renewal; until then a key can have two holders.",
+        "it at the next renewal; until then a key can have two holders. Even in a planned failover, the old and the new primary "
+        "can grant the same keys for some seconds; `min-replicas-to-write` shortens that time.",
         "fairness": "In the order of arrival. A waiter that died is skipped when its session expires.",
         "waiting": "Pub/sub. A waiter also polls every few seconds.",
     },

@@ -72,9 +72,11 @@ class RedisServer:
     def start(self, *, until_loaded: bool = True) -> None:
         """Start the server, and wait until it responds. With `until_loaded`, also wait until it has loaded its saved data."""
         log = self._directory / "log"
+        config = self._directory / "redis.conf"
+        config.touch()  # a Sentinel does not start without one
         with log.open("wb") as output:
             self._process = subprocess.Popen(  # noqa: S603 - a fixed command
-                [*self._before, _binary(), "--port", str(self.port), "--bind", "127.0.0.1", "--save", "",
+                [*self._before, _binary(), config, "--port", str(self.port), "--bind", "127.0.0.1", "--save", "",
                  "--appendonly", "no", "--dir", self._directory,
                  "--repl-diskless-sync", "yes", "--repl-diskless-sync-delay", "0", *self.settings],
                 stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,

@@ -11,6 +11,7 @@ import holdfast
 from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM, next_fence
 from holdfast.stores.redis import scripts as redis_scripts
 from holdfast.stores.redis.functions import PREFIX
+from holdfast_jepsen.raw_calls import raw_call
 from kit.waiting import until
 
 
@@ -36,6 +37,16 @@ async def test_scripts_are_reloaded_after_script_flush(redis_url: str) -> None:
             server.script_flush()
             assert not await client.acquire_lock("k")
             assert await client.release_lock("k")
+
+
+async def test_wait_that_times_out_is_refused_without_a_retry(redis_url: str) -> None:
+    async with holdfast.connect(redis_url, ttl=600.0) as client:
+        assert await client.acquire_lock("k")
+        transport, session = client._transport, {"session": "a" * 32}
+        await raw_call(transport, "redis", "/sessions", session | {"ttl_ms": 60_000}, 60.0)
+        body = session | {"request_id": 1, "key": "k", "wait_ms": 50}
+        response = await raw_call(transport, "redis", "/locks/acquire", body, 60.0)
+        assert response.body["code"] == "wait_timeout"
 
 
 async def test_waiter_is_woken_by_pubsub(redis_url: str) -> None:

@@ -21,10 +21,13 @@ from redis.backoff import NoBackoff
 
 from holdfast.connection.transport import NotSent
 from holdfast.stores.base import Refusal
+from holdfast.stores.redis.functions import PREFIX
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+
+    from holdfast.stores.redis.route import Node
 
 CONNECT_SECONDS: Final = 2.0
 RESPONSE_TIMEOUT_SECONDS: Final = 5.0
@@ -32,7 +35,15 @@ RESPONSE_TIMEOUT_SECONDS: Final = 5.0
 CONNECTIONS_MAX: Final = 64
 """The maximum number of Redis connections of a client's event loop. More would only queue inside the server."""
 
+SETUP_MISTAKES: Final[Mapping[str, str]] = {
+    "unknown command": "the server is a Sentinel or has a command disabled; use the address of a primary that has the command",
+    "SELECT is not allowed": "Redis in cluster mode has only database 0; end the address with /0",
+    "DB index is out of range": "Redis has no database with this number; end the address with /0",
+    "DENIED": "Redis is in protected mode; give its user a password",
+}
+"""The explanation of each error that shows a wrong address or configuration, by the error's first words."""
 REJECTION_CAUSES: Final[Mapping[str, str]] = {
+    **SETUP_MISTAKES,
     # Found at a script's first write, and at no later one: `scriptVerifyWriteCommandAllow` and `scriptVerifyOOM` of Redis 7 and
     # later; before that the role, the disk and the memory are judged once for a script.
     "READONLY": "Redis is a read-only replica; use the address of the primary",
@@ -46,7 +57,7 @@ REJECTION_CAUSES: Final[Mapping[str, str]] = {
     # Found when the node looks for the slot of the keys, before the script runs.
     "CLUSTERDOWN": "the Redis cluster is down",
     "TRYAGAIN": "the Redis cluster is moving these keys",
-    "MOVED": "another node of the Redis cluster has these keys; use its address",
+    "MOVED": "another node of the Redis cluster has these keys; give a TCP address, and let every node announce its host",
     "ASK": "the Redis cluster is moving these keys",
     "CROSSSLOT": "Redis does not map keys with the same hash tag to one slot",
 }
@@ -56,8 +67,9 @@ _ACCESS_CODES: Final = {
     "WRONGPASS": Code.UNAUTHENTICATED,
     "NOPERM": Code.FORBIDDEN,
 }
+_ACL_HINT: Final = f"; the ACL must allow ~{PREFIX}* and the commands in docs/operations/redis.md"
 _CODE: Final = re.compile(rf"\b({'|'.join((*REJECTION_CAUSES, *_ACCESS_CODES))})\b")
-_PERMISSION_ERROR: Final = re.compile(r"\bACL\b|user executing the script")
+_PERMISSION_ERROR: Final = re.compile(r"\bACL\b|NOPERM|user executing the script")
 _CODES_BY_TYPE: Final[Mapping[type[exceptions.RedisError], str]] = {
     exceptions.ReadOnlyError: "READONLY",
     exceptions.OutOfMemoryError: "OOM",
@@ -79,13 +91,15 @@ class CommandRejected(Exception):
     """Redis rejected a command without executing it. `code` is the Redis error code."""
 
     def __init__(self, code: str, message: str) -> None:
-        super().__init__(message)
+        # The arguments of an unknown command include the secret session id.
+        super().__init__(message.partition(", with args")[0])
         self.code = code
 
     def to_refusal(self, shown: str) -> Refusal:
         """Convert this rejection by the server at `shown` to a refusal that the client does not retry."""
         if self.code in _ACCESS_CODES:
-            return Refusal(_ACCESS_CODES[self.code], f"{shown}: {self}")
+            hint = _ACL_HINT if self.code == "NOPERM" else ""
+            return Refusal(_ACCESS_CODES[self.code], f"{shown}: {self}{hint}")
         cause = REJECTION_CAUSES.get(self.code, "Redis rejects writes")
         return Refusal(Code.OVERLOADED, f"{cause} ({self})", lasting=True)
 
@@ -124,17 +138,21 @@ def create_pool(url: str) -> ConnectionPool:
 
 
 async def get_connection(
-    pool: ConnectionPool, on_connect: Callable[[Any], None] | None = None
+    pool: ConnectionPool, on_connect: Callable[[Any], None] | None = None, node: Node | None = None
 ) -> Any:
     """Take a ready connection from the pool. The caller returns it with `pool.release`. `on_connect` is called if it is new.
 
     This avoids `get_connection`, which needs a command name before redis-py 5.3 and warns about one afterwards, and which
     reuses a connection that was cancelled during login. It raises `CommandRejected` or the library's errors.
+    `node` replaces the pool's host and port.
     """
     connection = pool.get_available_connection()  # type: ignore[no-untyped-call]
     if on_connect is not None:
         connection.register_connect_callback(on_connect)
     try:
+        if node is not None and node != (connection.host, connection.port):
+            await connection.disconnect(nowait=True)
+            connection.host, connection.port = node
         await pool.ensure_connection(connection)
         # Version 8 takes the end of a closed connection for a maintenance notification.
         if hasattr(connection, "can_read") and await connection.can_read():
@@ -174,10 +192,12 @@ def pack_command(connection: Any, command: tuple[object, ...]) -> list[bytes]:
 
 
 def unreachable_error(shown: str, error: Exception) -> NotSent:
-    """Build the `NotSent` error for a failed connection. A rejected certificate makes the error permanent."""
+    """Build the `NotSent` error for a failed connection. A rejected certificate or another protocol makes the error permanent."""
     causes: list[BaseException] = [error]
     while (cause := causes[-1].__cause__ or causes[-1].__context__) is not None:
         causes.append(cause)
+    if isinstance(error, exceptions.InvalidResponse):
+        return NotSent(f"{shown} is not a Redis; check the port ({error})", is_lasting=True)
     is_lasting = any(isinstance(each, ssl.SSLCertVerificationError) for each in causes)
     return NotSent(f"{shown} cannot be reached: {error}", is_lasting=is_lasting)
 
@@ -193,9 +213,12 @@ def classify_script_error(error: Exception) -> CommandRejected | None:
 def parse_first_write_error(message: str) -> CommandRejected:
     """Parse the error of a script's first write, which guarantees that the script had no effect."""
     found = _CODE.search(message)
+    if _PERMISSION_ERROR.search(message):
+        return CommandRejected("NOPERM", message.strip())
     if found is None:
-        code = "NOPERM" if _PERMISSION_ERROR.search(message) else "ERR"
-        return CommandRejected(code, message.strip())
+        return CommandRejected(
+            "unknown command" if "Unknown" in message else "ERR", message.strip()
+        )
     # Drop the line number prefix.
     return CommandRejected(found[1], message[found.start() :].strip())
 

@@ -26,6 +26,7 @@ from holdfast.stores.redis.connections import classify_script_error, default_set
 
 if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
+    from holdfast.stores.redis.route import Route
 
 log = logging.getLogger("holdfast")
 
@@ -40,9 +41,10 @@ IDLE_SECONDS_MAX: Final = 20.0
 class DirectConnections:
     """The blocking Redis connections of one client, which its calling threads share."""
 
-    def __init__(self, url: str, clock: Clock) -> None:
+    def __init__(self, url: str, route: Route, clock: Clock) -> None:
         self.opening: asyncio.Future[None] | None = None
         self._url = url
+        self._route = route
         self._now = clock.now
         self._idle: deque[tuple[Any, float]] = deque()
         self._open: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -91,6 +93,8 @@ class DirectConnections:
         settings = default_settings(self._url) | parse_url(self._url)  # type: ignore[no-untyped-call]
         settings["socket_timeout"] = self._seconds
         settings.pop("max_connections", None)
+        if node := self._route.node:
+            settings["host"], settings["port"] = node
         try:
             connection = settings.pop("connection_class", Connection)(**settings)
             connection.connect()

@@ -3,7 +3,8 @@
 Invariants:
 * A script takes effect as a whole or not at all. If the server refuses writes for reasons of its own (a replica, too few
   replicas, a full disk, no memory), it does so at the first write of a script, and never later. So the first write changes
-  nothing, and its refusal is definite.
+  nothing, and its refusal is definite. An ACL can stop a script at any command, so the script `check` tries them all first.
+  A notification that the ACL denies is dropped, because waiters also poll.
 * Renew, release, close and cancel work on a server that is out of memory: after a write that needs no memory, the others of a
   script are accepted. An acquire is refused there, unless it repeats an earlier request.
 * If the row of a key names another token, it belongs to another holder: the store has lost this hold, and the script does not
@@ -20,7 +21,7 @@ from holdfast.stores.base import ENDED_SESSION_SECONDS, PREVIOUS_HOLDS_RETAINED
 from holdfast.stores.fence_recovery import FENCES_PER_MS, FOLLOWS_CLOCK_FROM
 
 PREFIX: Final = "{holdfast}:"
-"""The prefix of all Redis keys. Its hash tag puts them in one slot, so that scripts also work on a Redis Cluster."""
+"""The prefix of all Redis keys. Its hash tag puts them in one slot, and no key may have exactly this name (see `route.py`)."""
 EXPIRIES_PER_SCRIPT: Final = 16
 """The maximum number of expired sessions that one script cleans up, which spreads a mass expiry over many calls."""
 
@@ -103,7 +104,7 @@ local function wake(keys)
   for _, key in ipairs(keys) do
     local first = head(key)
     local own = first and call('HGET', P .. 'w:' .. first, 'channel')
-    if first and not (own and redis.pcall('PUBLISH', own, first) == 1) then call('PUBLISH', P .. 'wake', first) end
+    if first and not (own and redis.pcall('PUBLISH', own, first) == 1) then redis.pcall('PUBLISH', P .. 'wake', first) end
   end
 end
 -- End a hold. Return those of its keys that have waiters, and all of them; or nothing if the session has no such hold.

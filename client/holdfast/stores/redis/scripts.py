@@ -21,8 +21,8 @@ Keys of the database, all under one prefix with one hash tag (`P`):
     ended, horizon       keys whose last hold is remembered, by token; the highest token that was forgotten
     wake                 channel: the number of a waiter whose turn it may be, unless its own channel, wake:<client>, has taken it
 
-Times are milliseconds of the server's clock (TIME). Every script first ends a bounded number of expired sessions. It returns JSON:
-the result, a lock refusal {"code", "detail", ...}, or a Redis error {"refused"}. Lua encodes an empty list as {}.
+Times are milliseconds of the server's clock (TIME). Every script but `check` first ends a bounded number of expired sessions.
+It returns JSON: the result, a lock refusal {"code", "detail", ...}, or a Redis error {"refused"}. Lua encodes an empty list as {}.
 """
 
 from __future__ import annotations
@@ -35,6 +35,31 @@ from holdfast.stores.redis.functions import FUNCTIONS, NEXT_FENCE
 from holdfast.stores.redis.functions import PREFIX as PREFIX
 
 CHANNEL: Final = f"{PREFIX}wake"
+
+# Try each command of the other scripts on a scratch key, and read each kind of key. Redis 6 has no `acl_check_cmd`.
+_CHECK: Final = """
+local scratch, denied, reason = KEYS[1] .. 'nothing', {}, nil
+local function try(name, ...)
+  local answer = redis.pcall(...)
+  if type(answer) == 'table' and answer.err then denied[#denied + 1], reason = name, answer.err end
+end
+try('DEL', 'DEL', scratch)
+if not reason then
+  try('TIME', 'TIME')
+  for count, names in ipairs({'EXISTS GET HKEYS HLEN INCR MGET SMEMBERS ZCARD ZPOPMIN',
+      'HDEL HEXISTS HGET HMGET SADD SET SREM ZREM ZSCORE', 'HSET ZADD ZRANGE ZRANGEBYSCORE ZREMRANGEBYRANK'}) do
+    for name in names:gmatch('%S+') do
+      try(name, name, unpack({scratch, '0', '0'}, 1, count))
+      redis.call('DEL', scratch)
+    end
+  end
+  try('ZRANGEBYLEX', 'ZRANGEBYLEX', scratch, '-', '+')
+end
+for key in (reason and '' or 'token number deadlines es inuse ended horizon s: sh: sr: sw: r: es: k: q: w:'):gmatch('%S+') do
+  try(KEYS[1] .. key, 'MGET', KEYS[1] .. key)
+end
+return cjson.encode({refused = reason and 'cannot use ' .. table.concat(denied, ', ') .. ': ' .. reason})
+"""
 
 _OPEN: Final = """
 local sid, ttl, owner, looks = ARGV[1], ARGV[2], ARGV[3], ARGV[4] == '1'
@@ -200,11 +225,12 @@ if not number then
   return cjson.encode({{waiting = true, number = tonumber(number), wait_left = wait_ms, blocked = blocked}})
 end
 local deadline = tonumber(call('HGET', P .. 'w:' .. number, 'deadline'))
-if first and now + wait_ms > deadline then
+-- There is no deadline if `head` has just dropped this waiter.
+if deadline and first and now + wait_ms > deadline then
   deadline = now + wait_ms
   call('HSET', P .. 'w:' .. number, 'deadline', text(deadline))
 end
-if deadline <= now then
+if not deadline or deadline <= now then
   drop_waiter(number, 'wait_timeout', 'the wait timed out')
   wake(keys)
   return problem('wait_timeout', 'the wait timed out')
@@ -297,6 +323,7 @@ _PRELUDE: Final = "local NEEDS_MEMORY = false" + FUNCTIONS
 _MEMORY_PRELUDE: Final = "local NEEDS_MEMORY = true" + FUNCTIONS
 
 SCRIPTS: Final = {
+    "check": _CHECK,
     "open": _MEMORY_PRELUDE + f"local FOLLOWS_CLOCK_FROM = {FOLLOWS_CLOCK_FROM}" + _OPEN,
     "renew": _PRELUDE + _RENEW,
     "close": _PRELUDE + _CLOSE,

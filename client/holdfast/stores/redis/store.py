@@ -1,8 +1,10 @@
-"""A lock store on a single Redis primary.
+"""A lock store on a single Redis primary, which may be a node of a Redis Cluster.
 
 Invariants:
 * No connection: `NotSent`. If the connection fails after a script was sent: `NoResponse`, because it may have run. If the server
   answers instead of running the script (it is loading, a replica, out of memory), the call took no effect and fails at once.
+  A cluster that is down or is moving the keys gives `NotSent`, so the call is retried.
+* The ACL is checked before the first script, and again after a script has failed halfway.
 * A server that may evict these keys is refused when a session is opened, because no lock would be safe there.
 * The server may still lose data: it restarts empty, or a replica without the last grants takes over. A renewal detects this,
   because it asks for every hold that this client was granted.
@@ -18,8 +20,8 @@ import secrets
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
-from redis.asyncio import ConnectionPool, Redis
-from redis.exceptions import NoPermissionError, NoScriptError, RedisError
+from redis.asyncio import Redis
+from redis.exceptions import NoPermissionError, NoScriptError, RedisError, ResponseError
 
 from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.connection.transport import NoResponse, NotSent
@@ -32,6 +34,7 @@ from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
 from holdfast.stores.redis.connections import (
     CONNECTIONS_MAX,
     RESPONSE_TIMEOUT_SECONDS,
+    SETUP_MISTAKES,
     CommandRejected,
     classify_script_error,
     create_pool,
@@ -43,6 +46,7 @@ from holdfast.stores.redis.connections import (
 )
 from holdfast.stores.redis.direct_connections import DirectConnections
 from holdfast.stores.redis.functions import PREFIX
+from holdfast.stores.redis.route import SILENCE_SECONDS, Node, Route
 from holdfast.stores.redis.scripts import CHANNEL, SCRIPTS
 from holdfast.stores.transport import Store, convert_acquire
 from holdfast.stores.waiting import Listener, QueuedAcquireState, WaiterWakeups, wait_for_grant
@@ -99,19 +103,19 @@ class RedisStore(Store):
         self._url = url = address.url
         self._fence_floor = address.fence_floor
         self._pool = create_pool(url)
-        # One is reserved for pub/sub.
-        self._connection_slots = asyncio.Semaphore(CONNECTIONS_MAX - 1)
-        self._has_checked_server = False
-        self._direct = DirectConnections(url, clock)
+        self._route = Route(self._pool.connection_kwargs)
+        self._connection_slots = asyncio.Semaphore(CONNECTIONS_MAX)
+        self._has_checked_server = self._has_checked_rights = False
+        self._direct = DirectConnections(url, self._route, clock)
         self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)
-        self._listener = Subscriber(self._pool, self._wakes, clock)
+        self._listener = Subscriber(url, self._route, self._wakes, clock)
         self._is_closed = False
 
     async def open_session(self, session: str, ttl_ms: int, owner: str | None) -> int:
         """Open a session and return the milliseconds left of its lease.
 
         Raises:
-            Unsuitable: The server may evict locks, or is a Holdfast node rather than a Redis.
+            Unsuitable: The server may evict locks, lacks the database or a command, or is a Sentinel or a Holdfast node.
         """
         check_server, self._has_checked_server = not self._has_checked_server, True
         try:
@@ -211,11 +215,12 @@ class RedisStore(Store):
         # A call that is still connecting would leave its connection behind: wait until none is under way.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_SECONDS):
-                for _ in range(CONNECTIONS_MAX - 1):
+                for _ in range(CONNECTIONS_MAX):
                     await self._connection_slots.acquire()
                 if self._direct.opening is not None:
                     await self._direct.opening
         await self._pool.disconnect()
+        await self._listener.pool.disconnect()
 
     def _list_arguments(self, request: StoreAcquireRequest, first: bool) -> tuple[object, ...]:
         return (
@@ -235,6 +240,8 @@ class RedisStore(Store):
         received = self._wakes.received
         response = self._direct.execute(("EVALSHA", _SHA[script], 1, PREFIX, *arguments), seconds)
         if isinstance(response, Exception):
+            if isinstance(response, ResponseError):
+                self._has_checked_rights = False
             return response
         found = msgspec.json.decode(response)
         if "refused" in found or found.get("code") in SESSION_GONE_CODES:
@@ -252,12 +259,22 @@ class RedisStore(Store):
         task = cast("asyncio.Task[Any]", asyncio.current_task())
         cancellations = task.cancelling()
         try:
-            found = await self._run_on_pooled_connection(script, arguments)
+            found = await self._run_on_current_node(script, arguments)
         except CommandRejected as error:
-            if error.code == "READONLY" and not is_repeat:
+            is_followed = error.code == "MOVED" and self._route.follow(str(error))
+            if (is_followed or error.code == "READONLY") and not is_repeat:
                 # After a failover the same address leads to another server, on a new connection. Nothing was done on the old one.
                 return await self._run_lua(script, *arguments, is_repeat=True)
-            raise error.to_refusal(self._shown) from error
+            refusal = error.to_refusal(self._shown)
+            if is_followed or error.code in ("ASK", "TRYAGAIN", "CLUSTERDOWN"):
+                cause = (
+                    f"the Redis cluster is moving these keys ({error})" if is_followed else refusal
+                )
+                raise NotSent(f"{self._shown}: {cause}") from error
+            # An earlier try of another script may have acted, which only the requester can report.
+            if error.code in SETUP_MISTAKES and script in ("open", "read", "list", "time"):
+                raise Unsuitable(f"{self._shown}: {refusal}") from error
+            raise refusal from error
         finally:
             if task.cancelling() > cancellations:  # `asyncio.wait_for` in redis-py can swallow one
                 raise asyncio.CancelledError
@@ -268,62 +285,92 @@ class RedisStore(Store):
             raise _parse_refusal(found)
         return found
 
-    async def _run_on_pooled_connection(self, script: str, arguments: tuple[object, ...]) -> Any:
+    async def _run_on_current_node(self, script: str, arguments: tuple[object, ...]) -> Any:
         async with self._connection_slots:
             if self._is_closed:
                 raise ClientClosed("the client was closed")
+            node, began_at = self._route.node, self._clock.now()
             try:
-                connection = await get_connection(self._pool, self._direct.close_all)
-            except (RedisError, OSError) as error:
+                return await self._run_on_node(node, script, arguments)
+            except BaseException as error:
                 self._has_checked_server = False
-                raise unreachable_error(self._shown, error) from error
-            try:
-                found = msgspec.json.decode(await self._eval_script(connection, script, arguments))
-                if isinstance(found, dict) and "refused" in found:
-                    raise parse_first_write_error(found["refused"])
-            except BaseException:
-                # A response may still arrive, and the next call must not read it.
-                self._has_checked_server = False
-                await connection.disconnect(nowait=True)
+                is_down = isinstance(error, CommandRejected) and error.code == "CLUSTERDOWN"
+                is_silent = self._clock.now() - began_at >= SILENCE_SECONDS
+                if is_down or is_silent or isinstance(error, NotSent | NoResponse):
+                    self._route.leave(node)
                 raise
-            else:
-                if not self._is_closed:
-                    self._direct.open_if_missed()
-                return found
-            finally:
-                await self._pool.release(connection)
+
+    async def _run_on_node(
+        self, node: Node | None, script: str, arguments: tuple[object, ...]
+    ) -> Any:
+        try:
+            connection = await get_connection(self._pool, self._direct.close_all, node)
+        except (RedisError, OSError) as error:
+            raise unreachable_error(self._shown, error) from error
+        try:
+            if not self._has_checked_rights:
+                await self._eval_script(connection, "check", ())
+                self._has_checked_rights = True
+            found = await self._eval_script(connection, script, arguments)
+        except BaseException:
+            # A response may still arrive, and the next call must not read it.
+            await connection.disconnect(nowait=True)
+            raise
+        else:
+            if not self._is_closed:
+                self._direct.open_if_missed()
+            return found
+        finally:
+            await self._pool.release(connection)
 
     async def _eval_script(
         self, connection: Any, script: str, arguments: tuple[object, ...]
-    ) -> str:
+    ) -> Any:
+        # The check is sent as source, which tests the right to EVAL.
+        named = ("EVAL", SCRIPTS[script]) if script == "check" else ("EVALSHA", _SHA[script])
         try:
             try:
-                command = "EVALSHA", _SHA[script], 1, PREFIX, *arguments
+                command = *named, 1, PREFIX, *arguments
                 await connection.send_packed_command(pack_command(connection, command))
-                return str(await connection.read_response())
+                found = msgspec.json.decode(await connection.read_response())
             except NoScriptError:  # nothing ran
                 await connection.send_command("EVAL", SCRIPTS[script], 1, PREFIX, *arguments)
-                return str(await connection.read_response())
+                found = msgspec.json.decode(await connection.read_response())
         except (RedisError, OSError) as error:
             if known := classify_script_error(error):
                 raise known from error
+            self._has_checked_rights &= not isinstance(error, ResponseError)
             raise NoResponse(f"{self._shown}: {type(error).__name__}: {error}") from error
+        if isinstance(found, dict) and "refused" in found:
+            raise parse_first_write_error(found["refused"])
+        return found
 
 
 class Subscriber(Listener):
     """The receiver of Redis wake-up notifications, on the client's own channel and on the one that all clients share."""
 
-    errors = RedisError, OSError
+    errors = CommandRejected, RedisError, OSError
 
-    def __init__(self, pool: ConnectionPool, wakes: WaiterWakeups, clock: Clock) -> None:
+    def __init__(self, url: str, route: Route, wakes: WaiterWakeups, clock: Clock) -> None:
         super().__init__("Redis pub/sub", wakes, clock)
         self.own_channel = f"{CHANNEL}:{secrets.token_hex(8)}"
-        self._pool = pool
+        self.pool = create_pool(url)
+        self._route = route
 
     async def _listen(self) -> None:
-        async with Redis(connection_pool=self._pool).pubsub() as channels:
+        while not self._is_closed:
+            self._is_listening = False
+            await self._listen_until_redirected()
+
+    async def _listen_until_redirected(self) -> None:
+        node, server = self._route.node, Redis(connection_pool=self.pool)
+        # This points the pool's only connection to the node.
+        await self.pool.release(await get_connection(self.pool, node=node))
+        async with server.pubsub() as channels:
+            # A user that may subscribe but not publish would listen in vain. No waiter has this number.
+            await server.publish(CHANNEL, 0)
             await channels.subscribe(CHANNEL)
-            while not self._is_closed:
+            while not self._is_closed and node == self._route.node:
                 try:
                     message = await channels.get_message(timeout=LISTEN_SECONDS)
                 except NoPermissionError:

@@ -1,0 +1,146 @@
+"""Tests of the Redis store with the ACL that the manual lists, with less than that, and with wrong addresses."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+import holdfast
+from holdfast.stores.redis.scripts import SCRIPTS
+from holdfast_jepsen.servers.redis import RedisServer
+from kit.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+PAGE = Path(__file__).parents[3] / "docs" / "operations" / "redis.md"
+LISTED = PAGE.read_text().split("```")[1].split()[1:]
+SCRIPTED = set(re.findall(r"(?:call|refusal_of)\('([A-Z]+)'", "".join(SCRIPTS.values())))
+
+
+@pytest.fixture
+def set_user(redis_server: RedisServer) -> Iterator[Callable[..., str]]:
+    """Yield a function that gives a user the listed ACL followed by further rules, and returns the user's address."""
+    redis_server.empty()
+    with redis_server.client() as admin:
+
+        def apply(rules: str = "") -> str:
+            admin.execute_command("ACL SETUSER shop reset on >secret", *LISTED, *rules.split())
+            return redis_server.url.replace("//", "//shop:secret@")
+
+        yield apply
+        admin.acl_deluser("shop")
+
+
+async def hand_over(holder: holdfast.AsyncClient, waiter: holdfast.AsyncClient) -> None:
+    assert await holder.acquire_lock("k")
+    waiting = asyncio.create_task(waiter.acquire_lock("k", wait=30.0))
+    await until(holder.list_locks, lambda page: page.locks[0].queue_length)
+    assert await holder.release_lock("k")
+    assert await waiting
+    assert await waiter.release_lock("k")
+
+
+def test_manual_lists_exactly_the_commands_in_use() -> None:
+    listed = {each[1:].upper() for each in LISTED if each.startswith("+")}
+    assert listed == SCRIPTED | {"EVAL", "EVALSHA", "SELECT", "SUBSCRIBE"}
+
+
+@pytest.mark.parametrize("rules", ["", "-select", "+@all -@dangerous +info"])
+async def test_listed_acl_works_without_a_warning(
+    set_user: Callable[..., str], caplog: pytest.LogCaptureFixture, rules: str
+) -> None:
+    url = set_user(rules)
+    async with holdfast.connect(url) as holder, holdfast.connect(url) as waiter:
+        await hand_over(holder, waiter)
+    assert not [each for each in caplog.records if each.levelname == "WARNING"]
+
+
+async def test_each_missing_right_is_refused_by_name_before_anything_is_stored(
+    set_user: Callable[..., str], redis_server: RedisServer
+) -> None:
+    commands = SCRIPTED - {"INFO", "PUBLISH"} | {"EVAL", "EVALSHA"}
+    cases = {f"-{each}": f"use {each}:|'{each.lower()}'" for each in commands} | {
+        "resetkeys ~shop:*": "~{holdfast}:",
+        "resetkeys ~{holdfast}: ~{holdfast}:[^q]*": "use {holdfast}:q:",
+    }
+    with redis_server.client() as admin:
+        for rules, name in cases.items():
+            async with holdfast.connect(set_user(rules)) as client:
+                with pytest.raises(holdfast.NotAllowed, match=name):
+                    await client.acquire_lock("k")
+            assert not admin.keys(), rules
+
+
+async def test_script_that_a_revoked_right_stops_halfway_has_an_unknown_outcome(
+    set_user: Callable[..., str],
+) -> None:
+    async with holdfast.connect(set_user(), ttl=600.0) as client:
+        assert await client.acquire_lock("k")
+        assert await client.release_lock("k")
+        set_user("-zrem")
+        with pytest.raises(holdfast.UnknownOutcome) as raised:
+            await client.acquire_lock("k")
+        assert "ZREM" in str(raised.value.__cause__.__cause__)
+        set_user()
+
+
+@pytest.mark.parametrize("rules", ["resetchannels", "-publish", "-subscribe"])
+async def test_client_without_channels_warns_once_and_stops_trying_while_nobody_waits(
+    set_user: Callable[..., str],
+    redis_server: RedisServer,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    rules: str,
+) -> None:
+    monkeypatch.setattr("holdfast.stores.waiting.RECONNECT_SECONDS", 0.01)
+    url = set_user(rules)
+    async with holdfast.connect(url) as holder, holdfast.connect(url) as waiter:
+        for _ in range(3):
+            await hand_over(holder, waiter)
+            await until(lambda: waiter._transport._store._listener._task is None)
+        assert caplog.text.count("waiters poll") == 1
+        set_user()
+        await hand_over(holder, waiter)
+        with redis_server.client() as admin:
+            await until(lambda: len(admin.pubsub_channels()) == 2)
+        set_user("resetchannels")
+        await until(lambda: caplog.text.count("waiters poll") == 2)
+
+
+@pytest.mark.usefixtures("redis_server")
+@pytest.mark.parametrize(
+    ("settings", "database", "named"),
+    [
+        (["--sentinel"], 0, "Sentinel"),
+        (["--sentinel"], 1, "Sentinel"),
+        (["--rename-command", "TIME", ""], 0, "disabled.*TIME"),
+        (["--rename-command", "EVALSHA", ""], 0, "disabled.*EVALSHA.\\)$"),
+        ([], 99, "no database with this number"),
+    ],
+)
+async def test_server_that_can_never_work_is_refused_by_name(
+    settings: list[str], database: int, named: str
+) -> None:
+    with RedisServer(settings=settings) as server:
+        async with holdfast.connect(f"redis://127.0.0.1:{server.port}/{database}") as client:
+            with pytest.raises(holdfast.Unsuitable, match=named):
+                await client.acquire_lock("k")
+
+
+async def test_port_of_another_protocol_is_refused_at_once() -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+            writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+            await reader.read()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        url = f"redis://127.0.0.1:{server.sockets[0].getsockname()[1]}/0"
+        async with holdfast.connect(url, timeout=600.0) as client, asyncio.timeout(30.0):
+            with pytest.raises(holdfast.Unreachable, match="is not a Redis"):
+                await client.acquire_lock("k")
