@@ -3,7 +3,7 @@
     from holdfast_ledger import Duplicate, Ledger
     from holdfast.fencing import Stale
 
-    with Ledger(Path("ledger.db")) as ledger:                  # or Ledger("postgresql+psycopg://...")
+    with Ledger(Path("ledger.db")) as ledger:                  # or Ledger("postgresql://...")
         ledger.raise_floor(grant)                              # before any outside call
         ledger.capture(grant, payment="p-1", customer="1234", amount=1999, currency="EUR", reference="ch_1")
         ledger.refund(grant, payment="p-1", refund_id="r-1", customer="1234", amount=500, currency="EUR")
@@ -11,7 +11,7 @@
 
 With asyncio: `async with AsyncLedger(...) as ledger:` and `await` before each call.
 
-Needs the `ledger` (or `postgres`, or `mysql`) extra. The ledger never contacts the cluster; it only compares fences.
+Needs the `ledger` extra and the database's driver. The ledger never contacts the cluster; it only compares fences.
 """
 
 from __future__ import annotations

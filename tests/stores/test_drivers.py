@@ -39,7 +39,9 @@ ON_STORE_AND_LEDGER = pytest.mark.parametrize("open_database", [holdfast.connect
             ModuleNotFoundError,
             f"write postgresql:// and run {EXTRA}{PSYCOPG2}",
         ),
-        ("postgresql+psycopg://h/n", "psycopg", ModuleNotFoundError, f"not installed: {EXTRA}"),
+        ("postgresql+psycopg://h/n", "psycopg", ModuleNotFoundError, "write postgresql://"),
+        ("postgresql+psycopg://h/n", "psycopg psycopg2", ModuleNotFoundError, EXTRA),
+        ("postgres+asyncpg://h/n", "psycopg", ValueError, "write postgresql://h/n"),
         ("postgres://h/n", "psycopg psycopg2", ModuleNotFoundError, f"not installed: {EXTRA}"),
         (
             "postgresql+asyncpg://u:pw@h/n?ssl=require",
@@ -49,7 +51,7 @@ ON_STORE_AND_LEDGER = pytest.mark.parametrize("open_database", [holdfast.connect
         ),
         (
             "postgres+asyncpg://h/n",
-            "psycopg",
+            "psycopg psycopg2",
             ValueError,
             f"write postgresql://h/n and run {EXTRA}",
         ),
@@ -91,3 +93,18 @@ def test_blocking_client_closes_its_event_loop_if_the_driver_is_unusable(monkeyp
     with pytest.raises(ValueError, match="unknown driver"):
         holdfast.connect_sync("sqlite+typo:///a.db").acquire_lock("k")
     assert loop.is_closed()
+
+
+@pytest.mark.parametrize("address", ["postgresql://h/n", "postgres://h/n"])
+def test_plain_address_uses_psycopg2_only_without_psycopg(monkeypatch, address):
+    assert parse_store_address(address).url == "postgresql+psycopg://h/n"
+    monkeypatch.setitem(sys.modules, "psycopg", None)
+    assert parse_store_address(address).url == "postgresql+psycopg2://h/n"
+    assert Database(address).engine.driver == "psycopg2"
+
+
+def test_missing_sqlalchemy_is_not_remedied_by_another_driver(monkeypatch):
+    for module in ("psycopg", "sqlalchemy"):
+        monkeypatch.setitem(sys.modules, module, None)
+    with pytest.raises(ModuleNotFoundError, match=r"holdfast-locks\[sql\]"):
+        holdfast.connect("postgresql://h/n")

@@ -22,7 +22,13 @@ from urllib.parse import quote, unquote_plus
 
 from holdfast import wire
 from holdfast.errors import Unsuitable
-from holdfast.runtime.extras import advise_default_driver, install_command, missing_driver_error
+from holdfast.runtime.extras import (
+    POSTGRES_DRIVERS,
+    advise_default_driver,
+    choose_postgres_driver,
+    install_command,
+    missing_driver_error,
+)
 from holdfast.runtime.posix import HAS_POSIX, explain_missing_posix
 from holdfast.stores import capabilities
 from holdfast.stores.store_address import (
@@ -43,7 +49,6 @@ if TYPE_CHECKING:
 CLUSTER_SCHEMES: Final = ("http", "https")
 ASYNCIO_DRIVERS: Final = ("aiosqlite", "asyncpg", "psycopg_async", "aiomysql", "asyncmy")
 """SQLAlchemy's asyncio drivers, which are rejected because Holdfast calls the database from its own threads."""
-POSTGRES_DRIVERS: Final = ("psycopg", "psycopg2")
 MYSQL_SCHEMES: Final = ("mysql", "mariadb")
 SCHEMA_BYTES_MAX: Final = 63
 """The longest name that PostgreSQL does not truncate."""
@@ -83,7 +88,7 @@ _DIRECT: Final = re.compile(
 _HOSTS: Final = re.compile(r"(?P<before>[^:]+://([^:/]*(:[^@]*)?@)?)(?P<hosts>[^/?]*)(?P<after>.*)")
 _HOST: Final = re.compile(r"(\[(?P<ipv6>[^\]]+)\]|(?P<name>[^:\[\]]+))(:(?P<port>[0-9]{1,5}))?")
 
-EXAMPLES: Final = "http://host:7601, memory://, sqlite:///locks.db, postgresql+psycopg://host/name, mysql://user@host/name, redis://host:6379/0"
+EXAMPLES: Final = "http://host:7601, memory://, sqlite:///locks.db, postgresql://host/name, mysql://user@host/name, redis://host:6379/0"
 _REMEDY_WITHOUT_POSIX: Final = (
     "on this system, use memory:// for the threads and tasks of one process, or postgresql://host/name, redis://host:6379/0 "
     "or a cluster (http://host:7601) for several processes"
@@ -148,13 +153,12 @@ def parse_store_address(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> 
             )
         return StoreAddress(url, shown, capabilities.SQLITE, fence_floor, engine=engine)
     if kind == "postgresql":
-        driver = _scheme(url).partition("+")[2] or "psycopg"
+        driver = _scheme(url).partition("+")[2]
         if driver not in POSTGRES_DRIVERS:
             raise ValueError(f"{scheme}:// is not supported: {_advise_plain_address(url)}")
-        if driver == "psycopg2" and importlib.util.find_spec(driver) is None:
+        if importlib.util.find_spec(driver) is None:
             raise missing_driver_error(kind, driver)
-        _require_package(driver, "postgres", shown)
-        _require_package("sqlalchemy", "postgres", shown)
+        _require_package("sqlalchemy", "sql", shown)
         url, schema = split_postgres_url(f"postgresql+{driver}://{_strip_scheme(url)}")
         where = None if direct is None else _parse_pooler_bypass_address(direct)
         return StoreAddress(url, shown, capabilities.POSTGRESQL, fence_floor, where, schema, engine)
@@ -312,8 +316,8 @@ def normalize_sql_url(url: str) -> str:
             f"{scheme}:// names an asyncio driver, which Holdfast does not use, even in asyncio programs: "
             f"{_advise_plain_address(url)}"
         )
-    if scheme == "postgresql" and importlib.util.find_spec("psycopg") is not None:
-        url = f"postgresql+psycopg://{_strip_scheme(url)}"  # SQLAlchemy's default driver varies
+    if scheme == "postgresql":  # SQLAlchemy's default driver varies
+        url = f"postgresql+{choose_postgres_driver()}://{_strip_scheme(url)}"
     if kind != "sqlite":
         return _escape_password(url)
     before, slashes, path = url.partition(":///")

@@ -52,7 +52,7 @@ def sql_schema(schema: str | None, roles: tuple[str, ...], ledger: bool, mysql: 
         raise click.BadParameter(
             "MySQL has no schemas; name the database where you run the SQL", param_hint="--schema"
         )
-    with explain_missing_extras("mysql" if mysql else "postgres"):
+    with explain_missing_extras("sql"):
         importlib.import_module("sqlalchemy")
     # The client does not import the ledger.
     tables = "holdfast.stores.sql.schema." + ("mysql_tables" if mysql else "postgres_tables")
