@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 from typing import Any, Final
 
 import click
@@ -65,7 +66,8 @@ def demo(as_json: bool, **options: Any) -> None:
       1  a check failed (expected with each --without option)
       2  invalid arguments
     """
-    import holdfast_ledger  # noqa: F401 - report a missing extra before any process starts
+    for module in ("holdfast_ledger", "rocksdict"):
+        importlib.import_module(module)  # report a missing extra before any process starts
     from holdfast_demo.runner import run_demo
 
     raise click.exceptions.Exit(run_demo(json_output=as_json, **options))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 from collections.abc import Coroutine, Iterator
 from typing import Any, TypeVar
 
@@ -13,7 +14,7 @@ import holdfast
 from holdfast.cli import exit_codes
 from holdfast.cli.output import fail, print_notice
 from holdfast.health import denials
-from holdfast.runtime.extras import install_command
+from holdfast.runtime.extras import SERVER_PYTHON_MAX, install_command
 
 Result = TypeVar("Result")
 
@@ -60,7 +61,11 @@ def explain_missing_extras(extras: str, feature: str = "this command") -> Iterat
     try:
         yield
     except ModuleNotFoundError as error:
-        fail(
-            f"{feature} needs {error.name}, which is not installed. Install it with: {install_command(extras)}",
-            exit_codes.USAGE,
-        )
+        remedy = f"Install it with: {install_command(extras)}"
+        if "server" in extras and sys.version_info[:2] > SERVER_PYTHON_MAX:
+            newest = ".".join(map(str, SERVER_PYTHON_MAX))
+            remedy = (
+                f"The server needs Python 3.11 to {newest}, so install Holdfast with the extra `server` on one of those. "
+                f"In a clone, remove .venv and run: make install PYTHON=python{newest}"
+            )
+        fail(f"{feature} needs {error.name}, which is not installed. {remedy}", exit_codes.USAGE)
