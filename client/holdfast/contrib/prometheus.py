@@ -17,7 +17,7 @@ from prometheus_client import REGISTRY, Counter, Histogram
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from holdfast.errors import HoldfastError
+from holdfast.errors import HoldfastError, LossCode
 from holdfast.fencing import REFUSED_TOTAL
 from holdfast.once.heartbeat import read_store_summary
 from holdfast.stores.capabilities import SQL_STORES
@@ -64,6 +64,8 @@ class ClientMetrics:
             ("code",),
             registry=registry,
         )
+        for code in LossCode:  # Prometheus would miss the increase that creates a series
+            self._lost.labels(code.value)
         self._refused = Counter(
             REFUSED_TOTAL, "Writes that a fence refused as stale.", registry=registry
         )
@@ -112,7 +114,8 @@ class ReconcilerMetrics(Collector):
 
     Args:
         client: A blocking client of the store.
-        registry: The registry to add the metrics to. Create only one instance per registry.
+        registry: The registry to add the metrics to. Create only one instance per registry. In multiprocess mode, as under
+            gunicorn, pass the registry that the scrape uses; the default one is never read there.
 
     Raises:
         ValueError: The client's store is not a SQL store.

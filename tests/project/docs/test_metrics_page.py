@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from prometheus_client import CollectorRegistry
 
+import holdfast
 from holdfast.contrib.prometheus import ClientMetrics
 from holdfast.errors import LossCode
 from kit.scripted_node import metrics_of_a_node
@@ -99,3 +100,9 @@ def test_client_lock_losses_are_counted_by_reason() -> None:
 def test_metric_names_used_by_dashboards_are_stable(name: str) -> None:
     """Metrics that users' dashboards and alerts rely on must keep their names, or an upgrade would silently break them."""
     assert f"holdfast_{name}" in described()
+
+
+def test_client_lock_losses_start_at_zero() -> None:
+    ClientMetrics(registry := CollectorRegistry())
+    for code in holdfast.LossCode:
+        assert registry.get_sample_value("holdfast_client_lost_total", {"code": code.value}) == 0

@@ -26,6 +26,7 @@ from holdfast.protocol.cluster.node_report import BackupSummary, LimitUsage, Rec
 from holdfast.table.once.succession import is_replacing_another
 from holdfast.wire import DoubtSummary
 from holdfast_coordinator.node.diagnostics import usage
+from holdfast_coordinator.raft.transport.rejections import ADVICE_BY_REASON
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -51,6 +52,14 @@ _SNAPSHOT_BUCKETS: Final = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 60, 120, 300, 600
 
 _CONNECTION_LIMIT_NAMES: Final = frozenset({"connections_max", "connections_per_peer_max"})
 """Limits that drop a connection without a response, and so are counted separately from rejected requests."""
+
+_REQUEST_LIMIT_NAMES: Final = (
+    "body_bytes_max",
+    "header_bytes_max",
+    "headers_max",
+    "stream_watches",
+)
+"""The limits of a node that have no usage."""
 
 _RENEW_ROUTE: Final = f"{wire.API_PREFIX}/sessions/renew"
 
@@ -81,6 +90,7 @@ class Metrics:
         """The summary of the reconcilers' heartbeats, which is set before each scrape."""
         self.backups: BackupSummary | None = BackupSummary()
         """The age of the last backup, set before each scrape; None while the node is not ready, because its cluster time stops."""
+        self._node: NodePort | None = None
         self.registry = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self.registry)
         counter = partial(Counter, registry=self.registry)
@@ -156,6 +166,7 @@ class Metrics:
 
     def register_node(self, node: NodePort) -> None:
         """Include the state of `node` in every metrics scrape; call once per node."""
+        self._node = node
         self.registry.register(_NodeMetricsCollector(self, node))
 
     def count_dropped_connection(self, reason: str) -> None:
@@ -209,6 +220,11 @@ class Metrics:
 
     def render(self, accept: str) -> tuple[bytes, str]:
         """Return the encoded metrics and their content type, in the format that the Accept header prefers."""
+        names = [*_REQUEST_LIMIT_NAMES, *(name for each in self.usage_sources for name in each())]
+        if self._node is not None:
+            names += usage.list_limit_values(self._node.machine.limits)
+        for name in names:  # start each series at zero, including those of a new quota
+            self._limits_reached.labels(usage.hide_tenant(name, self.quota_labels))
         encoder, content_type = choose_encoder(accept)
         return encoder(self.registry), content_type
 
@@ -361,7 +377,7 @@ class _NodeMetricsCollector(Collector):
         for name, text, value in counters:
             yield CounterMetricFamily(f"holdfast_{name}", text, value=value)
         text = "Rejected frames from other nodes, by reason."
-        rejected = sorted(status.rejected.items())
+        rejected = sorted({**dict.fromkeys(ADVICE_BY_REASON, 0), **status.rejected}.items())
         yield _build_labelled(CounterMetricFamily, "raft_frames_rejected", text, "reason", rejected)
         text, snapshots = "Attempts to take a snapshot.", storage.snapshots.items()
         yield _build_labelled(CounterMetricFamily, "snapshots", text, "outcome", snapshots)

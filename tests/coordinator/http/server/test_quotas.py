@@ -114,6 +114,7 @@ async def test_metrics_name_no_tenant(serve, make_node, clock):
         metrics.quota_labels = labels
         node = make_node(limits)
         caller = await serve(node, rates=rates, metrics=metrics)
+        before = (await caller.get("/metrics")).raw.decode()
         assert (await caller.acquire("pay/1")).body["limit"] == "quota.holds:pay/"
         await caller.post("/v1/sessions", {"ttl_ms": 10_000, "owner": "batch"})
         assert [(await caller.acquire(f"slow/{n}")).status for n in range(2)] == [200, 429]
@@ -121,6 +122,7 @@ async def test_metrics_name_no_tenant(serve, make_node, clock):
         limits_of = ("holds", "sessions", "acquires_per_second")
         for kind, label in zip(limits_of, expected, strict=True):
             assert f'holdfast_limit_reached_total{{limit="quota.{kind}:{label}"}} 1.0' in text
+            assert f'holdfast_limit_reached_total{{limit="quota.{kind}:{label}"}} 0.0' in before
         assert not any(name in text for name in ("pay/", "batch", "slow/"))
 
 
@@ -180,3 +182,10 @@ def test_rate_limit_of_a_short_prefix_spares_other_names_in_redis_databases(cloc
     assert _refused(rates, "refund/1") is None
     assert _refused(rates, "redis-db/2/pay/1") is None
     assert _refused(rates, "redis-db/2/refund/2") is not None
+
+
+async def test_counters_of_alerts_start_at_zero(serve, node):
+    text = (await (await serve(node)).get("/metrics")).raw.decode()
+    for limit in ("waiters_max", "watchers_max", "connections_max", "body_bytes_max"):
+        assert f'holdfast_limit_reached_total{{limit="{limit}"}} 0.0' in text
+    assert 'holdfast_raft_frames_rejected_total{reason="wrong secret"} 0.0' in text
