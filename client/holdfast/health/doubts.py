@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast.errors import HoldfastError, NotAllowed, Unsuitable
 from holdfast.health.cluster_poll import has_leader
 from holdfast.health.finding import Finding
+from holdfast.health.reconcilers import covers_all_keys, find_reported_summary
 from holdfast.payments.description import describe_payment
 from holdfast.results.records import ms_to_seconds
 from holdfast.runtime.durations import format_duration
@@ -22,6 +23,7 @@ from holdfast.runtime.durations import format_duration
 if TYPE_CHECKING:
     from holdfast.client import AsyncClient
     from holdfast.health.cluster_poll import ClusterPoll
+    from holdfast.protocol.cluster.node_report import ReconcilerSummary
     from holdfast.results.closed import Closure
 
 CHECK: Final = "doubts"
@@ -29,10 +31,11 @@ KEYS_NAMED_MAX: Final = 3
 LISTING_SECONDS_MAX: Final = 3.0
 """The time for listing keys: enough for tens of thousands, and short enough not to look hung."""
 
-ADVICE: Final = (
-    "run `holdfast reconcile MODULE` with the module of the handlers; "
+_BY_HAND: Final = (
     "to decide by hand with `holdfast resolve`, list the keys: holdfast closed --by in_doubt"
 )
+ADVICE: Final = f"run `holdfast reconcile MODULE` with the module of the handlers; {_BY_HAND}"
+COVERED_ADVICE: Final = f"their reconciler is running, so read its log if they stay; {_BY_HAND}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,10 +166,10 @@ def _describe_key(closed: Closure, now: datetime) -> KeyInDoubt:
 def check_doubts(poll: ClusterPoll) -> list[Finding]:
     """Report the numbers of keys in doubt and pending keys that the nodes have counted, without naming any key."""
     doubts = count_reported_doubts(poll)
-    return [] if doubts is None else [build_finding(doubts)]
+    return [] if doubts is None else [build_finding(doubts, find_reported_summary(poll))]
 
 
-def build_finding(doubts: Doubts) -> Finding:
+def build_finding(doubts: Doubts, reconciling: ReconcilerSummary | None = None) -> Finding:
     """Build the health finding about in-doubt keys. Its severity is at most a warning, because the cluster itself works."""
     seen = format_counts(doubts)
     if doubts.oldest:
@@ -180,7 +183,8 @@ def build_finding(doubts: Doubts) -> Finding:
     if doubts.note is not None:
         seen += f"; {doubts.note}"
     if doubts.in_doubt:
-        return Finding(CHECK, "warning", (), seen, ADVICE)
+        is_covered = reconciling is not None and covers_all_keys(reconciling)
+        return Finding(CHECK, "warning", (), seen, COVERED_ADVICE if is_covered else ADVICE)
     return Finding(CHECK, "ok", (), seen)
 
 

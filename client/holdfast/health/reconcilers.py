@@ -46,6 +46,12 @@ def find_reported_summary(poll: ClusterPoll) -> ReconcilerSummary | None:
     return None if newest is None else newest.reconcilers
 
 
+def covers_all_keys(summary: ReconcilerSummary) -> bool:
+    """Return whether reconcilers are running, none has stopped, and no open key is known to lack one."""
+    oldest_ms = max((each.age_ms for each in summary.heartbeats), default=math.inf)
+    return not summary.uncovered_keys and oldest_ms <= STOPPED_SECONDS * MS_PER_SECOND
+
+
 def check_reconcilers(poll: ClusterPoll) -> list[Finding]:
     """Report when each reconciler last ran. Warn about stopped reconcilers, and about unsettled keys that no reconciler handles."""
     summary = find_reported_summary(poll)

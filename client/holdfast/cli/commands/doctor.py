@@ -146,7 +146,7 @@ async def _diagnose_store(endpoints: str) -> _Diagnosis:
         advice = "once no worker of that release is left, run: DROP PROCEDURE holdfast_origin"
         findings.append(Finding("procedure", "warning", (), seen, advice))
     if unsettled is not None:
-        findings.append(doubts.build_finding(unsettled))
+        findings.append(doubts.build_finding(unsettled, reconciling))
     findings = diagnosis.sort_by_severity(findings + of_reconcilers)
     return _Diagnosis(findings, unsettled, verified, reconciling)
 
@@ -166,7 +166,7 @@ async def _poll_and_diagnose(endpoints: str, seconds: float) -> _Diagnosis:
     now = datetime.now(UTC)  # certificate expiry is in wall-clock time
     findings = diagnosis.diagnose(first, second, now_ms=int(now.timestamp() * 1000))
     if unsettled is not None:
-        named = doubts.build_finding(unsettled)
+        named = doubts.build_finding(unsettled, reconcilers.find_reported_summary(second))
         findings = [named if each.check == doubts.CHECK else each for each in findings]
     findings = [*explain_stalls(findings, second), *await _check_http_addresses(second)]
     findings = diagnosis.sort_by_severity(findings + of_periods)

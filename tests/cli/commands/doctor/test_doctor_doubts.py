@@ -14,6 +14,7 @@ import holdfast
 from holdfast.cli.app import command
 from holdfast.health import doubts
 from holdfast.health.cluster_poll import ClusterPoll
+from holdfast.protocol.cluster.node_report import Heartbeat, ReconcilerSummary
 from holdfast.results.reports import parse_node_report
 
 from .test_doctor import raw
@@ -82,3 +83,13 @@ def test_status_names_the_doubts_of_a_sqlite_store(tmp_path):
     assert "1 key is in doubt" in result.stdout
     result = CliRunner().invoke(command, ["status", "--json", "--endpoints", url])
     assert [each["key"] for each in json.loads(result.stdout)["doubts"]["oldest"]] == ["pay/1"]
+
+
+@pytest.mark.parametrize(
+    ("ages_ms", "uncovered", "is_advised"),
+    [([1000], 0, False), ([1000], 1, True), ([700_000, 1000], 0, True), ([], 0, True)],
+)
+def test_reconciler_is_advised_only_if_one_is_missing(ages_ms, uncovered, is_advised):
+    summary = ReconcilerSummary([Heartbeat("pay/{}", each) for each in ages_ms], uncovered)
+    advice = doubts.build_finding(doubts.Doubts(in_doubt=1), summary).advice
+    assert ("holdfast reconcile" in advice) == is_advised
