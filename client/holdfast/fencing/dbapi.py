@@ -25,6 +25,7 @@ from holdfast.fencing.open_guards import record_floor
 from holdfast.fencing.statements import (
     FenceTable,
     render_statement,
+    require_sqlite_version,
     returns_rows,
     unsupported_database_error,
 )
@@ -107,7 +108,7 @@ class DbapiGuard:
         if not _TABLE_NAME_PATTERN.fullmatch(table):
             raise ValueError(f"a table name must be letters, digits and underscores, not {table!r}")
         self._dialect = dialect
-        self._paramstyle = driver.paramstyle
+        self._driver = driver
         self._table = table
         self._on_refused = on_refused
         self._checked: weakref.WeakKeyDictionary[object, dict[Any, int]] = (
@@ -138,7 +139,7 @@ class DbapiGuard:
             Stale: A key has a higher floor. No floor was changed.
             TypeError: The fence is None, or the connection is asynchronous.
             RuntimeError: The connection is in autocommit mode.
-            Unsuitable: The MySQL table is not InnoDB, or cannot store the key or the fence exactly.
+            Unsuitable: SQLite is older than 3.35, or the MySQL table is not InnoDB or cannot store the key or the fence exactly.
         """
         fence = checked_fence(fence)
         wanted = checked_keys(keys)
@@ -160,10 +161,12 @@ class DbapiGuard:
 
     def _fence_table_accessor(self, connection: Connection) -> FenceTable:
         refuse_async(connection)
+        if self._dialect == "sqlite":
+            require_sqlite_version(self._driver)
 
         def execute(template: str, values: Mapping[str, object]) -> Sequence[Sequence[Any]]:
             statement, parameters = render_statement(
-                template, values, table=self._table, paramstyle=self._paramstyle
+                template, values, table=self._table, paramstyle=self._driver.paramstyle
             )
             cursor: Cursor
             with closing(connection.cursor()) as cursor:

@@ -33,6 +33,7 @@ from holdfast.fencing.statements import (
     DIALECTS,
     FenceTable,
     render_statement,
+    require_sqlite_version,
     unsupported_database_error,
 )
 from holdfast.fencing.transactions import refuse_async, require_transaction
@@ -136,7 +137,7 @@ class SqlGuard:
             TypeError: The fence is None, or the connection is asynchronous.
             NotImplementedError: The database is not one of `DIALECTS`.
             RuntimeError: The connection is in autocommit mode.
-            Unsuitable: The MySQL table is not InnoDB, or cannot store the key or the fence exactly.
+            Unsuitable: SQLite is older than 3.35, or the MySQL table is not InnoDB or cannot store the key or the fence exactly.
         """
         fence = checked_fence(fence)
         wanted = checked_keys(keys)
@@ -166,6 +167,8 @@ class SqlGuard:
         dialect = connection.dialect
         if dialect.name not in DIALECTS:
             raise unsupported_database_error(dialect.name)
+        if dialect.name == "sqlite":
+            require_sqlite_version(dialect.loaded_dbapi)
 
         def execute(template: str, values: Mapping[str, object]) -> Sequence[Sequence[Any]]:
             statement, parameters = render_statement(

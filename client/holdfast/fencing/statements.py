@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from holdfast import wire
+from holdfast.errors import Unsuitable
 from holdfast.fencing import Stale
 
 __all__ = [
@@ -72,6 +73,15 @@ _RELEASE_SAVEPOINT: Final = "RELEASE SAVEPOINT holdfast_floors"
 def unsupported_database_error(database: str) -> NotImplementedError:
     """Build the error for a database that the fence guard does not support."""
     return NotImplementedError(f"the fence guard runs on {', '.join(DIALECTS)}, not on {database}")
+
+
+def require_sqlite_version(driver: Any) -> None:
+    """Raise `Unsuitable` if the SQLite library of the DB-API module `driver` lacks RETURNING."""
+    if driver.sqlite_version_info < (3, 35):
+        raise Unsuitable(
+            f"Holdfast needs SQLite 3.35 or later, but this Python uses SQLite {driver.sqlite_version}; "
+            "use a Python with a newer one, such as those of uv or conda, or another database"
+        )
 
 
 @dataclass(frozen=True, slots=True)

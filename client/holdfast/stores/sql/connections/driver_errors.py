@@ -32,12 +32,22 @@ _CONFIGURATION_ERRORS: Final = (
     "no password supplied",
     "no pg_hba.conf entry",
     '" does not exist',  # the database, or the role
+    "is not permitted to log in",
+    "permission denied",  # for the database, or to set a parameter
+    "unrecognized configuration parameter",
+    "invalid value for parameter",
+    "definition of service",
+    "channel binding required",
     "does not support SSL",
     "certificate",
     "Access denied",
     "Unknown database",
     "SSL is required",
     "insecure transport",
+    "is not allowed to connect",
+    "file is not a database",
+    "no such vfs",
+    "no such access mode",
     READ_ONLY_SERVER,
 )
 _INVALID_OPTION: Final = re.compile(
@@ -49,6 +59,7 @@ _REFUSED_COMMITS: Final = ("23", *DEADLOCK_STATES, "40002")
 Not 40003, which says "unknown", and not 57P01: a server that is stopped while it waits for a standby has already committed.
 """
 _SQLITE_BUSY: Final = 5
+_SQLITE_READONLY: Final = 8
 _SQLITE_FULL: Final = 13
 """The SQLite error code for a full disk. Like "busy", it means that a COMMIT had no effect."""
 
@@ -69,6 +80,11 @@ def _get_mysql_number(error: BaseException | None) -> int | None:
 def is_read_only(error: BaseException) -> bool:
     """Return whether a driver's error says that the server is read-only."""
     return get_sqlstate(error) == READ_ONLY_STATE
+
+
+def is_file_read_only(error: Exception) -> bool:
+    """Return whether SQLite has opened its file only for reading. A file that was moved has another error code."""
+    return getattr(getattr(error, "orig", None), "sqlite_errorcode", None) == _SQLITE_READONLY
 
 
 def disconnect_if_read_only(context: ExceptionContext) -> None:
@@ -126,7 +142,7 @@ def is_configuration_error(error: Exception) -> bool:
     libpq gives only text, so errors in languages other than English are retried until the caller times out.
     """
     message = str(getattr(error, "orig", None) or error)
-    return any(each in message for each in _CONFIGURATION_ERRORS)
+    return is_file_read_only(error) or any(each in message for each in _CONFIGURATION_ERRORS)
 
 
 def is_invalid_option(error: Exception) -> bool:

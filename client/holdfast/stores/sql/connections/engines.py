@@ -21,6 +21,7 @@ from sqlalchemy import create_engine, event, text
 from sqlalchemy.exc import DisconnectionError, NoSuchModuleError
 
 from holdfast.errors import Unsuitable
+from holdfast.fencing.statements import require_sqlite_version
 from holdfast.runtime import forks
 from holdfast.runtime.extras import advise_default_driver, missing_driver_error
 from holdfast.runtime.posix import HAS_POSIX, explain_missing_posix
@@ -65,7 +66,7 @@ def require_driver(url: URL) -> None:
     except ModuleNotFoundError as error:
         if not driver and database == "sqlite":
             raise  # this Python was built without sqlite3
-        raise missing_driver_error(database, driver or "psycopg") from error
+        raise missing_driver_error(database, driver) from error
 
 
 def default_libpq_parameters(url: URL, *, connect_seconds: int, silence_ms: int) -> dict[str, Any]:
@@ -117,7 +118,7 @@ def open_sqlite(
 
     `lock_ms` is the busy timeout, and `refuse` builds the exception for an unsafe file. If the file is replaced, the engine
     calls `on_replaced` and opens the new file. If `on_replaced` is None, it refuses all further use, because data has been
-    lost. Without POSIX calls, a file raises `Unsuitable`.
+    lost. `Unsuitable` is raised for an old SQLite, and for a file without POSIX calls.
     """
     file = _sqlite_path_from_url(url)
     if file is None:
@@ -133,6 +134,7 @@ def open_sqlite(
         hide_parameters=True,
         **options,
     )
+    require_sqlite_version(engine.dialect.loaded_dbapi)
     sqlite_pool.track_connections(engine, file)
     event.listen(engine, "connect", partial(_set_sqlite_pragmas, lock_ms))
     event.listen(engine, "begin", _begin_sqlite_transaction)
