@@ -27,6 +27,7 @@ from sqlalchemy.exc import DBAPIError
 from holdfast.errors import Unsuitable
 from holdfast.runtime import forks
 from holdfast.runtime.clock import BootClock
+from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores.address import normalize_sql_url, unpack_sqlalchemy_object
 from holdfast.stores.sql.connections import deadlines, driver_errors, engines
 from holdfast.stores.sql.schema import namespaces
@@ -221,7 +222,7 @@ class Database:
     ) -> Result:
         options = self._backend.build_options(is_read_only=is_read_only)
         options[HAS_TIMES_OPTION] = self.has_times
-        with self.engine.connect() as bare:
+        with suppress_root_spans(), self.engine.connect() as bare:
             connection = bare.execution_options(**options)
             transaction = connection.begin()
             try:

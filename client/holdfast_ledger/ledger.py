@@ -18,6 +18,7 @@ from sqlalchemy import func, select
 from sqlalchemy.exc import DBAPIError
 
 from holdfast.errors import Unsuitable
+from holdfast.fencing import refusals_told
 from holdfast.fencing.open_guards import raised_floors
 from holdfast.fencing.sql import SqlGuard
 from holdfast_ledger.arguments import (
@@ -100,14 +101,15 @@ class Ledger:
         Raises:
             UnsafeFile: Other processes could open the SQLite file without seeing the writes of this one.
             Unsuitable: The role or account may not use or create the tables, or several PostgreSQL schemas could be meant; a
-                MySQL server or table cannot keep exact books; or the target is a SQLite file on Windows.
+                MySQL server or table cannot keep exact books; SQLite is older than 3.35; or the target is a SQLite file on Windows.
             ValueError: The URL names an asynchronous driver, or a table of the application conflicts with the ledger's.
         """
         if isinstance(lock_wait_ms, timedelta):
             lock_wait_ms = round(lock_wait_ms / timedelta(milliseconds=1))
+        self._on_refused = on_refused
         self._database = Database(target, lock_wait_ms=lock_wait_ms)
         try:
-            self._guard = _LedgerGuard(self._database.prepare(), on_refused=on_refused)
+            self._guard = _LedgerGuard(self._database.prepare())
             self._place = self._database.read_txn(self._guard.locate)
             if (failure := add_times(self._database)) is not None:
                 log.warning("%s", failure)
@@ -359,7 +361,8 @@ class Ledger:
 
         if self._has_open_guard(keys):
             try:  # The guard's transaction may have given way to another one, so the database has the last word.
-                self._database.brief_txn(lambda db: self._guard.raise_floor(db, keys, fence))
+                with refusals_told(self._on_refused):
+                    self._database.brief_txn(lambda db: self._guard.raise_floor(db, keys, fence))
             except DBAPIError as error:
                 if not is_lock_timeout(error):
                     raise
@@ -367,7 +370,8 @@ class Ledger:
                     f"the ledger would wait for its own caller: a fence guard has locked the floor of {', '.join(keys)} in a "
                     f"transaction that is still open, and the ledger uses another connection; {OWN_LOCK_REMEDY}"
                 ) from error
-        return self._database.write_txn(work)
+        with refusals_told(self._on_refused):  # outside the transaction, which suppresses spans
+            return self._database.write_txn(work)
 
     def _has_open_guard(self, keys: Sequence[str]) -> bool:
         """Return whether a guard of this thread or task seems to hold a lock that the ledger needs for `keys`."""

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 
+from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores.sql.connections import poolers
 from holdfast.stores.sql.connections.deadlines import DEADLINE_OPTION
 from holdfast.stores.sql.connections.driver_errors import describe_driver_error
@@ -144,7 +145,7 @@ def _run_step(database: Database, step: Step) -> None:
     elif database.dialect != "postgresql" or not step.is_index:
         database.brief_txn(execute)
     else:
-        with database.engine.connect() as connection:
+        with suppress_root_spans(), database.engine.connect() as connection:
             connection.execution_options(isolation_level="AUTOCOMMIT")
             try:
                 if poolers.is_pooled(connection) or _claim_build(connection, database.lock_wait_ms):

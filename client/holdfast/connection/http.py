@@ -25,6 +25,7 @@ from holdfast.errors import ClientClosed
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request, request_fields
 from holdfast.protocol.routes import PATHS
+from holdfast.runtime.root_spans import suppress_root_spans
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -112,20 +113,21 @@ class HttpTransport:
             headers = self._write_headers
         sent_at = self._clock.now()
         try:
-            async with (
-                self._clock.timeout(seconds),
-                session.request(
-                    "GET" if data is None else "POST",
-                    endpoint + PATHS[type(request)],
-                    data=data,
-                    headers=headers,
-                    allow_redirects=False,
-                ) as response,
-            ):
-                raw = await _read_body(response, RESPONSE_BYTES_MAX)
-                body = decode_body(response.content_type, raw)
-                if response.status != 401 or self.refresh_headers() == common_headers:
-                    return response_from_http(response.status, body, sent_at, endpoint)
+            with suppress_root_spans():
+                async with (
+                    self._clock.timeout(seconds),
+                    session.request(
+                        "GET" if data is None else "POST",
+                        endpoint + PATHS[type(request)],
+                        data=data,
+                        headers=headers,
+                        allow_redirects=False,
+                    ) as response,
+                ):
+                    raw = await _read_body(response, RESPONSE_BYTES_MAX)
+                    body = decode_body(response.content_type, raw)
+                    if response.status != 401 or self.refresh_headers() == common_headers:
+                        return response_from_http(response.status, body, sent_at, endpoint)
         except (aiohttp.ClientError, OSError, ValueError) as error:
             if not isinstance(error, (*connect_errors.CONNECT_ERRORS, TimeoutError)):
                 self._probed.discard(endpoint)  # the node may reject the next connection too
@@ -152,12 +154,13 @@ class HttpTransport:
     ) -> int:
         """Return the HTTP status of the endpoint's health check, or raise `NotSent`."""
         try:
-            async with (
-                self._clock.timeout(seconds),
-                session.get(endpoint + wire.HEALTH_PATH, allow_redirects=False) as response,
-            ):
-                await _read_body(response, RESPONSE_BYTES_MAX)
-                return response.status
+            with suppress_root_spans():
+                async with (
+                    self._clock.timeout(seconds),
+                    session.get(endpoint + wire.HEALTH_PATH, allow_redirects=False) as response,
+                ):
+                    await _read_body(response, RESPONSE_BYTES_MAX)
+                    return response.status
         except connect_errors.CONNECT_ERRORS as error:
             raise connect_errors.classify_connect_error(endpoint, error) from error
         except TimeoutError as error:
@@ -193,9 +196,10 @@ class HttpTransport:
         session, url = (self._session_for_pool(PoolKind.STREAM), endpoint + wire.API_PREFIX + path)
         try:
             async with self._clock.timeout(seconds):
-                reply = await session.get(
-                    url, headers=self.refresh_headers() | headers, allow_redirects=False
-                )
+                with suppress_root_spans():
+                    reply = await session.get(
+                        url, headers=self.refresh_headers() | headers, allow_redirects=False
+                    )
                 if reply.status == 200:
                     return HttpStream(reply, self._clock)
                 async with reply:

@@ -24,6 +24,7 @@ from holdfast.connection.transport import EventFeed, NoResponse, NotSent
 from holdfast.errors import ClientClosed, Refused
 from holdfast.protocol import stream_wire
 from holdfast.runtime.background import start_task, stop_tasks
+from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -234,12 +235,13 @@ class StreamTransport:
         """Return a new stream connection, or the seconds for which to use HTTP instead; may raise `NotSent`."""
         try:
             async with asyncio.timeout(CONNECT_SECONDS_MAX):
-                socket = await self._plain.long_lived_http_session().ws_connect(
-                    endpoint + stream_wire.STREAM_PATH,
-                    headers=self._plain.refresh_headers(),
-                    max_msg_size=RESPONSE_BYTES_MAX,
-                    timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),
-                )
+                with suppress_root_spans():
+                    socket = await self._plain.long_lived_http_session().ws_connect(
+                        endpoint + stream_wire.STREAM_PATH,
+                        headers=self._plain.refresh_headers(),
+                        max_msg_size=RESPONSE_BYTES_MAX,
+                        timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),
+                    )
                 connection = StreamConnection(
                     socket,
                     endpoint=endpoint,

@@ -18,6 +18,7 @@ from sqlalchemy import Engine, event
 
 from holdfast.errors import Unsuitable
 from holdfast.runtime.posix import HAS_POSIX
+from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores.sql.connections import poolers
 from holdfast.stores.sql.connections.driver_errors import describe_driver_error
 
@@ -170,9 +171,10 @@ def _probe_async_engine(given: Engine) -> tuple[dict[str, Any], list[tuple[str, 
 
     def run_probe() -> tuple[dict[str, Any], list[tuple[str, ...]]]:
         # psycopg refuses the default event loop of Windows.
-        with asyncio.Runner(
-            loop_factory=None if HAS_POSIX else asyncio.SelectorEventLoop
-        ) as runner:
+        with (
+            suppress_root_spans(),
+            asyncio.Runner(loop_factory=None if HAS_POSIX else asyncio.SelectorEventLoop) as runner,
+        ):
             return runner.run(probe())
 
     # The caller's thread may be running a loop.

@@ -28,6 +28,7 @@ from sqlalchemy.util import memoized_property
 
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
+from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores import base
 from holdfast.stores.base import Refusal
 from holdfast.stores.sql.connections import deadlines, driver_errors, engines, pipeline
@@ -137,18 +138,24 @@ class Database:
         With `keeps_connection`, a pipelined connection stays out of the pool for the next such call, which saves CPU. Such
         work sees one snapshot only if it uses `pipeline.send` alone.
         """
-        for _ in range(TRANSACTION_TRIES_MAX):
-            prepared = self._prepared or (read_only and self._view()) or self._prepare_once(None)
-            try:
-                return self._run_transaction_once(
-                    lambda c: work(c, *args), prepared, read_only=read_only, keeps=keeps_connection
+        with suppress_root_spans():
+            for _ in range(TRANSACTION_TRIES_MAX):
+                prepared = (
+                    self._prepared or (read_only and self._view()) or self._prepare_once(None)
                 )
-            except (_TablesNotChecked, LossSuspected):
-                self._viewed = None
-                if prepared.is_for_writes:
-                    self._prepare_once(prepared)
-            except IntegrityError as error:
-                log.debug("retrying the transaction after a conflict: %s", error.orig)
+                try:
+                    return self._run_transaction_once(
+                        lambda c: work(c, *args),
+                        prepared,
+                        read_only=read_only,
+                        keeps=keeps_connection,
+                    )
+                except (_TablesNotChecked, LossSuspected):
+                    self._viewed = None
+                    if prepared.is_for_writes:
+                        self._prepare_once(prepared)
+                except IntegrityError as error:
+                    log.debug("retrying the transaction after a conflict: %s", error.orig)
         raise base.overloaded_refusal(
             f"the transaction conflicted with others {TRANSACTION_TRIES_MAX} times; retry"
         )
@@ -164,9 +171,12 @@ class Database:
 
     def add_due_index(self) -> str | None:
         """Add the index of due keys to tables of an earlier release. Return the remedy if an operator must do that."""
-        with self._connect(
-            self._prepared or self._prepare_once(None), read_only=False
-        ) as connection:
+        with (
+            suppress_root_spans(),
+            self._connect(
+                self._prepared or self._prepare_once(None), read_only=False
+            ) as connection,
+        ):
             try:
                 return self.dialect.add_due_index(connection)
             finally:
@@ -407,7 +417,7 @@ class Database:
         reason = engines.diagnose_open_failure(self.engine.url)
         return NotSent(
             f"{self._shown}: {reason or describe_driver_error(error)}",
-            is_lasting=reason is not None,
+            is_lasting=reason is not None or driver_errors.is_file_read_only(error),
         )
 
 

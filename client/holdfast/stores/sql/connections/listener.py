@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
 
+from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores.sql.connections.borrowing import read_connection_parameters
 from holdfast.stores.sql.connections.notify import CHANNEL
 from holdfast.stores.waiting import Listener, WaiterWakeups
@@ -60,13 +61,16 @@ class NotificationListener(Listener):
         """Deliver notifications until nobody waits or the connection breaks. Behind a pooler, give up for good."""
         arguments = self._arguments
         if self._given is not None:
-            arguments = arguments | await asyncio.to_thread(read_connection_parameters, self._given)
+            with suppress_root_spans():
+                arguments = arguments | await asyncio.to_thread(
+                    read_connection_parameters, self._given
+                )
         connection = await psycopg.AsyncConnection.connect(**arguments, autocommit=True)
         # psycopg itself reads the notifications that arrive during a query.
         connection.add_notify_handler(lambda message: self._wake(message.payload))
         deadline = self._watchdog.watch(connection, connection.fileno())
         try:
-            with deadline:
+            with deadline, suppress_root_spans():
                 if is_direct := await _bypasses_pooler(connection):
                     await connection.execute(f"LISTEN {CHANNEL}")
             self._note_attempt(is_listening=is_direct)
@@ -76,7 +80,7 @@ class NotificationListener(Listener):
                 )
                 return
             while await self._deliver_for_a_while(connection):
-                with deadline:
+                with deadline, suppress_root_spans():
                     await connection.execute("SELECT")
             self._is_listening, self._task = False, None
             self._connect_attempted.clear()

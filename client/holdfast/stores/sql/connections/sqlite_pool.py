@@ -15,6 +15,7 @@ Invariants:
 
 from __future__ import annotations
 
+import logging
 import os
 import struct
 import sys
@@ -22,7 +23,7 @@ import threading
 import time
 import weakref
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from sqlalchemy import event
 from sqlalchemy.pool import QueuePool
@@ -77,6 +78,11 @@ class SqlitePool(QueuePool):
 
     file: str | None = None
     """The resolved path of the database, or None if it is in memory."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        # SQLAlchemy would name the logger after this module, outside its own muted loggers.
+        self.logger = logging.getLogger("sqlalchemy.pool.impl.QueuePool")
 
     def connect(self) -> PoolProxiedConnection:
         """Check out a connection, and record it as in use so that a fork waits for its return."""
