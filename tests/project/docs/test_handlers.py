@@ -35,6 +35,7 @@ PAGES = {
     if "node_modules" not in path.parts and "```py" in (text := path.read_text(encoding="utf-8"))
 }
 del PAGES["docs/guide/checking-a-handler.md"]  # wrong on purpose; tests/testing runs it
+del PAGES["docs/guide/checkout.md"]  # needs Oscar; tests/project/examples/checkout runs it
 WITH_HANDLERS = {"README.md"} | {
     f"docs/guide/{name}.md" for name in ("frameworks", "ledger", "payments", "testing_workers")
 }

@@ -10,7 +10,7 @@ THIS_FILE = Path(__file__).relative_to(ROOT).as_posix()
 
 ALLOWED = {
     "Python": "MetaPathFinder SourceLoader set_default_executor",
-    "frameworks": "ATOMIC_REQUESTS FieldInfo LoopExit async_to_sync preload_app task_routes",
+    "frameworks": "ATOMIC_REQUESTS FieldInfo LoopExit async_to_sync handle_payment preload_app task_routes",
     "systems": "HTTP_PROXY HTTPS_PROXY MemoryMax ReadWritePaths dirty_expire_centisecs overcommit_memory protocol_version",
     "PostgreSQL": "csearch_path pg_control_checkpoint synchronous_standby_names",
     "PgBouncer": "connect_query",

@@ -1,0 +1,1 @@
+"""The code that runs inside gunicorn, around the unchanged example."""

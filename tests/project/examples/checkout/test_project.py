@@ -1,0 +1,32 @@
+"""Tests of the example's own tests and migration, and of the code on its page."""
+
+import re
+
+import psycopg
+import pytest
+
+from .rig import EXAMPLE, ROOT, build_environment, run_python
+
+COMMANDS = """
+from django.core.management import execute_from_command_line as run
+run("manage.py makemigrations billing --check".split())
+run("manage.py test".split())
+"""
+
+
+def test_code_on_the_page_equals_the_example():
+    page = (ROOT / "docs/guide/checkout.md").read_text()
+    blocks = re.findall(r"^```python\n# (\S+)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    assert len(blocks) == page.count("```python") > 0
+    for name, code in blocks:
+        assert code in (EXAMPLE / name).read_text()
+
+
+@pytest.mark.slow
+def test_django_tests_pass_and_leave_nothing_in_the_development_database(postgres_url):
+    environment = build_environment(postgres_url, DJANGO_SETTINGS_MODULE="shop.settings")
+    assert "Ran 5 tests" in run_python(environment, EXAMPLE, "-c", COMMANDS)
+    with psycopg.connect(postgres_url.replace("+psycopg", "")) as database:
+        assert database.execute("SELECT relname FROM pg_stat_user_tables").fetchall() == []
+        left = "SELECT datname FROM pg_database WHERE datname = 'test_' || current_database()"
+        assert database.execute(left).fetchall() == []
