@@ -245,6 +245,7 @@ BROKEN: list[tuple[Callable[[State], None], str]] = [
     (miscounted("quota_sessions"), "wrong quota usage counts"),
     (miscounted("quota_holds"), "wrong quota usage counts"),
     (miscounted("quota_waiters"), "wrong quota usage counts"),
+    (lambda state: state.history.endings.append(7, ("b", "completed")), "a hold has ended twice"),
     (lost_floor, "the index of force-released holds is wrong"),
     (lost_deadline, "a deadline is missing from the expiry heap"),
     (lost_record, "wrong total size of the event log"),

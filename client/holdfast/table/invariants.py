@@ -431,6 +431,7 @@ def _check_history(state: State) -> None:
     order = sorted(zip(tokens, history.previous, strict=True))
     is_ordered = list(history.previous.iterate_eviction_order()) == order
     _assert_invariant(is_ordered, "the eviction order of the ended holds is wrong")
+    _assert_invariant(len(set(history.endings)) == len(history.endings), "a hold has ended twice")
     forced = {token for token, (_, how) in history.endings.items() if how == "forced"}
     _assert_invariant(set(history.forced) == forced, "the index of force-released holds is wrong")
     _assert_invariant(

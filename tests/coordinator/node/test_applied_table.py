@@ -6,9 +6,19 @@ import asyncio
 
 import pytest
 
-from holdfast.table.operations import Acquire, CloseSession, OpenSession, Operation, RenewSession
+from holdfast.table.containers.steps import Steps
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
+    Acquire,
+    CloseSession,
+    Entry,
+    OpenSession,
+    Operation,
+    RenewSession,
+)
 from holdfast.table.outcomes import Closed, Granted, Renewed
-from holdfast_coordinator.node.applied_table import TURN_NS_MAX, HalfAppliedError
+from holdfast_coordinator.node.applied_table import TURN_NS_MAX, HalfAppliedError, LockTableReplica
 from holdfast_coordinator.node.node import Node
 from holdfast_jepsen.doubles.scripted_engine import ScriptedLog
 from kit.scripted_nodes import scripted_node
@@ -83,6 +93,33 @@ async def test_readers_never_see_partially_applied_entry(pair: Pair) -> None:
     assert isinstance(outcome, Closed)
     assert len(outcome.released) == HELD
     assert slow.machine.state_hash() == pair.quick.machine.state_hash()
+
+
+@pytest.mark.parametrize("ending", ["applied", "replaced", "suspended"])
+async def test_wait_between_entries_lasts_through_the_outcomes_and_ends_before_the_next_entry(
+    ending: str,
+) -> None:
+    def apply(index: int, payload: bytes) -> Steps:
+        begun.append(index)
+        yield from [None] * 4
+        yield from replica.apply_entry_in_steps(Entry(1, 1, ()), [])
+        yield from [None] * 8  # the table is readable again while the outcomes are delivered
+
+    begun: list[int] = []
+    replica = LockTableReplica(Machine(Limits()), apply, lambda: 0, steps_per_turn=1)
+    waiting = asyncio.ensure_future(replica.wait_between_entries())
+    while not replica.apply_next_slice(1, b""):
+        await asyncio.sleep(0)
+        assert not waiting.done()
+        if ending != "applied":
+            break
+    if ending == "replaced":
+        replica.replace_table(Machine(Limits()))
+    elif ending == "suspended":
+        replica.suspend()
+    replica.apply_next_slice(2, b"")
+    await asyncio.sleep(0)
+    assert (waiting.done(), begun) == (True, [1])
 
 
 async def test_reads_are_served_between_two_slow_to_apply_entries(pair: Pair) -> None:

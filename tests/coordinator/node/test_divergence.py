@@ -1,9 +1,12 @@
 """Tests that the nodes notice a replica whose lock table has gone wrong, and only that."""
 
+from pathlib import Path
+
 import pytest
 from structlog.testing import capture_logs
 
 from holdfast.table import operations as op
+from holdfast.table.machine import Machine
 from holdfast_coordinator.node.diagnostics import divergence
 
 from .test_node import SESSION, done
@@ -40,6 +43,13 @@ async def test_wrong_replica_differs_from_both_peers_and_is_logged_once(cluster,
         [] if fault == "none" else [("n1", "n2"), ("n2", "n1"), ("n2", "n3"), ("n3", "n2")]
     )
     assert [each["event"] for each in lines] == ["replicas_differ"] * len(found)
+
+
+@pytest.mark.parametrize(("level", "digest"), [(1, 2686792715), (10, 968992260), (11, 2828679207)])
+def test_digest_of_a_stored_state_is_the_same_in_every_release(level, digest):
+    """Never update these values: nodes of two releases would report each other as different during an upgrade."""
+    snapshot = Path(__file__).parents[2] / f"fixtures/formats/level-{level}/snapshot.bin"
+    assert divergence.compute_digest(Machine.restore(snapshot.read_bytes()).state) == digest
 
 
 def test_peer_at_an_entry_that_this_node_has_not_applied_does_not_differ():
