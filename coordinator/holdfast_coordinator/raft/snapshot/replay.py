@@ -108,13 +108,9 @@ def build_snapshot(
             state.write_attachments(directory, index)
             manifest = attachments.seal_directory(directory, manifest)
         payload = build_snapshot_payload(members, state.snapshot())
+        payload = attachments.prepend_manifest(manifest, payload)
         return write_snapshot(
-            files,
-            job.output,
-            cluster=job.cluster,
-            index=index,
-            term=term,
-            payload=attachments.prepend_manifest(manifest, payload),
+            files, job.output, cluster=job.cluster, index=index, term=term, payload=payload
         )
     except (EntriesUnavailable, MessageError, SnapshotFileError, OSError, ValueError) as error:
         raise SnapshotError(f"no snapshot of entry {job.index} could be taken: {error}") from error

@@ -490,7 +490,7 @@ class SnapshotStore:
         return [self._files.path / name for name in names if not is_temporary(name)]
 
     def set_newest(self, header: SnapshotHeader, payload: bytes | SpareCopy) -> None:
-        """Make an existing snapshot the current one, and save its membership; raise `SnapshotError` if the disk fails."""
+        """Make a verified snapshot the current one, and save its membership; raise `SnapshotError` if the disk fails."""
         copy = (
             payload
             if isinstance(payload, SpareCopy)
@@ -565,15 +565,6 @@ class SnapshotStore:
         """Give up the disk space of the current snapshot's spare copy, if the disk is nearly full."""
         if self._contents is not None:
             self._contents[1].leave_full_disk()
-
-    def find_file_damage(self) -> str | None:
-        """Describe the damage in the current snapshot's main file, or return None if intact. RocksDB files are not checked."""
-        try:
-            if self.newest is not None:
-                self.load(self.newest.index, checks_attachments=False)
-        except SnapshotFileError as error:
-            return str(error)
-        return None
 
     def snapshot_indices(self) -> list[int]:
         """Return the log indexes of the completed snapshots, newest first."""
@@ -670,7 +661,7 @@ class SnapshotStore:
                     lambda at, count: file.read(HEADER_BYTES + at, count),
                     length,
                     info.digest,
-                    syncs=True,
+                    in_background=True,
                 )
         except (OSError, SnapshotFileError) as error:
             raise SnapshotError(f"{self._files.path / name} cannot be read: {error}") from error

@@ -32,8 +32,8 @@ class SpareCopy:
     """A second copy of a snapshot's payload, kept on disk so that a damaged snapshot file can be rewritten.
 
     It copies `length` bytes from `read(offset, length)`. Only `head`, with the manifest and the members, stays in memory.
-    With `syncs`, it is written in synced pieces, which is slow but spares the journal's syncs one large write. If the disk has no
-    room, `head` has the whole payload.
+    With `in_background`, the payload is verified, and written in synced pieces, which spares the journal's syncs one large write.
+    Otherwise the caller must have verified it. If the disk has no room, `head` has the whole payload.
 
     Raises:
         SnapshotFileError: The payload does not have the SHA-256 `digest`.
@@ -46,7 +46,7 @@ class SpareCopy:
         length: int,
         digest: bytes,
         *,
-        syncs: bool = False,
+        in_background: bool = False,
     ) -> None:
         self.head = read(0, min(length, attachments.read_manifest(read)[1] + HEAD_BYTES))
         self.length = length
@@ -57,14 +57,15 @@ class SpareCopy:
         try:
             for offset in range(len(self.head), length, attachments.SYNC_BYTES):
                 self._rest = rest = self._rest or self._create_unnamed_file()
-                found.update(piece := read(offset, min(attachments.SYNC_BYTES, length - offset)))
+                piece = read(offset, min(attachments.SYNC_BYTES, length - offset))
                 rest.write(offset - len(self.head), piece)
-                if syncs:
+                if in_background:
+                    found.update(piece)
                     rest.sync()
         except OSError:  # if it was a read that failed, the next one raises
             self.head, self._rest = read(0, length), None
             found = hashlib.sha256(self.head)
-        if found.digest() != digest:
+        if in_background and found.digest() != digest:
             raise SnapshotFileError(
                 "the snapshot is corrupt: its payload does not match its SHA-256"
             )
@@ -78,9 +79,10 @@ class SpareCopy:
 
     def leave_full_disk(self) -> None:
         """Move the copy into memory if the disk has become too full for it."""
-        with suppress(OSError):  # an unreadable copy is reported when it is needed
-            if self._rest is not None and not self._has_room():
-                self.head, self._rest = self.read_payload(), None
+        with suppress(OSError):  # a damaged or unreadable copy is reported when it is needed
+            if (rest := self._rest) is not None and not self._has_room():
+                self._rest = None
+                self.head += rest.read(0, self.length)
 
     def _has_room(self) -> bool:
         return self._files.free_bytes() >= 3 * self.length + FREE_BYTES_MIN

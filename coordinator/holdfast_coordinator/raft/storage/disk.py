@@ -348,8 +348,9 @@ class OsFile:
             os.fdatasync(self._descriptor)
 
     def close(self) -> None:
-        """Close the file descriptor."""
-        os.close(self._descriptor)
+        """Close the file descriptor. If the file is large and has been removed, its space is freed in the background."""
+        status = os.fstat(self._descriptor)
+        close_unlinked_file(self._descriptor, 0 if status.st_nlink else status.st_size)
 
 
 def remove_tree_slowly(path: Path) -> None:
@@ -385,8 +386,9 @@ def _shrink_and_close(descriptor: int, size: int) -> None:
     per hundred megabytes.
     """
     try:
-        if os.fstat(descriptor).st_nlink or _is_open_elsewhere(descriptor):
-            return  # a hard link or a reader still needs the contents
+        is_read_only = not fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_RDWR
+        if is_read_only or os.fstat(descriptor).st_nlink or _is_open_elsewhere(descriptor):
+            return  # a hard link or a reader may still need the contents
         for end in range(size - TRUNCATE_STEP_BYTES, 0, -TRUNCATE_STEP_BYTES):
             time.sleep(TRUNCATE_INTERVAL_SECONDS)
             os.ftruncate(descriptor, end)

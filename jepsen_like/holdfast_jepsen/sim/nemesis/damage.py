@@ -234,11 +234,21 @@ class DamageFaults:
             )
 
 
+def is_snapshot_file_damaged(store: snapshots.SnapshotStore) -> bool:
+    """Return whether the current snapshot's main file is damaged. RocksDB files are not checked."""
+    try:
+        if store.newest is not None:
+            store.load(store.newest.index, checks_attachments=False)
+    except SnapshotFileError:
+        return True
+    return False
+
+
 def _has_intact_files(server: Server) -> bool:
     """Return whether every snapshot on the node's disk, with its record store, matches its checksums."""
     root: Any = MemoryPath(server.disk, DATA_DIR)
     try:
-        if (store := server.engine and server.engine.store) and store.find_file_damage():
+        if (store := server.engine and server.engine.store) and is_snapshot_file_damaged(store):
             return False
         for path in root.iterdir():
             if snapshots.parse_snapshot_index(path.name):

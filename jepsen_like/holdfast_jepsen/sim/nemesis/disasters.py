@@ -25,6 +25,7 @@ from holdfast_jepsen.doubles.memory_disk import Unlink
 from holdfast_jepsen.doubles.memory_paths import MemoryPath
 from holdfast_jepsen.sim.checker.stores import check_files
 from holdfast_jepsen.sim.membership import ChangingCluster
+from holdfast_jepsen.sim.nemesis.damage import is_snapshot_file_damaged
 from holdfast_jepsen.sim.nemesis.scripts import Script, Step, fill_log
 from holdfast_jepsen.sim.node import disk_faults
 from holdfast_jepsen.sim.node.server import DATA_DIR
@@ -321,7 +322,7 @@ class Disasters:
             if ending != "scrub":
                 _stop_cleanly(server)
             server.clear_disk_errors()
-            if ending == "scrub" and engine.store.find_file_damage() is None:
+            if ending == "scrub" and not is_snapshot_file_damaged(engine.store):
                 server.lose_power(self._rng)
             server.start()
         yield 100 * MILLISECOND

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 from snapshot_lives import Nodes
@@ -176,7 +177,34 @@ async def test_large_damaged_snapshot_is_rewritten_or_replaced_and_only_a_full_d
             life.store.rewrite_newest("a test")
     life.propose(b"more")
     assert await run_if_due(compactor) == (1 if spare != "damaged" else 2)
-    assert life.store.find_file_damage() is None
+    assert life.store.load(life.store.newest.index)[0].info == life.store.newest
+
+
+@pytest.mark.parametrize("fault", ["damaged", "unreadable"])
+async def test_faulty_spare_copy_leaves_a_full_disk_after_one_read(life, monkeypatch, fault):
+    life.propose(*[b"x" * 100_000] * 4)
+    await build_inline_compactor(life)[0].take_snapshot_now()
+    read = Mock(return_value=b"damaged", side_effect=OSError if fault == "unreadable" else None)
+    life.store._contents[1]._rest.read = read
+    monkeypatch.setattr(life.directory.files, "free_bytes", lambda: 0)
+    life.store.make_room()
+    life.store.make_room()
+    assert read.call_count == 1
+    with pytest.raises(OSError, match="no intact spare copy"):
+        life.store.rewrite_newest("a test")
+
+
+async def test_spare_copy_is_made_from_a_loaded_payload_but_not_from_a_damaged_file(life):
+    life.propose(*[b"x" * 100_000] * 4)
+    info = await build_inline_compactor(life)[0].take_snapshot_now()
+    store, path = life.store, life.store.path(info.index)
+    intact = path.read_bytes()
+    store.set_newest(*store.load(info.index))
+    path.write_bytes(intact[:-7] + b"damaged")
+    with pytest.raises(SnapshotError, match="does not match its SHA-256"):
+        store.copy_payload(path.name, info)
+    store.rewrite_newest("a test")
+    assert path.read_bytes() == intact
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])

@@ -37,7 +37,10 @@ def test_removed_large_file_stays_intact_for_open_readers(tmp_path: Path) -> Non
     remove(files, "snapshot")
     assert files.list_files() == []
     assert (file.size(), file.read(SIZE - 3, 3)) == (SIZE, b"end")
+    before = set(threading.enumerate())
     file.close()
+    for thread in set(threading.enumerate()) - before:
+        thread.join()
 
 
 def test_removed_large_file_stays_intact_under_hard_link(tmp_path: Path) -> None:
@@ -61,11 +64,17 @@ def test_large_file_with_no_readers_is_truncated_gradually_on_removal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes = [SIZE]
-    monkeypatch.setattr(os, "ftruncate", lambda _, size: sizes.append(size))
+
+    def record_size(descriptor: int, size: int) -> None:
+        if os.path.samestat(os.fstat(descriptor), ours):  # an earlier test's file may still shrink
+            sizes.append(size)
+
     files = OsDirectory(tmp_path)
     file = files.create("segment")
     file.write(SIZE - 3, b"end")
     file.close()
+    ours = (tmp_path / "segment").stat()
+    monkeypatch.setattr(os, "ftruncate", record_size)
     remove(files, "segment")
     assert files.list_files() == []
     steps = [before - after for before, after in itertools.pairwise([*sizes, 0])]

@@ -20,6 +20,7 @@ from holdfast_coordinator.raft.storage.disk import (
     DirectoryLocked,
     OsDirectory,
     OsDisk,
+    ReadOnlyDirectory,
     read_file,
     replace_file,
 )
@@ -168,12 +169,39 @@ class TestADirectory:
             thread.join()
         assert file.size() == 4 * LARGE_FILE_BYTES
         file.close()
+        for thread in set(threading.enumerate()) - before:
+            thread.join()
         assert failed == []
         with pytest.raises(FileNotFoundError):
             files.remove("f")
 
 
 class TestAFile:
+    @pytest.mark.parametrize("directory_type", [OsDirectory, ReadOnlyDirectory])
+    @pytest.mark.parametrize("is_removed", [False, True])
+    def test_large_file_is_closed_on_another_thread_only_if_that_frees_it(
+        self,
+        tmp_path: Path,
+        monkeypatch: pytest.MonkeyPatch,
+        directory_type: type[OsDirectory],
+        is_removed: bool,
+    ) -> None:
+        (tmp_path / "f").write_bytes(bytes(3 * LARGE_FILE_BYTES))
+        file, close, closers = directory_type(tmp_path).open("f"), os.close, {}
+
+        def record_close(descriptor: int) -> None:
+            closers[descriptor] = threading.current_thread()
+            close(descriptor)
+
+        if is_removed:
+            (tmp_path / "f").unlink()
+        monkeypatch.setattr(os, "close", record_close)
+        before = set(threading.enumerate())
+        file.close()
+        for thread in set(threading.enumerate()) - before:
+            thread.join()
+        assert (closers[file._descriptor] is not threading.current_thread()) == is_removed
+
     def test_created_file_is_empty_and_owner_only(self, tmp_path: Path, system: System) -> None:
         files = OsDirectory(tmp_path)
         replace_file(files, "f", b"before")
