@@ -141,7 +141,9 @@ class RoundScheduler:
             if kernel.allowed_peers is not self._contacts:
                 self.update_peer_addresses(kernel)
             while kernel.to_disconnect:
-                network.disconnect(kernel.to_disconnect.pop())
+                peer = min(kernel.to_disconnect)  # a fixed order, so that a simulation repeats
+                kernel.to_disconnect.remove(peer)
+                network.disconnect(peer)
             if now >= self._journal_timer_at:
                 self._run_housekeeping(kernel)
             self._schedule_next_round(kernel.next_deadline())
