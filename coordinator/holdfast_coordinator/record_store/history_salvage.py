@@ -93,9 +93,9 @@ def _create_database(source: Path, path: Path, tables: set[str], unusable: set[s
         Database(path, "history", writable=True).close()
         return
     path.mkdir(DIRECTORY_MODE)
-    for name in tables:
+    for name in sorted(tables):
         attachments.link_or_copy(source / name, path / name)
-    for name in unusable:  # an empty file keeps RocksDB from using the name again
+    for name in sorted(unusable):  # an empty file keeps RocksDB from using the name again
         (path / name).write_bytes(b"")
     rebuild_from_tables(path, "history")
 
