@@ -190,7 +190,7 @@ def test_invalid_lock_key_exits_with_the_usage_error_code() -> None:
 def test_missing_setting_or_lock_attribute_raises_improperly_configured() -> None:
     with (
         override_settings(HOLDFAST_ADDRESS=None),
-        pytest.raises(ImproperlyConfigured, match="HOLDFAST_ADDRESS"),
+        pytest.raises(ImproperlyConfigured, match="HOLDFAST_ADDRESS is empty"),
     ):
         call_command(command(never))
     with pytest.raises(ImproperlyConfigured, match="has no `lock`"):

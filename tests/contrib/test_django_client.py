@@ -19,6 +19,7 @@ import holdfast
 from holdfast.contrib._django_client import build_address
 from holdfast.contrib.django import get_client
 from holdfast.stores.address import parse_store_address
+from holdfast.testing import check_handler
 from kit.payments import PAID, Shop
 
 EMPTY = dict.fromkeys(("NAME", "USER", "PASSWORD", "HOST", "PORT"), "") | {"OPTIONS": {}}
@@ -66,6 +67,42 @@ def test_client_is_shared_by_threads_and_outlives_with_and_close(hf, locks):
         assert hf.release_lock("a")
 
 
+@pytest.mark.slow
+def test_checker_passes_a_handler_that_takes_a_lock_through_the_client(hf):
+    charges, bookings = {}, {}
+
+    class Provider:
+        def find(self, order):
+            return charges.get(order) and PAID
+
+        def charge(self, order, _idempotency_key):
+            charges[order] = 5
+            return PAID
+
+    def book(order, outcome):
+        with hf.lock("account"):
+            bookings.update({order: 5} if outcome == PAID else {})
+
+    def find(order):
+        return provider.find(order)
+
+    @hf.payment("checked/{order}", find=find, book=book, resend_for=3600)
+    def collect(order: str):
+        return provider.charge(order, holdfast.current_grant().idempotency_key)
+
+    provider = Provider()
+    check_handler(
+        collect,
+        lambda handler: handler("o"),
+        provider=provider,
+        reset=lambda: (charges.clear(), bookings.clear()),
+        charges=lambda: list(charges.values()),
+        bookings=lambda: list(bookings.values()),
+    )
+    with pytest.raises(ImproperlyConfigured):
+        collect("o")
+
+
 def test_sqlite_store_is_one_file_beside_the_database_under_any_name(hf, tmp_path, monkeypatch):
     (tmp_path / "link").symlink_to(file := tmp_path / "a shöp.db")
     tokens = []
@@ -102,6 +139,9 @@ def test_database_that_cannot_be_a_store_is_refused(vendor, name):
         ("postgresql", {"HOST": "a,b", "PORT": 1}, {"host": "a,b", "port": "1,1"}),
         ("postgresql", {"NAME": "", "OPTIONS": {"service": "s"}}, {"service": "s", "dbname": None}),
         ("postgresql", {"OPTIONS": {"sslmode": "verify-full", "pool": True}}, {"sslmode": "verify-full", "pool": None}),
+        ("postgresql", {"NAME": "a%20b?c@d", "HOST": "h"}, {"dbname": "a%20b?c@d", "host": "h"}),
+        ("postgresql", {"PORT": 1, "OPTIONS": {"port": 2, "user": "u"}}, {"port": 1, "user": "u"}),
+        ("mysql", {"NAME": "a%20b?c@d", "HOST": "h"}, {"database": "a%20b?c@d", "host": "h"}),
         ("mysql", {"HOST": "/run/my.sock"}, {"unix_socket": "/run/my.sock", "host": None}),
         ("mysql", {"OPTIONS": {"ssl": {"ca": "/ca"}, "ssl_mode": "VERIFY_CA"}}, {"ssl": {"ca": "/ca"}, "sslmode": "verify-ca"}),
     ],

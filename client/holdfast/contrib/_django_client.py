@@ -40,9 +40,13 @@ class ProjectClient(Client):
 
     def __init__(self) -> None:
         self._is_closed = self._is_child = False
+        self.stand_in: Client | None = None
+        """The simulated client that takes all calls during `check_handler`."""
         self._clients: list[tuple[object, Client]] = []
 
     def _choose_client(self) -> Client:
+        if self.stand_in is not None:
+            return self.stand_in
         wanted = address, options = read_store_settings()
         while True:  # if two threads add a client, both then find the first
             for source, client in self._clients:
@@ -101,6 +105,9 @@ def build_address(connection: Any) -> str:
         return f"sqlite:///{os.path.realpath(path)}.holdfast"
     if vendor == "postgresql" and (name or "service" in given):
         options = {key: value for key, value in given.items() if not _NOT_FOR_LIBPQ.fullmatch(key)}
+        for key in ("user", "password", "host", "port"):
+            if database[key.upper()]:  # on PostgreSQL, Django prefers these to its options
+                options.pop(key, None)
         if role := given.get("assume_role"):
             escaped = re.sub(r"([\\\s])", r"\\\1", role)
             options["options"] = f"{given.get('options', '')} -c role={escaped}".lstrip()
@@ -113,8 +120,8 @@ def build_address(connection: Any) -> str:
             options["unix_socket"], database = database["HOST"], database | {"HOST": ""}
         return _build_url(vendor, database, options)
     raise ImproperlyConfigured(
-        f"Holdfast cannot keep its locks in the default database ({vendor}, {name!r}), which must be PostgreSQL, MySQL or a "
-        'SQLite file; set HOLDFAST_ADDRESS, in a test with override_settings(HOLDFAST_ADDRESS="memory://name-of-the-test")'
+        f"Holdfast cannot keep its locks in the default database ({vendor}, NAME={name!r}): it needs the NAME of a SQLite file, "
+        'or of a database in PostgreSQL or MySQL. Otherwise set HOLDFAST_ADDRESS, in a test to "memory://name-of-the-test"'
     )
 
 
@@ -123,6 +130,11 @@ def _build_url(scheme: str, database: dict[str, Any], options: dict[str, Any]) -
         str(database[each] or "") for each in ("USER", "PASSWORD", "HOST", "PORT", "NAME")
     )
     login = f"{quote(user, safe='')}:{quote(password, safe='')}".removesuffix(":")
+    if re.search("[%?@]", name):  # only some versions of SQLAlchemy decode a URL's path
+        name, options = (
+            quote(name),
+            {"dbname" if scheme == "postgresql" else "database": name} | options,
+        )
     places = []
     for host, port in zip(hosts.split(","), itertools.cycle(ports.split(","))):
         is_ipv6 = ":" in host and not host.startswith("/")

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import django
 from asgiref.sync import sync_to_async
 from django.apps import apps
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 from django.db import close_old_connections
@@ -178,6 +179,12 @@ class LockedCommand(BaseCommand):
     def _acquire(self, stack: ExitStack, key: str, options: dict[str, Any]) -> bool:
         """Hold `key` until `stack` is closed. Return False if the command is to be skipped."""
         interrupter = _LockLossInterrupter()
+        if not getattr(
+            settings, "HOLDFAST_ADDRESS", True
+        ):  # cron may lack a variable that the other hosts have
+            raise ImproperlyConfigured(
+                "settings.HOLDFAST_ADDRESS is empty; give it the store's address, or remove it to use the default database"
+            )
         address, client_options = read_store_settings()
         lock = stack.enter_context(holdfast.connect_sync(address, **client_options)).lock(
             key,

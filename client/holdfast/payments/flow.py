@@ -188,7 +188,9 @@ class PaymentCall(OnceCall):
             self._add_note(error, "may" if is_from_store or hold.find_loss() else "will")
 
     def _add_note(self, error: Exception, verb: str) -> None:
-        note = f"reconcile {verb} not see the payment {self.keys[0]!r}; repeat this call, from your queue or your pending rows"
+        note = (
+            f"reconcile {verb} not see the payment {self.keys[0]!r}, so this call must be repeated"
+        )
         if note not in getattr(error, "__notes__", ()):
             with contextlib.suppress(AttributeError, TypeError):  # a frozen exception takes no note
                 error.add_note(note)

@@ -152,8 +152,7 @@ class Listener(ABC):
             self._note_attempt(is_listening=False)
             await self._clock.sleep_until(self._clock.now() + RECONNECT_SECONDS)
             if not self._wakes.by_number:
-                self._task = None  # the next waiter starts another
-                self._connect_attempted.clear()
+                self._task = None  # the next waiter starts another, and polls meanwhile
                 return None
 
 

@@ -56,7 +56,10 @@ class PaymentView(PaymentDetailsView):
         form = PaymentForm(request.POST)
         if not form.is_valid():
             return self.render_payment_details(request)
-        return self.submit(**self.build_submission(payment_kwargs=form.cleaned_data))
+        submission = self.build_submission(payment_kwargs=form.cleaned_data)
+        if request.POST.get("total") != f"{submission['order_total'].incl_tax:.2f}":
+            return self.render_preview(request, error="Your total has changed. Please check it.")
+        return self.submit(**submission)
 
     def get_context_data(self, **context: Any) -> dict[str, Any]:
         return super().get_context_data(form=PaymentForm(self.request.POST or None), **context)

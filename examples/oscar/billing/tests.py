@@ -7,7 +7,7 @@ from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.db import transaction
 from django.http import HttpResponse
-from django.test import TestCase
+from django.test import TestCase, override_settings
 from oscar.apps.catalogue.models import Product
 from oscar.apps.order.models import Order
 
@@ -18,10 +18,10 @@ from holdfast import Declined, Paid
 from holdfast.contrib.django import get_client
 
 
+@override_settings(HOLDFAST_ADDRESS="memory://class-setup", HOLDFAST_OPTIONS={})
 class StoreTestCase(TestCase):
     def setUp(self) -> None:
-        address = f"memory://{uuid4()}"
-        self.enterContext(self.settings(HOLDFAST_ADDRESS=address, HOLDFAST_OPTIONS={}))
+        self.enterContext(self.settings(HOLDFAST_ADDRESS=f"memory://{uuid4()}"))
         self.addCleanup(get_client().close)
 
 
@@ -36,7 +36,7 @@ class CheckoutTests(StoreTestCase):
         self.client.get("/checkout/", follow=True)
 
     def check_out(self) -> HttpResponse:
-        form = {"action": "place_order", "method": "pm_card_visa"}
+        form = {"action": "place_order", "method": "pm_card_visa", "total": "20.00"}
         return self.client.post("/checkout/preview/", form, follow=True)
 
     def check_out_with_timeout(self) -> None:
@@ -48,6 +48,11 @@ class CheckoutTests(StoreTestCase):
         self.assertContains(self.check_out(), "This order is cancelled")
         self.assertContains(self.check_out(), "We have received your payment")
         self.assertEqual(len({call.args[1] for call in self.send.call_args_list}), 2)
+
+    def test_basket_that_has_changed_since_the_preview_is_shown_again(self) -> None:
+        self.client.post(f"/basket/add/{Product.objects.get().pk}/", {"quantity": 4})
+        self.assertContains(self.check_out(), 'name="total" value="100.00"')
+        self.send.assert_not_called()
 
     def test_sweep_books_a_charge_whose_response_was_lost(self) -> None:
         self.check_out_with_timeout()

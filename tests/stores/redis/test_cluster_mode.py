@@ -105,7 +105,7 @@ def test_direct_calls_and_the_subscription_follow_the_slot(
     monkeypatch.setattr("holdfast.stores.redis.store.LISTEN_SECONDS", 0.05)
     nodes = order_by_ownership(redis_cluster)
     with (
-        holdfast.connect_sync(sharded_url) as client,
+        holdfast.connect_sync(sharded_url, ttl=600.0) as client,
         holdfast.connect_sync(sharded_url, ttl=600.0) as holder,
         mock.patch.object(
             LoopThread, "run_coroutine", autospec=True, side_effect=LoopThread.run_coroutine

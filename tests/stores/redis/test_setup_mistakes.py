@@ -64,7 +64,7 @@ async def test_listed_acl_works_without_a_warning(
 async def test_each_missing_right_is_refused_by_name_before_anything_is_stored(
     set_user: Callable[..., str], redis_server: RedisServer
 ) -> None:
-    commands = SCRIPTED - {"INFO", "PUBLISH"} | {"EVAL", "EVALSHA"}
+    commands = SCRIPTED - {"INFO", "PUBLISH", "ZRANGEBYLEX"} | {"EVAL", "EVALSHA"}
     cases = {f"-{each}": f"use {each}:|'{each.lower()}'" for each in commands} | {
         "resetkeys ~shop:*": "~{holdfast}:",
         "resetkeys ~{holdfast}: ~{holdfast}:[^q]*": "use {holdfast}:q:",
@@ -75,6 +75,27 @@ async def test_each_missing_right_is_refused_by_name_before_anything_is_stored(
                 with pytest.raises(holdfast.NotAllowed, match=name):
                     await client.acquire_lock("k")
             assert not admin.keys(), rules
+
+
+async def test_right_that_only_a_listing_needs_stops_only_the_listing(
+    set_user: Callable[..., str],
+) -> None:
+    async with holdfast.connect(set_user("-zrangebylex"), ttl=600.0) as client, client.lock("k"):
+        with pytest.raises(holdfast.NotAllowed, match="ZRANGEBYLEX"):
+            await client.list_locks()
+
+
+async def test_waiter_does_not_wait_for_the_reconnection_of_a_failed_listener(
+    set_user: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("holdfast.stores.waiting.RECONNECT_SECONDS", 0.01)
+    url = set_user("resetchannels")
+    async with holdfast.connect(url) as holder, holdfast.connect(url) as waiter:
+        await hand_over(holder, waiter)
+        listener = waiter._transport._store._listener
+        await until(lambda: listener._task is None)
+        monkeypatch.setattr(listener, "_listen", asyncio.Event().wait)
+        assert not await asyncio.wait_for(listener.ensure_listening(), 60)
 
 
 async def test_script_that_a_revoked_right_stops_halfway_has_an_unknown_outcome(

@@ -53,7 +53,6 @@ if not reason then
       redis.call('DEL', scratch)
     end
   end
-  try('ZRANGEBYLEX', 'ZRANGEBYLEX', scratch, '-', '+')
 end
 for key in (reason and '' or 'token number deadlines es inuse ended horizon s: sh: sr: sw: r: es: k: q: w:'):gmatch('%S+') do
   try(KEYS[1] .. key, 'MGET', KEYS[1] .. key)
@@ -308,7 +307,8 @@ local to = prefix == '' and '+' or '(' .. prefix .. string.char(255)
 if from == '[' then from = '-' end
 local found = {}
 while #found < limit do
-  local names = call('ZRANGEBYLEX', P .. 'inuse', from, to, 'LIMIT', 0, limit)
+  local names = redis.pcall('ZRANGEBYLEX', P .. 'inuse', from, to, 'LIMIT', 0, limit)
+  if names.err then return cjson.encode({refused = 'cannot use ZRANGEBYLEX: ' .. names.err}) end
   for _, key in ipairs(names) do
     local one = view(key)
     if (one.holder or one.queue_length > 0) and #found < limit then found[#found + 1] = one end

@@ -27,6 +27,7 @@ from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.protocol.views import HolderView, LockState
+from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores import base
 from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.stores.direct_calls import DirectCalls
@@ -368,7 +369,8 @@ class Subscriber(Listener):
         await self.pool.release(await get_connection(self.pool, node=node))
         async with server.pubsub() as channels:
             # A user that may subscribe but not publish would listen in vain. No waiter has this number.
-            await server.publish(CHANNEL, 0)
+            with suppress_root_spans():
+                await server.publish(CHANNEL, 0)
             await channels.subscribe(CHANNEL)
             while not self._is_closed and node == self._route.node:
                 try:

@@ -165,6 +165,7 @@ class Worker:
         """Call `work` with a new simulated client. Redirect the handler's own client too, in case the handler takes locks."""
         client: Any = self.cluster.connect() if self.is_async else self.cluster.connect_sync()
         self._own_client.__dict__ = vars(client)
+        self._own_client.stand_in = client  # a Django project's client only passes calls on
         try:
             return await resolve(work(client))
         finally:

@@ -227,7 +227,7 @@ export class PaymentCall extends OnceCall {
       const isRecorded = this.hold?.response.recovering !== undefined || this.outcome === "failed";
       if (isRecorded || error instanceof PayloadMismatch) throw error;
       const isFromCluster = error instanceof HoldfastError && !(error instanceof InDoubt);
-      const note = `reconcile ${isHeld && !isFromCluster ? "will" : "may"} not see the payment '${this.key}'; repeat this call, from your queue or your pending rows`;
+      const note = `reconcile ${isHeld && !isFromCluster ? "will" : "may"} not see the payment '${this.key}', so this call must be repeated`;
       Reflect.set(Object(error), "holdfastNote", note); // a frozen error or a primitive takes no note
       throw error;
     }

@@ -154,10 +154,13 @@ class Customer(Visitor):
         self.request("/checkout/shipping-method/")
         query = "SELECT id FROM basket_basket WHERE owner_id = %s AND status = 'Open'"
         (self.basket,) = self.shop.select(query, self.user)
+        query = "SELECT 20 * sum(quantity) FROM basket_line WHERE basket_id = %s"
+        (self.total,) = self.shop.select(query, self.basket)
 
     def pay(self, method="pm_card_visa", **options):
         """Click on "Place order", and return the path of the next page."""
         form = {"action": "place_order", "method": method, "basket": self.basket}
+        form["total"] = f"{self.total:.2f}"
         page = self.request("/checkout/preview/", form, **options).headers["Location"]
         assert page.startswith("/payments/"), page
         return page

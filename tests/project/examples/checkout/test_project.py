@@ -25,7 +25,7 @@ def test_code_on_the_page_equals_the_example():
 @pytest.mark.slow
 def test_django_tests_pass_and_leave_nothing_in_the_development_database(postgres_url):
     environment = build_environment(postgres_url, DJANGO_SETTINGS_MODULE="shop.settings")
-    assert "Ran 5 tests" in run_python(environment, EXAMPLE, "-c", COMMANDS)
+    assert "Ran 6 tests" in run_python(environment, EXAMPLE, "-c", COMMANDS)
     with psycopg.connect(postgres_url.replace("+psycopg", "")) as database:
         assert database.execute("SELECT relname FROM pg_stat_user_tables").fetchall() == []
         left = "SELECT datname FROM pg_database WHERE datname = 'test_' || current_database()"
