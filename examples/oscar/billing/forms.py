@@ -14,6 +14,7 @@ class PaymentForm(forms.Form):
             "pm_card_visa": "A good card",
             "pm_card_chargeDeclined": "A declined card",
             "pm_card_authenticationRequired": "A declined card that is authenticated later",
+            "pm_unknown": "A card that Stripe does not know",
             "pm_card_refundFail": "A card whose refunds fail later",
             "pm_card_createDispute": "A card whose refunds are refused",
             "pm_debit_succeeds": "A bank debit that succeeds later",

@@ -6,6 +6,8 @@ from django.conf import settings
 from billing.models import Transfer
 from holdfast import Declined, Outcome, Paid, Processing, Reversed
 
+REFUSALS = {"charge_disputed", "resource_missing"}  # repeating such a request cannot help
+
 stripe.enable_telemetry = False
 api = stripe.StripeClient(
     settings.STRIPE_API_KEY,
@@ -42,7 +44,7 @@ def send(transfer: Transfer, idempotency_key: str) -> Outcome:
     try:
         return read_outcome(service.create(fields, {"idempotency_key": idempotency_key}))
     except stripe.StripeError as error:
-        if isinstance(error, stripe.CardError) or error.code == "charge_disputed":
+        if isinstance(error, stripe.CardError) or error.code in REFUSALS:
             return Declined(error.code)
         raise
 

@@ -58,7 +58,7 @@ def kill_workers_after_the_charge(shop):
 def try_a_second_card(shop):
     same, changing, late = (Customer(shop) for _ in range(3))
     assert "try another card" in same.request(same.pay("pm_card_chargeDeclined")).text
-    changing.pay("pm_card_chargeDeclined")
+    changing.pay("pm_unknown")
     changing.add_ticket()
     late.pay("pm_card_authenticationRequired")
     for customer, euros in ((same, 20), (changing, 40), (late, 20)):
