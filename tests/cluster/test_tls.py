@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime
 from pathlib import Path
 from signal import Signals
@@ -62,5 +63,5 @@ async def test_tls_cluster_survives_a_leader_kill_and_node_with_expired_certific
             async with http.get(f"{cluster.url(node)}/metrics") as response:
                 text = await response.text()
             assert "holdfast_raft_frames_rejected" in text
-            assert 'reason="TLS' not in text
+            assert set(re.findall(r'reason="TLS.* (.+)', text)) == {"0.0"}
             assert "with a new certificate" not in text

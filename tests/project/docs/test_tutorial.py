@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 PAGE = Path(__file__).parents[3] / "docs" / "guide" / "tutorial.md"
 INSTALL = "pip install '.[server,ledger,redis,postgres]'\n"
 CLUSTER = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603"
-POSTGRES = "postgresql+psycopg://app@localhost/app"
+POSTGRES = "postgresql://app@localhost/app"
 REDIS = "redis://localhost:6379/0"
 
 
@@ -58,6 +58,7 @@ class Reader:
         """Run one Python block of the tutorial, and return what it printed."""
         for written, real in self._addresses.items():
             text = text.replace(written, real)
+        assert "localhost" not in text, "the page has an address that this test does not replace"
         output = io.StringIO()
         with contextlib.redirect_stdout(output):
             exec(compile(text, PAGE.name, "exec"), self._names)  # noqa: S102 - our own page

@@ -26,7 +26,7 @@ def submit_the_rendered_forms(shop):
     customer = Customer(shop)
     assert "pm_card_visa" in customer.request("/checkout/payment-details/").text
     preview = customer.request("/checkout/preview/", {"method": "pm_card_visa"}).text
-    form = dict(re.findall(r'type="hidden" name="(\w+)" value="(\w+)"', preview))
+    form = dict(re.findall(r'type="hidden" name="(\w+)" value="([\w.]+)"', preview))
     (page,) = {customer.request("/checkout/preview/", form).headers["Location"] for _ in range(2)}
     assert "We have received your payment" in customer.request(page).text
     customer.assert_books(["Paid"], [20])
