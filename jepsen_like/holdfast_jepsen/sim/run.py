@@ -21,16 +21,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.invariants import check_invariants
-from holdfast_jepsen.checker import (
-    ledger,
-    linearizability,
-    ordering,
-    transactions,
-    unclean_ends,
-    watches,
-)
 from holdfast_jepsen.history import History
 from holdfast_jepsen.nemesis import generators, schedule
 from holdfast_jepsen.rng import Rng
@@ -38,8 +29,7 @@ from holdfast_jepsen.sim import pace as paces
 from holdfast_jepsen.sim import probes, reach, restore, sizes
 from holdfast_jepsen.sim.checker.availability import AvailabilityChecker, AvailabilityViolation
 from holdfast_jepsen.sim.checker.progress import ProgressChecker
-from holdfast_jepsen.sim.client import SimClient
-from holdfast_jepsen.sim.cluster import Cluster, session_ref
+from holdfast_jepsen.sim.cluster import Cluster
 from holdfast_jepsen.sim.membership import ChangingCluster
 from holdfast_jepsen.sim.nemesis.disasters import DISASTERS
 from holdfast_jepsen.sim.nemesis.nemesis import Nemesis
@@ -51,15 +41,15 @@ from holdfast_jepsen.sim.node.server import NodeSettings
 from holdfast_jepsen.sim.node.stores import simulated_stores
 from holdfast_jepsen.sim.node.stream_engine import StreamEngine
 from holdfast_jepsen.sim.options import RunOptions
-from holdfast_jepsen.sim.workload import random_operations
+from holdfast_jepsen.sim.verdict import FINAL_CHECK_TIMEOUT, FinalCheck, check_cluster
 from holdfast_jepsen.sim.workload.admin_calls import check_admin_requests
 from holdfast_jepsen.sim.workload.inspection import InspectionWorkload
-from holdfast_jepsen.sim.workload.operator import Operator, end_force_released_beliefs
+from holdfast_jepsen.sim.workload.operator import Operator
 from holdfast_jepsen.sim.workload.random_operations import RandomOperationsWorkload
 from holdfast_jepsen.sim.world import World
 from holdfast_jepsen.units import MILLISECOND, SECOND
 from holdfast_jepsen.workload import catalog as workloads
-from holdfast_jepsen.workload import once, redis_transactions
+from holdfast_jepsen.workload import once
 from holdfast_jepsen.workload.once.worker import shorten_payment_waits
 
 if TYPE_CHECKING:
@@ -75,7 +65,6 @@ WARM_UP = 2 * SECOND
 FAULT_SECONDS = 20.0
 SETTLE_TIME = 3 * SECOND
 """The time between the heal and the final check. It exceeds an election, and the longest node pause still in progress."""
-FINAL_CHECK_TIMEOUT = 12 * SECOND
 NEEDS_SNAPSHOTS = ("lost-chunks",)
 """The faults that affect only snapshot transfers. In runs with these, nodes take snapshots and compact their logs fully."""
 NEEDS_OLD_VERSIONS = ("upgrade",)
@@ -108,7 +97,6 @@ OUTAGE_CLIENTS = 2
 """The number of workload clients in an outage run, in addition to those of the availability checker."""
 CORRECTED_ENGINES = (MessageEngine, StreamEngine)
 """The engines with Holdfast's corrections to pysyncobj: an entry has the same index on every node, and applied entries stay."""
-FINAL_CHECK_TTL_MS = 2_000
 OPERATIONS_DURING_MIN = 2
 OPERATIONS_AFTER_MIN = 2
 """The minimum number of operations completed after the faults: the final check's own acquire and release.
@@ -173,7 +161,7 @@ def run(
         scenario = reach.choose_scenario(seed) if run_options.is_left_to_seed else ""
     if scenario:
         run_options = run_options.with_scenario(reach.SCENARIOS[scenario])
-    with _silence_logs(), run_options.around(), probes.count_situations(reach.PROBES) as situations:
+    with silence_logs(), run_options.around(), probes.count_situations(reach.PROBES) as situations:
         gc_was_on = gc.isenabled()
         gc.disable()  # a run makes many small objects but few cycles, so collect between runs
         try:
@@ -330,7 +318,7 @@ def _run_phases(
     older = _schedule_older_backup(cluster, seed, run_options, plan, warm_up, warm_up + faults)
     phases: list[int] = []
     has_warmed_up = False
-    final_check: _FinalCheck | None = None
+    final_check: FinalCheck | None = None
     try:
         run_options.on_start(cluster, Rng(seed, "scenario"))
         cluster.start()
@@ -353,7 +341,7 @@ def _run_phases(
         world.run(world.now + SETTLE_TIME * pace)
         phases.append(cluster.completed_operations)
         backup = restore.take_backup(cluster) if ending.chance(RESTORE_RUN_SHARE) else None
-        final_check = _FinalCheck(cluster)
+        final_check = FinalCheck(cluster)
         final_check.run(lambda: final_check.has_every_key)
         for server in stopped:
             server.start()
@@ -462,7 +450,7 @@ def _check_restored_cluster(cluster: Cluster, new: Cluster, *, with_payments: bo
 
     Violations are recorded on the original `cluster`.
     """
-    final_check = _FinalCheck(new)
+    final_check = FinalCheck(new)
     final_check.run(lambda: final_check.has_passed)
     if final_check.has_passed and with_payments and new.payments is not None:
         new.payments.finish(new.clients[0])
@@ -523,51 +511,13 @@ def _check_run(
     nemesis: Nemesis,
     plan: list[schedule.Fault],
     phases: list[int],
-    final_check: _FinalCheck | None,
+    final_check: FinalCheck | None,
     has_warmed_up: bool,
 ) -> RunResult:
-    history, invariants, world = cluster.history, cluster.invariants, cluster.world
-    for client in cluster.clients:
-        client.crash()  # ends the clients' open operations and holds
-    history.finish()
-    history.set_queue_times(invariants.waited_since)
-    end_force_released_beliefs(history)
-    found = invariants.violations + history.client_violations
-    if cluster.plain_http is not None:
-        found += cluster.plain_http.check()
-    if (payments := cluster.payments) is not None:
-        payments.backend.close()
-        found += payments.audit.violations
+    history, world, payments = cluster.history, cluster.world, cluster.payments
+    found, doubts, culprits = check_cluster(cluster)
+    if payments is not None:
         nemesis.points.update(payments.backend.worker_faults)
-    found += unclean_ends.check(history, cluster.watch_events)
-    found += ordering.check_token_order(history)
-    granted = {
-        token: (session_ref(session), keys)
-        for token, (session, keys) in invariants.tokens.items()
-        if not keys[0].startswith((random_operations.PREFIX, redis_transactions.PREFIX))
-    }
-    found += ordering.check_refusals_had_no_effect(history, granted)
-    found += ordering.check_session_lifetimes(history)
-    found += ordering.check_mutual_exclusion(history)
-    found += ordering.check_queue_order(history)
-    caught_up = max((each.caught_up for each in cluster.watchers), default=watches.NEVER_CAUGHT_UP)
-    found += watches.check(history, cluster.watch_events, caught_up=caught_up)
-    if (services := cluster.gateway.ledger_services) is not None:
-        found += (
-            ledger.check(history, services.writes, services.messages.acknowledged)
-            + services.ledger.close()
-        )
-    doubts = []
-    culprits: list[Operation] = []
-    for verdict in linearizability.check(history):
-        if verdict.answer == "illegal":
-            found.append(str(verdict))
-            culprits += verdict.culprits
-        elif verdict.answer == "unknown":
-            doubts.append(str(verdict))
-    answer, why = transactions.check(history.transactions)
-    if answer != "ok":
-        (found if answer == "illegal" else doubts).append(why)
     if final_check is not None and not final_check.has_passed:
         found.append(
             f"{FINAL_CHECK_TIMEOUT * world.pace // SECOND} s after the heal {final_check.failure_message}"
@@ -593,7 +543,7 @@ def _check_run(
         plan=plan,
         trace_hash=world.trace_hash,
         history=history,
-        culprits=tuple(culprits),
+        culprits=culprits,
         trace=world.trace,
         payments=collections.Counter() if payments is None else payments.audit.counts,
     )
@@ -611,68 +561,8 @@ def _slow_phases(phases: list[int]) -> list[str]:
     return doubts
 
 
-class _FinalCheck:
-    """The check that ends a run once all faults are undone.
-
-    A new client must acquire and release every key, every damaged record store must be repaired, and the cluster must have upgraded
-    to the newest log format.
-    """
-
-    def __init__(self, cluster: Cluster) -> None:
-        self._keys = list(cluster.mix.keys)
-        self._cluster = cluster
-        self._client = cluster.new_client()
-        cluster.crash_clients()
-        cluster.clients.append(self._client)
-        self._has_passed = False
-        self._client.start(self._work)
-
-    def run(self, is_over: Callable[[], bool]) -> None:
-        """Advance the simulation until `is_over()` is true, a violation is found, or `FINAL_CHECK_TIMEOUT` expires."""
-        world, invariants = self._cluster.world, self._cluster.invariants
-        end = world.now + FINAL_CHECK_TIMEOUT * world.pace
-        while not is_over() and world.now < end and not invariants.violations:
-            world.run(world.now + 100 * MILLISECOND * world.pace)
-
-    @property
-    def has_every_key(self) -> bool:
-        """Return whether the client has acquired every key once."""
-        return not self._keys
-
-    @property
-    def has_passed(self) -> bool:
-        """Return whether every part of the check has passed. Once true, it stays true."""
-        self._has_passed = self._has_passed or (
-            not self._keys and not self._unrepaired and self._is_at_highest_level
-        )
-        return self._has_passed
-
-    @property
-    def failure_message(self) -> str:
-        """Return a message that says which part of the final check has not passed."""
-        if self._keys:
-            return f"not every key could be had: {self._keys}"
-        if self._unrepaired:
-            return f"the store of {', '.join(self._unrepaired)} is still damaged"
-        return "the format level is still not the highest, though every node knows it"
-
-    @property
-    def _unrepaired(self) -> list[str]:
-        voters = self._cluster.invariants.configurations.voters
-        servers = self._cluster.servers
-        return [each.name for each in servers if each.needs_repair and each.name in voters]
-
-    @property
-    def _is_at_highest_level(self) -> bool:
-        leader = self._cluster.leader
-        return leader is not None and leader.level == HIGHEST_LEVEL
-
-    async def _work(self, client: SimClient) -> None:
-        await client.acquire_every_key(self._keys, FINAL_CHECK_TTL_MS * client.mix.pace)
-
-
 @contextlib.contextmanager
-def _silence_logs() -> Iterator[None]:
+def silence_logs() -> Iterator[None]:
     """Silence the logs of nodes and clients, which would otherwise dominate a run's output and CPU time."""
     before = structlog.get_config()
     loggers = [
