@@ -56,11 +56,12 @@ class EventSource:
         request_timeout: float,
         *,
         has_responded: bool = False,
+        client: object = None,
     ) -> None:
         """Wrap a transport, or raise `NoEvents` if it has no event log.
 
         `endpoints` is a separate list, because a watch may use another node than the locks. If no node has ever responded
-        and none is reachable, the watch fails at once.
+        and none is reachable, the watch fails at once. `client` is kept alive, because its collection would close the transport.
         """
         if not isinstance(transport, EventTransport):
             raise NoEvents(
@@ -74,6 +75,7 @@ class EventSource:
         self.has_responded: bool = has_responded
         self._lasting_failures = 0  # consecutive failures that a retry would not fix
         self._draw = draw
+        self._client = client
         self._policy = retry.RetryPolicy()
 
     def record_failure(self, error: NotSent | NoResponse) -> errors.Unreachable:

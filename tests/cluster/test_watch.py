@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import signal
+import weakref
 from typing import TYPE_CHECKING, Any
 
 import aiohttp
@@ -140,3 +142,46 @@ async def test_history_export_is_identical_on_all_nodes_and_survives_full_restar
     assert (problem["code"], problem["closed"]["result"]) == ("already_done", "c-9")
     async with http.get(f"{urls[2]}/v1/history/export") as response:
         assert await response.read() == exports[0]
+
+
+ITERATORS = {
+    "watch": lambda client: client.watch("kept/", after=0),
+    "history": lambda client: client.history("kept/1"),
+    "export": lambda client: client.export_history(),
+    "closures": lambda client: client.all_closures("kept/"),
+    "observer": lambda client: client.election("kept/leader").observe(),
+}
+
+
+@pytest.fixture(scope="module")
+def endpoints_with_a_result(cluster_endpoints):
+    with holdfast.connect_sync(cluster_endpoints) as client, client.lock("kept/1") as grant:
+        grant.complete("done", retain=600)
+    return cluster_endpoints
+
+
+@pytest.mark.parametrize("name", ITERATORS)
+def test_iterator_keeps_its_blocking_client_alive(endpoints_with_a_result, name):
+    client = holdfast.connect_sync(endpoints_with_a_result)
+    items, find_client = ITERATORS[name](client), weakref.ref(client)
+    del client
+    gc.collect()
+    assert find_client() is not None
+    with find_client():
+        next(items)
+        items.close()
+
+
+@pytest.mark.parametrize("name", ITERATORS)
+async def test_iterator_keeps_its_asynchronous_client_alive(endpoints_with_a_result, name):
+    client = holdfast.connect(endpoints_with_a_result)
+    items, find_client = ITERATORS[name](client), weakref.ref(client)
+    del client
+    gc.collect()
+    assert find_client() is not None
+    async with find_client():
+        await anext(items)
+        if name == "watch":
+            items.close()
+        else:
+            await items.aclose()

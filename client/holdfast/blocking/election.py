@@ -70,7 +70,9 @@ class BlockingElection(AlwaysTrue):
         """
         timeout = check_timeout(timeout)
         thread = _loop_thread_of(self._client)
-        return iterate_blocking(thread, thread.client.election(self._name).observe(), timeout)
+        return iterate_blocking(
+            self._client, thread, thread.client.election(self._name).observe(), timeout
+        )
 
 
 class BlockingCampaign(AlwaysTrue):

@@ -34,9 +34,12 @@ async def next_with_timeout(
 
 
 def iterate_blocking(
-    thread: LoopThread, items: AsyncIterator[T], timeout: float | None = None
+    _client: object, thread: LoopThread, items: AsyncIterator[T], timeout: float | None = None
 ) -> Iterator[T]:
-    """Iterate synchronously over an asynchronous generator, and close it afterwards."""
+    """Iterate synchronously over an asynchronous generator, and close it afterwards.
+
+    The iterator keeps `_client` alive, whose garbage collection would stop `thread`.
+    """
     try:
         while not isinstance(
             item := thread.run_coroutine(next_with_timeout(thread, items, timeout)), EndOfIteration

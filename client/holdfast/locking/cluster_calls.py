@@ -705,6 +705,7 @@ class ClusterCalls:
             draw,
             self._settings.timeout,
             has_responded=self._requester.has_responded,
+            client=self,
         )
 
     def _check_open(self) -> None:
