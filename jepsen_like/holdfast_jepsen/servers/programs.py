@@ -35,7 +35,10 @@ def places(name: str) -> Iterator[Path]:
     if (beside := SERVERS / "bin" / name).exists():
         yield beside
     if (found := shutil.which(name)) is not None:
-        yield Path(found).resolve()
+        # A link's target lies beside the server's other programs. But a target with another name may act by that name:
+        # Debian's redis-server is a link to redis-check-rdb.
+        target = Path(found).resolve()
+        yield target if target.name == name else Path(found).absolute()
     yield from sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{name}"), reverse=True)
     for package, folder in _OF_PACKAGES.get(name, ()):
         spec = importlib.util.find_spec(package)

@@ -54,6 +54,20 @@ def test_postgres_starts_when_its_binaries_are_found_under_an_owner_only_directo
         assert sql.execute("SELECT 1").fetchone() == (1,)
 
 
+@pytest.mark.parametrize("name", [*programs.REDIS, "initdb"])
+@pytest.mark.parametrize("keeps_name", [True, False])
+def test_link_to_a_program_is_followed_only_if_the_program_keeps_its_name(
+    name: str, keeps_name: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    link, target = tmp_path / name, tmp_path / "real" / (name if keeps_name else "redis-check-rdb")
+    target.parent.mkdir()
+    target.touch(mode=0o755)
+    link.symlink_to(target)
+    monkeypatch.setattr(programs, "SERVERS", tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert programs.find(name) == (target if keeps_name else link)
+
+
 def test_redis_fixture_provides_empty_database(redis_url: str) -> None:
     with redis.Redis.from_url(redis_url) as client:
         assert client.dbsize() == 0
