@@ -155,7 +155,7 @@ def _dump(server: PostgresServer, url: str) -> str:
     where = make_url(url).set(drivername="postgresql").render_as_string(hide_password=False)
     made = subprocess.run(  # noqa: S603 - the server's own program
         [server._binaries / "pg_dump", "--inserts", "--no-owner", "--no-privileges", where],
-        capture_output=True, text=True, check=True, **{**server._quiet, "stdin": None},
+        capture_output=True, text=True, check=True, **server._process_options,
     )  # fmt: skip
     # Omit psql meta-commands, pg_dump's version comments, and session settings, which other PostgreSQL versions may reject.
     settings = ("\\", "--", "SET ", "SELECT pg_catalog.set_config")

@@ -306,8 +306,8 @@ def on_server(url, server):
 
 
 def stop_cleanly(server):
-    server._process.send_signal(SIGINT)
-    server._process.wait()
+    server.process.send_signal(SIGINT)
+    server.process.wait()
 
 
 @pytest.mark.parametrize("verify", [True, False], ids=["verify", "control"])
@@ -383,9 +383,9 @@ def test_standby_that_is_promoted_under_open_pooler_connections_starts_one_perio
 class BaseBackup(Standby):
     """A copy made with pg_basebackup that is started as an independent server."""
 
-    def _initialise(self):
-        super()._initialise()
-        (self._directory / "data" / "standby.signal").unlink()
+    def _initialize(self):
+        super()._initialize()
+        (self.directory / "data" / "standby.signal").unlink()
 
 
 def test_base_backup_that_is_started_as_a_server_starts_one_period(shop, primary):
@@ -424,7 +424,7 @@ def test_clean_restart_starts_no_period_but_an_older_data_folder_does(shop, prim
     It must notice even after a new client, which cannot detect the change, has taken a lock with a higher fencing token.
     It then starts a verification period, in which handlers ask the payment provider before they charge.
     """
-    url, data = as_worker(primary.new_database()), primary._directory / "data"
+    url, data = as_worker(primary.new_database()), primary.directory / "data"
     shop.assert_no_period(client := shop.connect(url))
     stop_cleanly(primary)
     run("cp", "-a", data, data.with_name("older"))
@@ -446,7 +446,7 @@ def test_recovery_at_the_same_address_starts_one_period(shop, primary, has_lost_
     It cannot tell a plain crash from a restored disk snapshot. Both must start a verification period, in which handlers
     ask the payment provider before they charge.
     """
-    url, data = as_worker(primary.new_database()), primary._directory / "data"
+    url, data = as_worker(primary.new_database()), primary.directory / "data"
 
     def back_up():
         primary.crash()
@@ -517,7 +517,7 @@ def test_pause_counts_from_the_start_of_a_base_backup_only_at_the_former_address
         assert find_pause(on_server(promoted, standby)) == "the detection"
     with BaseBackup(primary, FAST) as copy:
         assert find_pause(on_server(moved, copy)) == "the detection"
-    data = primary._directory / "data"
+    data = primary.directory / "data"
     backup = ("--pgdata", data.with_name("backup"), "--checkpoint=fast", "--no-sync")
     run_as_server(primary, "pg_basebackup", "--dbname", moved.replace("+psycopg", ""), *backup)
     stop_cleanly(primary)
@@ -528,7 +528,7 @@ def test_pause_counts_from_the_start_of_a_base_backup_only_at_the_former_address
 
 
 def run_as_server(server, program, *arguments):
-    options = server._quiet | {"cwd": server._directory}
+    options = server._process_options | {"cwd": server.directory}
     command = [server._binaries / program, *arguments]
     subprocess.run(command, check=True, capture_output=True, **options)  # noqa: S603 - the server's own program
 
@@ -542,9 +542,9 @@ def test_pg_upgrade_starts_a_period_without_a_pause(external_programs):
             "-b",
             old._binaries,
             "-d",
-            old._directory / "data",
+            old.directory / "data",
             "-D",
-            new._directory / "data",
+            new.directory / "data",
         )
         ports = ("-p", str(old.port), "-P", str(new.port))
         run_as_server(new, "pg_upgrade", *folders, *ports, "--username=holdfast", "--no-sync")
@@ -567,7 +567,7 @@ def test_standby_that_is_restarted_as_a_primary_starts_one_period(shop, primary)
         standby.fall_behind()
         shop.pay(client, "second")
         stop_cleanly(standby)
-        (standby._directory / "data" / "standby.signal").unlink()
+        (standby.directory / "data" / "standby.signal").unlink()
         standby.start()
         moved = on_server(url, standby)
         shop.assert_one_period(shop.connect(moved), moved, "failover")

@@ -66,15 +66,15 @@ class Standby(PostgresServer):
         super().__init__(settings)
         self._primary = primary
 
-    def _initialise(self) -> None:
-        super()._initialise()
-        data = self._directory / "data"
+    def _initialize(self) -> None:
+        super()._initialize()
+        data = self.directory / "data"
         shutil.rmtree(data)
         where = f"postgresql://{SUPERUSER}@127.0.0.1:{self._primary.port}/"
         copied = subprocess.run(  # noqa: S603 - the server's own program
             [self._binaries / "pg_basebackup", "--pgdata", data, "--dbname", where, "--write-recovery-conf",
              "--checkpoint=fast", "--no-sync"],
-            capture_output=True, text=True, check=False, **self._quiet,
+            capture_output=True, text=True, check=False, **self._process_options,
         )  # fmt: skip
         if copied.returncode != 0:
             raise CannotStart(f"pg_basebackup: {copied.stderr[-700:]}")

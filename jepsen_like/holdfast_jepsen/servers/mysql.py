@@ -1,69 +1,44 @@
 """Real MySQL and MariaDB servers on a free loopback port, with a temporary data directory.
 
-A server is stopped by its process id when its `with` block ends. `tools/install/get_mysql.sh` gets the programs.
+`tools/install/get_mysql.sh` gets the programs.
 """
 
 from __future__ import annotations
 
 import getpass
 import os
-import subprocess
 import sys
-import tempfile
-import time
 from pathlib import Path
-from signal import SIGKILL
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import pymysql
 
-from holdfast_coordinator.local_cluster import find_free_ports
-from holdfast_jepsen.servers import CannotStart, stop
+from holdfast_jepsen.servers import CannotStart, TemporaryServer
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-READY_WITHIN_SECONDS: Final = 60.0
-POLL_SECONDS: Final = 0.02
 SUPERUSER: Final = "root"
 
 
-class MysqlServer:
-    """A temporary MySQL server with default durability, which runs during a `with` block.
+class MysqlServer(TemporaryServer):
+    """A temporary MySQL server with default durability. Its settings have the form `"sync_binlog=0"`."""
 
-    Args:
-        settings: Server options such as `"sync_binlog=0"`. The attribute of this name applies to the next `start`.
-        before: A prefix for the server's command line.
-    """
-
-    scheme: ClassVar[str] = "mysql"
+    scheme = "mysql"
     _program: ClassVar[str] = "bin/mysqld"
     _own_options: ClassVar[tuple[str, ...]] = ("--mysqlx=off",)
+    _installer: ClassVar[tuple[str, ...]] = (
+        _program,
+        "--initialize-insecure",
+        "--innodb-doublewrite=off",
+    )
+    """The program that creates the data directory, and its own options."""
+    _databases = 0
 
-    def __init__(self, settings: Sequence[str] = (), *, before: Sequence[str] = ()) -> None:
-        self.port: Final = find_free_ports(1)[0]
-        self.home: Final = Path(sys.prefix) / "lib" / self.scheme
-        self.settings = list(settings)
-        self.directory = Path()
-        self.process: subprocess.Popen[bytes] | None = None
-        self._before = tuple(before)
-        self._databases = 0
-        self._environment = {"PATH": os.environ["PATH"], "LD_LIBRARY_PATH": str(self.home / "lib")}
-
-    def __enter__(self) -> Self:
-        if not (self.home / self._program).exists():
-            raise CannotStart(f"there is no {self._program}: tools/install/get_mysql.sh gets one")
-        self.directory = Path(tempfile.mkdtemp(prefix=f"holdfast-{self.scheme}-"))
-        try:
-            self._initialize()
-            self.start()
-        except BaseException:
-            stop(self.process, self.directory, SIGKILL)
-            raise
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        stop(self.process, self.directory, SIGKILL)
+    @property
+    def home(self) -> Path:
+        """Return the directory in which the server is installed."""
+        return Path(sys.prefix) / "lib" / self.scheme
 
     def url(self, database: str) -> str:
         """Return Holdfast's address of a database on this server."""
@@ -121,25 +96,8 @@ class MysqlServer:
         self, program: str, url: str, options: Sequence[str], script: bytes = b""
     ) -> bytes:
         where = ("--host=127.0.0.1", f"--port={self.port}", f"--user={SUPERUSER}")
-        return self._run(
-            f"bin/{program}",
-            "--no-defaults",
-            *where,
-            url.rpartition("/")[2],
-            *options,
-            script=script,
-        )
-
-    def _run(self, program: str, *arguments: str, script: bytes = b"") -> bytes:
-        ran = subprocess.run(  # noqa: S603 - the server's own program
-            [self.home / program, *arguments],
-            input=script, capture_output=True, check=False, env=self._environment, timeout=READY_WITHIN_SECONDS,
-        )  # fmt: skip
-        if ran.returncode != 0:
-            raise CannotStart(
-                f"{program}: {(ran.stderr or ran.stdout)[-1000:].decode(errors='replace')}"
-            )
-        return ran.stdout
+        arguments = ("--no-defaults", *where, url.rpartition("/")[2], *options)
+        return self._run(self.home / "bin" / program, *arguments, script=script)
 
     def _list_options(self) -> list[str]:
         places = (
@@ -150,12 +108,12 @@ class MysqlServer:
         return ["--no-defaults", f"--user={getpass.getuser()}", *places]
 
     def _initialize(self) -> None:
-        self._run(
-            self._program,
-            *self._list_options(),
-            "--initialize-insecure",
-            "--innodb-doublewrite=off",
-        )
+        if not (self.home / self._program).exists():
+            raise CannotStart(f"there is no {self._program}: tools/install/get_mysql.sh gets one")
+        environment = {"PATH": os.environ["PATH"], "LD_LIBRARY_PATH": str(self.home / "lib")}
+        self._process_options = {"env": environment}
+        program, *options = self._installer
+        self._run(self.home / program, *self._list_options(), *options)
 
     def start(self) -> None:
         """Start the server and wait until it accepts connections. After `crash`, it recovers the committed data."""
@@ -164,31 +122,12 @@ class MysqlServer:
             "--bind-address=127.0.0.1",
             f"--socket={self.directory / 'socket'}",
         )
-        log = self.directory / "log"
-        with log.open("wb") as output:
-            self.process = subprocess.Popen(  # noqa: S603 - a fixed command
-                [*self._before, self.home / self._program, *self._list_options(), *where, *self._own_options,
-                 *(f"--{each}" for each in self.settings)],
-                stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True, env=self._environment,
-            )  # fmt: skip
-        why: object = ""
-        for _ in range(int(READY_WITHIN_SECONDS / POLL_SECONDS)):
-            if self.process.poll() is not None:
-                break
-            try:
-                self.connect().close()
-            except pymysql.OperationalError as error:
-                why = error
-                time.sleep(POLL_SECONDS)  # another process: there is no event to wait for
-            else:
-                return
-        raise CannotStart(f"{why}\n{log.read_text(errors='replace')[-1000:]}")
-
-    def crash(self) -> None:
-        """Kill the server, so that the next start must recover from the redo log."""
-        assert self.process is not None
-        self.process.kill()
-        self.process.wait()
+        settings = (*self._own_options, *(f"--{each}" for each in self.settings))
+        self._launch(
+            [self.home / self._program, *self._list_options(), *where, *settings],
+            lambda: self.connect().close(),
+            pymysql.OperationalError,
+        )
 
 
 class MariadbServer(MysqlServer):
@@ -197,16 +136,10 @@ class MariadbServer(MysqlServer):
     scheme = "mariadb"
     _program = "sbin/mariadbd"
     _own_options = ()
-
-    def _initialize(self) -> None:
-        accounts = (
-            "--auth-root-authentication-method=normal",
-            "--skip-test-db",
-            "--skip-name-resolve",
-        )
-        self._run(
-            "bin/mariadb-install-db",
-            *self._list_options(),
-            *accounts,
-            "--innodb-flush-log-at-trx-commit=0",
-        )
+    _installer = (
+        "bin/mariadb-install-db",
+        "--auth-root-authentication-method=normal",
+        "--skip-test-db",
+        "--skip-name-resolve",
+        "--innodb-flush-log-at-trx-commit=0",
+    )

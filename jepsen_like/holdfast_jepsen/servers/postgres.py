@@ -1,6 +1,6 @@
 """A real PostgreSQL server on a free loopback port, with a temporary data directory.
 
-The server is stopped by its process id when its `with` block ends. PostgreSQL refuses to run as root, so root runs it as `nobody`.
+PostgreSQL refuses to run as root, so root runs it as `nobody`.
 """
 
 from __future__ import annotations
@@ -10,61 +10,25 @@ import os
 import pwd
 import shutil
 import subprocess
-import tempfile
-import time
 from pathlib import Path
 from signal import SIGINT, SIGQUIT
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final
 
 import psycopg
 
-from holdfast_coordinator.local_cluster import find_free_ports
-from holdfast_jepsen.servers import CannotStart, programs, stop
+from holdfast_jepsen.servers import CannotStart, TemporaryServer, programs
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-READY_WITHIN_SECONDS: Final = 30.0
-POLL_SECONDS: Final = 0.02
 UNPRIVILEGED: Final = "nobody"
 SUPERUSER: Final = "holdfast"
 
 
-class PostgresServer:
-    """A temporary PostgreSQL server with default durability, which runs during a `with` block.
+class PostgresServer(TemporaryServer):
+    """A temporary PostgreSQL server with default durability. Its settings have the form `"fsync=off"`."""
 
-    Args:
-        settings: Server settings such as `"fsync=off"`.
-        before: A prefix for the server's command line.
-    """
-
-    def __init__(self, settings: Sequence[str] = (), *, before: Sequence[str] = ()) -> None:
-        self.port: Final = find_free_ports(1)[0]
-        self._settings = tuple(settings)
-        self._before = tuple(before)
-        self._databases = 0
-        self._process: subprocess.Popen[bytes] | None = None
-        self._directory = Path()
-        self._binaries = Path()
-        self._quiet: dict[str, Any] = {}
-
-    def __enter__(self) -> Self:
-        self._directory = Path(tempfile.mkdtemp(prefix="holdfast-postgres-"))
-        try:
-            self._initialise()
-            self.start()
-        except BaseException:
-            self._stop()
-            raise
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stop()
-
-    @property
-    def process(self) -> subprocess.Popen[bytes] | None:
-        """Return the postmaster, which is the parent of the server's other processes, or None outside the `with` block."""
-        return self._process
+    scheme = "postgresql"
+    _stop_signal = SIGINT  # "fast shutdown", which ends the connections
+    _crash_signal = SIGQUIT  # "immediate shutdown"
+    _databases = 0
 
     def url(self, database: str = "postgres") -> str:
         """Return the SQLAlchemy URL of a database on this server."""
@@ -89,65 +53,35 @@ class PostgresServer:
             f"postgresql://{SUPERUSER}@127.0.0.1:{self.port}/postgres", autocommit=True
         )
 
-    def _initialise(self) -> None:
+    def _initialize(self) -> None:
         who = _unprivileged()
         if who:
-            os.chown(self._directory, who["user"], who["group"])
-        self._binaries = _binaries(who, self._directory)
-        self._quiet = {
-            "stdin": subprocess.DEVNULL,
+            os.chown(self.directory, who["user"], who["group"])
+        self._binaries = _binaries(who, self.directory)
+        self._process_options = {
             "cwd": "/",
-            "env": {"LC_ALL": "C", "HOME": str(self._directory), "PATH": os.environ["PATH"]},
+            "env": {"LC_ALL": "C", "HOME": str(self.directory), "PATH": os.environ["PATH"]},
             **who,
         }
-        made = subprocess.run(  # noqa: S603 - a fixed command
-            [self._binaries / "initdb", "--pgdata", self._directory / "data", "--auth=trust", "--encoding=UTF8",
-             "--locale=C", "--no-sync", "--username", SUPERUSER],
-            capture_output=True, text=True, check=False, **self._quiet,
-        )  # fmt: skip
-        if made.returncode != 0:
-            raise CannotStart(f"initdb: {made.stdout[-300:]}{made.stderr[-700:]}")
+        options = (
+            "--auth=trust",
+            "--encoding=UTF8",
+            "--locale=C",
+            "--no-sync",
+            "--username",
+            SUPERUSER,
+        )
+        self._run(self._binaries / "initdb", "--pgdata", self.directory / "data", *options)
 
     def start(self) -> None:
         """Start the server and wait until it accepts connections. After `crash`, it recovers the committed data."""
         options = (f"port={self.port}", "listen_addresses=127.0.0.1", "unix_socket_directories=")
-        log = self._directory / "log"
-        with log.open("wb") as output:
-            self._process = subprocess.Popen(  # noqa: S603 - a fixed command
-                [*self._before, self._binaries / "postgres", "-D", self._directory / "data",
-                 *_each("-c", (*options, *self._settings))],
-                stdout=output, stderr=output, start_new_session=True, **self._quiet,
-            )  # fmt: skip
-        self._wait_ready(log)
-
-    def crash(self) -> None:
-        """Stop all server processes with an immediate shutdown, so that the next start must recover from the write-ahead log."""
-        assert self._process is not None
-        self._process.send_signal(SIGQUIT)
-        self._process.wait()
-
-    def _wait_ready(self, log: Path) -> None:
-        assert self._process is not None
-        why: object = ""
-        for _ in range(int(READY_WITHIN_SECONDS / POLL_SECONDS)):
-            if self._process.poll() is not None:
-                break
-            try:
-                self._connected().close()
-            except psycopg.OperationalError as error:
-                why = error
-                time.sleep(POLL_SECONDS)  # another process: there is no event to wait for
-            else:
-                return
-        raise CannotStart(f"{why}\n{log.read_text(errors='replace')[-1000:]}")
-
-    def _stop(self) -> None:
-        process, self._process = self._process, None
-        stop(process, self._directory, SIGINT)  # "fast shutdown", which ends the connections
-
-
-def _each(option: str, values: tuple[str, ...]) -> list[str]:
-    return [part for value in values for part in (option, value)]
+        settings = (f"--{each}" for each in (*options, *self.settings))
+        self._launch(
+            [self._binaries / "postgres", "-D", self.directory / "data", *settings],
+            lambda: self._connected().close(),
+            psycopg.OperationalError,
+        )
 
 
 def _unprivileged() -> dict[str, Any]:

@@ -8,8 +8,8 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast_coordinator.local_cluster import find_free_ports
-from holdfast_jepsen.servers import CannotStart
-from holdfast_jepsen.servers.redis import POLL_SECONDS, RedisServer
+from holdfast_jepsen.servers import POLL_SECONDS, CannotStart
+from holdfast_jepsen.servers.redis import RedisServer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

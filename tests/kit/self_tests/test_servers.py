@@ -29,7 +29,7 @@ def test_postgres_fixture_provides_empty_database(postgres_url: str) -> None:
 @pytest.mark.usefixtures("external_programs")
 def test_postgres_process_exits_when_its_with_block_ends() -> None:
     with PostgresServer() as server:
-        process = server._process
+        process = server.process
         assert process is not None
         assert process.poll() is None
     assert process.poll() is not None
