@@ -262,7 +262,7 @@ async def test_premature_session_expiry_is_detected() -> None:
     await attempt(recorder, OPEN, {"session": SESSION, "ttl_ms": 60_000})
     await attempt(recorder, RENEW, {"session": SESSION})
     [found] = ordering.check_session_lifetimes(history)
-    assert "was told at 2.000 s that its session was over, 57.400 s early" in found
+    assert "was told that its session was over, 57.400 s early" in found
     history.operations.append(Operation("c1", "end", (), f"ref of {SESSION}", SECOND))
     assert ordering.check_session_lifetimes(history) == []
 

@@ -13,6 +13,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from holdfast_jepsen.history.violations import Violation
+
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
@@ -38,12 +40,11 @@ def check(history: History, writes: Sequence[Write], settled: Collection[str]) -
 
 def _check_fence_order(accepted: Sequence[Write]) -> list[str]:
     highest: dict[str, int] = {}
-    found = []
+    found: list[str] = []
     for each in accepted:
         if each.fence < highest.get(each.key, 0):
-            found.append(
-                f"{each.key}: the ledger took fence {each.fence} of {each.process} after {highest[each.key]}"
-            )
+            what = f"{each.key}: the ledger took fence {each.fence} of {each.process} after {highest[each.key]}"
+            found.append(Violation(what, each.at))
         highest[each.key] = max(highest.get(each.key, 0), each.fence)
     return found
 
@@ -53,8 +54,11 @@ def _check_captured_once(accepted: Sequence[Write], settled: Collection[str]) ->
     for each in accepted:
         if each.payment:
             by_payment.setdefault(each.payment, []).append(each)
-    found = [
-        f"payment {payment} was captured {len(each)} times: under tokens {', '.join(str(w.fence) for w in each)}"
+    found: list[str] = [
+        Violation(
+            f"payment {payment} was captured {len(each)} times: under tokens {', '.join(str(w.fence) for w in each)}",
+            each[1].at,
+        )
         for payment, each in by_payment.items()
         if len(each) > 1
     ]
@@ -70,7 +74,10 @@ def _check_fences_granted(history: History, accepted: Sequence[Write]) -> list[s
         for key in each.keys
     }
     return [
-        f"{each.key}: the ledger took fence {each.fence} of {each.process}, which was not granted it"
+        Violation(
+            f"{each.key}: the ledger took fence {each.fence} of {each.process}, which was not granted it",
+            each.at,
+        )
         for each in accepted
         if (each.process, each.key, each.fence) not in granted
     ]

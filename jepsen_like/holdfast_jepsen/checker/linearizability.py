@@ -14,6 +14,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from holdfast_jepsen.checker.search import Answer, search, search_greedily
+from holdfast_jepsen.history.violations import Violation
 from holdfast_jepsen.model.expiry import NEVER, SESSION_OPERATION_KINDS, ExpiryBounds
 from holdfast_jepsen.model.inference import infer_operations
 from holdfast_jepsen.model.locks import LockModel
@@ -68,6 +69,17 @@ def check(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdict]:
             together = LockModel(keys, on_keys, inferences, timeline)
             verdicts.append(_check_model(together, steps_max, [each.order for each in alone]))
     return verdicts
+
+
+def judge(history: History) -> tuple[list[str], list[str], tuple[Operation, ...]]:
+    """Check a history, and return its violations, the searches that were given up, and the operations that no order could place."""
+    verdicts = check(history)
+    illegal = [each for each in verdicts if each.answer == "illegal"]
+    return (
+        [Violation(str(each), each.culprits[0].returned) for each in illegal],
+        [str(each) for each in verdicts if each.answer == "unknown"],
+        tuple(culprit for each in illegal for culprit in each.culprits),
+    )
 
 
 def check_together(

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
+from holdfast_jepsen.history.violations import Violation
 from holdfast_jepsen.model.expiry import ExpiryBounds
 
 if TYPE_CHECKING:
@@ -30,13 +31,15 @@ def check_token_order(history: History) -> list[str]:
     ]
     by_call = sorted(grants, key=lambda grant: grant.called)
     by_return = sorted(grants, key=lambda grant: grant.returned or 0)
-    found, highest, position = [], 0, 0
+    found: list[str] = []
+    highest = position = 0
     for grant in by_call:
         while (by_return[position].returned or 0) < grant.called:
             highest = max(highest, by_return[position].token)
             position += 1
         if grant.token <= highest:
-            found.append(f"{grant.process} got token {grant.token} after {highest} was known")
+            what = f"{grant.process} got token {grant.token} after {highest} was known"
+            found.append(Violation(what, grant.returned))
     return found
 
 
@@ -46,17 +49,18 @@ def check_queue_order(history: History) -> list[str]:
     Only provable cases are reported: an acquire was sent after the Raft log showed the other request as queued, and yet was granted
     first.
     """
-    found = []
+    found: list[str] = []
     latest: dict[str, Operation] = {}  # by key, the grant so far with the latest call
     grants = [each for each in history.operations if each.kind == "acquire" and each.result == "ok"]
     for grant in sorted(grants, key=lambda each: each.token):
         for key in grant.keys:
             before = latest.get(key)
             if before is not None and grant.queued is not None and before.called > grant.queued:
-                found.append(
+                what = (
                     f"{before.process} asked for {key} when {grant.process} had waited for it since {grant.queued / SECOND:.3f} s, "
                     f"and got token {before.token} before it, which got {grant.token}"
                 )
+                found.append(Violation(what, before.returned))
             if before is None or grant.called > before.called:
                 latest[key] = grant
     return found
@@ -72,7 +76,7 @@ def check_refusals_had_no_effect(
     acquires = [each for each in history.operations if each.kind == "acquire"]
     known = {each.token for each in acquires if each.result == "ok"}
     unknown = Counter((each.session, each.keys) for each in acquires if each.result == "unknown")
-    found = []
+    found: list[str] = []
     for token in sorted(granted.keys() - known):
         unknown[granted[token]] -= 1
         if unknown[granted[token]] < 0:
@@ -86,13 +90,12 @@ def check_refusals_had_no_effect(
 def check_session_lifetimes(history: History) -> list[str]:
     """Report sessions that expired before their last acknowledged lease ran out, unless the client closed them (guarantee G4)."""
     ends = ExpiryBounds.from_history(history).by_session
-    found = []
+    found: list[str] = []
     for each in history.operations:
         if each.kind == "told over" and (end := ends.get(each.session, 0)) > (each.returned or 0):
             early = (end - (each.returned or 0)) / SECOND
-            found.append(
-                f"{each.process} was told at {(each.returned or 0) / SECOND:.3f} s that its session was over, {early:.3f} s early"
-            )
+            what = f"{each.process} was told that its session was over, {early:.3f} s early"
+            found.append(Violation(what, each.returned))
     return found
 
 
@@ -101,7 +104,7 @@ def check_mutual_exclusion(history: History) -> list[str]:
     by_key: dict[str, list[Belief]] = {}
     for belief in history.beliefs:
         by_key.setdefault(belief.key, []).append(belief)
-    found = []
+    found: list[str] = []
     for key in sorted(by_key):
         longest: dict[bool, Belief] = {}  # the latest-ending exclusive and shared belief so far
         for belief in sorted(by_key[key], key=lambda each: (each.begun, each.token)):
@@ -109,10 +112,11 @@ def check_mutual_exclusion(history: History) -> list[str]:
             for last in rivals:
                 if last is None or belief.begun >= last.ended or _is_same_hold(last, belief):
                     continue
-                found.append(
-                    f"at {belief.begun / SECOND:.3f} s tokens {last.token} and {belief.token} were both "
+                what = (
+                    f"tokens {last.token} and {belief.token} were both "
                     f"trusted to hold {key}, for {(min(last.ended, belief.ended) - belief.begun) / SECOND:.3f} s"
                 )
+                found.append(Violation(what, belief.begun))
             before = longest.get(belief.alone)
             if before is None or belief.ended > before.ended:
                 longest[belief.alone] = belief

@@ -33,11 +33,12 @@ provider that remembers its keys.
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.checker import payment_outcomes
 from holdfast_jepsen.history.payments import COLLECT, DECLINED, IN_DOUBT, MISMATCH, PENDING
+from holdfast_jepsen.history.violations import Violation, time_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -95,7 +96,9 @@ def check(orders: Iterable[Evidence]) -> Audit:
             of_state = list(payment_outcomes.check(each.story, each.closed, each.booked))
             audit.counts[UNCOVERED_RETRIES] += payment_outcomes.is_uncovered_retry(each.story)
         found = (*_check_books(each), *of_state, *_check_results(each))
-        audit.violations += [f"{each.order.key}: {sentence}" for sentence in found]
+        audit.violations += [
+            Violation(f"{each.order.key}: {it}", _find_time(it, each.story)) for it in found
+        ]
         kind = "collects" if each.order.action == COLLECT else "refunds"
         state = each.closed or ("unpaid" if is_reconciled else DECLINED)
         audit.counts[f"{kind} {state.replace('_', ' ')}"] += 1
@@ -103,6 +106,16 @@ def check(orders: Iterable[Evidence]) -> Audit:
         surplus = max(0, len(each.movements) - (each.closed is not None))
         audit.counts[UNCOVERED] += min(surplus, sum(moved.late for moved in each.movements))
     return audit
+
+
+def _find_time(violation: str, story: payment_outcomes.Story | None) -> int | None:
+    """Return the time of the step of an order that shows `violation`, or None if only its final state does."""
+    if story is not None:
+        for count, event in enumerate(story.events, 1):
+            so_far = replace(story, events=story.events[:count])
+            if violation in payment_outcomes.check_events(so_far):
+                return event.at
+    return time_of(violation)
 
 
 def references(outcomes: Iterable[str]) -> set[str]:
@@ -118,7 +131,10 @@ def format_counts(counts: Counter[str]) -> str:
 def _check_books(each: Evidence) -> Iterator[str]:
     timely = [moved.token for moved in each.movements if not moved.late]
     if len(timely) > 1:
-        yield f"the provider moved the money {len(timely)} times, under tokens {timely}"
+        second = [moved for moved in each.movements if not moved.late][1]
+        yield Violation(
+            f"the provider moved the money {len(timely)} times, under tokens {timely}", second.at
+        )
     if each.booked is not None and not each.movements:
         yield "it is in the ledger, but the provider moved no money"
     amounts = [each.booked, *(moved.amount for moved in each.movements)]

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from holdfast_jepsen.history.violations import Violation
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -39,7 +41,8 @@ def check(history: Sequence[Transaction], steps_max: int = STEPS_MAX) -> tuple[A
     optional, furthest = frozenset(unknown), 0
     for _ in range(steps_max):
         if not stack:
-            return "illegal", f"no order of the Redis transactions explains {known[furthest]}"
+            what = f"no order of the Redis transactions explains {known[furthest]}"
+            return "illegal", Violation(what, int(known[furthest].returned))
         place, ahead, keyspace = stack.pop()
         while place < len(known) and known[place] in ahead:
             ahead, place = ahead - {known[place]}, place + 1

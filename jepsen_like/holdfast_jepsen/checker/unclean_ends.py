@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from holdfast.table.outcomes import UNCLEAN
+from holdfast_jepsen.history.violations import Violation
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -39,7 +40,9 @@ def check(history: History, events: Mapping[int, EventRecord]) -> list[str]:
                 end = unclean.pop(key, None)
                 wrong = end is not None and _describe_violation(record, end, asked)
                 if wrong:
-                    found.append(f"token {record.token} was granted on {key}, and {wrong}")
+                    grant = asked.get(record.token)
+                    what = f"token {record.token} was granted on {key}, and {wrong}"
+                    found.append(Violation(what, grant.returned if grant else None))
         elif record.kind == "ended" and record.ended in UNCLEAN:
             unclean.update(dict.fromkeys(record.keys, record))
         else:

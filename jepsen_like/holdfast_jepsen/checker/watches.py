@@ -10,6 +10,8 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from typing import TYPE_CHECKING, NamedTuple
 
+from holdfast_jepsen.history.violations import Violation
+
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
@@ -67,13 +69,16 @@ def check(
         if each.kind == "acquire" and each.token > highest:
             last = granted[highest].revision if granted else 0
             if is_due and _has_all_after(last, caught_up.revision, revisions):
-                found.append(f"token {each.token} was granted, and watchers were not told")
+                what = f"token {each.token} was granted, and watchers were not told"
+                found.append(Violation(what, each.returned))
         elif each.kind == "acquire":
             event = granted.get(each.token)
             if event is None and not _grant_may_be_missing(each.token, tokens, granted, revisions):
-                found.append(f"token {each.token} was granted, and watchers were not told")
+                what = f"token {each.token} was granted, and watchers were not told"
+                found.append(Violation(what, each.returned))
             elif event is not None and event.keys != each.keys:
-                found.append(f"token {each.token} was granted, and watchers were told {event}")
+                what = f"token {each.token} was granted, and watchers were told {event}"
+                found.append(Violation(what, each.returned))
         how = ENDED.get(each.kind)
         if how is None or each.token not in granted or each.returned is None:
             continue
@@ -85,9 +90,11 @@ def check(
             if behind is not None and _has_all_after(
                 granted[each.token].revision, behind, revisions
             ):
-                found.append(f"token {each.token} was {how}, and watchers were not told")
+                what = f"token {each.token} was {how}, and watchers were not told"
+                found.append(Violation(what, each.returned))
         elif event.ended != how:
-            found.append(f"token {each.token} was {how}, and watchers were told {event.ended}")
+            what = f"token {each.token} was {how}, and watchers were told {event.ended}"
+            found.append(Violation(what, each.returned))
     return found
 
 

@@ -9,5 +9,15 @@ from holdfast_jepsen.history.history import (
     Operation,
     Result,
 )
+from holdfast_jepsen.history.violations import Violation
 
-__all__ = ["Belief", "History", "Kind", "Lease", "ObservedHolder", "Operation", "Result"]
+__all__ = [
+    "Belief",
+    "History",
+    "Kind",
+    "Lease",
+    "ObservedHolder",
+    "Operation",
+    "Result",
+    "Violation",
+]

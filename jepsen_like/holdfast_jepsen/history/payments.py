@@ -32,7 +32,8 @@ class Write:
     key: str
     payment: str
     fence: int
-    at: int
+    at: int | None
+    """The time of the write, which the ledger of a live run does not record."""
     answer: Answer
 
 
@@ -69,6 +70,7 @@ class Movement:
     amount: int
     token: int
     late: bool = False
+    at: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -101,7 +101,7 @@ def read_accepted_writes(
         accepted = [*rows.fetchall(), *floors]
     problems = FencedLedger(f"sqlite:///{path}").close() if mix.name == FENCED else []
     writes = [
-        Write(owners.get((key, fence), "nobody"), key, payment, fence, 0, "ok")
+        Write(owners.get((key, fence), "nobody"), key, payment, fence, None, "ok")
         for key, payment, fence in accepted
     ]
     return writes, problems

@@ -44,7 +44,7 @@ class Nodes:
         self.world = world
         self.names = tuple(f"n{number}" for number in range(1, size + 1))
         self.history = History()
-        self.invariants = RaftInvariants(self.names, world.note)
+        self.invariants = RaftInvariants(self.names, world.note, lambda: world.now)
         new_network = settings.engine_class.network_class
         self.network = new_network(world, Rng(seed, "network"), carry=carry)
         rates = Rng(seed, "rates")

@@ -22,6 +22,7 @@ from holdfast.sessions.lease import safe_lease_deadline
 from holdfast.table.operations import DEFAULT_TERMS, Terms
 from holdfast.wire import MS_PER_SECOND
 from holdfast_jepsen.history import Belief, History, Lease
+from holdfast_jepsen.history.violations import Violation
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import MILLISECOND, SECOND
 from holdfast_jepsen.workload import recorder
@@ -210,7 +211,7 @@ class Client:
         bounds = {"max_hold": max_hold_ms, "progress_within": progress_ms}
         limits = {name: self._seconds(ms) for name, ms in bounds.items() if ms is not None}
         guarantees = GuaranteeChecker(
-            self._clock, self._history.client_violations, self._ran_since, **cast("Any", limits)
+            self._clock, self.report, self._ran_since, **cast("Any", limits)
         )
         lock = library.lock(
             keys[0] if len(keys) == 1 else keys,
@@ -331,7 +332,7 @@ class Client:
             complete,
             checkpoint=checkpoint,
             progress=lambda: guarantees.report_progress(grant),
-            reenter=lambda: check_reentrancy(library, grant, self._clock, guarantees.violations),
+            reenter=lambda: check_reentrancy(library, grant, self._clock, self.report),
         )
 
     def _unclean_end_options(self, terms: Terms) -> dict[str, Any]:
@@ -366,7 +367,7 @@ class Client:
         if (is_clean and is_stale and not may_be_reader) or (
             not is_clean and stored and not is_own
         ):
-            self._history.client_violations.append(
+            self.report(
                 f"token {grant.token} was granted with {found}; {last} had stored checkpoint {stored}"
             )
 
@@ -452,7 +453,7 @@ class Client:
 
     def report(self, violation: str) -> None:
         """Record a violation that the process has noticed itself."""
-        self._history.client_violations.append(violation)
+        self._history.client_violations.append(Violation(violation, self._now()))
 
     def _find_grant(self, token: int) -> Operation:
         newest_first = reversed(self._history.operations)

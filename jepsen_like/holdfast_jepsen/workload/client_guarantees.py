@@ -1,7 +1,7 @@
 """Checks of the client library's guarantees to a lock holder.
 
 The library must warn the holder before the lock is lost, never enforce a time limit early, and follow the reentrancy rules. The
-checks compare its callbacks and errors with the client's own clock, and append violations to `History.client_violations`.
+checks compare its callbacks and errors with the client's own clock.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class GuaranteeChecker:
     """
 
     clock: Clock
-    violations: list[str]
+    report: Callable[[str], None]
     ran_since: Callable[[float], bool]
     max_hold: float = math.inf
     progress_within: float = math.inf
@@ -69,21 +69,17 @@ class GuaranteeChecker:
             lease = grant._hold.lease
             risk_at = lease.deadline - lease.ttl * AT_RISK_TTL_FRACTION
             if self.granted_at < risk_at and self.ran_since(risk_at):
-                self.violations.append(
-                    f"token {grant.token} was lost, and its holder was not warned"
-                )
+                self.report(f"token {grant.token} was lost, and its holder was not warned")
 
     def _check_time_limit(self, had: float, agreed: float, what: str) -> None:
         if had < agreed * TIME_LIMIT_FRACTION_MIN:
-            self.violations.append(
-                f"a lock was lost for {what} of {agreed:.3f} s after {had:.3f} s"
-            )
+            self.report(f"a lock was lost for {what} of {agreed:.3f} s after {had:.3f} s")
 
 
 async def check_reentrancy(
-    library: AsyncClient, grant: Grant, clock: Clock, wrong: list[str]
+    library: AsyncClient, grant: Grant, clock: Clock, report: Callable[[str], None]
 ) -> None:
-    """Acquire a held lock again from the same task, and append any violation of the reentrancy rules to `wrong`.
+    """Acquire a held lock again from the same task, and `report` any violation of the reentrancy rules.
 
     A reentrant acquire of the same keys must return the same grant. For an exclusive lock, any other overlapping acquire must
     fail at once instead of deadlocking.
@@ -94,15 +90,15 @@ async def check_reentrancy(
     terms: dict[str, Any] = {"mode": grant.mode, "limit": grant.limit}
     async with library.lock(asked, reentrant=True, **terms) as inner:
         if inner is not grant:
-            wrong.append(f"the holder of token {grant.token} entered again, and got {inner.token}")
+            report(f"the holder of token {grant.token} entered again, and got {inner.token}")
     if grant.mode == "shared":
         return
     asked_at = clock.now()
     for keys, is_reentrant in ((asked, False), ((*grant.keys, f"{grant.key}-too"), True)):
         try:
             async with library.lock(keys, wait=1.0, reentrant=is_reentrant):
-                wrong.append(f"the holder of token {grant.token} got {keys} as another lock")
+                report(f"the holder of token {grant.token} got {keys} as another lock")
         except NotAcquired:
             pass
     if clock.now() > asked_at:
-        wrong.append(f"the holder of token {grant.token} has waited for itself")
+        report(f"the holder of token {grant.token} has waited for itself")

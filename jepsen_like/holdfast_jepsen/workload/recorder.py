@@ -25,6 +25,7 @@ from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request, req
 from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast.wire import Code
 from holdfast_jepsen.history import Lease, ObservedHolder, Operation
+from holdfast_jepsen.history.violations import Violation
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -183,9 +184,8 @@ class Recorder:
         operation = record.operation
         record.redundant_retries += operation.kind in ONE_SHOT_KINDS
         if record.redundant_retries == REDUNDANT_RETRIES_MAX:
-            self._history.client_violations.append(
-                f"{self._process} keeps retrying {operation.kind} {operation.token} after its response"
-            )
+            what = f"{self._process} keeps retrying {operation.kind} {operation.token} after its response"
+            self._history.client_violations.append(Violation(what, self._now()))
 
     def _record_of(self, request: Request) -> _Record:
         body: Mapping[str, Any] = request_fields(request)

@@ -82,7 +82,9 @@ def test_checker_reports_a_lock_that_is_lost_too_early_or_without_a_prior_warnin
 ) -> None:
     clock: Any = SimpleNamespace(now=lambda: 0.0)
     wrong: list[str] = []
-    promises = GuaranteeChecker(clock, wrong, lambda _: True, max_hold=10.0, progress_within=5.0)
+    promises = GuaranteeChecker(
+        clock, wrong.append, lambda _: True, max_hold=10.0, progress_within=5.0
+    )
     promises.record_grant()
     clock.now = lambda: had
     hold = SimpleNamespace(lease=SimpleNamespace(deadline=9.0, ttl=9.0))

@@ -33,6 +33,7 @@ from holdfast_coordinator.raft.core.messages import (
 from holdfast_coordinator.raft.core.pysyncobj_adapter import LEADER
 from holdfast_jepsen.checker.previous_holds import PreviousHoldChecker
 from holdfast_jepsen.checker.raft_membership import MembershipChecker
+from holdfast_jepsen.history.violations import Violation
 from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
@@ -102,7 +103,7 @@ class _NodeRecord:
 class RaftInvariants:
     """Checks Raft's safety invariants during one run, and collects the violations that all online checkers report."""
 
-    def __init__(self, names: Sequence[str], note: Any) -> None:
+    def __init__(self, names: Sequence[str], note: Any, now: Callable[[], int] = lambda: 0) -> None:
         self.violations: list[str] = []
         self.commands: dict[tuple[int, int], tuple[bytes, int]] = {}
         self.leaders: dict[int, str] = {}
@@ -142,6 +143,7 @@ class RaftInvariants:
         self._nodes = {name: _NodeRecord() for name in names}
         self.configurations = MembershipChecker(names, self.report_violation)
         self._note = note
+        self._now = now
 
     def add_node(self, name: str) -> None:
         """Start tracking a node that is not one of the initial members."""
@@ -150,7 +152,7 @@ class RaftInvariants:
     def report_violation(self, what: str) -> None:
         """Record a violation and note it in the trace, unless it is a duplicate or `VIOLATIONS_MAX` are already recorded."""
         if len(self.violations) < VIOLATIONS_MAX and what not in self.violations:
-            self.violations.append(what)
+            self.violations.append(Violation(what, self._now()))
             self._note(f"VIOLATION {what}")
 
     # Process lifetimes.

@@ -41,7 +41,7 @@ def check_admin_requests(cluster: Cluster, rng: Rng) -> None:
     )
     while not done[0] and world.now < end and not cluster.invariants.violations:
         world.run(world.now + POLL_INTERVAL * world.pace)
-    if not done[0]:
+    if not done[0] and world.now >= end:
         cluster.invariants.report_violation(f"{server.name} does not answer its operator")
 
 

@@ -354,7 +354,7 @@ class Provider:
     def _move(self, order: Order, token: int, now: int) -> str:
         self.counts["movements"] += 1
         late = not order.is_reconciled and token < self._searched_by.get(order.key, 0)
-        movement = Movement(f"psp-{self.counts['movements']}", order.amount, token, late)
+        movement = Movement(f"psp-{self.counts['movements']}", order.amount, token, late, now)
         self.movements.setdefault(order.key, []).append(movement)
         may_change = order.is_reconciled and order.key not in self.retried
         if may_change and self._occurs(self._behaviour.reversal):
