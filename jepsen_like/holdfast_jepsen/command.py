@@ -7,14 +7,11 @@ from __future__ import annotations
 
 import argparse
 import sys
-import time
 import traceback
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from holdfast.runtime.extras import install_command
-from holdfast_jepsen.checker import payments
 from holdfast_jepsen.cli import live as live_command
 from holdfast_jepsen.cli import mutants as mutation
 from holdfast_jepsen.exit_codes import EXIT_CODES
@@ -23,11 +20,8 @@ from holdfast_jepsen.mutation.scoreboard import stock_comparison
 from holdfast_jepsen.workload.catalog import WORKLOADS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
-    from holdfast_jepsen.sim.options import RunOptions
-    from holdfast_jepsen.sim.run import RunResult
-    from holdfast_jepsen.sim.summary import RunSummary
 
 EXAMPLES: Final = """\
 examples:
@@ -39,10 +33,6 @@ examples:
   holdfast-jepsen stock --seeds 20
 docs/internals/testing.md explains what is checked and every file that is written.
 """
-PROGRESS_INTERVAL_SECONDS = 2.0
-"""The time between progress lines when stdout is not a terminal."""
-REPORTS_MAX: Final = 20
-"""The most HTML reports that one `sim` command writes. A broken build fails every seed, and a report takes a few hundred kB."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -66,17 +56,21 @@ def main(arguments: Sequence[str] | None = None) -> int:
     sim.add_argument(
         "--reports",
         type=Path,
-        help="write seeds.txt, verdict.txt and a page for each invalid seed here",
+        help="write seeds.txt, verdict.txt with the tables of faults and probes, and a page for each invalid seed here",
     )
     replay = commands.add_parser("replay", help="run one seed and print its faults and verdict")
     replay.add_argument("seed", type=int)
     weakened = replay.add_mutually_exclusive_group()
-    weakened.add_argument("--mutant", help="with this mutant of the scoreboard")
+    weakened.add_argument(
+        "--mutant", type=_validate_mutant, help="with this mutant of the scoreboard"
+    )
     replay.add_argument(
         "--out", type=Path, help="write report.html, trace.txt and history.jsonl here"
     )
     replay.add_argument(
-        "--only", help="inject only the faults with these numbers, such as 3,7,12, or none"
+        "--only",
+        type=_parse_fault_numbers,
+        help="inject only the faults with these numbers, such as 3,7,12, or none",
     )
     replay.add_argument(
         "--shrink", action="store_true", help="reduce an invalid run to the faults that it needs"
@@ -142,186 +136,34 @@ def _validate_scenario(name: str) -> str:
     return name
 
 
+def _validate_mutant(name: str) -> str:
+    from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
+
+    if name not in BY_NAME:
+        raise argparse.ArgumentTypeError(f"{name!r} is unknown; choose from {', '.join(BY_NAME)}")
+    return name
+
+
+def _parse_fault_numbers(text: str) -> tuple[int, ...]:
+    numbers = [each.strip() for each in text.split(",") if each not in ("", "none")]
+    if not all(each.isdecimal() for each in numbers):
+        raise argparse.ArgumentTypeError(f"{text!r} is neither numbers, such as 3,7,12, nor none")
+    return tuple(sorted(set(map(int, numbers))))
+
+
 def _run(options: argparse.Namespace) -> int:
-    if options.command == "sim":
-        return _run_sim(options)
-    if options.command == "live":
-        return live_command.run(options)
-    if options.command == "branches":
-        return branches.run(options)
-    if options.command == "mutants":
-        return mutation.run(options)
-    if options.command == "stock":
-        return stock_comparison.run(options)
-    if options.command == "replay":
-        return _run_replay(options)
-    return _run_scoreboard(options)
+    if options.command in ("sim", "replay"):
+        from holdfast_jepsen.cli import simulation  # imported late: it needs the server
 
-
-def _run_sim(options: argparse.Namespace) -> int:
-    from holdfast_jepsen.sim.run import run_many
-    from holdfast_jepsen.sim.summary import RunSummary, SummaryWriter
-
-    began, last_line, tally = _now(), 0.0, RunSummary()
-    book = SummaryWriter(options.reports) if options.reports else None
-    try:
-        seeds = range(options.start, options.start + options.seeds)
-        for outcome in run_many(
-            seeds,
-            run_options=_make_options_factory(options),
-            fault_seconds=options.fault_seconds,
-            jobs=options.jobs,
-        ):
-            tally.add(outcome)
-            elapsed = _now() - began
-            if book is not None:
-                book.write_run(outcome)
-            if outcome.verdict != "valid":
-                _report_failure(outcome, options, tally)
-            if elapsed - last_line >= (0.2 if sys.stdout.isatty() else PROGRESS_INTERVAL_SECONDS):
-                last_line = elapsed
-                _print_progress(tally, options.seeds, elapsed)
-                if book is not None:
-                    book.write_summary(tally.format_lines(elapsed))
-            if outcome.verdict == "invalid" and not options.keep_going:
-                break
-            if options.minutes is not None and elapsed >= options.minutes * 60:
-                break
-    except KeyboardInterrupt:
-        pass  # Ctrl-C still prints the verdict on the seeds that have finished
-    _clear_progress_line()
-    lines = tally.format_lines(_now() - began)
-    print("\n".join(lines))
-    if book is not None:
-        book.write_summary(lines)
-        book.close()
-    return EXIT_CODES[tally.verdict]
-
-
-def _report_failure(outcome: RunResult, options: argparse.Namespace, tally: RunSummary) -> None:
-    """Print an invalid or unknown result at once, and write an HTML report for an invalid one if `--reports` is set."""
-    from holdfast_jepsen.sim.summary import describe_failure
-
-    _clear_progress_line()
-    print(describe_failure(outcome), flush=True)
-    if (
-        outcome.verdict == "invalid"
-        and options.reports
-        and tally.verdicts["invalid"] <= REPORTS_MAX
-    ):
-        _write_report(outcome.seed, options)
-
-
-def _write_report(seed: int, options: argparse.Namespace) -> None:
-    """Rerun a seed and write its HTML report. The rerun is needed because a run of many seeds does not keep their histories."""
-    from holdfast_jepsen.report.page import render_page
-    from holdfast_jepsen.report.run_summary import summarize_simulated_run
-    from holdfast_jepsen.sim.run import run
-
-    options.reports.mkdir(parents=True, exist_ok=True)
-    outcome = run(
-        seed, run_options=_make_options_factory(options)(), fault_seconds=options.fault_seconds
-    )
-    text = render_page(summarize_simulated_run(outcome, _format_replay_command(seed, options)))
-    (options.reports / f"seed-{seed}.html").write_text(text, encoding="utf-8")
-
-
-def _print_progress(tally: RunSummary, of: int, elapsed: float) -> None:
-    virtual = tally.virtual_hours
-    text = (
-        f"{sum(tally.verdicts.values())}/{of} seeds  {virtual:.2f} virtual hours  {virtual * 3600 / elapsed:.0f}x  "
-        f"{tally.verdicts['invalid']} invalid  {tally.verdicts['unknown']} unknown"
-    )
-    print(
-        f"\r{text}\x1b[K" if sys.stdout.isatty() else text, end="" if sys.stdout.isatty() else "\n"
-    )
-    sys.stdout.flush()
-
-
-def _clear_progress_line() -> None:
-    if sys.stdout.isatty():
-        print("\r\x1b[K", end="")
-
-
-def _run_replay(options: argparse.Namespace) -> int:
-    from holdfast_jepsen.mutation.scoreboard import mutants
-    from holdfast_jepsen.report.page import render_page
-    from holdfast_jepsen.report.run_summary import summarize_simulated_run
-    from holdfast_jepsen.sim.run import run
-
-    run_options = _make_options_factory(options)()
-    if options.mutant:
-        run_options = mutants.BY_NAME[options.mutant].run_options().with_nemesis(options.nemesis)
-        run_options.workload = options.workload or run_options.workload
-        run_options.scenario = options.scenario or run_options.scenario
-    if options.only is not None:
-        numbers = tuple(int(each) for each in options.only.split(",") if each.isdigit())
-        run_options = replace(run_options, only=numbers)
-    outcome = run(
-        options.seed,
-        run_options=run_options,
-        keep_trace=options.out is not None,
-        fault_seconds=options.fault_seconds,
-    )
-    print(
-        f"seed {outcome.seed}: {outcome.workload} on {outcome.nodes} nodes, {len(outcome.plan)} faults"
-        + (f", scenario {outcome.scenario}" if outcome.scenario else "")
-    )
-    for number, fault in enumerate(outcome.plan):
-        print(f"{number if run_options.only is None else run_options.only[number]:4} {fault}")
-    print(
-        f"{outcome.virtual_seconds:.1f} virtual seconds, {outcome.events} events, "
-        f"{len(outcome.history.operations)} operations, {outcome.answered} answered"
-    )
-    if outcome.payments:
-        print(payments.format_counts(outcome.payments))
-    for situation, count in outcome.situations.items():
-        print(f"{count:8}  {situation}")
-    print(f"trace {outcome.trace_hash}")
-    command = _format_replay_command(options.seed, options)
-    command += f" --mutant {options.mutant}" if options.mutant else ""
-    shrunk = _shrink_and_print(outcome, options, run_options, command) if options.shrink else []
-    command += f" --only {options.only}" if options.only is not None else ""
-    if options.out is not None:
-        options.out.mkdir(parents=True, exist_ok=True)
-        (options.out / "trace.txt").write_text("".join(outcome.trace or []))
-        (options.out / "history.jsonl").write_text(outcome.history.to_json_lines())
-        text = render_page(summarize_simulated_run(outcome, command, shrunk))
-        (options.out / "report.html").write_text(text, encoding="utf-8")
-        print(f"written: {options.out}: report.html, trace.txt, history.jsonl")
-    for reason in outcome.reasons:
-        print(f"  {reason}")
-    print(outcome.verdict)
-    return EXIT_CODES[outcome.verdict]
-
-
-def _shrink_and_print(
-    outcome: RunResult, options: argparse.Namespace, run_options: RunOptions, command: str
-) -> list[str]:
-    """Shrink the fault schedule of an invalid run, and print the remaining faults with the command that replays them.
-
-    Returns:
-        The printed lines, or an empty list if the run is not invalid or `--only` already selects its faults.
-    """
-    from holdfast_jepsen.sim.shrink import shrink
-
-    if outcome.verdict != "invalid" or run_options.only is not None:
-        return []
-    kept = shrink(
-        options.seed, run_options, fault_seconds=options.fault_seconds, say=_print_transient
-    )
-    _clear_progress_line()
-    lines = [str(outcome.plan[number]) for number in kept] or ["none: it is invalid without faults"]
-    lines.append(f"{command} --only {','.join(map(str, kept)) or 'none'}")
-    print(f"the faults that it takes: {len(kept)} of {len(outcome.plan)}")
-    for line in lines:
-        print(f"  {line}")
-    return lines
-
-
-def _print_transient(line: str) -> None:
-    if sys.stdout.isatty():
-        print(f"\r{line}\x1b[K", end="", flush=True)
+        return (simulation.run_seeds if options.command == "sim" else simulation.replay)(options)
+    commands = {
+        "live": live_command.run,
+        "branches": branches.run,
+        "mutants": mutation.run,
+        "stock": stock_comparison.run,
+        "scoreboard": _run_scoreboard,
+    }
+    return commands[options.command](options)
 
 
 def _run_scoreboard(options: argparse.Namespace) -> int:
@@ -334,27 +176,3 @@ def _run_scoreboard(options: argparse.Namespace) -> int:
         with_stock=not options.no_stock,
         table=options.table,
     )
-
-
-def _make_options_factory(options: argparse.Namespace) -> Callable[[], RunOptions]:
-    """Return a factory for the run options that `--stock`, `--nemesis`, `--workload` and `--scenario` select."""
-    return stock_comparison.run_options_factory(
-        options.nemesis,
-        is_stock=options.stock,
-        workload=options.workload,
-        scenario=options.scenario,
-    )
-
-
-def _format_replay_command(seed: int, options: argparse.Namespace) -> str:
-    """Return the command line that replays a seed with the current options."""
-    command = stock_comparison.replay_command(
-        seed, options.nemesis, is_stock=options.stock, fault_seconds=options.fault_seconds
-    )
-    command += f" --scenario {options.scenario}" if options.scenario else ""
-    return f"{command} --workload {options.workload}" if options.workload else command
-
-
-def _now() -> float:
-    """Return real elapsed time in seconds, for progress output and the `--minutes` limit. No simulated run depends on it."""
-    return time.perf_counter()

@@ -19,21 +19,13 @@ import asyncio
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from holdfast_jepsen.checker import payments
 from holdfast_jepsen.exit_codes import EXIT_CODES
 from holdfast_jepsen.nemesis.live_schedule import GROUPS
 from holdfast_jepsen.workload.catalog import LIVE_WORKLOADS
 
-if TYPE_CHECKING:
-    from holdfast_jepsen.live.run import LiveResult
-
 DEFAULT_NEMESIS: Final = "outages,damage,partition,kill,pause"
-REASONS_MAX: Final = 20
-"""The most violation messages that are printed. A store that does not lock at all produces hundreds."""
-EXIT_CODE_NOT_RUN: Final = 2
-"""The exit code (unknown) of a live run that could not start or was interrupted."""
 
 
 def add_to(commands: Any) -> None:
@@ -83,8 +75,10 @@ def add_to(commands: Any) -> None:
 def run(options: argparse.Namespace) -> int:
     """Run a live test, write its files, and return the exit code. A run that cannot start counts as unknown."""
     from holdfast_coordinator.local_cluster import LocalClusterError
+    from holdfast_jepsen.cli.output import print_verdict, say, write_files
     from holdfast_jepsen.live.net.network import Unavailable
     from holdfast_jepsen.live.run import LiveOptions, run_blocking
+    from holdfast_jepsen.report.run_summary import summarize_live_run
 
     seed = int.from_bytes(os.urandom(4), "little") if options.seed is None else options.seed
     directory = (options.out or Path("live-runs") / str(seed)).resolve()
@@ -96,64 +90,19 @@ def run(options: argparse.Namespace) -> int:
         mutant=options.mutant, store=options.store,
     )  # fmt: skip
     try:
-        outcome = run_blocking(asked, print_progress)
+        outcome = run_blocking(asked, say)
     except (Unavailable, LocalClusterError, ValueError) as error:
         print(f"holdfast-jepsen: {error}", file=sys.stderr)
-        return EXIT_CODE_NOT_RUN
+        return EXIT_CODES["unknown"]
     except (KeyboardInterrupt, asyncio.CancelledError):
         print("holdfast-jepsen: interrupted; everything that ran is ended", file=sys.stderr)
-        return EXIT_CODE_NOT_RUN
+        return EXIT_CODES["unknown"]
     command = (
         f"holdfast-jepsen live {outcome.subject.command_options} --seed {seed} --nemesis {nemesis} --time {options.time:g} "
         f"--workload {workload}"
     )
     command += f" --mutant {options.mutant}" if options.mutant else ""
-    _write_files(outcome, directory, command)
-    _print_result(outcome, directory, command)
-    return EXIT_CODES[outcome.verdict]
-
-
-def _write_files(outcome: LiveResult, directory: Path, command: str) -> None:
-    from holdfast_jepsen.report.page import render_page
-    from holdfast_jepsen.report.run_summary import summarize_live_run
-
-    (directory / "history.jsonl").write_text(outcome.history.to_json_lines())
-    (directory / "faults.txt").write_text(
-        "".join(f"{at / 1e9:8.3f} s  {fault.kind}: {what}\n" for fault, at, what in outcome.acts)
-    )
-    (directory / "report.html").write_text(
-        render_page(summarize_live_run(outcome, command)), encoding="utf-8"
-    )
-
-
-def _print_result(outcome: LiveResult, directory: Path, command: str) -> None:
-    faults = ", ".join(f"{kind} {count}" for kind, count in sorted(outcome.fired.items()))
-    before, during, after = outcome.rates
-    print(f"faults that fired: {faults or 'none'}")
-    if outcome.payments:
-        print(payments.format_counts(outcome.payments))
-    if outcome.damage is not None:
-        print(outcome.damage)
-    print(
-        f"answers a second: {before:.0f} before, {during:.0f} during, {after:.0f} after the faults"
-    )
-    print(
-        f"written: {directory}: report.html, history.jsonl, faults.txt, and what each process wrote in cluster/"
-    )
-    print(f"the same schedule again: {command}")
-    if outcome.subject.guarantees:
-        print(outcome.subject.guarantees)
-    for reason in outcome.reasons[:REASONS_MAX]:
-        print(f"  {reason}")
-    if len(outcome.reasons) > REASONS_MAX:
-        print(f"  and {len(outcome.reasons) - REASONS_MAX} more")
-    print(outcome.verdict)
-
-
-def print_progress(line: str) -> None:
-    """Print a progress line. A line that starts with a carriage return is shown only on a terminal, and the next overwrites it."""
-    is_watched = sys.stdout.isatty()
-    if not line.startswith("\r"):
-        print(f"\r{line}\x1b[K" if is_watched else line, flush=True)
-    elif is_watched:
-        print(f"{line}\x1b[K", end="", flush=True)
+    summary = summarize_live_run(outcome, command)
+    write_files(summary, directory, {"faults.txt": "\n".join([*summary.faults, ""])})
+    say(f"the logs of the processes are in {directory / 'cluster'}")
+    return print_verdict(summary)

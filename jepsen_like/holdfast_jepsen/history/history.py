@@ -142,6 +142,11 @@ class History:
             if operation.kind == "acquire" and operation.result == "ok":
                 operation.queued = since.get(operation.token)
 
+    def answer_times(self) -> list[int]:
+        """Return the time of the response to each operation that got a definite one."""
+        answered = (each for each in self.operations if each.result != "unknown")
+        return [each.returned for each in answered if each.returned is not None]
+
     def keys(self) -> list[str]:
         """Return all lock keys in the history, sorted."""
         return sorted({key for operation in self.operations for key in operation.keys})

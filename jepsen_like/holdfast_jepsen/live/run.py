@@ -19,7 +19,7 @@ import contextlib
 import shutil
 import time
 from collections import Counter
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import aiohttp
@@ -58,7 +58,6 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence
     from pathlib import Path
 
-    from holdfast_jepsen.history.history import Operation
     from holdfast_jepsen.nemesis.schedule import Fault
     from holdfast_jepsen.workload.parameters import WorkloadParameters
 
@@ -90,25 +89,19 @@ class LiveOptions:
 
 @dataclass(slots=True)
 class LiveResult:
-    """The verdict, history and faults of one live run. `rates` are responses per second before, during and after the faults."""
+    """The verdict, history and faults of one live run."""
 
-    seed: int
-    verdict: str
-    reasons: list[str]
-    workload: str
+    options: LiveOptions
     subject: SystemUnderTest
-    rates: tuple[float, float, float]
-    fired: Counter[str]
-    plan: list[Fault]
-    acts: list[tuple[Fault, int, str]]
+    verdict: verdicts.LiveVerdict
     history: History
-    culprits: tuple[Operation, ...] = ()
-    illegal_keys: tuple[str, ...] = ()
-    phases: tuple[int, int, int] = (0, 0, 0)
+    fired: Counter[str]
+    acts: list[tuple[Fault, int, str]]
+    phases: tuple[int, int, int]
     """When the faults, the healing and the final check began, in nanoseconds since the run began."""
-    payments: Counter[str] = field(default_factory=Counter)
+    payments: Counter[str]
     """The counts of `checker.payments`, under the `once` workload."""
-    damage: DamageReport | None = None
+    damage: DamageReport | None
 
 
 async def _skip_final_state(keys: Sequence[str]) -> FinalStateReport:
@@ -216,7 +209,7 @@ async def run(options: LiveOptions, say: Callable[[str], None]) -> LiveResult:
             served = await stack.enter_async_context(payments.serve_backend(backend, directory))
         stage = _RunContext(options, directory, world, mix, say, served)
         outcome = await (_run_on_store(stage) if options.store else _run_on_cluster(stage))
-    if outcome.verdict == "valid":
+    if outcome.verdict.verdict == "valid":
         shutil.rmtree(stage.directory / "data", ignore_errors=True)
     return outcome
 
@@ -351,7 +344,9 @@ async def _run_phases(
     await asyncio.sleep(quiet_seconds)
     phases = (begin, healing, world.now)
     history = await clients.stop()
-    say("last word")
+    for error in clients.harness_errors:
+        say(f"error in the harness: {error}")
+    say("final check: a new client acquires every key")
     history, missing = await _run_final_check(stage, subject, history)
     damage = await nemesis.audit_damage()
     nemesis.check_exits()
@@ -387,18 +382,17 @@ async def _run_phases(
         tokens_rise=subject.tokens_rise,
         keeps_locks=not nemesis.fired[DROP_TABLES],
     )
-    shifted = [_shifted(fault, begin) for fault in faults]
-    acts = [(_shifted(fault, begin), at, what) for fault, at, what in nemesis.acts]
     return LiveResult(
-        seed=options.seed, verdict=verdict.verdict, reasons=verdict.reasons, workload=options.workload,
-        subject=subject, rates=verdict.rates, fired=nemesis.fired,
-        plan=shifted, acts=acts, history=history, culprits=verdict.culprits,
-        illegal_keys=verdict.illegal_keys, phases=phases, payments=audit.counts, damage=damage,
-    )  # fmt: skip
-
-
-def _shifted(fault: Fault, begin: int) -> Fault:
-    return type(fault)(fault.at + begin, fault.kind, fault.duration, fault.draw)
+        options,
+        subject,
+        verdict,
+        history,
+        nemesis.fired,
+        nemesis.acts,
+        phases,
+        audit.counts,
+        damage,
+    )
 
 
 async def _inject_faults(

@@ -187,6 +187,7 @@ class DatabaseFaults:
                 for child in _list_children(parent) if stopped else ():
                     _stop_until_exit(child, resuming)
                 await asyncio.sleep(seconds)
+            note("SIGCONT")
         return stopped
 
 

@@ -81,13 +81,13 @@ class DamageReport:
 
 @dataclass(slots=True)
 class LiveVerdict:
-    """The verdict of a live run (valid, invalid or unknown) with its reasons. `illegal_keys` have non-linearizable histories."""
+    """The verdict of a live run (valid, invalid or unknown) with its reasons."""
 
     verdict: str
     reasons: list[str]
     rates: tuple[float, float, float]
+    """The responses per second before, during and after the faults."""
     culprits: tuple[Operation, ...] = ()
-    illegal_keys: tuple[str, ...] = ()
 
 
 def check_run(
@@ -125,16 +125,9 @@ def check_run(
         caught_up = watches.CaughtUp(sys.maxsize, max(events))
         covered = _covered_by_event_log(history, events)
         found += watches.check(covered, events, caught_up=caught_up, has_gaps=False)
-    doubts = list(harness_errors)
-    culprits: list[Operation] = []
-    illegal: list[str] = []
-    for verdict in linearizability.check(locks):
-        if verdict.answer == "illegal":
-            found.append(str(verdict))
-            culprits += verdict.culprits
-            illegal += verdict.keys
-        elif verdict.answer == "unknown":
-            doubts.append(str(verdict))
+    illegal, doubts, culprits = linearizability.judge(locks)
+    found += illegal
+    doubts += harness_errors
     if missing:
         found.append(f"after the heal not every key could be had: {', '.join(missing)}")
     rates = response_rates(history, phases)
@@ -145,7 +138,7 @@ def check_run(
     if not planned:
         doubts.append("the time was too short for any fault")
     answer = "invalid" if found else "unknown" if doubts else "valid"
-    return LiveVerdict(answer, found + doubts, rates, tuple(culprits), tuple(illegal))
+    return LiveVerdict(answer, found or doubts, rates, culprits)
 
 
 def _covered_by_event_log(history: History, events: Mapping[int, EventRecord]) -> History:
@@ -156,13 +149,8 @@ def _covered_by_event_log(history: History, events: Mapping[int, EventRecord]) -
 
 def response_rates(history: History, phases: tuple[int, int, int]) -> tuple[float, float, float]:
     """Return the responses per second before, during and after the faults."""
-    answered = sorted(
-        each.returned
-        for each in history.operations
-        if each.returned is not None and each.result != "unknown"
-    )
-    first = answered[0] if answered else 0
-    bounds = (first, *phases)
+    answered = history.answer_times()
+    bounds = (min(answered, default=0), *phases)
     rates = [
         sum(low <= at < high for at in answered) / max((high - low) / SECOND, 0.001)
         for low, high in itertools.pairwise(bounds)

@@ -10,6 +10,9 @@ from html import escape
 from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.checker import linearizability
+from holdfast_jepsen.history.violations import (
+    format_violation,
+)
 from holdfast_jepsen.model.expiry import ExpiryBounds
 from holdfast_jepsen.report.lanes import Bar
 from holdfast_jepsen.report.linearization import (
@@ -35,7 +38,8 @@ PREFIX_OPERATIONS_MAX: Final = 14
 """How many of the last operations of a non-linearizable prefix the report shows before the offending one."""
 PREFIXES_MAX: Final = 3
 """The most `illegal` verdicts that a report explains in full. One is usually enough to find the cause."""
-REASONS_MAX: Final = 20
+EXCERPT_NS: Final = 2 * SECOND
+"""How much of the time before the first violation is drawn, at pace 1."""
 MARGIN_NS: Final = 20 * MILLISECOND
 
 
@@ -43,14 +47,16 @@ def render_page(run: RunSummary) -> str:
     """Render the complete HTML report of a run."""
     verdicts = linearizability.check(run.history, steps_max=STEPS_MAX)
     points = compute_points_by_key(verdicts)
+    by_key = _build_key_rows(run, points)
     return (
         f"<!DOCTYPE html>\n<html lang='en'><meta charset='utf-8'><title>{escape(run.title)}: {escape(run.verdict)}</title>"
         f"<style>{STYLE}</style>"
         f"<header class='{escape(run.verdict)}'><h1>{escape(run.title)}: {escape(run.verdict)}</h1>"
-        f"{_render_list(run.reasons[:REASONS_MAX])}</header><main>"
-        f"{_render_facts(run)}{_render_violations(run, verdicts)}<h2>All of it</h2>{LEGEND}"
-        f"<h3>By key</h3>{render_timeline(_build_key_rows(run, points), run.bands)}"
-        f"<h3>By client</h3>{render_timeline(_build_client_rows(run, points), run.bands)}</main></html>\n"
+        f"{_render_list(run.summarize_reasons())}</header><main>"
+        f"{_render_facts(run)}{_render_first_violation(run, by_key)}{_render_violations(run, verdicts)}"
+        f"<h2>The whole run</h2>{LEGEND}"
+        f"<h3>By key</h3>{render_timeline(by_key, run)}"
+        f"<h3>By client</h3>{render_timeline(_build_client_rows(run, points), run)}</main></html>\n"
     )
 
 
@@ -80,20 +86,42 @@ def _render_list(items: Sequence[str]) -> str:
 
 
 def _render_facts(run: RunSummary) -> str:
-    fired = ", ".join(f"{kind} {count}" for kind, count in sorted(run.fired.items())) or "none"
-    shrunk = f"<h3>The faults that it takes</h3>{_render_list(run.shrunk)}" if run.shrunk else ""
+    lists = {
+        "Violations": [format_violation(each) for each in run.violations],
+        "Faults": run.faults,
+        "Rare situations met": [f"{name}: {count}" for name, count in run.situations.items()],
+    }
+    details = "".join(
+        f"<details><summary>{name} ({len(lines)})</summary>{_render_list(lines)}</details>"
+        for name, lines in lists.items()
+        if lines
+    )
+    return f"<section>{_render_list(run.facts)}<p>Run it again:</p><pre>{escape(run.command)}</pre>{details}</section>"
+
+
+# The sections on violations.
+
+
+def _render_first_violation(run: RunSummary, rows: Sequence[Row]) -> str:
+    at = run.first_violation_at
+    if at is None or any(each.returned == at for each in run.culprits):
+        return ""  # `_render_violations` draws a violation of linearizability
+    span = EXCERPT_NS * run.pace
+    begin, end = max(at - span, 0), at + span // 4
+    near = [
+        Row(row.name, [it for it in row.bars if it.end >= begin and it.begin <= end])
+        for row in rows
+    ]
+    excerpt = render_timeline([row for row in near if row.bars], run, begin=begin, end=end)
     return (
-        f"<section>{_render_list([*run.facts, f'Faults that fired: {fired}'])}"
-        f"<p>Again:</p><pre>{escape(run.command)}</pre>{shrunk}</section>"
+        f"<section class='violation'><h2>Around the first violation</h2>{LEGEND}{excerpt}</section>"
     )
 
 
-# The section on violations.
-
-
 def _render_violations(run: RunSummary, verdicts: Sequence[Verdict]) -> str:
-    illegal = [each.keys for each in verdicts if each.answer == "illegal"]
-    found = [smallest_illegal_prefix(run.history, keys) for keys in illegal[:PREFIXES_MAX]]
+    illegal = [each for each in verdicts if each.answer == "illegal"]
+    illegal.sort(key=lambda each: each.culprits[0].returned or 0)
+    found = [smallest_illegal_prefix(run.history, each.keys) for each in illegal[:PREFIXES_MAX]]
     html = "".join(_render_prefix(each, run) for each in found if each is not None)
     if run.culprits and not html:
         html = (
@@ -138,7 +166,7 @@ def _render_prefix(prefix: IllegalPrefix, run: RunSummary) -> str:
         f"{count} operations{part}. Without the answer in the last line "
         f"the order in the first column explains all; with it, none does.</p>"
         f"<table><tr><th>order</th><th>client</th><th>asked for</th><th>at (s)</th><th>answered at (s)</th><th>answer</th></tr>"
-        f"{rows}</table>{render_timeline([*holds, leases, *clients], run.bands, begin=begin, end=end)}"
+        f"{rows}</table>{render_timeline([*holds, leases, *clients], run, begin=begin, end=end)}"
     )
 
 

@@ -1,10 +1,18 @@
-"""The input of the HTML report, and the conversions that build it from the result of a simulated or a live run."""
+"""What the terminal and the HTML report say about one simulated or live run."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+import textwrap
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
+from holdfast_jepsen.checker import payments
+from holdfast_jepsen.history.violations import (
+    format_violation,
+    kind_of,
+    sort_by_time,
+    time_of,
+)
 from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
@@ -13,7 +21,13 @@ if TYPE_CHECKING:
     from holdfast_jepsen.history import History
     from holdfast_jepsen.history.history import Operation
     from holdfast_jepsen.live.run import LiveResult
+    from holdfast_jepsen.nemesis.schedule import Fault
     from holdfast_jepsen.sim.run import RunResult
+
+KINDS_MAX = 5
+"""The most kinds of violation in a summary. Later ones usually follow from the first."""
+CHARACTERS_MAX = 160
+"""The length at which a summary cuts off the violations after the first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,12 +42,13 @@ class FaultBand:
 
 @dataclass(slots=True)
 class RunSummary:
-    """The data that the HTML report shows about one simulated or live run.
+    """The data that is reported about one simulated or live run.
 
     Attributes:
         command: The command line that repeats the run.
-        fired: The number of faults of each kind that took effect.
-        shrunk: Lines that describe the minimal fault schedule, if the run was shrunk.
+        faults: A line for each fault.
+        situations: How often a simulated run met each probed situation.
+        pace: The factor on every period of a simulated run.
     """
 
     title: str
@@ -43,57 +58,105 @@ class RunSummary:
     command: str
     history: History
     bands: list[FaultBand]
-    fired: Mapping[str, int]
+    faults: list[str]
     culprits: tuple[Operation, ...] = ()
-    shrunk: list[str] = field(default_factory=list)
+    situations: Mapping[str, int] = field(default_factory=dict)
+    pace: int = 1
+
+    @property
+    def violations(self) -> list[str]:
+        """Return the violations from the earliest to the latest."""
+        return sort_by_time(self.reasons) if self.verdict == "invalid" else []
+
+    @property
+    def first_violation_at(self) -> int | None:
+        """Return the time of the earliest violation, if any has a time."""
+        return next(map(time_of, self.violations), None)
+
+    def summarize_reasons(self) -> list[str]:
+        """Return the doubts about an unknown run, or the earliest violation of each kind with its time."""
+        by_kind: dict[str, str] = {}
+        for each in self.violations:
+            by_kind.setdefault(kind_of(each), format_violation(each))
+        shown = list(by_kind.values())[:KINDS_MAX]
+        lines = shown[:1] + [textwrap.shorten(each, CHARACTERS_MAX) for each in shown[1:]]
+        if more := len(self.violations) - len(lines):
+            lines.append(f"and {more} more, which the HTML report lists")
+        return lines or self.reasons
 
 
 def summarize_simulated_run(
-    outcome: RunResult, command: str, shrunk: Sequence[str] = ()
+    outcome: RunResult, command: str, only: Sequence[int] | None = None
 ) -> RunSummary:
-    """Build the report data for a simulated run. The timeline shows every scheduled fault, whether or not it took effect.
+    """Build the report data for a simulated run. `only` has the numbers of its faults, if it ran only a part of its schedule.
 
-    `shrunk` lists the faults of the minimal schedule and the command that replays them.
+    The timeline shows every fault that was due before the run ended, whether or not it took effect.
     """
+    end = round(outcome.virtual_seconds * SECOND)
+    scenario = f", scenario {outcome.scenario}" if outcome.scenario else ""
+    numbered = zip(only or range(len(outcome.plan)), outcome.plan, strict=False)
     return RunSummary(
         title=f"Seed {outcome.seed}",
         verdict=outcome.verdict,
         reasons=outcome.reasons,
         facts=[
-            f"Simulated: {outcome.workload} on {outcome.nodes} nodes, {outcome.virtual_seconds:.1f} virtual seconds, "
-            f"{outcome.events} events",
-            f"{len(outcome.history.operations)} operations, {outcome.answered} of them answered",
-            f"Trace {outcome.trace_hash}",
+            f"simulated: {outcome.workload} on {outcome.nodes} nodes{scenario}",
+            f"{outcome.virtual_seconds:.1f} virtual seconds at pace {outcome.pace}, {outcome.events} events",
+            *_format_counts(outcome),
+            f"trace {outcome.trace_hash}",
         ],
         command=command,
         history=outcome.history,
-        bands=[FaultBand(f.kind, f.at, f.at + f.duration, f"planned: {f}") for f in outcome.plan],
-        fired=outcome.fired,
+        bands=[
+            FaultBand(f.kind, f.at, min(f.at + f.duration, end), f"planned: {f}")
+            for f in outcome.plan
+            if f.at <= end
+        ],
+        faults=[
+            f"{number:4} {fault}{'  (the run ended earlier)' if fault.at > end else ''}"
+            for number, fault in sorted(numbered, key=lambda each: each[1].at)
+        ],
         culprits=outcome.culprits,
-        shrunk=list(shrunk),
+        situations=outcome.situations,
+        pace=outcome.pace,
     )
 
 
 def summarize_live_run(outcome: LiveResult, command: str) -> RunSummary:
     """Build the report data for a live run. The timeline shows the faults as they were injected, not as they were scheduled."""
-    before, during, after = outcome.rates
+    before, during, after = outcome.verdict.rates
     return RunSummary(
-        title=f"Live run, seed {outcome.seed}",
-        verdict=outcome.verdict,
-        reasons=outcome.reasons,
+        title=f"Live run, seed {outcome.options.seed}",
+        verdict=outcome.verdict.verdict,
+        reasons=outcome.verdict.reasons,
         facts=[
-            f"Real processes: {outcome.workload} on {outcome.subject.description}",
-            *filter(None, [outcome.subject.guarantees]),
-            f"Faults from {outcome.phases[0] / SECOND:.1f} s to {outcome.phases[1] / SECOND:.1f} s",
-            *([] if outcome.damage is None else [str(outcome.damage).capitalize()]),
-            f"Answers a second: {before:.0f} before, {during:.0f} during, {after:.0f} after the faults",
+            f"real processes: {outcome.options.workload} on {outcome.subject.description}",
+            f"faults from {outcome.phases[0] / SECOND:.1f} s to {outcome.phases[1] / SECOND:.1f} s",
+            *_format_counts(outcome),
+            f"answers a second: {before:.0f} before, {during:.0f} during, {after:.0f} after the faults",
+            *(str(each) for each in (outcome.damage, outcome.subject.guarantees) if each),
         ],
         command=command,
         history=outcome.history,
-        bands=[
-            FaultBand(f.kind, at, at + f.duration, f"{f.kind}: {what}")
-            for f, at, what in outcome.acts
-        ],
-        fired=outcome.fired,
-        culprits=outcome.culprits,
+        bands=merge_actions(outcome.acts),
+        faults=[f"{at / SECOND:8.3f} s  {fault.kind}: {what}" for fault, at, what in outcome.acts],
+        culprits=outcome.verdict.culprits,
     )
+
+
+def merge_actions(acts: Sequence[tuple[Fault, int, str]]) -> list[FaultBand]:
+    """Return one band for each fault of a live run. It begins at the fault's first action, and covers all the others."""
+    bands: dict[Fault, FaultBand] = {}
+    for fault, at, what in acts:
+        band = bands.get(fault, FaultBand(fault.kind, at, at + fault.duration, fault.kind))
+        bands[fault] = replace(band, end=max(band.end, at), tooltip=f"{band.tooltip}\n{what}")
+    return list(bands.values())
+
+
+def _format_counts(outcome: RunResult | LiveResult) -> list[str]:
+    fired = ", ".join(f"{kind} {count}" for kind, count in sorted(outcome.fired.items()))
+    return [
+        f"faults that fired: {fired or 'none'}",
+        f"{len(outcome.history.operations)} operations, {len(outcome.history.answer_times())} of them answered",
+        *([payments.format_counts(outcome.payments)] if outcome.payments else []),
+    ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 COLOURS: Final = {
-    "ok": ("#2f9e62", "done"),
+    "ok": ("#2f9e62", "succeeded"),
     "held": ("#d2a72c", "refused: held"),
     "done": ("#8a6fc9", "refused: already done"),
     "not_held": ("#cf7a33", "not held any more"),
@@ -26,7 +26,7 @@ STYLE: Final = (
     ".scroll{overflow-x:auto;flex:1}svg{display:block}svg text{font:10px system-ui,sans-serif;fill:#1d2229}"
     "svg .time{fill:#788089}.tick{stroke:#e4e8ec}.rule{stroke:#eef0f3}.band{fill:#d33;fill-opacity:.10}"
     ".fault{fill:#d33;fill-opacity:.30}.hold{fill:#14503a;fill-opacity:.35}.hold.shared{fill:#1f6f9c;fill-opacity:.35}"
-    ".point{stroke:#111;stroke-width:1.6}.culprit{stroke:#c00;stroke-width:3}"
+    ".point{stroke:#111;stroke-width:1.6}.culprit{stroke:#c00;stroke-width:3}.first{stroke:#c00;stroke-width:2;stroke-dasharray:4}"
     ".legend{display:flex;flex-wrap:wrap;gap:.2em 1.4em;font-size:13px;margin:.3em 0}"
     ".legend i{display:inline-block;width:1.6em;height:.7em;margin-right:.4em}"
     ".lease{fill:none;stroke:#14503a}.pending{fill:#6c9bd6;fill-opacity:.4}"
@@ -46,6 +46,7 @@ LEGEND: Final = (
     "<span><i style='background:#1f6f9c;opacity:.35'></i>a shared hold</span>"
     "<span><i style='border:1px solid #14503a;height:.5em'></i>a lease: it cannot end earlier by itself</span>"
     "<span><i style='background:#d33;opacity:.3'></i>a fault</span>"
+    "<span><i style='border-left:2px dashed #c00;width:.4em'></i>the first violation</span>"
     "<span><i style='border-left:2px solid #111;width:.4em'></i>when it took effect, in an order that explains all answers</span>"
     "<span><i style='border:2px solid #c00;height:.5em'></i>what no order could place</span></div>"
 )

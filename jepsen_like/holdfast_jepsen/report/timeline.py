@@ -15,7 +15,7 @@ from holdfast_jepsen.units import MILLISECOND, SECOND
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from holdfast_jepsen.report.run_summary import FaultBand
+    from holdfast_jepsen.report.run_summary import FaultBand, RunSummary
 
 LANE_HEIGHT_PIXELS: Final = 13
 BAR_HEIGHT_PIXELS: Final = 9
@@ -25,7 +25,7 @@ EXCERPT_WIDTH_PIXELS: Final = 1100.0
 """The width of a timeline excerpt, which fills a browser window however short its interval is."""
 CHARACTER_WIDTH_PIXELS: Final = 7.0
 """The approximate width of one character of a label."""
-TICK_INTERVALS_MS: Final = (1, 5, 10, 50, 100, 500, 1000, 5000)
+TICK_INTERVALS_MS: Final = (1, 5, 10, 50, 100, 500, 1000, 5000, 20_000)
 """The candidate intervals between ticks on the time axis. The smallest that keeps ticks `TICK_PIXELS_MIN` apart is used."""
 TICK_PIXELS_MIN: Final = 70.0
 
@@ -53,11 +53,11 @@ class _Scale:
 
 
 def render_timeline(
-    rows: Sequence[Row], bands: Sequence[FaultBand], *, begin: int = 0, end: int | None = None
+    rows: Sequence[Row], run: RunSummary, *, begin: int = 0, end: int | None = None
 ) -> str:
     """Render a timeline from `begin` to `end`, in nanoseconds, as HTML. Without `end`, render the whole run at a fixed scale."""
-    scale = _choose_scale(rows, bands, begin, end)
-    seen = [each for each in bands if each.end >= scale.begin and each.begin <= scale.end]
+    scale = _choose_scale(rows, run, begin, end)
+    seen = [each for each in run.bands if each.end >= scale.begin and each.begin <= scale.end]
     faults = [
         Bar(each.begin, max(each.end, each.begin + _label_width_ns(each.kind, scale)), "fault", each.tooltip, each.kind)
         for each in seen
@@ -71,23 +71,25 @@ def render_timeline(
         )
         top += max(lanes, 1) * LANE_HEIGHT_PIXELS + ROW_GAP_PIXELS
         body += f"<path class='rule' d='M0 {top - ROW_GAP_PIXELS / 2}H{scale.width:.0f}'/>"
+    if (at := run.first_violation_at) is not None and scale.begin <= at <= scale.end:
+        body += f"<path class='first' d='M{scale.x(at):.1f} 0V{top}'/>"
+    names_width = max([len("faults"), *(len(row.name) for row in rows)]) * CHARACTER_WIDTH_PIXELS
     behind = "".join(_render_band(each, top, scale) for each in seen) + _render_ticks(scale, top)
     return (
-        f"<div class='picture'><svg class='names' width='110' height='{top}'>{names}</svg>"
+        f"<div class='picture'><svg class='names' width='{names_width:.0f}' height='{top}'>{names}</svg>"
         f"<div class='scroll'><svg width='{scale.width:.0f}' height='{top}'>{behind}{body}</svg></div></div>"
     )
 
 
-def _choose_scale(
-    rows: Sequence[Row], bands: Sequence[FaultBand], begin: int, end: int | None
-) -> _Scale:
+def _choose_scale(rows: Sequence[Row], run: RunSummary, begin: int, end: int | None) -> _Scale:
     if end is not None:
         return _Scale(begin, end, EXCERPT_WIDTH_PIXELS / max((end - begin) / SECOND, 1e-6))
     bars = [bar for row in rows for bar in row.bars]
-    ends = [each.end for each in bars] + [band.end for band in bands]
+    ends = [each.end for each in bars] + [band.end for band in run.bands]
+    ends.append(run.first_violation_at or 0)
     # Nodes and clients take a while to start: the timeline begins at the second in which the first operation is called.
     first = min((bar.begin for bar in bars), default=0) // SECOND * SECOND
-    return _Scale(max(begin, first), max([*ends, first + SECOND]), PIXELS_PER_SECOND)
+    return _Scale(max(begin, first), max([*ends, first + SECOND]), PIXELS_PER_SECOND / run.pace)
 
 
 def _label_width_ns(text: str, scale: _Scale) -> int:

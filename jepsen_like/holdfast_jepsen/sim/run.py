@@ -23,6 +23,10 @@ import structlog
 
 from holdfast.table.invariants import check_invariants
 from holdfast_jepsen.history import History
+from holdfast_jepsen.history.violations import (
+    Violation,
+    time_of,
+)
 from holdfast_jepsen.nemesis import generators, schedule
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim import pace as paces
@@ -41,7 +45,7 @@ from holdfast_jepsen.sim.node.server import NodeSettings
 from holdfast_jepsen.sim.node.stores import simulated_stores
 from holdfast_jepsen.sim.node.stream_engine import StreamEngine
 from holdfast_jepsen.sim.options import RunOptions
-from holdfast_jepsen.sim.verdict import FINAL_CHECK_TIMEOUT, FinalCheck, check_cluster
+from holdfast_jepsen.sim.verdict import FinalCheck, check_cluster
 from holdfast_jepsen.sim.workload.admin_calls import check_admin_requests
 from holdfast_jepsen.sim.workload.inspection import InspectionWorkload
 from holdfast_jepsen.sim.workload.operator import Operator
@@ -113,11 +117,13 @@ class RunResult:
     verdict: str
     """One of "valid", "invalid" and "unknown"."""
     reasons: list[str]
+    """The violations of an invalid run, or the doubts about an unknown one."""
     workload: str
     nodes: int
     virtual_seconds: float
     events: int
     answered: int
+    """The number of operations in the history that got a definite response."""
     fired: Counter[str]
     """The number of faults that had an effect, by kind."""
     plan: list[schedule.Fault]
@@ -170,7 +176,10 @@ def run(
             if gc_was_on:
                 gc.enable()
         if violations := run_options.also_check(seed):
-            result.verdict, result.reasons = "invalid", violations + result.reasons
+            # These lose their times, which are not those of this run's trace.
+            found = [f"in a separate simulation, {each}" for each in violations]
+            found += result.reasons if result.verdict == "invalid" else []
+            result.verdict, result.reasons = "invalid", found
     result.scenario, result.situations = scenario, situations
     return result
 
@@ -223,13 +232,6 @@ def _run(seed: int, run_options: RunOptions, keep_trace: bool, faults: int) -> R
             stack.enter_context(sizes.patch_thresholds(drawn))
         if pace == 1:
             stack.enter_context(http_stack.simulated_sockets())
-        return _run_in_new_world(seed, run_options, keep_trace, pace, faults)
-
-
-def _run_in_new_world(
-    seed: int, run_options: RunOptions, keep_trace: bool, pace: int, faults: int
-) -> RunResult:
-    with contextlib.ExitStack() as stack:
         world = stack.enter_context(contextlib.closing(World(keep_trace=keep_trace, pace=pace)))
         return _run_phases(seed, run_options, world, faults, stack)
 
@@ -318,7 +320,6 @@ def _run_phases(
     older = _schedule_older_backup(cluster, seed, run_options, plan, warm_up, warm_up + faults)
     phases: list[int] = []
     has_warmed_up = False
-    final_check: FinalCheck | None = None
     try:
         run_options.on_start(cluster, Rng(seed, "scenario"))
         cluster.start()
@@ -339,7 +340,6 @@ def _run_phases(
         )
         nemesis.heal(stopped)
         world.run(world.now + SETTLE_TIME * pace)
-        phases.append(cluster.completed_operations)
         backup = restore.take_backup(cluster) if ending.chance(RESTORE_RUN_SHARE) else None
         final_check = FinalCheck(cluster)
         final_check.run(lambda: final_check.has_every_key)
@@ -348,6 +348,8 @@ def _run_phases(
             if server.is_damaged:
                 world.after(SECOND * pace, cluster.replace_if_refused, server)
         final_check.run(lambda: final_check.has_passed)
+        if final_check.has_timed_out:
+            cluster.invariants.report_violation(f"after the heal {final_check.failure_message}")
         if final_check.has_passed:
             progress.check_last_events()
         progress.stop()
@@ -379,7 +381,7 @@ def _run_phases(
     availability.stop()
     progress.stop()
     phases.append(cluster.completed_operations)
-    return _check_run(seed, cluster, nemesis, plan, phases, final_check, has_warmed_up)
+    return _check_run(seed, cluster, nemesis, plan, phases, has_warmed_up)
 
 
 def _checks_progress(run_options: RunOptions, cluster: Cluster) -> bool:
@@ -433,7 +435,9 @@ def _restore_payments(
     new.heal()
     _check_restored_cluster(old, new, with_payments=True)
     lost.audit = new.payments.audit
-    lost.audit.violations[:] = [f"after a restore {each}" for each in lost.audit.violations]
+    lost.audit.violations[:] = [
+        Violation(f"after a restore {each}", time_of(each)) for each in lost.audit.violations
+    ]
 
 
 def _run_faulty_workers(cluster: Cluster, count: int, duration: int) -> None:
@@ -455,7 +459,7 @@ def _check_restored_cluster(cluster: Cluster, new: Cluster, *, with_payments: bo
     if final_check.has_passed and with_payments and new.payments is not None:
         new.payments.finish(new.clients[0])
     new.crash_clients()
-    if not final_check.has_passed:
+    if final_check.has_timed_out:
         new.invariants.report_violation(f"after a restore {final_check.failure_message}")
     lowest = min(new.invariants.tokens, default=cluster.invariants.last_token + 1)
     if lowest <= cluster.invariants.last_token:
@@ -511,33 +515,28 @@ def _check_run(
     nemesis: Nemesis,
     plan: list[schedule.Fault],
     phases: list[int],
-    final_check: FinalCheck | None,
     has_warmed_up: bool,
 ) -> RunResult:
     history, world, payments = cluster.history, cluster.world, cluster.payments
     found, doubts, culprits = check_cluster(cluster)
     if payments is not None:
         nemesis.points.update(payments.backend.worker_faults)
-    if final_check is not None and not final_check.has_passed:
-        found.append(
-            f"{FINAL_CHECK_TIMEOUT * world.pace // SECOND} s after the heal {final_check.failure_message}"
-        )
     if not (phases[0] or has_warmed_up):  # slow clients may not have sent a request yet
         doubts.append("the cluster committed nothing before the first fault")
-    if len(phases) > 3:
+    if not found:  # a violation may have ended the run early
         doubts += _slow_phases(phases)
     if plan and not nemesis.fired:
         doubts.append("no fault fired")
     return RunResult(
         seed=seed,
         verdict="invalid" if found else "unknown" if doubts else "valid",
-        reasons=found + doubts,
+        reasons=found or doubts,
         workload=cluster.mix.name,
         nodes=len(cluster.names),
         pace=world.pace,
         virtual_seconds=world.now / SECOND,
         events=world.events,
-        answered=phases[-1],
+        answered=len(history.answer_times()),
         fired=nemesis.fired,
         points=nemesis.points,
         plan=plan,
@@ -554,7 +553,7 @@ def _slow_phases(phases: list[int]) -> list[str]:
     doubts = []
     for name, answers, floor in (
         ("during", phases[1] - phases[0], OPERATIONS_DURING_MIN),
-        ("after", phases[3] - phases[1], OPERATIONS_AFTER_MIN),
+        ("after", phases[2] - phases[1], OPERATIONS_AFTER_MIN),
     ):
         if answers < floor:
             doubts.append(f"only {answers} answers {name} the faults")

@@ -1,8 +1,7 @@
 """Summarizes many runs: the overall verdict, the seeds, the simulated hours at each time scale, and fault coverage by workload.
 
 The verdict is not valid if any seed's verdict is unknown, if a kind of fault was scheduled often but never had an effect, or if
-every scenario has run and one of the rare situations in `sim.reach` was still never reached. Only `SummaryWriter` does I/O. It
-records each seed as it finishes, so that a killed batch still leaves its results.
+every scenario has run and one of the rare situations in `sim.reach` was still never reached.
 """
 
 from __future__ import annotations
@@ -12,12 +11,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.checker import payments
+from holdfast_jepsen.history.violations import (
+    format_violation,
+    sort_by_time,
+)
 from holdfast_jepsen.sim import reach
 
 if TYPE_CHECKING:
-    from pathlib import Path
-    from typing import TextIO
-
     from holdfast_jepsen.sim.run import RunResult
 
 NEVER_FIRED_MIN: Final = 200
@@ -67,10 +67,8 @@ class RunSummary:
         self.payments.update(outcome.payments)
         self.virtual[outcome.pace] += round(outcome.virtual_seconds)
         self.cpu_seconds += outcome.cpu_seconds
-        self.first, self.last = (
-            (outcome.seed if self.first is None else self.first),
-            outcome.seed,
-        )
+        self.first = outcome.seed if self.first is None else self.first
+        self.last = outcome.seed
         if outcome.verdict != "valid" and len(self.failures) < LISTED_FAILURES_MAX:
             self.failures.append(describe_failure(outcome))
 
@@ -118,12 +116,7 @@ class RunSummary:
 
     def format_lines(self, elapsed: float) -> list[str]:
         """Return the summary as lines of text. `elapsed` is the wall-clock time of all runs, in seconds."""
-        found = [*self._coverage(), "", f"{'times':>8}{'runs':>6}  situation"]
-        found += [
-            f"{self.situations[each]:8}{self.situation_runs[each]:6}  {each}"
-            for each in self._situation_names
-        ]
-        found.append("")
+        found = []
         for kind in sorted({kind for kind, _ in self.points}):
             at = (
                 f"{point} {n}" for (each, point), n in sorted(self.points.items()) if each == kind
@@ -131,7 +124,6 @@ class RunSummary:
             found.append(f"{kind}: {', '.join(at)}")
         if self.payments:
             found.append(payments.format_counts(self.payments))
-        found += [f"not valid: {each}" for each in self.failures]
         found += [f"never fired, so nothing is known of it: {each}" for each in self.never_fired]
         found += [f"never met, so nothing is known of it: {each}" for each in self.never_met]
         counts = ", ".join(f"{n} {verdict}" for verdict, n in sorted(self.verdicts.items()))
@@ -144,7 +136,7 @@ class RunSummary:
             f"{self.virtual_hours * 3600 / max(elapsed, 1e-9):.0f} an hour, "
             f"{self.virtual_hours * 3600 / max(self.cpu_seconds, 1e-9):.0f} an hour of one core"
         )
-        return [*found, f"verdict: {self.verdict}"]
+        return [*found, *self.failures, f"verdict: {self.verdict}"]
 
     @property
     def _kinds(self) -> list[str]:
@@ -154,47 +146,27 @@ class RunSummary:
     def _count_kind(counter: Counter[tuple[str, str]], kind: str) -> int:
         return sum(count for (each, _), count in counter.items() if each == kind)
 
-    def _coverage(self) -> list[str]:
-        """Return table rows that show how often each kind of fault was scheduled and fired, in total and by workload."""
+    def format_tables(self) -> list[str]:
+        """Return two tables: how often each kind of fault was scheduled and fired, and how often each situation was met."""
         names = sorted(self.runs)
         heads = "".join(f"{name:>{len(name) + 2}}" for name in names)
         rows = [f"{'fault':17}{'planned':>8}{'fired':>8}{heads}"]
         for kind in self._kinds:
             cells = "".join(f"{self.fired[kind, name]:{len(name) + 2}}" for name in names)
-            planned, fired = (
-                self._count_kind(self.planned, kind),
-                self._count_kind(self.fired, kind),
-            )
+            planned = self._count_kind(self.planned, kind)
+            fired = self._count_kind(self.fired, kind)
             rows.append(f"{kind:17}{planned:8}{fired:8}{cells}")
         runs = "".join(f"{self.runs[name]:{len(name) + 2}}" for name in names)
-        return [*rows, f"{'runs':17}{'':8}{sum(self.runs.values()):8}{runs}"]
-
-
-class SummaryWriter:
-    """Writes `seeds.txt` (one line for each finished run) and `verdict.txt` (the summary) in a directory."""
-
-    def __init__(self, directory: Path) -> None:
-        directory.mkdir(parents=True, exist_ok=True)
-        self._verdict = directory / "verdict.txt"
-        self._seeds: TextIO = (directory / "seeds.txt").open("w", encoding="utf-8", buffering=1)
-
-    def write_run(self, outcome: RunResult) -> None:
-        """Append the line for one finished run to `seeds.txt`."""
-        self._seeds.write(
-            f"{outcome.seed} {outcome.verdict} {outcome.workload} {outcome.nodes} nodes pace {outcome.pace} "
-            f"{outcome.virtual_seconds:.0f} virtual seconds {sum(outcome.fired.values())} faults {outcome.trace_hash}\n"
-        )
-
-    def write_summary(self, lines: list[str]) -> None:
-        """Replace `verdict.txt` with the summary of the runs so far."""
-        self._verdict.write_text("\n".join(lines) + "\n", encoding="utf-8")
-
-    def close(self) -> None:
-        """Close `seeds.txt`."""
-        self._seeds.close()
+        rows.append(f"{'runs':17}{'':8}{self.runs.total():8}{runs}")
+        rows += ["", f"{'times':>8}{'runs':>6}  situation"]
+        return rows + [
+            f"{self.situations[each]:8}{self.situation_runs[each]:6}  {each}"
+            for each in self._situation_names
+        ]
 
 
 def describe_failure(outcome: RunResult) -> str:
-    """Describe an invalid or unknown run in one line, with its first reason."""
-    kind = outcome.scenario or outcome.workload
-    return f"seed {outcome.seed} is {outcome.verdict} ({kind}, {outcome.nodes} nodes): {outcome.reasons[0]}"
+    """Describe an invalid or unknown run in one line, with its earliest violation or its first doubt."""
+    first = sort_by_time(outcome.reasons)[0]
+    why = format_violation(first) if outcome.verdict == "invalid" else first
+    return f"seed {outcome.seed} is {outcome.verdict} ({outcome.scenario or outcome.workload}, {outcome.nodes} nodes): {why}"

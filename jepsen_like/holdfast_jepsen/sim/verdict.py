@@ -67,18 +67,12 @@ def check_cluster(cluster: Cluster) -> tuple[list[str], list[str], tuple[Operati
             ledger.check(history, services.writes, services.messages.acknowledged)
             + services.ledger.close()
         )
-    doubts = []
-    culprits: list[Operation] = []
-    for verdict in linearizability.check(history):
-        if verdict.answer == "illegal":
-            found.append(str(verdict))
-            culprits += verdict.culprits
-        elif verdict.answer == "unknown":
-            doubts.append(str(verdict))
+    illegal, doubts, culprits = linearizability.judge(history)
+    found += illegal
     answer, why = transactions.check(history.transactions)
     if answer != "ok":
         (found if answer == "illegal" else doubts).append(why)
-    return found, doubts, tuple(culprits)
+    return found, doubts, culprits
 
 
 class FinalCheck:
@@ -95,14 +89,18 @@ class FinalCheck:
         cluster.crash_clients()
         cluster.clients.append(self._client)
         self._has_passed = False
+        self.has_timed_out = False
+        """Whether the last `run` used up its time. A check that another violation cut short has neither passed nor failed."""
         self._client.start(self._work)
 
     def run(self, is_over: Callable[[], bool]) -> None:
         """Advance the simulation until `is_over()` is true, a violation is found, or `FINAL_CHECK_TIMEOUT` expires."""
         world, invariants = self._cluster.world, self._cluster.invariants
         end = world.now + FINAL_CHECK_TIMEOUT * world.pace
+        self.has_timed_out = False
         while not is_over() and world.now < end and not invariants.violations:
             world.run(world.now + 100 * MILLISECOND * world.pace)
+        self.has_timed_out = world.now >= end and not is_over()
 
     @property
     def has_every_key(self) -> bool:
@@ -121,7 +119,7 @@ class FinalCheck:
     def failure_message(self) -> str:
         """Return a message that says which part of the final check has not passed."""
         if self._keys:
-            return f"not every key could be had: {self._keys}"
+            return f"not every key could be had: {', '.join(self._keys)}"
         if self._unrepaired:
             return f"the store of {', '.join(self._unrepaired)} is still damaged"
         return "the format level is still not the highest, though every node knows it"

@@ -392,7 +392,12 @@ def test_a_double_grant_is_found_in_a_live_history() -> None:
     history.operations.append(Operation("b", "acquire", ("k",), "b", 1, 2, "ok", token=1))
     verdict = verdict_of(history)
     assert verdict.verdict == "invalid"
-    assert verdict.illegal_keys == ("k",)
+    assert "key k: token 1 was granted twice" in verdict.reasons
+
+
+def test_invalid_live_run_gives_only_its_violations_as_reasons() -> None:
+    verdict = verdict_of(History(), failures=["n1 ended by itself"], fired=Counter())
+    assert verdict.reasons == ["n1 ended by itself"]
 
 
 @pytest.mark.slow

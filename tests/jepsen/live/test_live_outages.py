@@ -115,7 +115,8 @@ async def test_lock_lost_by_a_healthy_holder_during_an_outage_is_reported_as_a_f
             leader=leader,
             is_running=lambda name: True,
         )
-        nemesis = outages.OutageNemesis(cluster, None, http, {}, lambda line: None, lambda: 0)
+        nemesis = outages.OutageNemesis(cluster, None, http, {}, lambda line: None, lambda: 7)
         assert await nemesis._with_holders(outage, Fault(0, "silent-leader", 1, 1), Rng(1))
     expected = ["healthy direct holders lost 1 of 6 locks in silent-leader"]
     assert nemesis.failures == (expected if loses else [])
+    assert [each.at for each in nemesis.failures] == [7] * loses

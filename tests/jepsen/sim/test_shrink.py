@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from holdfast_jepsen.history import Violation
 from holdfast_jepsen.sim import shrink as shrinking
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import run
@@ -15,23 +16,34 @@ from holdfast_jepsen.sim.shrink import shrink
 COUNT = 20
 
 
-def test_shrinker_removes_faults_irrelevant_to_violation(monkeypatch: pytest.MonkeyPatch) -> None:
-    tried: list[tuple[int, ...]] = []
+def pretend(seed: int, *, run_options: RunOptions, **_: float) -> SimpleNamespace:
+    """Stand in for a run in which faults 3 and 17 cause one violation, and fault 12 causes another one later."""
+    left = range(COUNT) if run_options.only is None else run_options.only
+    reasons = [Violation("n1 has no leader", 19)] * (12 in left)
+    reasons += [Violation(f"token {len(left)} was granted twice", 18)] * ({3, 17} <= set(left))
+    plan = [SimpleNamespace(at=number) for number in left]
+    return SimpleNamespace(
+        seed=seed, plan=plan, reasons=reasons, verdict="invalid" if reasons else "valid"
+    )
 
-    def pretend(seed: int, *, run_options: RunOptions, fault_seconds: float) -> SimpleNamespace:
-        del seed, fault_seconds
-        left = tuple(range(COUNT)) if run_options.only is None else run_options.only
-        tried.append(left)
-        return SimpleNamespace(
-            plan=list(left), verdict="invalid" if {3, 17} <= set(left) else "valid"
-        )
 
+@pytest.mark.parametrize("only", [None, (2, 3, 12, 17)])
+def test_shrinker_keeps_only_the_faults_of_the_earliest_violation(monkeypatch, only) -> None:
     monkeypatch.setattr(shrinking, "run", pretend)
-    assert shrink(1) == (3, 17)
-    assert len(tried) <= shrinking.RUNS_MAX + 1
-    tried.clear()
-    shrink(1, runs_max=4)
-    assert len(tried) == 5  # the first one counts the faults
+    options, said = RunOptions(only=only), []
+    assert shrink(pretend(1, run_options=options), options, say=said.append) == (3, 17)
+    assert any("another violation" in line for line in said)
+
+
+def test_shrinker_stops_at_its_limit_of_runs(monkeypatch) -> None:
+    monkeypatch.setattr(shrinking, "run", pretend)
+    said: list[str] = []
+    kept = shrink(pretend(1, run_options=RunOptions()), RunOptions(), runs_max=2, say=said.append)
+    assert kept == tuple(range(19))
+    assert said == [
+        "run 1 of at most 2: no violation with 0 of 20 faults",
+        "run 2 of at most 2: the same violation with 19 of 20 faults",
+    ]
 
 
 @pytest.mark.slow

@@ -86,6 +86,9 @@ def test_sim_command_writes_per_seed_results_and_the_overall_verdict_to_files(
     arguments = ["sim", "--seeds", "2", "--start", "3", "--fault-seconds", "4"]
     assert main([*arguments, "--reports", str(tmp_path)]) == 0
     printed = capsys.readouterr().out
-    assert printed.endswith((tmp_path / "verdict.txt").read_text())
+    faults, probes, summary = (tmp_path / "verdict.txt").read_text().split("\n\n")
+    assert printed.endswith(summary)
+    assert "situation" in probes
+    assert not {*faults.splitlines(), *probes.splitlines()} & set(printed.splitlines())
     lines = (tmp_path / "seeds.txt").read_text().splitlines()
     assert [line.split()[:2] for line in lines] == [["3", "valid"], ["4", "valid"]]

@@ -13,6 +13,9 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
+from holdfast_jepsen.history.violations import (
+    Violation,
+)
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import SECOND
 
@@ -91,6 +94,9 @@ class ClientNemesis:
     def record_action(self, fault: Fault, what: str) -> None:
         """Record a timestamped description of one action of a fault, for the report."""
         self.acts.append((fault, self._now(), what))
+
+    def _report(self, violation: str) -> None:
+        self.failures.append(Violation(violation, self._now()))
 
     async def heal(self) -> None:
         """Undo all remaining faults. This base class has none, because client faults end by themselves."""

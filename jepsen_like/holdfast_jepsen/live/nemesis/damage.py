@@ -209,7 +209,7 @@ class DamageNemesis(OutageNemesis):
 
     def _give_up(self, violation: str) -> bool:
         """Record that a node has not healed, prevent further flips, and return False."""
-        self.failures.append(violation)
+        self._report(violation)
         self._is_stuck = True
         return False
 

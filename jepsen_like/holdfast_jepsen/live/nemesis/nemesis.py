@@ -138,7 +138,7 @@ class ClusterNemesis(ClientNemesis):
             if name in self._full and (status == 1 or could_not_start):
                 self._say(f"{name} stopped itself: its disk is full")
             else:
-                self.failures.append(f"{name} ended by itself with {status}: {log_tail}")
+                self._report(f"{name} ended by itself with {status}: {log_tail}")
 
     # Processes.
 
@@ -238,12 +238,12 @@ class ClusterNemesis(ClientNemesis):
             if await cluster.get(name, self._http, "/readyz") is not None:
                 if REFUSAL_LOG_TEXT in cluster.log(name):
                     return True
-                self.failures.append(f"{name} came back on an empty disk, and nobody refused it")
+                self._report(f"{name} came back on an empty disk, and nobody refused it")
                 return False
             if (leader := await cluster.leader(self._http)) is not None:
                 await cluster.post(leader, self._http, "/v1/cluster/replace-node", {"node": name})
             await asyncio.sleep(POLL_SECONDS)
-        self.failures.append(
+        self._report(
             f"{name} lost its disk, and was not back after {READMISSION_TIMEOUT_SECONDS:g} s"
         )
         return False
@@ -277,7 +277,7 @@ class ClusterNemesis(ClientNemesis):
         return ended > 0
 
     def _on_shutdown_timeout(self, name: str, pid: int) -> None:
-        self.failures.append(f"{name} did not end within {SHUTDOWN_TIMEOUT_SECONDS:g} s of SIGTERM")
+        self._report(f"{name} did not end within {SHUTDOWN_TIMEOUT_SECONDS:g} s of SIGTERM")
         os.kill(pid, SIGKILL)
 
     async def _pause(self, names: Sequence[str], fault: Fault) -> bool:

@@ -80,7 +80,7 @@ class OutageNemesis(ClusterNemesis):
                     prefix = f"outage/{fault.at}/{name}"
                     groups[name] = await stack.enter_async_context(run_holders(endpoints, prefix))
             except holdfast.HoldfastError as error:
-                self.failures.append(f"before {fault.kind} a holder got no lock: {error}")
+                self._report(f"before {fault.kind} a holder got no lock: {error}")
                 return False
             if (leader := await self._wait_for_leader()) is None:
                 return False
@@ -93,7 +93,7 @@ class OutageNemesis(ClusterNemesis):
                 self.record_action(fault, summary)
                 self._say(f"  {summary}")
                 if holders.losses():
-                    self.failures.append(f"healthy {name} holders lost {lost} in {fault.kind}")
+                    self._report(f"healthy {name} holders lost {lost} in {fault.kind}")
         return had_effect
 
     async def _delay_syncs(self, names: Sequence[str], seconds: float, fault: Fault) -> bool:
