@@ -62,6 +62,7 @@ def test_report_shows_shortest_non_linearizable_prefix() -> None:
     text = render_page(summarize_simulated_run(outcome_of(history, verdict.culprits), "replay 5"))
     assert text.count("<tr class='culprit'>") == 1
     assert "2 operations" in text
+    assert "4 operations, 4 of them answered" in text
 
 
 def test_report_groups_keys_of_multi_key_violation() -> None:

@@ -148,8 +148,9 @@ def _check_model(
     if found.stuck is None:
         return Verdict("unknown", keys, found.steps, "the search was given up")
     stuck = found.stuck.operation
+    holders = ", ".join(str(each.token) for each in stuck.holders) or "none"
     why = (
         f"no order explains the answers; stuck at {stuck.kind} {stuck.result} "
-        f"token {stuck.token or stuck.done or stuck.holders} of {stuck.process}"
+        f"token {stuck.token or stuck.done or holders} of {stuck.process}"
     )
     return Verdict("illegal", keys, found.steps, why, (stuck,))

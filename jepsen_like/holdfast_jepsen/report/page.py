@@ -40,6 +40,7 @@ PREFIXES_MAX: Final = 3
 """The most `illegal` verdicts that a report explains in full. One is usually enough to find the cause."""
 EXCERPT_NS: Final = 2 * SECOND
 """How much of the time before the first violation is drawn, at pace 1."""
+OPEN_FAULTS_MAX: Final = 10
 MARGIN_NS: Final = 20 * MILLISECOND
 
 
@@ -92,7 +93,8 @@ def _render_facts(run: RunSummary) -> str:
         "Rare situations met": [f"{name}: {count}" for name, count in run.situations.items()],
     }
     details = "".join(
-        f"<details><summary>{name} ({len(lines)})</summary>{_render_list(lines)}</details>"
+        f"<details{' open' if lines is run.faults and len(lines) <= OPEN_FAULTS_MAX else ''}>"
+        f"<summary>{name} ({len(lines)})</summary>{_render_list(lines)}</details>"
         for name, lines in lists.items()
         if lines
     )
@@ -231,17 +233,17 @@ def _build_operation_bar(
 
 def _build_hold_bars(history: History, key: str, begin: int, end: int) -> list[Bar]:
     """Return a bar for each hold on `key`, from its grant until the client released it or stopped relying on it."""
-    ended: dict[int, int] = {}
+    ended: dict[tuple[str, int], int] = {}  # by client too, as a bug may grant a token twice
     for each in history.operations:
         if each.kind in ("release", "complete") and each.token:
-            ended.setdefault(each.token, each.called)
-    trusted = {each.token: each.ended for each in history.beliefs if each.key == key}
+            ended.setdefault((each.process, each.token), each.called)
+    ended = {(it.process, it.token): it.ended for it in history.beliefs if it.key == key} | ended
     bars = []
     for each in history.operations:
         if each.kind != "acquire" or each.result != "ok" or key not in each.keys:
             continue
         returned = each.returned or each.called
-        until = min(ended.get(each.token, trusted.get(each.token, returned)), end)
+        until = min(ended.get((each.process, each.token), returned), end)
         if until < begin or returned > end:
             continue
         tooltip = f"token {each.token}, {each.process}: from {returned / SECOND:.3f} s"
@@ -255,12 +257,15 @@ def _build_lease_bars(
 ) -> list[Bar]:
     """Return a timeline bar for the guaranteed lease of each grant: from its call to the earliest time at which it may end.
 
-    Releases that the cluster acknowledged do not shorten the bar.
+    Grants that `operations` release successfully get no bar, because their leases explain nothing.
     """
     ends = ExpiryBounds.from_history(history).by_token
+    released = {
+        it.token for it in operations if it.kind in ("release", "complete") and it.result == "ok"
+    }
     bars = []
     for each in operations:
-        may_end = ends.get(each.token, 0)
+        may_end = 0 if each.token in released else ends.get(each.token, 0)
         if each.kind == "acquire" and each.result == "ok" and max(each.called, begin) < may_end:
             tooltip = f"token {each.token} cannot end by itself before {may_end / SECOND:.3f} s"
             bars.append(Bar(each.called, min(may_end, end), "lease", tooltip, str(each.token)))

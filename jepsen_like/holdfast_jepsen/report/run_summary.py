@@ -81,7 +81,7 @@ class RunSummary:
         shown = list(by_kind.values())[:KINDS_MAX]
         lines = shown[:1] + [textwrap.shorten(each, CHARACTERS_MAX) for each in shown[1:]]
         if more := len(self.violations) - len(lines):
-            lines.append(f"and {more} more, which the HTML report lists")
+            lines.append(f"and {more} more, listed under Violations in the HTML report")
         return lines or self.reasons
 
 

@@ -197,12 +197,13 @@ def test_checker_reports_a_reversal_that_is_booked_as_a_decline_without_a_reques
 
 def test_audit_of_a_payment_reports_a_second_movement_and_the_rules_of_its_story() -> None:
     story = Story(book(0, PAID, is_locked=False), PAID, RESEND_FOR, LIFETIME)
-    movements = [Movement(PAID, 900, 1), Movement("psp-2", 900, 2)]
+    movements = [Movement(PAID, 900, 1), Movement("psp-2", 900, 2, at=7)]
     evidence = payments.Evidence(ORDER, movements, {"key"}, 900, "done", [PAID], story=story)
     assert payments.check([evidence]).violations == [
         f"{ORDER.key}: the provider moved the money 2 times, under tokens [1, 2]",
         f"{ORDER.key}: book got psp-1 without its locks",
     ]
+    assert [each.at for each in payments.check([evidence]).violations] == [7, story.events[0].at]
 
 
 @pytest.mark.parametrize(("is_healed", "status"), [(False, REVERSED), (True, DECLINED)])
