@@ -14,7 +14,6 @@ from holdfast_jepsen.history.history import Operation
 from holdfast_jepsen.report.lanes import Bar, pack_lanes
 from holdfast_jepsen.report.linearization import (
     assign_points,
-    compute_points_by_key,
     smallest_illegal_prefix,
 )
 from holdfast_jepsen.report.page import render_page
@@ -99,10 +98,11 @@ def test_linearizable_history_has_no_illegal_prefix() -> None:
 
 def test_linearization_points_lie_between_call_and_return() -> None:
     history = honest(Rng(4, "honest"), 60)
-    for key, points in compute_points_by_key(linearizability.check(history)).items():
+    for verdict in linearizability.check(history):
+        points = assign_points(verdict.order)
+        assert points
         assert [at for _, at in points] == sorted(at for _, at in points)
         for operation, at in points:
-            assert key in operation.keys
             assert operation.called <= at
             assert operation.returned is None or at <= operation.returned
     assert assign_points([]) == []

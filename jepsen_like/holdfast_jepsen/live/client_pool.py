@@ -6,12 +6,11 @@ import asyncio
 import contextlib
 import re
 import sys
+from dataclasses import replace
 from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM
 from typing import TYPE_CHECKING
 
 from holdfast.exits import SIGTERM_EXIT_STATUS
-from holdfast_jepsen.history import History
-from holdfast_jepsen.live.client import read_histories
 from holdfast_jepsen.live.clock import draw_rate
 from holdfast_jepsen.live.cluster import die_with_parent_prefix
 from holdfast_jepsen.live.net.network import Unavailable
@@ -33,41 +32,28 @@ RESPONSE_PATTERN = re.compile(rb'"result": "(ok|held|done)"')
 class ClientPool:
     """A fixed number of slots that each run one client process.
 
-    A replacement process has a new client name and, if `skewed` is set, a new clock rate.
+    Each process follows `template`, with a new client name and, if `skewed` is set, a new clock rate.
     """
 
     def __init__(
-        self,
-        directory: Path,
-        *,
-        count: int,
-        workload: str,
-        seed: int,
-        urls: list[str],
-        began: int,
-        skewed: bool = False,
-        backend: str = "",
+        self, directory: Path, template: ClientSpecification, *, count: int, skewed: bool = False
     ) -> None:
-        self._backend = backend
-        self._injected_exits = (SIGTERM_EXIT_STATUS, -SIGKILL) if backend else ()
+        self._template = template
+        self._injected_exits = (SIGTERM_EXIT_STATUS, -SIGKILL) if template.backend else ()
         """Exit statuses of payment workers that sent themselves a signal."""
         self._replacing = asyncio.Lock()
         self.directory = directory
-        self._workload = workload
-        self._seed = seed
-        self._urls = urls
-        self._began = began
-        self._rates = Rng(seed, "client rates") if skewed else None
+        self._log = directory / "clients.log"
+        self._rates = Rng(template.seed, "client rates") if skewed else None
         self._slots: list[Process] = []
-        self._count = count
-        self._spawned_count = 0
+        self.count = count
         self._files: list[Path] = []
         self.harness_errors: list[str] = []
         """Messages about clients that exited unexpectedly or did not stop. They indicate bugs in the harness."""
 
     async def start(self) -> None:
         """Start all client processes, and wait until each has had a response. Raise `Unavailable` on timeout."""
-        for _ in range(self._count):
+        for _ in range(self.count):
             self._slots.append(await self._spawn())
         for _ in range(int(FIRST_RESPONSE_TIMEOUT_SECONDS / POLL_SECONDS)):
             if all(RESPONSE_PATTERN.search(path.read_bytes()) for path in self._files):
@@ -76,11 +62,6 @@ class ClientPool:
         raise Unavailable(
             f"not every client was answered within {FIRST_RESPONSE_TIMEOUT_SECONDS:g} s: see {self._log}"
         )
-
-    @property
-    def count(self) -> int:
-        """Return the number of client slots."""
-        return len(self._slots)
 
     def pause(self, slot: int) -> int:
         """Send SIGSTOP to the client in `slot`, and return its process id."""
@@ -113,8 +94,8 @@ class ClientPool:
                 if process.returncode in self._injected_exits:
                     self._slots[place] = await self._spawn()
 
-    async def stop(self) -> History:
-        """Stop all client processes, and return their merged history."""
+    async def stop(self) -> None:
+        """Stop all client processes."""
         for process in self._slots:
             with contextlib.suppress(ProcessLookupError):
                 process.send_signal(SIGCONT)
@@ -132,33 +113,18 @@ class ClientPool:
                 if status not in (0, -SIGTERM):  # -SIGTERM: its handler was not installed yet
                     self._record_exit(status)
         self._slots = []
-        return read_histories(self._files)
 
     def _record_exit(self, status: int | None) -> None:
         if status not in self._injected_exits:
             self.harness_errors.append(f"a client ended with {status}: see {self._log.name}")
 
-    @property
-    def _log(self) -> Path:
-        return self.directory / "clients.log"
-
     async def _spawn(self) -> Process:
-        self._spawned_count += 1
-        name = f"c{self._spawned_count}"
+        name = f"c{len(self._files) + 1}"
         path = self.directory / f"{name}.jsonl"
         path.touch()
         self._files.append(path)
         rate = 1.0 if self._rates is None else draw_rate(self._rates)
-        specification = ClientSpecification(
-            name,
-            self._seed,
-            self._workload,
-            self._urls,
-            self._began,
-            str(path),
-            rate,
-            self._backend,
-        )
+        specification = replace(self._template, name=name, history=str(path), rate=rate)
         with self._log.open("ab") as log:
             return await asyncio.create_subprocess_exec(
                 *die_with_parent_prefix(), sys.executable, "-m", "holdfast_jepsen.live.worker", specification.to_json(),

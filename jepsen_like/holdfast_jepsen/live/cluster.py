@@ -12,6 +12,8 @@ import shutil
 import sys
 from typing import TYPE_CHECKING, Any
 
+import aiohttp
+
 from holdfast_coordinator import config
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_jepsen.live.node import NodeOverrides
@@ -19,8 +21,6 @@ from holdfast_jepsen.workload.recorder import session_refs
 
 if TYPE_CHECKING:
     from pathlib import Path
-
-    import aiohttp
 
     from holdfast_jepsen.live.disks.slow_disk import SlowDisk
     from holdfast_jepsen.live.net.network import Network
@@ -42,16 +42,11 @@ class LiveCluster(LocalCluster):
     """
 
     def __init__(
-        self,
-        directory: Path,
-        network: Network,
-        *,
-        nodes: int,
-        overrides: NodeOverrides | None = None,
+        self, directory: Path, network: Network, *, nodes: int, overrides: NodeOverrides
     ) -> None:
         super().__init__(directory, nodes=nodes)
         self.network = network
-        self.overrides = dict.fromkeys(self.names, overrides or NodeOverrides())
+        self.overrides = dict.fromkeys(self.names, overrides)
         self.slow_disks: dict[str, SlowDisk] = {}
         """The controls of the nodes that start on a disk that can be slowed."""
         self._http = {name: network.client_address(name) for name in self.names}
@@ -59,10 +54,7 @@ class LiveCluster(LocalCluster):
     def _config_for(self, reader: str) -> str:
         addresses = self.network.addresses(reader)
         lines = [f"cluster: {CLUSTER}", "data_dir: ./data", f"secret: {json.dumps(SECRET)}"]
-        # The run's private network needs no authentication. Versions that require an opt-out define it as `INSECURE`.
-        if (sentence := getattr(config, "INSECURE", None)) is not None:
-            lines.append(f"insecure: {json.dumps(sentence)}")
-        lines.append("nodes:")
+        lines += [f"insecure: {json.dumps(config.INSECURE)}", "nodes:"]  # the network is private
         lines += [
             f"  - {{name: {name}, http: '{http}', raft: '{raft}'}}"
             for name, (http, raft) in addresses.items()
@@ -72,20 +64,16 @@ class LiveCluster(LocalCluster):
     async def _spawn(self, name: str, *options: str) -> None:
         path = self.directory / f"{name}.yml"
         path.write_text(self._config_for(name))
-        program: tuple[str, ...] = (sys.executable, "-m", "holdfast")
+        module = ["holdfast"]
         if self.overrides[name] != NodeOverrides():
-            program = (
-                sys.executable,
-                "-m",
-                "holdfast_jepsen.live.node",
-                self.overrides[name].to_json(),
-            )
-        command = (*program, "serve", "--node", name, "--config", str(path), *options)
+            module = ["holdfast_jepsen.live.node", self.overrides[name].to_json()]
+        command = ("-m", *module, "serve", "--node", name, "--config", str(path), *options)
         with (self.directory / f"{name}.log").open("ab") as output:
             self._processes[name] = await asyncio.create_subprocess_exec(
                 *die_with_parent_prefix(),
                 *self.network.command_prefix(name),
                 *(self.slow_disks[name].launcher if name in self.slow_disks else ()),
+                sys.executable,
                 *command,
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=output,
@@ -116,25 +104,21 @@ class LiveCluster(LocalCluster):
         self, name: str, http: aiohttp.ClientSession, path: str, **query: str
     ) -> dict[str, Any] | None:
         """Send a GET request to the node, and return the JSON body, or None unless the status is 200."""
-        from aiohttp import ClientError
-
         try:
             async with http.get(self.url(name) + path, params=query) as response:
                 body: dict[str, Any] = await response.json(content_type=None)
                 return body if response.status == 200 else None
-        except (ClientError, TimeoutError, OSError):
+        except (aiohttp.ClientError, TimeoutError, OSError):
             return None
 
     async def post(
         self, name: str, http: aiohttp.ClientSession, path: str, body: dict[str, Any] | None = None
     ) -> bool:
         """Send a POST request to the node, and return whether it responded with status 200."""
-        from aiohttp import ClientError
-
         try:
             async with http.post(self.url(name) + path, json=body) as response:
                 return response.status == 200
-        except (ClientError, TimeoutError, OSError):
+        except (aiohttp.ClientError, TimeoutError, OSError):
             return False
 
     async def leader(self, http: aiohttp.ClientSession) -> str | None:

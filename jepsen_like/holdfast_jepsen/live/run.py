@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
+import signal
 import time
 from collections import Counter
 from dataclasses import dataclass, replace
@@ -46,7 +47,7 @@ from holdfast_jepsen.live.net.network import Network, Unavailable
 from holdfast_jepsen.live.net.proxies import ProxyNetwork
 from holdfast_jepsen.live.node import NodeOverrides
 from holdfast_jepsen.live.verdict import DamageReport, FinalStateReport
-from holdfast_jepsen.live.worker import live_workload_parameters
+from holdfast_jepsen.live.worker import ClientSpecification, live_workload_parameters
 from holdfast_jepsen.nemesis import live_schedule as plan
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import SECOND
@@ -104,12 +105,6 @@ class LiveResult:
     damage: DamageReport | None
 
 
-async def _skip_final_state(keys: Sequence[str]) -> FinalStateReport:
-    """Return an empty final report, for a lock backend such as Redis that exposes neither a state hash nor an event log."""
-    del keys
-    return FinalStateReport()
-
-
 @dataclass(frozen=True, slots=True)
 class SystemUnderTest:
     """The cluster or store that the clients of a live run call.
@@ -120,7 +115,7 @@ class SystemUnderTest:
         urls: The URLs of the nodes, or the address of the store.
         guarantees: A summary of a store's guarantees; empty for a cluster.
         tokens_rise: Whether fencing tokens must increase across keys.
-        check_final_state: Checks the system's final state, and reads its events for the given keys.
+        check_final_state: Checks the system's final state, and reads its events for the given keys. A store has no such check.
     """
 
     description: str
@@ -128,7 +123,7 @@ class SystemUnderTest:
     urls: list[str]
     guarantees: str = ""
     tokens_rise: bool = True
-    check_final_state: Callable[[Sequence[str]], Awaitable[FinalStateReport]] = _skip_final_state
+    check_final_state: Callable[[Sequence[str]], Awaitable[FinalStateReport]] | None = None
 
 
 def choose_network(options: LiveOptions, say: Callable[[str], None]) -> Network:
@@ -162,16 +157,11 @@ class _RunContext:
 
     def create_clients(self, urls: list[str], *, skewed: bool = False) -> ClientPool:
         """Create the run's pool of client processes, without starting it."""
-        return ClientPool(
-            self.directory,
-            count=self.mix.clients,
-            workload=self.options.workload,
-            seed=self.options.seed,
-            urls=urls,
-            began=self.world.began_ns,
-            skewed=skewed,
-            backend="" if self.payments is None else self.payments.address,
+        seed, backend = self.options.seed, self.payments.address if self.payments else ""
+        template = ClientSpecification(
+            seed, self.options.workload, urls, self.world.began_ns, backend
         )
+        return ClientPool(self.directory, template, count=self.mix.clients, skewed=skewed)
 
 
 def select_fault_kinds(
@@ -343,14 +333,16 @@ async def _run_phases(
     await clients.restart_exited()
     await asyncio.sleep(quiet_seconds)
     phases = (begin, healing, world.now)
-    history = await clients.stop()
+    await clients.stop()
     for error in clients.harness_errors:
         say(f"error in the harness: {error}")
     say("final check: a new client acquires every key")
-    history, missing = await _run_final_check(stage, subject, history)
+    missing = await _run_final_check(stage, subject)
+    history = read_histories(sorted(stage.directory.glob("*.jsonl")))
     damage = await nemesis.audit_damage()
     nemesis.check_exits()
-    afterwards = await subject.check_final_state(history.keys())
+    check_state = subject.check_final_state
+    afterwards = await check_state(history.keys()) if check_state else FinalStateReport()
     may_have_gaps = damage is not None and damage.may_have_lost_events
     writes, unbalanced = ledger.read_accepted_writes(mix, stage.directory, history)
     audit = Audit()
@@ -421,13 +413,10 @@ async def _inject_faults(
         await task
 
 
-async def _run_final_check(
-    stage: _RunContext, subject: SystemUnderTest, history: History
-) -> tuple[History, list[str]]:
-    """Acquire and release every key with a new client, and return the extended history and the keys that it could not acquire."""
+async def _run_final_check(stage: _RunContext, subject: SystemUnderTest) -> list[str]:
+    """Acquire and release every key with a new client, and return the keys that it could not acquire."""
     mix, world = stage.mix, stage.world
-    path = stage.directory / "last-word.jsonl"
-    kept = PersistentHistory(path)
+    kept = PersistentHistory(stage.directory / "last-word.jsonl")
     client = LiveClient(
         "last-word",
         world=world,
@@ -445,21 +434,13 @@ async def _run_final_check(
     client.flush_history()
     kept.close(world.now)
     await client.aclose()
-    final = read_histories([path])
-    merged = History(
-        [*history.operations, *final.operations],
-        [*history.leases, *final.leases],
-        [*history.beliefs, *final.beliefs],
-    )
-    return merged, missing
+    return missing
 
 
 def run_blocking(options: LiveOptions, say: Callable[[str], None]) -> LiveResult:
     """Execute a live run from synchronous code. SIGINT and SIGTERM cancel it after a full cleanup."""
 
     async def main() -> LiveResult:
-        import signal
-
         task = asyncio.current_task()
         assert task is not None
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import os
 import signal
 from contextlib import asynccontextmanager
@@ -24,22 +23,25 @@ from holdfast_jepsen.live.cluster import die_with_parent_prefix
 from holdfast_jepsen.live.nemesis.clients import is_stopped
 from holdfast_jepsen.live.net.network import Unavailable
 from holdfast_jepsen.live.net.proxies import ProxyNetwork
-from holdfast_jepsen.servers import CannotStart
+from holdfast_jepsen.servers import CannotStart, TemporaryServer
 from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Mapping
-    from contextlib import AbstractAsyncContextManager, AbstractContextManager
 
     from holdfast.stores.store_address import StoreAddress
     from holdfast_jepsen.live.nemesis.clients import ServerFault
     from holdfast_jepsen.nemesis.schedule import Fault
-    from holdfast_jepsen.servers.mysql import MysqlServer
-    from holdfast_jepsen.servers.postgres import PostgresServer
     from holdfast_jepsen.servers.redis import RedisServer
 
 GROUPS: Final[dict[str, tuple[str, ...]]] = {"clients": ("pause-client", "crash-client")}
 """The `--nemesis` groups that every store supports. `STORE_KINDS` adds the faults of servers that the run starts."""
+STORE_KINDS: Final[dict[str, tuple[str, ...]]] = {
+    "redis": ("failover",),
+    **dict.fromkeys(("postgresql", "mysql", "mariadb"), ("kill", "pause")),
+    "sqlite": (),
+}
+"""The store kinds that `--store` accepts, each with the fault kinds of its server."""
 REPORTED_CAPABILITIES: Final = ("fencing", "durability", "failover")
 """The capabilities that a report lists. The store's note on the last one is printed too."""
 GRANT_TIMEOUT_SECONDS: Final = 30.0
@@ -97,7 +99,7 @@ def fault_groups(kind_or_address: str) -> dict[str, tuple[str, ...]]:
         raise Unavailable(
             f"there is no store {kind_or_address!r}; there are {', '.join(STORE_KINDS)}, and addresses such as redis://host:6379/0"
         )
-    return {**{kind: (kind,) for kind in STORE_KINDS[kind_or_address][1]}, **GROUPS}
+    return {**{kind: (kind,) for kind in STORE_KINDS[kind_or_address]}, **GROUPS}
 
 
 @asynccontextmanager
@@ -107,12 +109,16 @@ async def run_store(kind_or_address: str, directory: Path) -> AsyncIterator[Stor
     Raises:
         Unavailable: The backend cannot be started, or the URL cannot be used.
     """
-    if "://" in kind_or_address:
-        address = _parsed(kind_or_address)
-        yield Store(address, f"{address.shown}, whose server is left alone")
-        return
-    async with STORE_KINDS[kind_or_address][0](directory) as store:
-        yield store
+    async with contextlib.AsyncExitStack() as stack:
+        if "://" in kind_or_address:
+            address = _parsed(kind_or_address)
+            yield Store(address, f"{address.shown}, whose server is left alone")
+        elif kind_or_address == "sqlite":
+            yield Store(_parsed(f"sqlite:///{directory / 'locks.db'}"), "a file")
+        elif kind_or_address == "redis":
+            yield await _start_redis(stack)
+        else:
+            yield await _start_database(kind_or_address, stack)
 
 
 def _parsed(address: str) -> StoreAddress:
@@ -127,25 +133,13 @@ def _parsed(address: str) -> StoreAddress:
     return store
 
 
-@asynccontextmanager
-async def _started(server: AbstractContextManager[object]) -> AsyncIterator[None]:
-    """Run `server` during the block, or raise `Unavailable`. It starts and stops in a thread, to keep the event loop free."""
+async def _start(server: TemporaryServer, stack: contextlib.AsyncExitStack) -> None:
+    """Run `server` until `stack` closes, or raise `Unavailable`. It starts and stops in a thread, to keep the event loop free."""
     try:
         await asyncio.to_thread(server.__enter__)
     except (CannotStart, OSError) as error:
         raise Unavailable(f"no server can be started: {error}") from error
-    try:
-        yield
-    finally:
-        await asyncio.to_thread(server.__exit__, None, None, None)
-
-
-# SQLite: one file.
-
-
-@asynccontextmanager
-async def _sqlite(directory: Path) -> AsyncIterator[Store]:
-    yield Store(_parsed(f"sqlite:///{directory / 'locks.db'}"), "a file")
+    stack.push_async_callback(asyncio.to_thread, server.__exit__)
 
 
 # PostgreSQL, MySQL and MariaDB: one server that recovers its data after a crash.
@@ -154,7 +148,7 @@ async def _sqlite(directory: Path) -> AsyncIterator[Store]:
 class DatabaseFaults:
     """The faults `kill` and `pause` of a database server that this run has started."""
 
-    def __init__(self, server: PostgresServer | MysqlServer) -> None:
+    def __init__(self, server: TemporaryServer) -> None:
         self._server = server
         self._turn = asyncio.Lock()
         self._was_paused = False
@@ -206,26 +200,20 @@ def _list_children(parent: int) -> list[int]:
     return children
 
 
-@asynccontextmanager
-async def _postgresql(directory: Path) -> AsyncIterator[Store]:
-    del directory  # the server needs a directory that an unprivileged user can enter
-    _parsed("postgresql://127.0.0.1/")
-    from holdfast_jepsen.servers.postgres import PostgresServer
+async def _start_database(scheme: str, stack: contextlib.AsyncExitStack) -> Store:
+    _parsed(f"{scheme}://127.0.0.1/locks")  # names the driver to install, if it is missing
+    server: PostgresServer | MysqlServer
+    before = die_with_parent_prefix()
+    if scheme == "postgresql":
+        from holdfast_jepsen.servers.postgres import PostgresServer
 
-    server = PostgresServer(POSTGRES_SETTINGS, before=die_with_parent_prefix())
-    async with _started(server):
-        yield DatabaseFaults(server).build_store(server.url())
+        server = PostgresServer(POSTGRES_SETTINGS, before=before)
+    else:
+        from holdfast_jepsen.servers.mysql import MariadbServer, MysqlServer
 
-
-@asynccontextmanager
-async def _mysql(scheme: str, directory: Path) -> AsyncIterator[Store]:
-    del directory  # the path of the server's socket may exceed 108 bytes there
-    _parsed(f"{scheme}://127.0.0.1/locks")
-    from holdfast_jepsen.servers.mysql import MariadbServer, MysqlServer
-
-    server = (MysqlServer if scheme == "mysql" else MariadbServer)(before=die_with_parent_prefix())
-    async with _started(server):
-        yield DatabaseFaults(server).build_store(await asyncio.to_thread(server.new_database))
+        server = (MysqlServer if scheme == "mysql" else MariadbServer)(before=before)
+    await _start(server, stack)
+    return DatabaseFaults(server).build_store(await asyncio.to_thread(server.new_database))
 
 
 # Redis: a primary, and a replica that takes over.
@@ -309,33 +297,18 @@ class RedisPair:
         return await asyncio.to_thread(ask)
 
 
-@asynccontextmanager
-async def _redis(directory: Path) -> AsyncIterator[Store]:
-    del directory  # Redis persists nothing here
+async def _start_redis(stack: contextlib.AsyncExitStack) -> Store:
     _parsed("redis://127.0.0.1/")
     from holdfast_jepsen.servers.redis import RedisServer
 
     names = ("r1", "r2")
-    async with ProxyNetwork(names, one_port=True) as network, contextlib.AsyncExitStack() as stack:
-        servers = {}
-        for name in names:
-            port = int(network.addresses(name)[name][0].partition(":")[2])
-            servers[name] = RedisServer(port=port, before=die_with_parent_prefix())
-            await stack.enter_async_context(_started(servers[name]))
-        pair = RedisPair(network, servers)
-        await pair.start_replication()
-        yield Store(
-            _parsed(pair.url), "a primary and a replica", {"failover": pair.fail_over}, loses_data=True
-        )  # fmt: skip
-
-
-STORE_KINDS: Final[
-    dict[str, tuple[Callable[[Path], AbstractAsyncContextManager[Store]], tuple[str, ...]]]
-] = {
-    "redis": (_redis, ("failover",)),
-    "postgresql": (_postgresql, ("kill", "pause")),
-    "mysql": (functools.partial(_mysql, "mysql"), ("kill", "pause")),
-    "mariadb": (functools.partial(_mysql, "mariadb"), ("kill", "pause")),
-    "sqlite": (_sqlite, ()),
-}
-"""The store kinds that `--store` accepts, each with the function that starts it and the fault kinds of its server."""
+    network = await stack.enter_async_context(ProxyNetwork(names, one_port=True))
+    servers = {}
+    for name in names:
+        port = int(network.addresses(name)[name][0].partition(":")[2])
+        servers[name] = RedisServer(port=port, before=die_with_parent_prefix())
+        await _start(servers[name], stack)
+    pair = RedisPair(network, servers)
+    await pair.start_replication()
+    faults = {"failover": pair.fail_over}
+    return Store(_parsed(pair.url), "a primary and a replica", faults, loses_data=True)

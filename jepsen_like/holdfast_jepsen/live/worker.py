@@ -38,15 +38,15 @@ class ClientSpecification:
         rate: The speed of the client's clock relative to real time.
     """
 
-    name: str
     seed: int
     workload: str
     urls: list[str]
     began_ns: int
-    history: str
-    rate: float = 1.0
     backend: str = ""
     """The socket of the payment backend, under the `once` workload."""
+    name: str = ""
+    history: str = ""
+    rate: float = 1.0
 
     def to_json(self) -> str:
         """Return the specification as the JSON argument of the client process."""
@@ -73,7 +73,10 @@ def live_workload_parameters(workload: str, seed: int, *, on_store: bool) -> Wor
     return mix.for_store() if on_store else mix
 
 
-async def _run_payment_worker(client: LiveClient, backend: str, directory: Path) -> None:
+async def _work(client: LiveClient, backend: str, directory: Path) -> None:
+    if not backend:
+        await workloads.run_workload(client)
+        return
     with shorten_payment_waits(client.mix):
         await Worker(client, LiveProcess(backend, directory)).run()
 
@@ -100,12 +103,7 @@ async def run_client(specification: ClientSpecification) -> NoReturn:
         ledger_services=create_shop(mix, path.parent, specification.seed),
         rate=specification.rate,
     )
-    if specification.backend:
-        working = asyncio.ensure_future(
-            _run_payment_worker(client, specification.backend, path.parent)
-        )
-    else:
-        working = asyncio.ensure_future(workloads.run_workload(client))
+    working = asyncio.ensure_future(_work(client, specification.backend, path.parent))
     ending = asyncio.ensure_future(ended.wait())
     try:
         await asyncio.wait({working, ending}, return_when=asyncio.FIRST_COMPLETED)
@@ -121,10 +119,5 @@ async def run_client(specification: ClientSpecification) -> NoReturn:
     os._exit(error is not None)
 
 
-def main() -> None:
-    """Run the client process that the first command-line argument specifies."""
-    asyncio.run(run_client(ClientSpecification(**json.loads(sys.argv[1]))))
-
-
 if __name__ == "__main__":
-    main()
+    asyncio.run(run_client(ClientSpecification(**json.loads(sys.argv[1]))))

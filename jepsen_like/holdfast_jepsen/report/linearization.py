@@ -14,7 +14,7 @@ from holdfast_jepsen.history import History
 from holdfast_jepsen.model.expiry import SESSION_OPERATION_KINDS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Sequence
 
     from holdfast_jepsen.checker.linearizability import Verdict
     from holdfast_jepsen.history.history import Operation
@@ -38,17 +38,6 @@ class IllegalPrefix:
     operations: tuple[Operation, ...]
     last: Operation
     points: Points
-
-
-def compute_points_by_key(verdicts: Iterable[Verdict]) -> dict[str, Points]:
-    """Return the linearization points of each key's operations. Keys with an `illegal` or `unknown` verdict are omitted."""
-    found = {}
-    for verdict in verdicts:
-        if verdict.answer == "ok":
-            points = assign_points(verdict.order)
-            for key in verdict.keys:
-                found[key] = [(each, at) for each, at in points if key in each.keys]
-    return found
 
 
 def assign_points(order: Sequence[Operation]) -> Points:

@@ -18,7 +18,7 @@ from holdfast_jepsen.report.lanes import Bar
 from holdfast_jepsen.report.linearization import (
     STEPS_MAX,
     IllegalPrefix,
-    compute_points_by_key,
+    assign_points,
     smallest_illegal_prefix,
 )
 from holdfast_jepsen.report.style import LEGEND, STYLE
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from holdfast_jepsen.checker.linearizability import Verdict
     from holdfast_jepsen.history import History
     from holdfast_jepsen.history.history import Operation
-    from holdfast_jepsen.report.linearization import Points
     from holdfast_jepsen.report.run_summary import RunSummary
 
 PREFIX_OPERATIONS_MAX: Final = 14
@@ -47,8 +46,7 @@ MARGIN_NS: Final = 20 * MILLISECOND
 def render_page(run: RunSummary) -> str:
     """Render the complete HTML report of a run."""
     verdicts = linearizability.check(run.history, steps_max=STEPS_MAX)
-    points = compute_points_by_key(verdicts)
-    by_key = _build_key_rows(run, points)
+    by_key, by_client = _build_rows(run, verdicts)
     return (
         f"<!DOCTYPE html>\n<html lang='en'><meta charset='utf-8'><title>{escape(run.title)}: {escape(run.verdict)}</title>"
         f"<style>{STYLE}</style>"
@@ -57,7 +55,7 @@ def render_page(run: RunSummary) -> str:
         f"{_render_facts(run)}{_render_first_violation(run, by_key)}{_render_violations(run, verdicts)}"
         f"<h2>The whole run</h2>{LEGEND}"
         f"<h3>By key</h3>{render_timeline(by_key, run)}"
-        f"<h3>By client</h3>{render_timeline(_build_client_rows(run, points), run)}</main></html>\n"
+        f"<h3>By client</h3>{render_timeline(by_client, run)}</main></html>\n"
     )
 
 
@@ -187,35 +185,24 @@ def _identify(operation: Operation) -> tuple[str, int, str]:
 # The timelines of the whole run.
 
 
-def _build_key_rows(run: RunSummary, points: dict[str, Points]) -> list[Row]:
+def _build_rows(run: RunSummary, verdicts: Sequence[Verdict]) -> tuple[list[Row], list[Row]]:
+    """Return the rows of the timeline by key, and those of the timeline by client."""
     history, end = run.history, _find_end_time(run)
+    points = {id(each): at for verdict in verdicts for each, at in assign_points(verdict.order)}
     culprits = {id(each) for each in run.culprits}
-    by_key: dict[str, list[Operation]] = {key: [] for key in history.keys()}  # noqa: SIM118 - no dict
+    of_key: dict[str, list[Bar]] = {}
+    of_client: dict[str, list[Bar]] = {}
     for each in history.operations:
+        bar = _build_operation_bar(each, end, points.get(id(each)), is_culprit=id(each) in culprits)
+        of_client.setdefault(each.process, []).append(bar)
         for key in each.keys:
-            by_key[key].append(each)
-    rows = []
-    for key, operations in by_key.items():
-        at = {id(each): when for each, when in points.get(key, [])}
-        rows.append(Row(f"{key} holds", _build_hold_bars(history, key, 0, end)))
-        bars = [
-            _build_operation_bar(e, end, at.get(id(e)), is_culprit=id(e) in culprits)
-            for e in operations
-        ]
-        rows.append(Row(f"{key} calls", bars))
-    return rows
-
-
-def _build_client_rows(run: RunSummary, points: dict[str, Points]) -> list[Row]:
-    at = {id(each): when for found in points.values() for each, when in found}
-    culprits = {id(each) for each in run.culprits}
-    end = _find_end_time(run)
-    rows: dict[str, list[Bar]] = {}
-    for each in run.history.operations:
-        bar = _build_operation_bar(each, end, at.get(id(each)), is_culprit=id(each) in culprits)
-        rows.setdefault(each.process, []).append(bar)
-    names = sorted(rows, key=lambda name: (len(name), name))
-    return [Row(name, rows[name]) for name in names]
+            of_key.setdefault(key, []).append(bar)
+    by_key = []
+    for key in sorted(of_key):
+        by_key.append(Row(f"{key} holds", _build_hold_bars(history, key, 0, end)))
+        by_key.append(Row(f"{key} calls", of_key[key]))
+    clients = sorted(of_client, key=lambda name: (len(name), name))
+    return by_key, [Row(name, of_client[name]) for name in clients]
 
 
 def _build_operation_bar(

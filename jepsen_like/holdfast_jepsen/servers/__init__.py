@@ -90,7 +90,7 @@ class TemporaryServer(ABC):
 
     def _run(self, program: Path, *arguments: str | Path, script: bytes = b"") -> bytes:
         """Run one of the server's programs with the input `script`, and return its output."""
-        ran = subprocess.run(  # noqa: S603 - the server's own program
+        ran: subprocess.CompletedProcess[bytes] = subprocess.run(  # noqa: S603 - the server's own program
             [program, *arguments],
             input=script, capture_output=True, check=False, timeout=READY_WITHIN_SECONDS, **self._process_options,
         )  # fmt: skip

@@ -29,6 +29,7 @@ from holdfast_jepsen.live.net.namespaces import NamespaceNetwork
 from holdfast_jepsen.live.net.network import CLIENTS, Unavailable
 from holdfast_jepsen.live.net.proxies import ProxyNetwork
 from holdfast_jepsen.live.run import select_fault_kinds
+from holdfast_jepsen.live.worker import ClientSpecification
 from holdfast_jepsen.nemesis import live_schedule
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.rng import Rng
@@ -255,7 +256,7 @@ async def test_unexpected_client_exit_is_reported(tmp_path: Path) -> None:
         await process.wait()
         return process
 
-    clients = ClientPool(tmp_path, count=1, workload="", seed=1, urls=[], began=0)
+    clients = ClientPool(tmp_path, ClientSpecification(1, "", [], 0), count=1)
     clients._slots = [await ends(3)]
     clients._spawn = lambda: ends(0)  # type: ignore[method-assign]
     assert not await clients.replace(0)
@@ -268,7 +269,7 @@ async def test_stopping_freshly_started_client_is_not_reported_as_crash(tmp_path
 
     A client that was restarted just before the end of a run may not have installed its signal handler yet.
     """
-    clients = ClientPool(tmp_path, count=1, workload="", seed=1, urls=[], began=0)
+    clients = ClientPool(tmp_path, ClientSpecification(1, "", [], 0), count=1)
     clients._slots = [
         await asyncio.create_subprocess_exec(sys.executable, "-c", "import signal; signal.pause()")
     ]
@@ -284,10 +285,11 @@ async def test_stopped_client_sends_no_unrecorded_requests(tmp_path, new_cluster
     """
     async with new_cluster(nodes=1) as cluster, aiohttp.ClientSession() as http:
         clients = ClientPool(
-            tmp_path, count=4, workload="many-keys", seed=1, urls=[cluster.url("n1")], began=0
+            tmp_path, ClientSpecification(1, "many-keys", [cluster.url("n1")], 0), count=4
         )
         await clients.start()
-        history = await clients.stop()
+        await clients.stop()
+        history = read_histories(tmp_path.glob("*.jsonl"))
         told, given_back = (
             {each.token for each in history.operations if each.kind == kind}
             for kind in ("acquire", "release")

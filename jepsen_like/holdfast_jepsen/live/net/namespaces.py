@@ -28,7 +28,6 @@ from holdfast_jepsen.live.net.network import CLIENTS, Link, Unavailable
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from types import TracebackType
 
 PREFIX: Final = "holdfast-jepsen-"
 """The prefix of namespace names, which the run's process id follows."""
@@ -65,17 +64,17 @@ class NamespaceNetwork:
         try:
             self._build()
         except BaseException:
-            await self._take_down()
+            await self.__aexit__()
             raise
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        await self._take_down()
+    async def __aexit__(self, *_: object) -> None:
+        for probe in self._probes.values():
+            probe.close()
+        _set_namespace(self._original_namespace)
+        os.close(self._original_namespace)
+        for name in self._host_numbers:
+            _remove(self._namespace(name))
 
     def _build(self) -> None:
         hub = self._namespace(CLIENTS)
@@ -103,14 +102,6 @@ class NamespaceNetwork:
         self._enter(CLIENTS)
         self._has_netem = _tc(self._namespace(CLIENTS), "add", "lo", "netem", "delay", "1ms")
         _tc(self._namespace(CLIENTS), "del", "lo")
-
-    async def _take_down(self) -> None:
-        for probe in self._probes.values():
-            probe.close()
-        _set_namespace(self._original_namespace)
-        os.close(self._original_namespace)
-        for name in self._host_numbers:
-            _remove(self._namespace(name))
 
     def _enter(self, name: str) -> None:
         """Move this thread, and the processes that it starts later, into the namespace of `name`."""

@@ -17,7 +17,6 @@ from holdfast_jepsen.live.net.network import CLIENTS, Link, Unavailable
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from types import TracebackType
 
 CHUNK_BYTES = 65536
 PROBE_TIMEOUT_SECONDS = 1.0
@@ -67,12 +66,7 @@ class ProxyNetwork:
                     await self._start_proxy(sender, receiver)
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         for server in self._servers:
             server.close()
         for task in self._tasks:
