@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
 PREFIX: Final = "payments/"
@@ -70,7 +70,7 @@ class Movement:
     amount: int
     token: int
     late: bool = False
-    at: int | None = None
+    at: int | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

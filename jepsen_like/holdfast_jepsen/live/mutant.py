@@ -3,7 +3,7 @@
 The mutants of `mutation.scoreboard` work here if they patch an attribute; those that substitute a class work only in the
 simulator. A live node has a different disk adapter than a simulated one, so its disk mutant is defined here. For example:
 
-    holdfast-jepsen live --nemesis pause-client --time 6 --seed 12 --workload short-leases --mutant fast-time
+    holdfast-jepsen live --nemesis pause-client,crash-client --time 25 --seed 12 --workload short-leases --mutant fast-time
     holdfast-jepsen live --nemesis power-all --time 20 --seed 4 --mutant answers-before-sync
     holdfast-jepsen live --nemesis wipe --mutant lost-disk-votes
 """

@@ -224,7 +224,9 @@ def _build_hold_bars(history: History, key: str, begin: int, end: int) -> list[B
     for each in history.operations:
         if each.kind in ("release", "complete") and each.token:
             ended.setdefault((each.process, each.token), each.called)
-    ended = {(it.process, it.token): it.ended for it in history.beliefs if it.key == key} | ended
+    for belief in (it for it in history.beliefs if it.key == key):
+        hold = belief.process, belief.token
+        ended[hold] = min(belief.ended, ended.get(hold, belief.ended))
     bars = []
     for each in history.operations:
         if each.kind != "acquire" or each.result != "ok" or key not in each.keys:

@@ -93,6 +93,7 @@ def summarize_simulated_run(
     The timeline shows every fault that was due before the run ended, whether or not it took effect.
     """
     end = round(outcome.virtual_seconds * SECOND)
+    healed = min(outcome.heal_at, end)
     scenario = f", scenario {outcome.scenario}" if outcome.scenario else ""
     numbered = zip(only or range(len(outcome.plan)), outcome.plan, strict=False)
     return RunSummary(
@@ -108,12 +109,17 @@ def summarize_simulated_run(
         command=command,
         history=outcome.history,
         bands=[
-            FaultBand(f.kind, f.at, min(f.at + f.duration, end), f"planned: {f}")
+            FaultBand(
+                f.kind,
+                f.at,
+                min(f.at + f.duration, end if "pause" in f.kind else healed),
+                f"planned: {f}",
+            )
             for f in outcome.plan
-            if f.at <= end
+            if f.at <= healed
         ],
         faults=[
-            f"{number:4} {fault}{'  (the run ended earlier)' if fault.at > end else ''}"
+            f"  #{number:<3} {fault}{'  (the run ended earlier)' if fault.at > end else ''}"
             for number, fault in sorted(numbered, key=lambda each: each[1].at)
         ],
         culprits=outcome.culprits,
@@ -132,6 +138,7 @@ def summarize_live_run(outcome: LiveResult, command: str) -> RunSummary:
         facts=[
             f"real processes: {outcome.options.workload} on {outcome.subject.description}",
             f"faults from {outcome.phases[0] / SECOND:.1f} s to {outcome.phases[1] / SECOND:.1f} s",
+            "the seed repeats only the schedule of the faults, not the run",
             *_format_counts(outcome),
             f"answers a second: {before:.0f} before, {during:.0f} during, {after:.0f} after the faults",
             *(str(each) for each in (outcome.damage, outcome.subject.guarantees) if each),

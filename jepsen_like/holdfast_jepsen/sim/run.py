@@ -136,6 +136,8 @@ class RunResult:
     """The number of fired faults, by kind of fault and crash point."""
     pace: int = 1
     """The factor by which the run's periods were multiplied."""
+    heal_at: int = 0
+    """The time in nanoseconds for which the heal was scheduled. It ends the faults, except that pauses run out."""
     cpu_seconds: float = 0.0
     """The CPU time of the run, or 0 if it was not measured."""
     payments: Counter[str] = field(default_factory=collections.Counter)
@@ -534,6 +536,7 @@ def _check_run(
         workload=cluster.mix.name,
         nodes=len(cluster.names),
         pace=world.pace,
+        heal_at=nemesis.ends_at,
         virtual_seconds=world.now / SECOND,
         events=world.events,
         answered=len(history.answer_times()),

@@ -23,7 +23,10 @@ from holdfast_jepsen.sim.run import run
 from holdfast_jepsen.units import SECOND
 
 SHORT = RunOptions(
-    workload="hot-key", pace=20, plan=(Fault(2 * SECOND, "pause", 1, 1),), model_checked_share=0.0
+    workload="hot-key",
+    pace=20,
+    plan=(Fault(2 * SECOND, "isolate", SECOND, 1),),
+    model_checked_share=0.0,
 )
 
 
@@ -87,7 +90,7 @@ def test_run_that_stops_at_a_violation_gives_no_further_reason(raises):
     summary = summarize_simulated_run(run(1, run_options=options, fault_seconds=0.1), "")
     (reason,) = summary.summarize_reasons()
     assert re.match(r"at 1\.000000 s: .*planted", reason)
-    assert len(summary.bands) == (0 if raises else 1)
+    assert [band.end for band in summary.bands] == ([] if raises else [42 * SECOND])  # the heal
     assert "<path class='first'" in render_page(summary)
 
 
