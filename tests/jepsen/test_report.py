@@ -9,14 +9,14 @@ from lock_histories import honest
 
 from holdfast_jepsen.checker import linearizability
 from holdfast_jepsen.command import main
-from holdfast_jepsen.history import History, Lease
+from holdfast_jepsen.history import Belief, History, Lease
 from holdfast_jepsen.history.history import Operation
 from holdfast_jepsen.report.lanes import Bar, pack_lanes
 from holdfast_jepsen.report.linearization import (
     assign_points,
     smallest_illegal_prefix,
 )
-from holdfast_jepsen.report.page import render_page
+from holdfast_jepsen.report.page import _build_hold_bars, render_page
 from holdfast_jepsen.report.run_summary import summarize_simulated_run
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.run import RunResult
@@ -90,6 +90,17 @@ def test_report_groups_keys_of_multi_key_violation() -> None:
     text = render_page(summarize_simulated_run(outcome_of(history), "replay 5"))
     assert "<h3>x, y</h3>" in text
     assert "<td>acquire x, y</td>" in text
+
+
+def test_hold_is_drawn_until_its_own_client_releases_it_or_stops_relying_on_it() -> None:
+    operations = [
+        Operation("c1", "acquire", ("k",), "s1", 0, 1, "ok", token=1),
+        Operation("c2", "acquire", ("k",), "s2", 4, 5, "ok", token=1),
+        Operation("c1", "release", ("k",), "s1", 6, 7, "not_held", token=1),
+        Operation("c2", "release", ("k",), "s2", 8, 9, "ok", token=1),
+    ]
+    bars = _build_hold_bars(History(operations, [], [Belief("s1", "k", 1, 1, 3)]), "k", 0, 10)
+    assert [(bar.begin, bar.end) for bar in bars] == [(1, 3), (5, 8)]
 
 
 def test_linearizable_history_has_no_illegal_prefix() -> None:

@@ -220,19 +220,19 @@ def _build_operation_bar(
 
 def _build_hold_bars(history: History, key: str, begin: int, end: int) -> list[Bar]:
     """Return a bar for each hold on `key`, from its grant until the client released it or stopped relying on it."""
-    ended: dict[tuple[str, int], int] = {}  # by client too, as a bug may grant a token twice
+    ended: dict[tuple[str, int], int] = {}  # by session too, as a bug may grant a token twice
     for each in history.operations:
         if each.kind in ("release", "complete") and each.token:
-            ended.setdefault((each.process, each.token), each.called)
+            ended.setdefault((each.session, each.token), each.called)
     for belief in (it for it in history.beliefs if it.key == key):
-        hold = belief.process, belief.token
+        hold = belief.process, belief.token  # a belief names its process by the session
         ended[hold] = min(belief.ended, ended.get(hold, belief.ended))
     bars = []
     for each in history.operations:
         if each.kind != "acquire" or each.result != "ok" or key not in each.keys:
             continue
         returned = each.returned or each.called
-        until = min(ended.get((each.process, each.token), returned), end)
+        until = min(ended.get((each.session, each.token), returned), end)
         if until < begin or returned > end:
             continue
         tooltip = f"token {each.token}, {each.process}: from {returned / SECOND:.3f} s"
