@@ -1,0 +1,130 @@
+"""Draw the pictures in docs/pictures whose sources have changed.
+
+    python tools/pages/pictures.py
+
+Diagrams need the program `d2` (version 0.7, as from conda-forge). Their sources are the .d2 files beside them, and for the layers,
+the import contracts.
+
+The SVG files are committed, so that neither a repository page nor the site needs a renderer. Each follows the reader's colour
+scheme, and ends with a digest of its source, by which a test notices an outdated picture. After a change of the colours or of
+d2's options here, delete the SVG files to have them drawn again.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import shutil
+import subprocess
+import tomllib
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+FOLDER: Final = ROOT / "docs" / "pictures"
+PYPROJECT: Final = ROOT / "pyproject.toml"
+DARK_BY_LIGHT: Final = {
+    "#ffffff": "#0d1117",  # background
+    "#1f2328": "#e6edf3",  # text
+    "#656d76": "#9198a1",  # lines
+    "#f6f8fa": "#21262d",  # grey fill
+    "#0969da": "#58a6ff",  # blue
+    "#ddf4ff": "#12294a",
+    "#1a7f37": "#56d364",  # green
+    "#dafbe1": "#12331d",
+    "#bc4c00": "#f0a04b",  # orange
+    "#fff8c5": "#3a2c10",
+    "#cf222e": "#ff7b72",  # red
+    "#ffebe9": "#42191c",
+}
+ROW_PIXELS, ARROW_PIXELS = 600, 26
+ROW_STARTS: Final = {"contrib", "payments", "lock", "stores", "connection", "keys", "errors"}
+"""The modules with which a new row of the client's layers begins."""
+
+
+class Picture(NamedTuple):
+    """An SVG file, the text that determines its content, and the function that draws it in light colours."""
+
+    path: Path
+    source: str
+    draw: Callable[[], str]
+
+    @property
+    def stamp(self) -> str:
+        return f"<!-- source: {hashlib.sha256(self.source.encode()).hexdigest()} -->\n"
+
+    def is_current(self) -> bool:
+        return self.path.exists() and self.path.read_text("utf-8").endswith(self.stamp)
+
+
+def describe_layers() -> str:
+    """Return the D2 source of the import contracts' layers."""
+    contracts = tomllib.loads(PYPROJECT.read_text("utf-8"))["tool"]["importlinter"]["contracts"]
+    layers = {each["name"].split()[0]: each["layers"] for each in contracts if "layers" in each}
+    lines = [
+        "...@_style",
+        "grid-rows: 1; grid-gap: 24",
+        "client: Client (imports lead right or down) {class: group; grid-columns: 1; grid-gap: 20}",
+        "server: Server {class: group; grid-columns: 1; vertical-gap: 56; horizontal-gap: 16}",
+    ]
+    rows: list[list[str]] = []
+    for layer in layers["Client"]:
+        names = re.findall(r"\w+", layer)
+        if not rows or names[0] in ROW_STARTS:
+            rows.append([])
+        rows[-1].append(", ".join(names))
+    for number, labels in enumerate(rows):
+        lines.append(
+            f'client.{number}: "" {{class: band; grid-rows: 1; vertical-gap: 6; horizontal-gap: {ARROW_PIXELS}}}'
+        )
+        weights = [len(label) + 6 for label in labels]
+        room = ROW_PIXELS - ARROW_PIXELS * (len(labels) - 1)
+        lines += describe_chain(
+            f"client.{number}", labels, [room * each // sum(weights) for each in weights]
+        )
+    lines.append(" -> ".join(f"client.{number}" for number in range(len(rows))))
+    names = [each.removeprefix("holdfast_coordinator.") for each in layers["Coordinator"]]
+    lines += describe_chain("server", names, [150] * len(names))
+    return "\n".join(lines)
+
+
+def describe_chain(parent: str, labels: list[str], widths: list[int]) -> Iterator[str]:
+    """Yield the D2 source of boxes with an arrow from each to the next. The layers that client and server share are blue."""
+    for label, width in zip(labels, widths, strict=True):
+        kind = "ours" if re.search(r"\b(protocol|table)\b", label) else "plain"
+        yield f'{parent}."{label}": {{class: {kind}; width: {width}; height: 42}}'
+    yield " -> ".join(f'{parent}."{label}"' for label in labels)
+
+
+def draw_diagram(source: str) -> str:
+    if (program := shutil.which("d2")) is None:
+        raise SystemExit("a diagram is outdated, and d2 is not on the PATH; install it")
+    command = [program, "--scale=1", "--elk-nodeNodeBetweenLayers=20", "-", "-"]
+    return subprocess.check_output(command, input=source, cwd=FOLDER, encoding="utf-8", timeout=120)  # noqa: S603 - our own source
+
+
+def add_dark_scheme(svg: str) -> str:
+    """Replace each known colour by a CSS variable that has another value in a dark colour scheme."""
+    svg = re.sub("|".join(DARK_BY_LIGHT), lambda light: f"var(--c{light[0][1:]},{light[0]})", svg)
+    values = ";".join(f"--c{light[1:]}:{dark}" for light, dark in DARK_BY_LIGHT.items())
+    style = f"<style>@media (prefers-color-scheme:dark){{svg{{{values}}}}}</style>"
+    return f"{svg.rpartition('</svg>')[0]}{style}</svg>\n"
+
+
+def list_pictures() -> Iterator[Picture]:
+    sources = {path.stem: path.read_text("utf-8") for path in sorted(FOLDER.glob("*.d2"))}
+    style = sources.pop("_style")
+    for name, source in (sources | {"layers": describe_layers()}).items():
+        yield Picture(FOLDER / f"{name}.svg", style + source, partial(draw_diagram, source))
+
+
+def main() -> None:
+    for picture in list_pictures():
+        if not picture.is_current():
+            picture.path.write_text(add_dark_scheme(picture.draw()) + picture.stamp, "utf-8")
+
+
+if __name__ == "__main__":
+    main()
