@@ -2,13 +2,14 @@
 
     python bench/report.py     rewrite the figures of both pages from bench/results/published.json
 
-A result maps the name of each part to its measurements. The page has one pair of markers for each part. Targets appear only in
-the terminal.
+A result maps the name of each part to its measurements. The page has one pair of markers for each part. Targets and CPU times
+appear only in the terminal.
 """
 
 from __future__ import annotations
 
 import json
+import re
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import itemgetter
@@ -23,6 +24,8 @@ README = FOLDER.parent / "README.md"
 PUBLISHED = FOLDER / "results" / "published.json"
 BEGIN, END = "<!-- {}: written by bench/report.py -->", "<!-- end of {} -->"
 PAGE_COLUMNS: Final = 140
+CPU_TIMES: Final = re.compile(r" \([\d,]+ \+ [\d,]+\)")
+"""What `format_rate_and_cpu` adds to a rate."""
 SYSTEMS: Final = {"holdfast": "Holdfast", "etcd": "etcd", "redis": "one fsyncing Redis"}
 SETTINGS: Final = {"restricted": "prefix rights and a quota", "tls": "the same with TLS"}
 PAYMENTS: Final = {
@@ -74,11 +77,9 @@ DATACENTER_LOADS: Final = {
     "lock cycles a second, 4 processes": DatacenterLoad(4, None, 1.5),
     "lock cycles a second, 32 processes": DatacenterLoad(32, None, 2.2),
 }
-README_DATACENTER_ROWS: Final = (
-    "acquire, p50, at 200 a second",
-    "lock cycles a second, 32 processes",
-)
+README_LATENCY: Final = "acquire, p50, at 200 a second"
 README_SHAPES: Final = ("256 tasks", "1 process")
+README_STORES: Final = ("PostgreSQL", "MySQL", "SQLite")
 
 
 def format_table(head: Sequence[str], rows: Iterable[Sequence[str]], labels: int = 1) -> str:
@@ -100,14 +101,16 @@ def format_ratio(ours: Part, theirs: Part) -> str:
     return f"{median:.2f} ({low:.2f} to {high:.2f})"
 
 
-def render_datacenter(part: Part, latency: str = "{p50_ms:.1f} ms (p99 {p99_ms:.1f})") -> str:
-    """Return the table of the part `datacenter`, with `latency` as the format of a latency's cell."""
+def render_datacenter(part: Part) -> str:
     rows = []
     for title, row in part["comparisons"].items():
         load = DATACENTER_LOADS[title]
-        format_cell = latency.format_map if load.rate else format_rate
+        format_cell = "{p50_ms:.1f}".format_map if load.rate else format_rate
         cells = (format_cell(row[name]) for name in SYSTEMS)
-        rows.append([title, *cells, f"{load.divide_by_etcd(row):.2f}"])
+        unit = ", ms" if load.rate else ""
+        rows.append([title + unit, *cells, f"{load.divide_by_etcd(row):.2f}"])
+        if load.rate:
+            rows.append(["p99", *(f"{row[name]['p99_ms']:.1f}" for name in SYSTEMS), ""])
     head = ["1 ms between nodes, 2 ms more for each sync", *SYSTEMS.values(), "Holdfast to etcd"]
     return format_table(head, rows)
 
@@ -235,19 +238,22 @@ def list_caveats(results: dict[str, Part]) -> Iterator[str]:
     """Yield sentences that name the parts whose accuracy is limited."""
     if quick := [f"`{name}`" for name, part in results.items() if part.get("quick")]:
         yield f"Only a quick, approximate run measured {', '.join(quick)}."
-    disturbed = {}
     for name, part in results.items():
         rows = [each for row in part.get("comparisons", {}).values() for each in row.values()]
         if (cores := max((each["stolen_cores"] for each in rows), default=0)) > STOLEN_CORES_MAX:
             yield f"The hypervisor took up to {cores:.2f} cores during `{name}`."
+        for why in part.get("missing", {}).values():
+            yield f"`{name}` ran without {why}."
+
+
+def list_disturbances(results: dict[str, Part]) -> Iterator[str]:
+    """Yield a warning for each part during which the machine was not idle."""
+    for name, part in results.items():
+        rows = [each for row in part.get("comparisons", {}).values() for each in row.values()]
         cores = max((each["other_cores"] for each in rows), default=0)
         # In `datacenter`, the delaying relays and strace count as other programs.
         if cores > DISTURBED_CORES and name != "datacenter":
-            disturbed[f"`{name}`"] = cores
-        for why in part.get("missing", {}).values():
-            yield f"`{name}` ran without {why}."
-    if disturbed:
-        yield f"Other programs used up to {max(disturbed.values()):.2f} cores during {', '.join(disturbed)}."
+            yield f"Other programs used up to {cores:.2f} cores during `{name}`."
 
 
 def render_machine(results: dict[str, Part]) -> str:
@@ -265,7 +271,7 @@ def render_machine(results: dict[str, Part]) -> str:
         f"{facts['fdatasync_us']:.0f} µs, and a loopback round trip {facts['round_trip_us']:.0f} µs. "
         f"Python {facts['python']} ({facts['python_build']}), {versions}.",
         *(f"A run on {day} measured {', '.join(names)}." for day, names in other_days.items()),
-        "`bench/results/published.json` has the raw results and the measured commit.",
+        "`bench/results/published.json` has the raw results, with CPU times, background load and the measured commit.",
         *list_caveats(results),
     ]
     return wrap(" ".join(sentences))
@@ -329,20 +335,15 @@ def render_terminal(results: dict[str, Part]) -> str:
     ]
     if targets:
         blocks.append(format_table(["figure", "measured", "target", "reached"], targets))
-    return "\n\n".join([*blocks, *list_caveats(results)])
+    return "\n\n".join([*blocks, *list_caveats(results), *list_disturbances(results)])
 
 
 def render_readme(results: dict[str, Part]) -> str:
-    """Return the README's table: the headline figures beside etcd and Redis, whichever system wins them."""
+    """Return the README's figures, whichever system wins them: a cluster beside etcd and Redis, and then the SQL stores."""
     rows = []
-    for title, row in results.get("datacenter", {}).get("comparisons", {}).items():
-        if title in README_DATACENTER_ROWS:
-            format_cell = (
-                "{p50_ms:.1f} ms".format_map if DATACENTER_LOADS[title].rate else format_rate
-            )
-            rows.append(
-                [f"{title}, in a data centre", *(format_cell(row[name]) for name in SYSTEMS)]
-            )
+    if row := results.get("datacenter", {}).get("comparisons", {}).get(README_LATENCY):
+        cells = (f"{row[name]['p50_ms']:.1f} ms" for name in SYSTEMS)
+        rows.append(["median acquire, with simulated data centre delays", *cells])
     rows += [
         [f"lock cycles a second, {label}", *map(format_rate, summaries)]
         for label, *summaries in list_shape_rows(results["shapes"])
@@ -351,9 +352,20 @@ def render_readme(results: dict[str, Part]) -> str:
     failovers = results.get("failover", {}).get("rows", [])
     if killed := {row["contender"]: row["p50_ms"] for row in failovers if row["kind"] == "killed"}:
         cells = (f"{killed[name]:,.0f} ms" if name in killed else "" for name in SYSTEMS)
-        rows.append(["time without grants after the leader is killed, p50", *cells])
-    note = "The rows for a data centre add 1 ms between nodes and 2 ms to each sync."
-    return f"{format_table(['', *SYSTEMS.values()], rows)}\n\n{note}"
+        rows.append(["median pause after a leader kill", *cells])
+    blocks = [format_table(["", *SYSTEMS.values()], rows)]
+    if stores := results.get("stores", {}).get("comparisons"):
+        rates = []
+        for name in README_STORES:
+            row = stores[f"{name}, 8 processes"]
+            rates.append(
+                f"{format_rate(row['holdfast'])} against {format_rate(row['peer'])} on {name}"
+            )
+        lead = (
+            "On SQL, Holdfast is slower than a plain lock table. Cycles a second, with 8 processes"
+        )
+        blocks.append(wrap(f"{lead}: {', '.join(rates)}."))
+    return "\n\n".join(blocks)
 
 
 def wrap(text: str) -> str:
@@ -364,7 +376,7 @@ def publish(results: dict[str, Part]) -> None:
     """Write each part between its markers in the performance page, and the headline into the README."""
     results = {name: results[name] for name in RENDERERS if name in results}
     for name, part in results.items():
-        replace_block(PAGE, name, RENDERERS[name](part))
+        replace_block(PAGE, name, CPU_TIMES.sub("", RENDERERS[name](part)))
     replace_block(PAGE, "machine", render_machine(results))
     if "shapes" in results:
         replace_block(README, "figures", render_readme(results))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import re
 import signal
 from pathlib import Path
@@ -13,7 +12,6 @@ from unittest.mock import AsyncMock
 import pytest
 
 import holdfast
-from holdfast_ledger import Ledger
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,8 +28,6 @@ class Recorder:
 
     def __getattr__(self, name: str) -> Any:
         def call(*args: Any, **kwargs: Any) -> None:
-            if name == "capture":  # as the ledger takes it
-                inspect.signature(Ledger.capture).bind(self, *args, **kwargs)
             self.calls.append((name, kwargs.get("fence")))
 
         return call
@@ -49,20 +45,17 @@ def test_every_code_block_of_client_guide_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    ledger, storage, stored, charge = Recorder(), Recorder(), [], AsyncMock()
+    storage, stored, charge = Recorder(), [], AsyncMock()
     names: dict[str, Any] = {}
-    assert len(BLOCKS) == 7
+    assert len(BLOCKS) == 6
     for block in BLOCKS:
         exec(compile(block, str(PAGE), "exec"), names)  # noqa: S102 - our own page
         # Only now: the first block is a complete program.
-        names.update(
-            ledger=ledger, storage=storage, store=stored.append, batches=[1, 2, 3], charge=charge
-        )
+        names.update(storage=storage, store=stored.append, batches=[1, 2, 3], charge=charge)
+    fence = names["collect"](1234)
     names["hf"].close()
     asyncio.run(names["main"]())
-    first, *rest = capsys.readouterr().out.splitlines()
-    ((call, fence),) = ledger.calls
-    assert (rest, call) == (["the lock is held", "exporting"], "capture")
+    (first,) = capsys.readouterr().out.splitlines()
     assert fence > int(first.split()[-1])
     assert [name for name, _ in storage.calls] == ["upload"]
     assert (stored, charge.await_count) == ([1, 2, 3], 2)

@@ -21,14 +21,7 @@ NPM_SETTINGS = {
     "npm_config_fund": "false",
 }
 PAGES = {
-    "guide/typescript.md": (
-        "payments.ts",
-        "worker.ts",
-        "locks.ts",
-        "holdfast.setup.ts",
-        "vitest.config.ts",
-        "payments.test.ts",
-    ),
+    "guide/typescript.md": ("payments.ts", "worker.ts", "locks.ts"),
     "reference/typescript.md": ("once.ts",),
 }
 """The file under which each example of a page is saved."""
@@ -92,6 +85,7 @@ def build_project(package, run_program):
     """Install the unbuilt `package` with the guide's command, and compile the examples."""
     project = package.parents[1] / "project"
     shutil.copytree(Path(__file__).parent / "programs", project)
+    shutil.copytree(ROOT / "examples" / "vitest", project, dirs_exist_ok=True)
     guide = (ROOT / "docs" / "guide" / "typescript.md").read_text()
     command = re.search(r"^npm install .*", guide, re.MULTILINE)[0]
     run_program(project, "sh", "-c", command.replace("/path/to/holdfast", str(package.parents[1])))

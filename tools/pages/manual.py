@@ -191,6 +191,7 @@ def main() -> None:
     shutil.rmtree(OUT, ignore_errors=True)
     for page in DOCS.rglob("*.md"):
         add_file(page)
+    shutil.copy(Path(__file__).with_name("site.css"), OUT)
     generated = {
         "command.md": command_reference(command, "holdfast"),
         "http.md": HttpReference(yaml.safe_load(OPENAPI.read_bytes())).blocks(),

@@ -72,12 +72,9 @@ def test_publishing_datacenter_alone_leads_the_readme_and_names_the_day_of_the_o
     report.publish(earlier | {"datacenter": datacenter(report) | facts})
     readme = report.README.read_text().partition(report.BEGIN.format("figures"))[2]
     rows = [line for line in readme.splitlines() if line.startswith("|")][2:]
-    assert (
-        rows[0] == "| acquire, p50, at 200 a second, in a data centre | 8.0 ms | 10.0 ms | 2.0 ms |"
-    )
-    assert rows[1] == "| lock cycles a second, 32 processes, in a data centre | 120 | 100 | 300 |"
+    assert rows[0].endswith("data centre delays | 8.0 ms | 10.0 ms | 2.0 ms |")
     page = " ".join(report.PAGE.read_text().split())
-    assert "| acquire, p50, at 400 a second | 8.0 ms (p99 24.0) |" in page
+    assert "| acquire, p50, at 400 a second, ms | 8.0 | 10.0 | 2.0 | 0.80 | | p99 | 24.0 |" in page
     assert "Measured on 2030-01-02:" in page
     assert "measured `shapes`" in page
 

@@ -22,13 +22,14 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).parents[3]
 README = (ROOT / "README.md").read_text()
 PROGRAM = re.findall(r"^```python\n(.*?)^```$", README, re.MULTILINE | re.DOTALL)[0]
+DEPLOYMENT = (ROOT / "docs/operations/deployment.md").read_text().partition("\n## ")[0]
+"""The first commands of the page to which the README sends a reader for production."""
 COMMANDS = [
     line.partition("  #")[0].strip()
-    for block in re.findall(r"^```sh\n(.*?)^```$", README, re.MULTILINE | re.DOTALL)
+    for block in re.findall(r"^```sh\n(.*?)^```$", README + DEPLOYMENT, re.MULTILINE | re.DOTALL)
     for line in block.splitlines()
 ]
-ROWS = re.findall(r"^\| ([\w ]+) \| `(\w+://.*?)` \| .* \| `?(\w+)`? \|$", README, re.MULTILINE)
-ADDRESSES = {store: address for store, address, _ in ROWS}
+ADDRESSES = dict(re.findall(r"^\| ([\w ]+) \| `(\w+://.*?)` \|", README, re.MULTILINE))
 CHARGED = "charging the customer\n"
 REFUSED = "another worker has the lock; try again later\n"
 
@@ -106,7 +107,6 @@ def test_first_program_charges_once_with_each_address_of_the_table(
 STAND_INS = {
     # The environment of the tests has all of this. `tools/first_minute.sh clone` runs the real installation.
     "make install": 'ln -s "$TEST_VENV" .venv',
-    "pip install --editable '.[postgres,mysql,redis]'": "python -c 'import psycopg, pymysql, redis'",
     # Other tests run the demo.
     "make demo": "true",
     "make test": "true",
@@ -165,3 +165,20 @@ def test_commands_work_in_the_order_given(tmp_path: Path) -> None:
         assert printed in output
     assert list((tmp_path / "holdfast-cluster" / "n1").glob("holdfast_locks-*.whl"))
     assert (tmp_path / "machine" / "etc" / "holdfast" / "cluster.yml").exists()
+
+
+def count_words(link: str) -> int:
+    """Return the length of a linked page, or only of the section that the link names."""
+    path, _, anchor = link.partition("#")
+    text = (ROOT / path).read_text()
+    if anchor:
+        heading = anchor.replace("-", r"\W+")
+        (text,) = [each for each in text.split("\n## ") if re.match(heading, each, re.IGNORECASE)]
+    return len(text.split())
+
+
+def test_longest_way_from_the_readme_to_a_handler_has_under_5000_words() -> None:
+    steps = re.findall(r"^\d\. .*", README, re.MULTILINE)
+    lengths = [max(map(count_words, re.findall(r"\]\((.*?)\)", step))) for step in steps]
+    assert len(lengths) == 3
+    assert len(README.split()) + sum(lengths) < 5000

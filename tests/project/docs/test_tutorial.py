@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import io
 import re
-import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,10 +21,9 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 PAGE = Path(__file__).parents[3] / "docs" / "guide" / "tutorial.md"
-INSTALL = "pip install '.[server,ledger,redis,postgres]'\n"
+INSTALL = "pip install '.[server,postgres]'\n"
 CLUSTER = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603"
 POSTGRES = "postgresql://app@localhost/app"
-REDIS = "redis://localhost:6379/0"
 
 
 def blocks() -> list[tuple[str, str]]:
@@ -83,15 +81,14 @@ def walk_tutorial(reader: Reader) -> None:
 
 
 def test_tutorial_prints_documented_output_twice_in_one_folder(
-    postgres_url: str, redis_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, new_cluster
+    postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, new_cluster
 ) -> None:
     """The tutorial must also work for a reader who repeats it with the data of the first run still present."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(memory, "_tables", {})  # as in a process that has just begun
     with asyncio.Runner() as runner:
         cluster = new_cluster()
-        addresses = {POSTGRES: postgres_url, REDIS: redis_url, CLUSTER: cluster.endpoints}
+        addresses = {POSTGRES: postgres_url, CLUSTER: cluster.endpoints}
         for _ in range(2):
             try:
                 walk_tutorial(Reader(runner, cluster, addresses))

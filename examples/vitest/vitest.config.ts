@@ -1,0 +1,1 @@
+export default { test: { globalSetup: "./holdfast.setup.ts", restoreMocks: true } };
