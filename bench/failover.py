@@ -97,6 +97,8 @@ class Round:
     gap_seconds: float
     grants_per_second: float
     locks_lost: int
+    grants_ms: list[int]
+    """The times of the grants around the start of the fault, relative to that start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,12 +114,20 @@ class Row:
     grants_per_second: float
     locks_lost: int
     locks_held: int
+    grants_ms: list[int]
+    """For the plot of a killed leader: the grants of the round with the median gap."""
 
 
 def longest_gap(grants: Sequence[float], began: float, ended: float) -> float:
     """Return the longest time without a grant between two instants, including the times at both ends."""
     instants = [began, *(at for at in grants if began < at < ended), ended]
     return max(after - before for before, after in itertools.pairwise(instants))
+
+
+def list_grants_around(grants: Sequence[float], began: float, gap: float) -> list[int]:
+    """Return the grants from a second before a fault until after its gap, in milliseconds since the fault began."""
+    last = began + gap + SHORT_FAULT_SECONDS
+    return [round(1000 * (at - began)) for at in grants if began - WARM_UP_SECONDS <= at <= last]
 
 
 async def wear_out(disk: slow_disk.SlowDisk) -> None:
@@ -203,7 +213,9 @@ async def run_round(
                 )
             kept = await asyncio.gather(*(user.still_holds(key) for key, user in held.items()))
     rate = sum(began < at < ended for at in grants) / (ended - began)
-    return Round(longest_gap(grants, began, ended), rate, kept.count(False))
+    gap = longest_gap(grants, began, ended)
+    during = [at for at in grants if at < ended]
+    return Round(gap, rate, kept.count(False), list_grants_around(during, began, gap))
 
 
 async def measure(name: str, service: Service, kind: str, arguments: argparse.Namespace) -> Row:
@@ -219,9 +231,11 @@ async def measure(name: str, service: Service, kind: str, arguments: argparse.Na
         )
     gaps = sorted(round(1000 * each.gap_seconds, 1) for each in rounds)
     say(f"{name}, {LABELS[kind]}: {gaps} ms without grants")
+    median = sorted(rounds, key=lambda each: each.gap_seconds)[(len(rounds) - 1) // 2]
     return Row(
         name, kind, LABELS[kind], len(rounds), percentile(gaps, 0.5), gaps[-1],
         round(rounds[0].grants_per_second, 1), rounds[0].locks_lost, HOLDERS,
+        median.grants_ms if kind == "killed" else [],
     )  # fmt: skip
 
 

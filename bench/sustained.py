@@ -77,6 +77,22 @@ def summarize_rates(ends: Sequence[float], seconds: float) -> Figures:
     }
 
 
+def summarize_latencies(
+    cycles: Sequence[tuple[float, float]], start: float, seconds: float
+) -> Figures:
+    """Return the percentiles of the cycles that were due in each second, with None for a second without cycles."""
+    latencies: list[list[float]] = [[] for _ in range(int(seconds))]
+    for due, end in cycles:
+        if 0 <= due - start < len(latencies):
+            latencies[int(due - start)].append(round(1000 * (end - due), 1))
+    return {
+        f"each_{name}": [
+            percentile(sorted(each), PERCENTILES[name]) if each else None for each in latencies
+        ]
+        for name in ("p50_ms", "p99_ms")
+    }
+
+
 def summarize(load: Load, start: float, recordings: list[Recording], usage: NodeUsage) -> Figures:
     """Return the figures of a load that has just ended. A figure that was not measured is left out."""
     used = usage.read_totals()
@@ -114,8 +130,10 @@ def summarize(load: Load, start: float, recordings: list[Recording], usage: Node
         }
     return {
         **summarize_rates([end - start for _, end in cycles], load.seconds),
+        **summarize_latencies(cycles, start, load.seconds),
         **{name: value for name, value in figures.items() if not math.isnan(value)},
         "errors": dict(errors),
+        "rate": load.rate,
     }
 
 

@@ -35,6 +35,12 @@ def test_worst_second_shows_a_pause_that_spans_two_whole_seconds(sustained):
     assert rates == {"per_second": 2, "worst_second": 0, "best_second": 2, "each_second": [2, 2]}
 
 
+def test_latency_counts_in_the_second_in_which_its_cycle_was_due(sustained):
+    cycles = [(10.1, 10.102), (10.9, 12.4), (12.5, 12.504), (13.0, 13.1)]
+    series = sustained.summarize_latencies(cycles, start=10, seconds=3)
+    assert series == {"each_p50_ms": [2, None, 4], "each_p99_ms": [1500, None, 4]}
+
+
 def test_table_has_ratios_to_the_last_system_and_empty_cells_for_missing_figures(sustained):
     ours, theirs = {"worst_second": 30, "overlap_seconds": 4}, {"worst_second": 20}
     table = sustained.format_table("locks", {"Holdfast": ours, "etcd": theirs})
