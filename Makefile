@@ -109,6 +109,7 @@ bench: $(VENV)/.ready-to-measure ## measure lock cycles and latency beside etcd 
 bench-publish: ## run `make bench` and rewrite the figures in the manual; use an idle machine (ARGS="--only failover")
 	@$(MAKE) --no-print-directory VENV=$(OPTIMIZED_VENV) PYTHON="$(OPTIMIZED)" $(OPTIMIZED_VENV)/.ready-to-measure
 	$(OPTIMIZED_VENV)/bin/python bench/run.py --publish $(ARGS)
+	$(OPTIMIZED_VENV)/bin/python tools/pages/pictures.py
 
 bench-harness: $(VENV)/.ready-to-develop ## measure the speed of the simulator and of the linearizability checker
 	$(BIN)/python bench/in_process/simulator.py
