@@ -27,6 +27,7 @@ PAGE_COLUMNS: Final = 140
 CPU_TIMES: Final = re.compile(r" \([\d,]+ \+ [\d,]+\)")
 """What `format_rate_and_cpu` adds to a rate."""
 SYSTEMS: Final = {"holdfast": "Holdfast", "etcd": "etcd", "redis": "one fsyncing Redis"}
+SUSTAINED_SYSTEMS: Final = ("Holdfast", "etcd")
 SETTINGS: Final = {"restricted": "prefix rights and a quota", "tls": "the same with TLS"}
 PAYMENTS: Final = {
     "cluster-payment": "`payment` on three nodes",
@@ -220,9 +221,22 @@ def render_latency(part: Part) -> str:
     return format_table(head, [[f"acquire at {part['rate']} a second", *cells]])
 
 
+def render_sustained(part: Part) -> str:
+    rows = [
+        [label, *(f"{part[name][load][key]:,.0f}" for name in SUSTAINED_SYSTEMS)]
+        for label, load, key in (
+            ("cycles a second", "saturation", "per_second"),
+            ("a node's peak MiB, with its subprocess", "saturation", "with_subprocess_mib"),
+            ("p99 at the fixed rate, ms", "fixed", "p99_ms"),
+        )
+    ]
+    return format_table(["", *SUSTAINED_SYSTEMS], rows)
+
+
 RENDERERS: Final[dict[str, Callable[[Part], str]]] = {
     "datacenter": render_datacenter,
     "shapes": render_shapes,
+    "sustained": render_sustained,
     "stores": render_stores,
     "production": render_production,
     "once": render_once,
@@ -349,6 +363,9 @@ def render_readme(results: dict[str, Part]) -> str:
         for label, *summaries in list_shape_rows(results["shapes"])
         if label in README_SHAPES
     ]
+    if sustained := results.get("sustained"):
+        cells = (format_rate(sustained[name]["saturation"]) for name in SUSTAINED_SYSTEMS)
+        rows.append(["the same, sustained for a minute", *cells, ""])
     failovers = results.get("failover", {}).get("rows", [])
     if killed := {row["contender"]: row["p50_ms"] for row in failovers if row["kind"] == "killed"}:
         cells = (f"{killed[name]:,.0f} ms" if name in killed else "" for name in SYSTEMS)

@@ -1,6 +1,6 @@
 """Run the parts of the benchmark one after the other, then print their tables or publish them.
 
-    make bench                                    all parts but failover
+    make bench                                    all parts but failover and sustained
     make bench ARGS=--quick                       shorter, and approximate
     make bench-publish                            the same on an optimized Python; rewrites the figures of the pages
     make bench-publish ARGS="--only failover"     measures and publishes one part; the others stay as published
@@ -26,6 +26,8 @@ import report
 from fleet import PARTS
 from measuring import FOLDER, family, machine_facts, parser, say
 
+NAMED_PARTS = ("failover", "sustained")
+"""The parts that run only when they are named. Each has a program of that name."""
 STEP_SECONDS_MAX = 1800.0
 """A backstop; each program bounds itself."""
 END_SECONDS_MAX = 60.0
@@ -67,8 +69,8 @@ def end(process: subprocess.Popen[str], seconds_max: float) -> None:
 
 def measure_part(name: str, arguments: argparse.Namespace) -> dict[str, Any]:
     quick = ["--quick"] if arguments.quick else []
-    if name == "failover":
-        return run_step(["failover.py", *quick], arguments.directory)
+    if name in NAMED_PARTS:
+        return run_step([f"{name}.py", *quick], arguments.directory)
     return run_step(["fleet.py", name, *quick], arguments.directory)[name]
 
 
@@ -103,7 +105,7 @@ def run(arguments: argparse.Namespace) -> int:
 def main() -> int:
     options = parser(__doc__)
     options.add_argument("--publish", action="store_true", help="rewrite the figures of the pages")
-    options.add_argument("--only", nargs="+", choices=[*PARTS, "failover"], default=list(PARTS))
+    options.add_argument("--only", nargs="+", choices=[*PARTS, *NAMED_PARTS], default=list(PARTS))
     return 1 if run(options.parse_args()) else 0
 
 

@@ -3,7 +3,7 @@
     python tools/pages/pictures.py
 
 Diagrams need the program `d2` (version 0.7, as from conda-forge). Their sources are the .d2 files beside them, and for the layers,
-the import contracts.
+the import contracts. Plots show bench/results/published.json, and need matplotlib; `make bench-publish` draws them.
 
 The SVG files are committed, so that neither a repository page nor the site needs a renderer. Each follows the reader's colour
 scheme, and ends with a digest of its source, by which a test notices an outdated picture. After a change of the colours or of
@@ -13,6 +13,7 @@ d2's options here, delete the SVG files to have them drawn again.
 from __future__ import annotations
 
 import hashlib
+import json
 import re
 import shutil
 import subprocess
@@ -20,11 +21,12 @@ import tomllib
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 FOLDER: Final = ROOT / "docs" / "pictures"
 PYPROJECT: Final = ROOT / "pyproject.toml"
+PUBLISHED: Final = ROOT / "bench" / "results" / "published.json"
 DARK_BY_LIGHT: Final = {
     "#ffffff": "#0d1117",  # background
     "#1f2328": "#e6edf3",  # text
@@ -105,6 +107,12 @@ def draw_diagram(source: str) -> str:
     return subprocess.check_output(command, input=source, cwd=FOLDER, encoding="utf-8", timeout=120)  # noqa: S603 - our own source
 
 
+def draw_plot(name: str, part: dict[str, Any]) -> str:
+    import plots  # only here, because the tests run without matplotlib
+
+    return plots.draw(name, part)
+
+
 def add_dark_scheme(svg: str) -> str:
     """Replace each known colour by a CSS variable that has another value in a dark colour scheme."""
     svg = re.sub("|".join(DARK_BY_LIGHT), lambda light: f"var(--c{light[0][1:]},{light[0]})", svg)
@@ -118,6 +126,13 @@ def list_pictures() -> Iterator[Picture]:
     style = sources.pop("_style")
     for name, source in (sources | {"layers": describe_layers()}).items():
         yield Picture(FOLDER / f"{name}.svg", style + source, partial(draw_diagram, source))
+    results = json.loads(PUBLISHED.read_text("utf-8"))
+    code = Path(__file__).with_name("plots.py").read_text("utf-8")
+    for name in ("failover", "sustained"):
+        part = results[name]
+        yield Picture(
+            FOLDER / f"{name}.svg", code + json.dumps(part), partial(draw_plot, name, part)
+        )
 
 
 def main() -> None:

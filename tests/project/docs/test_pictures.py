@@ -24,6 +24,8 @@ def test_every_picture_is_drawn_from_its_current_source() -> None:
         ("PYPROJECT", '"payments", "once"', '"once", "payments"', ["layers"]),
         ("PYPROJECT", '"holdfast_coordinator.node",', "", ["layers"]),
         ("PYPROJECT", "aiohttp", "other", []),
+        ("PUBLISHED", "grants_ms", "other", ["failover"]),
+        ("PUBLISHED", "each_p99_ms", "other", ["sustained"]),
     ],
 )
 def test_change_of_a_source_outdates_only_the_pictures_that_show_it(
