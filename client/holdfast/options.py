@@ -1,13 +1,6 @@
 """The options of a lock, defined once for the asynchronous and the blocking client.
 
-To add an option:
-
-1. Add its type to `LockKeywords`, and its default and description to `LockOptions`.
-2. Validate it in `LockOptions.__post_init__`.
-3. If the cluster needs it, add a field to `AcquireBody` and set it in `LockOptions.body`. Requests that set it skip the
-  fast path, and use plain HTTP until the stream protocol has a position for it.
-
-All lock methods then accept it, and `help()` shows it. Limits that only the cluster knows are checked there.
+CONTRIBUTING.md has the steps for adding an option. Limits that only the cluster knows are checked there.
 """
 
 from __future__ import annotations
