@@ -14,7 +14,7 @@ All nodes read the same YAML file, `cluster.yml` (`--config`, or `HOLDFAST_CONFI
 Unknown settings and duplicate keys are refused. Numbers are in the unit at the end of the name (`heartbeat_ms: 150`), and are
 integers, except `retention_days`.
 
-`holdfast config check [FILE]` checks the file without starting a node, and exits with 2 if it is invalid or missing.
+`holdfast config check [FILE]` checks the file without starting a node.
 
 ## Number of nodes
 
@@ -63,8 +63,7 @@ Prefixes and the owners of quotas are compared literally: write `payments/`, not
 * has `certificate_names` although the node started without `http_tls.ca`;
 * breaks the rules for a [change of an address](../operations/members.md#replace-a-node).
 
-If the file changes a setting that needs a restart, the node applies the others, and the command exits with 0. The command and
-`holdfast doctor` name that setting until it is in force.
+If the file changes a setting that needs a restart, the node applies the others, and `holdfast doctor` names that setting.
 
 ## The file
 """
@@ -93,6 +92,6 @@ while the cluster serves. A node whose file has other values uses the cluster's,
     "limits.http": """\
 ### Limits of the HTTP server
 
-These limits can differ between nodes. A change takes effect when the node restarts.
+These limits can differ between nodes.
 """,
 }

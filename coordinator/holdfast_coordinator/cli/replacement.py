@@ -7,7 +7,7 @@
     5  wait until it has caught up; it votes from the next term on
 
 A failed precondition stops the procedure between steps. No progress is stored: a second run resumes from the cluster's
-state. docs/internals/engine.md explains under "A lost disk" why the admission is safe.
+state. `raft/membership/peers.py` explains why the admission is safe.
 """
 
 from __future__ import annotations

@@ -6,18 +6,33 @@ Without the registry, one lost disk can lose a committed entry (D37 in docs/inte
     time 1  F loses its disk and returns empty under the same name
     time 2  L dies; G is elected with the vote of F, which has forgotten E
 
-The rules, which docs/internals/engine.md proves sufficient:
+The rules:
 
-* Nodes exchange directory ids in the handshake and store them. Every node refuses an unexpected id, whatever flags the
-  peer was started with.
-* Unknown ids are trusted only during bootstrap. An initial member (a founder) neither votes nor starts an election
-  until it has completed a handshake with every other one, so every voter refuses a replaced directory.
-* `replace-node` appends an admission (node, new id) to the log. A node refuses the old directory once it has the entry,
-  and accepts the new one once the entry is committed.
-* Founders restored from a backup must have the same state. During bootstrap, the handshake includes a digest of that state.
-* The other nodes commit an admission without the new node. The new node's acknowledgements count only once its log has that entry.
-  The new node votes only in terms after the one in which it learned that its admission was committed.
-* A joining node is admitted in the same way, as is a directory that reuses the name of a removed node.
+1. Nodes exchange directory ids in the handshake and store them. Every node refuses an unexpected id, whatever flags the peer was
+   started with. Unknown ids are trusted only during bootstrap. An initial member (a founder) neither votes nor starts an election
+   until it has completed a handshake with every other one, so every voter refuses a replaced directory.
+2. `replace-node` appends an admission (node, new id) to the log. A node refuses the old directory once it has the entry, and
+   accepts the new one once the entry is committed.
+3. The other nodes commit an admission without the new node, whose acknowledgements count only once its log has that entry.
+4. The new node votes only in terms after the one in which it learned that its admission was committed.
+5. Committed admissions are sent on every new connection, because a snapshot can skip the entry.
+6. Founders restored from a backup must have the same state. During bootstrap, the handshake includes a digest of that state.
+7. A joining node is admitted in the same way, as is a directory that reuses the name of a removed node.
+
+Why these rules are enough: let the entry A admit the new directory F' in place of F, and let A be committed in term T. By rules
+2 and 3, neither directory counted towards that commit. So a majority M of all voters, which does not include F, acknowledged A in
+term T. If a node of M loses its disk later, the same argument applies to that node's admission.
+
+* F' replaces every copy that F held. F' counts towards a quorum only once it has the log up to A, which includes everything
+  committed before A.
+* Every leader after T has A. The voters of such a leader include a node of M. That node acknowledged A before it voted, and has
+  forgotten neither the entry nor its vote. That is all that Raft's proof of leader completeness needs.
+* F and F' never elect two leaders in one term U. If U <= T, F' does not vote (rule 4). If U > T, a candidate that accepts the
+  vote of F lacks A (rule 2), and so cannot win. This holds whether F voted before it was lost, or is only cut off and still runs.
+* The old directory cannot act beside the new one. F' is accepted only once A is committed. Every majority then includes a node of
+  M, which refuses F.
+* An admission that is never committed leaves nodes that refuse both directories. Refusing is always safe, and the operator can
+  run `replace-node` again.
 
 The `peers` file holds one line of JSON and its CRC-32C: the founders, the bootstrap flags, the known ids (and during
 bootstrap, which of them no handshake has confirmed), the term above which this node votes, the digest of a restored state, and the
