@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 EXAMPLES: Final = """\
 examples:
+  holdfast-jepsen stories --mutant hopeful-renewals
   holdfast-jepsen sim --seeds 1000 --jobs 2
   holdfast-jepsen replay 2003 --out out/
   holdfast-jepsen replay 5 --mutant grants-twice --shrink --out out/
@@ -44,6 +45,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     commands = parser.add_subparsers(dest="command", required=True)
+    stories = commands.add_parser("stories", help="let Hypothesis drive a simulated cluster")
+    stories.add_argument("--examples", type=int, default=100, help="the number of stories")
+    stories.add_argument("--seed", type=int, help="the seed of the search (default: a new one)")
     sim = commands.add_parser("sim", help="simulate many seeds")
     sim.add_argument("--seeds", type=int, default=100, help="the number of seeds")
     sim.add_argument("--start", type=int, default=0, help="the first seed")
@@ -61,9 +65,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     replay = commands.add_parser("replay", help="run one seed and print its faults and verdict")
     replay.add_argument("seed", type=int)
     weakened = replay.add_mutually_exclusive_group()
-    weakened.add_argument(
-        "--mutant", type=_validate_mutant, help="with this mutant of the scoreboard"
-    )
+    for group in (weakened, stories):
+        group.add_argument(
+            "--mutant", type=_validate_mutant, help="with this mutant of the scoreboard"
+        )
     replay.add_argument(
         "--out", type=Path, help="write report.html, trace.txt and history.jsonl here"
     )
@@ -117,6 +122,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     if vars(options).get("scenario") and (options.nemesis or options.workload or options.stock):
         parser.error("a scenario selects its own faults, workload and engine; give it alone")
+    if vars(options).get("examples", 1) < 1:
+        parser.error("--examples must be at least 1")
     try:
         return _run(options)
     except ModuleNotFoundError as error:
@@ -156,6 +163,10 @@ def _run(options: argparse.Namespace) -> int:
         from holdfast_jepsen.cli import simulation  # imported late: it needs the server
 
         return (simulation.run_seeds if options.command == "sim" else simulation.replay)(options)
+    if options.command == "stories":
+        from holdfast_jepsen.cli import stories
+
+        return stories.run(options)
     commands = {
         "live": live_command.run,
         "branches": branches.run,

@@ -127,10 +127,10 @@ class Cluster(Nodes):
             client.crash()
         self.clients.clear()
 
-    def new_client(self, mix: WorkloadParameters | None = None) -> SimClient:
+    def new_client(self, mix: WorkloadParameters | None = None, name: str = "") -> SimClient:
         """Create a simulated client process with the workload parameters `mix`, which default to those of the cluster."""
         self._clients_made += 1
-        name = f"c{self._clients_made}"
+        name = name or f"c{self._clients_made}"
         return self._client_class(
             name,
             world=self.world,

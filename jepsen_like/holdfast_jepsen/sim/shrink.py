@@ -8,7 +8,7 @@ number of runs is bounded, so the result is short but not always minimal.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from holdfast_jepsen.history.violations import (
     kind_of,
@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
     from holdfast_jepsen.sim.options import RunOptions
     from holdfast_jepsen.sim.run import RunResult
+
+T = TypeVar("T")
 
 RUNS_MAX: Final = 80
 """The default limit on the runs of one shrink. A run takes a second or two, so shrinking takes a few minutes at most."""
@@ -63,10 +65,19 @@ def shrink(
 
     if not try_only(()) and (at := time_of(violation)) is not None:
         try_only(tuple(number for number in kept if faults[number].at <= at))
-    part = len(kept)
-    while part := part // 2:
+    return remove_chunks(kept, try_only)
+
+
+def remove_chunks(
+    items: tuple[T, ...], still_fails: Callable[[tuple[T, ...]], bool]
+) -> tuple[T, ...]:
+    """Remove ever smaller chunks of `items` as long as the rest `still_fails`, and return that rest."""
+    size = max(len(items), 2)
+    while size := size // 2:
         start = 0
-        while start < len(kept):
-            if not try_only(kept[:start] + kept[start + part :]):
-                start += part
-    return kept
+        while start < len(items):
+            if still_fails(rest := items[:start] + items[start + size :]):
+                items = rest
+            else:
+                start += size
+    return items

@@ -273,7 +273,7 @@ class ProgressChecker:
                 return
             if is_hedged or self._count_faults(majority, period) <= faults_max:
                 cluster.invariants.report_violation(
-                    f"at {now / SECOND:.1f} s {what}, although it has reached the majority "
+                    f"{what}, although it has reached the majority "
                     f"{', '.join(majority)} for {period * self._pace // SECOND} s"
                 )
 

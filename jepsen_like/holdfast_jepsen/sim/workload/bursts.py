@@ -96,7 +96,7 @@ class BurstWorkload:
     async def _call(self, kind: str) -> None:
         if kind == "payment":
             taken = msgspec.json.decode(await self._process.send(Request("take")), type=Delivery)
-            await self._worker._deliver(self._library, taken.message, latency=0.01)
+            await self._worker.deliver(self._library, taken.message, latency=0.01)
             return
         self._key_count += 1
         own = (f"{OWN_PREFIX}{self._client.name}/{self._key_count}",)

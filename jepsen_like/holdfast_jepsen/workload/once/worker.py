@@ -193,7 +193,7 @@ class Worker:
             delivery = msgspec.json.decode(await self._process.send(Request("take")), type=Delivery)
             self._fault_rate = delivery.fault_rate
             latency = rng.between(*mix.work_ms) / 1000
-            await self._run_cancellable(self._deliver(library, delivery.message, latency))
+            await self._run_cancellable(self.deliver(library, delivery.message, latency))
 
     async def _run_cancellable(self, call: Coroutine[Any, Any, object]) -> None:
         task = asyncio.ensure_future(call)
@@ -207,12 +207,12 @@ class Worker:
             self._calls.remove(task)
 
     async def _deliver_first(self, library: holdfast.AsyncClient, messages: list[Message]) -> None:
-        while not await self._deliver(library, messages[0], latency=0.0):  # noqa: ASYNC110 - a retry
+        while not await self.deliver(library, messages[0], latency=0.0):  # noqa: ASYNC110 - a retry
             await asyncio.sleep(self._client.mix.think_ms[0] / 1000)
         del messages[0]
         self.progressed_at = self._client.true_time
 
-    async def _deliver(
+    async def deliver(
         self, library: holdfast.AsyncClient, message: Message, latency: float
     ) -> bool:
         """Handle one message, and return whether it was acknowledged."""
