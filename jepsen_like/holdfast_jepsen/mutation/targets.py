@@ -1,4 +1,4 @@
-"""The source files that mutation testing covers, and the severity of a bug in each.
+"""The code that decides, which mutation testing and branch coverage cover, and the severity of a bug in each.
 
 Severity 0 can lose or duplicate a grant, 1 can prevent a grant, and 2 affects only reporting or input validation.
 """
@@ -11,30 +11,24 @@ from typing import Final
 
 ROOT: Final = Path(__file__).parents[3]
 """The root of the source tree. Mutation testing needs a checkout."""
-TABLE, SESSIONS, NODE, RAFT = (
-    "client/holdfast/table",
-    "client/holdfast/sessions",
-    "coordinator/holdfast_coordinator/node",
-    "coordinator/holdfast_coordinator/raft",
-)
-FOLDERS: Final = (TABLE, RAFT)
+CLIENT: Final = "client/holdfast"
+TABLE: Final = f"{CLIENT}/table"
+NODE: Final = "coordinator/holdfast_coordinator/node"
+RAFT: Final = "coordinator/holdfast_coordinator/raft"
+FOLDERS: Final = (TABLE, RAFT, NODE, f"{CLIENT}/sessions")
 FILES: Final = (
-    f"{NODE}/node.py",
-    f"{NODE}/forwarding.py",
-    f"{NODE}/orphans.py",
-    f"{NODE}/diagnostics/lag.py",
-    f"{NODE}/applied_table.py",
-    f"{NODE}/batcher.py",
-    f"{NODE}/submissions.py",
-    f"{NODE}/compaction.py",
-    f"{SESSIONS}/session.py",
-    f"{SESSIONS}/handover.py",
-    f"{SESSIONS}/hold.py",
-    f"{SESSIONS}/lease_keeper.py",
-    f"{SESSIONS}/cleanup.py",
-    f"{SESSIONS}/pool.py",
-    f"{SESSIONS}/holds.py",
-    f"{SESSIONS}/lease.py",
+    # The client's admission.
+    f"{CLIENT}/connection/admission.py",
+    f"{CLIENT}/connection/gate.py",
+    f"{CLIENT}/locking/waiter.py",
+    # The flows of `once` and `payment`, and the choice of the keys that `reconcile` looks up.
+    f"{CLIENT}/once/flow.py",
+    f"{CLIENT}/once/commits.py",
+    f"{CLIENT}/once/reconcile.py",
+    f"{CLIENT}/once/scheduler.py",
+    f"{CLIENT}/once/due_keys.py",
+    f"{CLIENT}/payments/flow.py",
+    f"{CLIENT}/payments/progress.py",
 )
 EXCLUDED_FILES: Final = {
     f"{TABLE}/invariants.py": "only checks a table, in tests and in backups, and decides no outcome",
@@ -65,6 +59,11 @@ SEVERITY: Final = {
     f"{RAFT}/storage/verification.py": 2,
     f"{RAFT}/engine.py": 1,
     f"{RAFT}/transport/peer_network.py": 1,
+    f"{NODE}/diagnostics/loss_log.py": 2,
+    f"{NODE}/diagnostics/readiness.py": 2,
+    f"{NODE}/diagnostics/report.py": 2,
+    f"{NODE}/diagnostics/usage.py": 2,
+    f"{NODE}/diagnostics/vitals.py": 2,
 }
 """The severity of a bug in each file. Unlisted files have the highest severity, 0."""
 
