@@ -5,13 +5,17 @@ from __future__ import annotations
 import os
 import re
 import signal
+import subprocess
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from holdfast_jepsen.cli import mutants as command
+from holdfast_jepsen.command import main
 from holdfast_jepsen.mutation import child_process, detectors, targets
 from holdfast_jepsen.mutation.campaign import Campaign
 from holdfast_jepsen.mutation.forks import ForkPool
@@ -149,8 +153,9 @@ def test_only_activated_mutant_changes_behavior() -> None:
 
 @pytest.mark.slow
 def test_code_instrumented_for_mutation_gives_the_same_trace_when_no_mutant_is_active() -> None:
-    chosen = dict(command._sample(targets.read_sources(), 60, 1))
-    trial = Campaign(chosen, targets.read_sources(), ResultLog(Path("nowhere"), ""), print)
+    sources = targets.read_sources()
+    chosen = dict(command._sample(command._list_candidates(sources, "", None), sources, 60, 1))
+    trial = Campaign(chosen, sources, ResultLog(Path("nowhere"), ""), print)
     assert len(trial._switchable) > 50
     program = trial._program
     [changed], [as_ever] = (
@@ -264,28 +269,25 @@ def result(path: str, **found: str) -> MutantResult:
     return MutantResult(path, path, 1, "1", "2", targets.SEVERITY.get(path, 0), judged)
 
 
-def test_mutation_report_sorts_survivors_by_risk_and_omits_equivalent_mutants_from_the_score() -> (
-    None
-):
-    views, table, same = (f"client/holdfast/table/{name}.py" for name in ("views", "table", "same"))
-    results = [result(views), result(table), result(same), result("found", tests="a test")]
-    lines = command.format_score(results, {(same, "1"): {"*": "why"}})
+def test_mutation_report_sorts_survivors_by_risk() -> None:
+    views, table = f"{targets.TABLE}/queries/views.py", f"{targets.TABLE}/table.py"
+    lines = command.format_score([result(views), result(table), result("found", tests="a test")], 1)
     assert lines[0] == "2 survived:"
     assert [line.split()[1] for line in lines[1:3]] == [f"{table}:1", f"{views}:1"]
     assert lines[3].startswith("3 mutants, and 1 that make no difference")
     assert lines[4] == "found: 1 of 3 (33.3 %)"
 
 
-def test_listed_equivalent_mutants_match_source_and_have_reasons() -> None:
-    """Each code mutation that is listed as harmless must give a reason and refer to source text that still exists.
-
-    This forces a new review of the mutation whenever that source text changes.
-    """
-    sources = targets.read_sources()
-    for (path, before), reasons in command._load_equivalents(command.EQUIVALENTS).items():
-        lines = " ".join(sources[path].split())
-        assert before in lines, f"{path}: {before}"
-        assert all(reasons.values())
+@pytest.mark.slow
+def test_each_listed_equivalent_is_exactly_one_mutant_and_has_a_reason() -> None:
+    """A reason holds for one place, so an entry must not also excuse an equal line elsewhere in the file."""
+    sources, equivalents = targets.read_sources(), command._load_equivalents()
+    mutants = Counter(
+        (path, *change.before_and_after(sources[path]))
+        for path in {path for path, _, _ in equivalents}
+        for change in find_mutations(path, sources[path])
+    )
+    assert [each for each, why in equivalents.items() if mutants[each] != 1 or not why] == []
 
 
 def test_every_file_that_the_mutation_targets_name_exists() -> None:
@@ -294,5 +296,83 @@ def test_every_file_that_the_mutation_targets_name_exists() -> None:
         *targets.EXCLUDED_FILES,
         *targets.NOT_SIMULATED_FILES,
         *targets.SEVERITY,
+        *detectors.SLOW_TEST_FILES,
     }
     assert [each for each in named if not (targets.ROOT / each).is_file()] == []
+
+
+RULE = "def f(a):\n    b = a + a\n    c = b * b\n    return (\n        b\n        - c\n    )\n"
+
+
+def git(*arguments: str) -> None:
+    options = ["-c", "user.name=Test", "-c", "user.email=test@example.invalid"]
+    subprocess.run(["git", *options, *arguments], cwd=targets.ROOT, check=True, timeout=60)  # noqa: S603, S607
+
+
+@pytest.fixture
+def rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Make a new repository the source tree, and return its only target, which is committed with the tag `v1`."""
+    for name in [each for each in os.environ if each.startswith("GIT_")]:
+        monkeypatch.delenv(name)  # in a hook, they would name the real repository
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", os.devnull)
+    monkeypatch.setattr(targets, "ROOT", tmp_path)
+    monkeypatch.setattr(targets, "FILES", ())
+    monkeypatch.setattr(command, "RESULTS_DIRECTORY", tmp_path / ".mutants")
+    (tmp_path / "tests").mkdir()
+    path = tmp_path / targets.TABLE / "rule.py"
+    path.parent.mkdir(parents=True)
+    path.write_text(RULE, encoding="utf-8")
+    for arguments in ("init -q", "add .", "commit -qm first", "tag v1"):
+        git(*arguments.split())
+    return path
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ("b * b", "b * a", ["(b // a)"]),
+        ("    c =", "    d = a | b\n    e = a & d\n    c =", ["(a & b)", "(a | d)"]),
+        ("- c", "- a", ["(b + a)"]),
+    ],
+    ids=["changed line", "added lines", "last line of an expression"],
+)
+def test_since_draws_only_from_changed_lines_also_after_a_move_and_a_commit(
+    rule: Path, old: str, new: str, expected: list[str]
+) -> None:
+    def draw() -> list[str]:
+        return [each.text for each in command._list_candidates(targets.read_sources(), "", "v1")]
+
+    rule.write_text(RULE.replace(old, new), encoding="utf-8")
+    assert draw() == expected
+    git("mv", str(rule), str(rule.with_name("moved.py")))
+    git("commit", "-qam", "second")
+    assert draw() == expected
+
+
+@pytest.mark.parametrize(
+    ("option", "message"),
+    [
+        ("--since=v2", "--since 'v2' must name a commit or tag"),
+        ("--since=", "--since '' must name a commit or tag"),
+        ("--since=--cached", "--since '--cached' must name a commit or tag"),
+        ("--since=v1", "no line to mutate has changed since v1"),
+        ("--only=nowhere", "--only 'nowhere' matches no code"),
+    ],
+)
+def test_campaign_with_nothing_to_draw_from_says_why_and_exits_2(
+    rule: Path, option: str, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    rule.write_text("# A comment.\n" + RULE.replace("    c = b * b\n", ""), encoding="utf-8")
+    assert main(["mutants", option]) == 2
+    assert message in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("rule")
+def test_interrupted_campaign_does_not_pass_and_counts_equivalent_mutants_apart(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    equivalent = f"{targets.TABLE}/rule.py", "c = b * b", "c = (b // b)"
+    monkeypatch.setattr(command, "_load_equivalents", lambda: {equivalent: "a reason"})
+    monkeypatch.setattr(Campaign, "run_seeds", Mock(side_effect=KeyboardInterrupt))
+    assert main(["mutants"]) == 2
+    assert "0 mutants, and 1 that make no difference" in capsys.readouterr().out

@@ -19,7 +19,6 @@ from holdfast_jepsen.mutation.results import SEEDS, TESTS, MutantResult, ResultL
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Iterator, Sequence
-    from pathlib import Path
 
 RESULTS_DIRECTORY: Final = targets.ROOT / ".mutants"
 EQUIVALENTS: Final = targets.ROOT / "jepsen_like" / "equivalents.toml"
@@ -48,30 +47,34 @@ def add_to(commands: Any) -> None:
         "--only", default="", help="only mutate files whose path contains this, such as table/"
     )
     parser.add_argument(
+        "--since", metavar="REVISION", help="only mutate lines changed since this commit or tag"
+    )
+    parser.add_argument(
         "--list", action="store_true", help="show the results that there are, and try nothing"
     )
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run mutation testing, print the score, and return the exit code, which is 0 if only equivalent mutants survived."""
-    if not (targets.ROOT / "tests").is_dir():
-        print(
-            "holdfast-jepsen: mutants are made from a clone: the tests are not installed",
-            file=sys.stderr,
-        )
+    """Run mutation testing, print the score, and return the exit code: 1 for a survivor, and 2 for an unfinished run."""
+    try:
+        if not (targets.ROOT / "tests").is_dir():
+            raise ValueError("mutants are made from a clone: the tests are not installed")
+        sources = targets.read_sources()
+        candidates = _list_candidates(sources, options.only, options.since)
+    except ValueError as error:
+        print(f"holdfast-jepsen: {error}", file=sys.stderr)
         return 2
-    sources = targets.read_sources()
-    chosen = dict(_sample(sources, options.count, options.sample))
-    reasons = _load_equivalents(EQUIVALENTS)
+    chosen = dict(_sample(candidates, sources, options.count, options.sample))
+    print(f"drew {len(chosen)} of {len(candidates)} possible mutants", flush=True)
+    equivalents = _load_equivalents()
+    wanted = {
+        name: change
+        for name, change in chosen.items()
+        if (change.path, *change.before_and_after(sources[change.path])) not in equivalents
+    }
     book = ResultLog(RESULTS_DIRECTORY, targets.hash_sources())
     book.read()
-    results = {name: _build_result(name, change, sources, book) for name, change in chosen.items()}
     if not options.list:
-        wanted = {
-            name: change
-            for name, change in chosen.items()
-            if options.only in change.path and not _find_equivalence_reason(results[name], reasons)
-        }
         trial = Campaign(wanted, sources, book, partial(print, flush=True))
         try:
             few = min(options.seeds, FIRST_SEEDS)
@@ -80,26 +83,41 @@ def run(options: argparse.Namespace) -> int:
             trial.run_seeds(options.seeds, options.jobs, is_thorough=options.thorough)
         except KeyboardInterrupt:
             print("stopped; the same command goes on from here")
-        results = {
-            name: _build_result(name, change, sources, book) for name, change in chosen.items()
-        }
-    done = [each for each in results.values() if each.is_final]
-    print("\n".join(format_score(done, reasons)))
-    return int(
-        any(not each.is_killed and not _find_equivalence_reason(each, reasons) for each in done)
-    )
+    results = [_build_result(name, change, sources, book) for name, change in chosen.items()]
+    scored = [each for each in results if each.is_killed or each.name in wanted]
+    done = [each for each in scored if each.is_final]
+    print("\n".join(format_score(done, len(results) - len(scored))))
+    if not all(each.is_killed for each in done):
+        return 1
+    return 0 if options.list or len(done) == len(scored) else 2
 
 
-def _sample(sources: dict[str, str], count: int, seed: int) -> Iterator[tuple[str, Mutation]]:
+def _list_candidates(sources: dict[str, str], only: str, since: str | None) -> list[Mutation]:
+    """Return the mutations that `--only` and `--since` allow, or raise `ValueError` if there is none."""
+    paths = [path for path in sources if only in path]
+    changed = None if since is None else targets.find_changed_lines(since)
+    candidates = [
+        change
+        for path in paths
+        if changed is None or path in changed
+        for change in find_mutations(path, sources[path])
+        if changed is None or not changed[path].isdisjoint(change.list_lines(sources[path]))
+    ]
+    if candidates:
+        return candidates
+    if since is None or not paths:
+        raise ValueError(f"--only {only!r} matches no code to mutate; see mutation/targets.py")
+    raise ValueError(f"no line to mutate has changed since {since}; name an earlier revision")
+
+
+def _sample(
+    candidates: list[Mutation], sources: dict[str, str], count: int, seed: int
+) -> Iterator[tuple[str, Mutation]]:
     """Yield a seeded random sample of `count` distinct mutants that compile, each with its name.
 
     For one seed, a smaller sample is a prefix of a larger one. Editing the source does not reorder the mutants of unchanged lines.
     """
-    named = [
-        (_name_mutant(change, text), change)
-        for path, text in sorted(sources.items())
-        for change in find_mutations(path, text)
-    ]
+    named = [(_name_mutant(change, sources[change.path]), change) for change in candidates]
     named.sort(key=lambda each: hashlib.blake2b(f"{seed} {each[0]}".encode()).digest())
     for name, change in named:
         if count <= 0:
@@ -126,63 +144,41 @@ def _build_result(
     )
 
 
-def _load_equivalents(path: Path) -> dict[tuple[str, str], dict[str, str]]:
-    """Load the known equivalent mutants as {(path, original line): {mutated line: reason}}. The key `*` matches any mutation."""
-    found: dict[tuple[str, str], dict[str, str]] = {}
-    for each in tomllib.loads(path.read_text(encoding="utf-8")).get("equivalent", []):
-        found.setdefault((each["path"], each["before"]), {})[each.get("after", "*")] = each["why"]
-    return found
-
-
-def _find_equivalence_reason(
-    result: MutantResult, reasons: dict[tuple[str, str], dict[str, str]]
-) -> str:
-    """Return the recorded reason why a mutant is equivalent to the original code, or an empty string if there is none."""
-    known = reasons.get((result.path, result.before), {})
-    return known.get(result.after) or known.get("*", "")
+def _load_equivalents() -> dict[tuple[str, str, str], str]:
+    """Return the reason why each listed mutant is equivalent, by (path, original line, mutated line)."""
+    entries = tomllib.loads(EQUIVALENTS.read_text(encoding="utf-8"))["equivalent"]
+    return {(each["path"], each["before"], each["after"]): each["why"] for each in entries}
 
 
 # Output formatting.
 
 
-def format_score(
-    results: Sequence[MutantResult], reasons: dict[tuple[str, str], dict[str, str]]
-) -> list[str]:
+def format_score(counted: Sequence[MutantResult], equivalents: int) -> list[str]:
     """Format the mutation score as lines of text: the surviving mutants, most dangerous first, and then the kill rates."""
-    counted = [
-        each for each in results if each.is_killed or not _find_equivalence_reason(each, reasons)
-    ]
     survivors = [each for each in counted if not each.is_killed]
     lines = [f"{len(survivors)} survived{':' if survivors else ''}"]
     lines += [
-        _format_result(each)
+        _format_survivor(each)
         for each in sorted(survivors, key=lambda each: (each.danger, each.path, each.line))
     ]
     inside = [each for each in counted if each.path not in targets.NOT_SIMULATED_FILES]
     lines += [
-        f"{len(counted)} mutants, and {len(results) - len(counted)} that make no difference (jepsen_like/equivalents.toml)",
-        _format_rate("found", counted, [each for each in counted if each.is_killed]),
-        _format_rate(
-            "found by the quick tests", counted, [each for each in counted if each.killed_by(TESTS)]
-        ),
-        _format_rate(
-            "found by the simulator", counted, [each for each in counted if each.killed_by(SEEDS)]
-        ),
-        _format_rate(
-            "found by the simulator, of the code that it runs",
-            inside,
-            [each for each in inside if each.killed_by(SEEDS)],
-        ),
+        f"{len(counted)} mutants, and {equivalents} that make no difference (jepsen_like/equivalents.toml)",
+        _format_rate("found", counted, TESTS, SEEDS),
+        _format_rate("found by the quick tests", counted, TESTS),
+        _format_rate("found by the simulator", counted, SEEDS),
+        _format_rate("found by the simulator, of the code that it runs", inside, SEEDS),
     ]
     return lines
 
 
-def _format_rate(what: str, of: Sequence[MutantResult], found: Sequence[MutantResult]) -> str:
+def _format_rate(what: str, of: Sequence[MutantResult], *detectors: str) -> str:
+    found = [each for each in of if any(map(each.killed_by, detectors))]
     return f"{what}: {len(found)} of {len(of)} ({100 * len(found) / max(len(of), 1):.1f} %)"
 
 
-def _format_result(result: MutantResult) -> str:
+def _format_survivor(result: MutantResult) -> str:
     return (
-        f"{'found   ' if result.is_killed else 'SURVIVED'} {result.path}:{result.line} {result.before}  ->  {result.after}\n"
+        f"SURVIVED {result.path}:{result.line} {result.before}  ->  {result.after}\n"
         f"         {result.describe(TESTS)[:150]}; {result.describe(SEEDS)[:150]}"
     )

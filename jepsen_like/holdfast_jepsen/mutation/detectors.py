@@ -4,7 +4,7 @@ Both work in a process that contains all mutants behind run-time switches (see `
 run only the tests or seeds that reach a mutant. Tests are collected once, and the process forks for each mutant. A seed is
 simulated once for all mutants: the process forks where a mutant is first reached, and the fork stops at the first violation.
 
-The quick tests are those in `TEST_FOLDERS` that are in the fast tier. The harness's own tests are excluded.
+The quick tests are those in `TEST_FOLDERS` that are in the fast tier, and `SLOW_TEST_FILES`. The harness's tests are excluded.
 Only tests can kill mutants in code that is not simulated: TLS, the real disk, the snapshot process and the offline journal reader.
 """
 
@@ -41,10 +41,21 @@ TEST_FOLDERS: Final = (
     "testing",
     "upgrade",
     "interruption",
+    "coordinator/http",
+    "coordinator/record_store",
+    "conformance",
+    "contrib",
 )
+SLOW_TEST_FILES: Final = (
+    "tests/client/locking/test_admission.py",
+    "tests/client/locking/test_admission_model.py",
+    "tests/client/once/test_scheduler.py",
+    "tests/client/sessions/test_ownership.py",
+)
+"""The files outside the fast tier that have the main tests of a target. They must need no server."""
 PYTEST_OPTIONS: Final = (
     "-q", "-p", "no:cacheprovider", "-p", "no:xdist", "--capture=sys", "--timeout=0", "--tb=no",
-    f"--rootdir={targets.ROOT}", "--tier=fast", "-W", "ignore",
+    f"--rootdir={targets.ROOT}", "-W", "ignore",
 )  # fmt: skip
 """The pytest options. Wall-clock timeouts are off, as a busy machine would trip them; `child_process` and `forks` detect hangs."""
 TEST_SECONDS_MAX: Final = 2.0
@@ -268,14 +279,17 @@ class _ForkingPlugin(_FailureRecorder):
 
     def pytest_runtestloop(self, session: Any) -> bool:
         """Replace pytest's main loop: measure which tests reach which mutants if unknown, then test each pending mutant."""
-        items = {each.nodeid: each for each in session.items}
+        items = {
+            each.nodeid: each
+            for each in session.items
+            if ("tier", "fast") in each.user_properties or each.nodeid.startswith(SLOW_TEST_FILES)
+        }
         if not self._known:
             path = self._directory / "met.json"
             if self._forks.fork(0, MEASURING_SECONDS_MAX):
                 try:
-                    path.write_text(
-                        json.dumps(self._measure_reach(session.items)), encoding="utf-8"
-                    )
+                    reach = self._measure_reach(list(items.values()))
+                    path.write_text(json.dumps(reach), encoding="utf-8")
                 finally:
                     self._forks.report_and_exit("")
             self._forks.finish()

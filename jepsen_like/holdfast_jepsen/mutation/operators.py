@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import ast
 import copy
+import itertools
 from dataclasses import dataclass
 from typing import Final
 
@@ -48,7 +49,6 @@ class Mutation:
     Attributes:
         start: The character offset at which the span begins.
         end: The character offset after the span.
-        lines: The first and last line of the enclosing statement, without its body.
         name: The name that the statement defines if it runs only at import time, otherwise empty.
     """
 
@@ -58,12 +58,15 @@ class Mutation:
     end: int
     text: str
     kind: str
-    lines: tuple[int, int]
     name: str = ""
 
     def apply(self, source: str) -> str:
         """Return the source text with this mutation applied."""
         return source[: self.start] + self.text + source[self.end :]
+
+    def list_lines(self, source: str) -> range:
+        """Return the numbers of the lines of the replaced span."""
+        return range(self.line, self.line + source.count("\n", self.start, self.end) + 1)
 
     def before_and_after(self, source: str) -> tuple[str, str]:
         """Return the affected source lines before and after the mutation, each collapsed into one line."""
@@ -95,41 +98,42 @@ def compiles(source: str) -> bool:
     return True
 
 
+class SourcePositions:
+    """Converts the positions of syntax nodes, which are lines and UTF-8 byte columns, to character offsets in the source."""
+
+    def __init__(self, source: str) -> None:
+        self.lines = source.splitlines(keepends=True)
+        self._begins = [0, *itertools.accumulate(map(len, self.lines))]
+
+    def find_span(self, node: ast.expr | ast.stmt) -> tuple[int, int]:
+        """Return the offsets at which a node begins and ends."""
+        end = self._offset(node.end_lineno or node.lineno, node.end_col_offset or 0)
+        return self._offset(node.lineno, node.col_offset), end
+
+    def _offset(self, line: int, column: int) -> int:
+        return self._begins[line - 1] + len(self.lines[line - 1].encode()[:column].decode())
+
+
 class _Finder(ast.NodeVisitor):
     def __init__(self, path: str, source: str) -> None:
         self.found: list[Mutation] = []
         self._path = path
         self._source = source
-        self._begins = [0]
-        for line in source.splitlines(keepends=True):
-            self._begins.append(self._begins[-1] + len(line))
-        self._lines = source.splitlines()
+        self._positions = SourcePositions(source)
         self._depth = 0
         self._is_position = False
-        self._statement = (1, 1)
         self._name = ""
         tree = ast.parse(source)
         functions = ast.FunctionDef | ast.AsyncFunctionDef
         self._functions = {each.name for each in ast.walk(tree) if isinstance(each, functions)}
         self.visit(tree)
 
-    # Source positions.
-
-    def _offset(self, line: int, column: int) -> int:
-        """Convert a line number and a UTF-8 byte column to a character offset in the source."""
-        text = self._lines[line - 1]
-        if not text.isascii():
-            column = len(text.encode()[:column].decode())
-        return self._begins[line - 1] + column
-
     def _offer(self, node: ast.expr | ast.stmt, text: str, kind: str) -> None:
-        start = self._offset(node.lineno, node.col_offset)
-        end = self._offset(node.end_lineno or node.lineno, node.end_col_offset or 0)
-        self._add(node.lineno, start, end, text, kind)
+        self._add(node.lineno, *self._positions.find_span(node), text, kind)
 
     def _add(self, line: int, start: int, end: int, text: str, kind: str) -> None:
         name = "" if self._depth else self._name
-        self.found.append(Mutation(self._path, line, start, end, text, kind, self._statement, name))
+        self.found.append(Mutation(self._path, line, start, end, text, kind, name))
 
     def _instead(self, node: ast.expr, other: ast.expr, kind: str) -> None:
         self._offer(node, f"({ast.unparse(other)})", kind)
@@ -221,7 +225,6 @@ class _Finder(ast.NodeVisitor):
         for number, statement in enumerate(body):
             if _is_docstring(statement):
                 continue
-            self._statement = _header(statement)
             if not self._depth:
                 self._name = _name_of(statement)
             if self._depth and _has_side_effect(statement):
@@ -234,15 +237,8 @@ class _Finder(ast.NodeVisitor):
         stored = self._assigned_attribute(one), self._assigned_attribute(other)
         if all(stored) and stored[0] != stored[1]:
             return
-        places = [
-            self._offset(line, column)
-            for each in (one, other)
-            for line, column in (
-                (each.lineno, each.col_offset),
-                (each.end_lineno or each.lineno, each.end_col_offset or 0),
-            )
-        ]
-        begin, first_end, second, end = places
+        begin, first_end = self._positions.find_span(one)
+        second, end = self._positions.find_span(other)
         source = self._source
         text = source[second:end] + source[first_end:second] + source[begin:first_end]
         self._add(one.lineno, begin, end, text, "order")
@@ -323,15 +319,6 @@ class _Finder(ast.NodeVisitor):
                 self._offer(node, f"({other})", "constant")
         elif isinstance(value, float):
             self._offer(node, f"({value * 2 if value else 1.0})", "constant")
-
-
-def _header(statement: ast.stmt) -> tuple[int, int]:
-    body = getattr(statement, "body", None) or getattr(statement, "cases", None)
-    last = statement.end_lineno or statement.lineno
-    if body:
-        first = body[0].pattern if isinstance(body[0], ast.match_case) else body[0]
-        last = max(statement.lineno, first.lineno - 1)
-    return statement.lineno, last
 
 
 def _name_of(statement: ast.stmt) -> str:

@@ -14,10 +14,10 @@ import copy
 import re
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast_jepsen.mutation.operators import Mutation, SourcePositions
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
-
-    from holdfast_jepsen.mutation.operators import Mutation
 
 SWITCHES_GLOBAL: Final = "_mutants_"
 """The global name under which instrumented modules find their `Switches`."""
@@ -85,10 +85,7 @@ class _Builder(ast.NodeTransformer):
         self, source: str, changes: dict[int, Mutation], used: dict[int, re.Pattern[str]]
     ) -> None:
         self.placed: set[int] = set()
-        self._lines = source.splitlines()
-        self._begins = [0]
-        for line in source.splitlines(keepends=True):
-            self._begins.append(self._begins[-1] + len(line))
+        self._positions = SourcePositions(source)
         self._at: dict[tuple[int, int], list[tuple[int, Mutation]]] = {}
         for number, each in changes.items():
             if not each.name:
@@ -96,19 +93,12 @@ class _Builder(ast.NodeTransformer):
         self._used = used
         self._depth = 0
 
-    def _span(self, first: ast.AST, last: ast.AST) -> tuple[int, int]:
-        def place(line: int, column: int) -> int:
-            return self._begins[line - 1] + len(self._lines[line - 1].encode()[:column].decode())
-
-        return (
-            place(first.lineno, first.col_offset),  # type: ignore[attr-defined]
-            place(last.end_lineno, last.end_col_offset),  # type: ignore[attr-defined]
-        )
-
     def visit(self, node: ast.AST) -> Any:
         """Instrument a node after its children, so that a mutant's replacement expression contains no other switch."""
         is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        found = self._at.get(self._span(node, node), []) if isinstance(node, ast.expr) else []
+        found = (
+            self._at.get(self._positions.find_span(node), []) if isinstance(node, ast.expr) else []
+        )
         self._depth += is_function
         result: Any = self.generic_visit(node)
         for part in ("body", "orelse", "finalbody"):
@@ -126,7 +116,7 @@ class _Builder(ast.NodeTransformer):
 
     def _statements(self, body: list[ast.stmt]) -> list[ast.stmt]:
         result: list[ast.stmt] = []
-        spans = [self._span(each, each) for each in body]
+        spans = [self._positions.find_span(each) for each in body]
         place = 0
         while place < len(body):
             statement, span = body[place], spans[place]
@@ -156,7 +146,7 @@ class _Builder(ast.NodeTransformer):
     def _uses(self, statement: ast.stmt) -> list[ast.stmt]:
         if isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant):
             return []  # a docstring has to come first
-        line = self._lines[statement.lineno - 1]
+        line = self._positions.lines[statement.lineno - 1]
         return [
             reach_marker(number, statement)
             for number, word in self._used.items()

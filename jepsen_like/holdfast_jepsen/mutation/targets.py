@@ -6,6 +6,8 @@ Severity 0 can lose or duplicate a grant, 1 can prevent a grant, and 2 affects o
 from __future__ import annotations
 
 import hashlib
+import re
+import subprocess
 from pathlib import Path
 from typing import Final
 
@@ -75,6 +77,31 @@ def read_sources() -> dict[str, str]:
     }
     chosen = sorted((paths | set(FILES)) - set(EXCLUDED_FILES))
     return {path: (ROOT / path).read_text(encoding="utf-8") for path in chosen}
+
+
+def find_changed_lines(revision: str) -> dict[str, set[int]]:
+    """Return the numbers of the lines that the working tree has added or changed since `revision`, by path of a tracked file.
+
+    Raises:
+        ValueError: Git is missing, or does not know the revision.
+    """
+    # Compare all Python files, so that a file that has only moved into the targets is no change.
+    diff = ["git", "diff-index", "--unified=0", "--find-renames", "--relative", "--end-of-options"]
+    try:
+        done = subprocess.run(  # noqa: S603 - git cannot take the revision for an option
+            [*diff, revision, "--", "*.py"], cwd=ROOT, capture_output=True, timeout=60, check=False
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise ValueError(f"--since needs git: {error}") from error
+    if done.returncode:
+        reason = done.stderr.decode(errors="replace").partition("\n")[0]
+        raise ValueError(f"--since {revision!r} must name a commit or tag of this clone ({reason})")
+    changed: dict[str, set[int]] = {}
+    for patch in done.stdout.decode(errors="replace").split("\n+++ ")[1:]:
+        lines = changed[patch.partition("\n")[0].removeprefix("b/")] = set()
+        for first, count in re.findall(r"^@@ \S+ \+(\d+),?(\d*)", patch, re.MULTILINE):
+            lines.update(range(int(first), int(first) + int(count or 1)))
+    return changed
 
 
 def hash_sources() -> str:
