@@ -49,7 +49,7 @@ def test_healthy_cluster_recovers_from_a_single_fault_in_time_and_resets_its_tim
 ):
     cluster = KernelCluster(Settings(nodes=nodes, sync_seconds=sync_seconds))
     liveness.converge(cluster)
-    cluster.run(1.0)  # a kernel runs its first writes in place on any disk
+    cluster.run_for(1.0)  # a kernel runs its first writes in place on any disk
     experiment(cluster, liveness.converge(cluster))
     liveness.calm_down(cluster)
 
@@ -60,7 +60,7 @@ def test_leader_rejects_a_follower_restored_from_an_outdated_copy_of_its_storage
     follower = next(each for each in cluster.members if each is not leader)
     copy = follower.node.copy_storage(keeps_page_cache=True)
     cluster.propose(1)
-    cluster.run(liveness.COMMIT_SECONDS)
+    cluster.run_for(liveness.COMMIT_SECONDS)
     rollbacks.check_leader_refuses_copy(copy, leader.node, cluster.history)
 
 

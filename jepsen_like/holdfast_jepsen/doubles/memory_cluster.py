@@ -6,16 +6,16 @@ unsynced changes in a crash.
 
 from __future__ import annotations
 
-from collections import deque
-from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from holdfast_coordinator.raft.storage.writer import JournalWrite
+from holdfast_jepsen.doubles.raft_driver import DrivenProcess, RaftDriver, VirtualClock
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from holdfast_coordinator.raft.core.kernel import Kernel
     from holdfast_coordinator.raft.storage.writer import Writer
 
 Entry = tuple[bytes, int, int]
@@ -164,72 +164,36 @@ class MemoryJournal:
         """Ignore the periodic timer, because an in-memory journal needs no housekeeping."""
 
 
-@dataclass(slots=True)
-class VirtualClock:
-    """A clock in seconds that advances only when a test sets `now`."""
-
-    now: float = 1000.0
-
-    def __call__(self) -> float:
-        """Return the current virtual time in seconds."""
-        return self.now
-
-
-class ClusterNode(Protocol):
-    """The part of the Raft kernel's interface that an in-memory cluster drives."""
-
-    def on_peer_connected(self, peer: str) -> None:
-        """Register a new connection to a peer."""
-
-    def on_peer_disconnected(self, peer: str) -> None:
-        """Register a closed connection to a peer."""
-
-    def receive(self, peer: str, message: Any) -> object:
-        """Handle a message from a peer."""
-
-    def tick(self) -> None:
-        """Run the election and replication work that is due."""
-
-    def sync_and_send(self, deliver: Callable[[str, Sequence[Any]], None]) -> None:
-        """Sync the journal and send the queued messages through `deliver`."""
-
-    def next_deadline(self) -> float | None:
-        """Return the time at which the next tick is due, or None."""
-
-
-class Cluster:
-    """A deterministic cluster of Raft nodes in one process, with virtual time and ordered links.
+class Cluster(RaftDriver[DrivenProcess]):
+    """A cluster of Raft nodes whose faults a test starts and ends one by one.
 
     `make` builds a node from its name and is called again after a crash, so it should keep each node's journal. `carry`
     transforms each message in transit; tests use it to exercise the real codec.
     """
 
-    LATENCY_SECONDS = 0.001
-
     def __init__(
         self,
         names: Sequence[str],
-        make: Callable[[str], ClusterNode],
+        make: Callable[[str], Kernel],
         *,
         clock: VirtualClock,
         carry: Callable[[Any], Any] = lambda message: message,
     ) -> None:
+        super().__init__(clock)
         self.names = sorted(names)
-        self.clock = clock
-        self.nodes: dict[str, ClusterNode] = {}
         self._make = make
         self._carry = carry
-        self._links: dict[tuple[str, str], deque[tuple[float, Any]]] = {}
-        self._held: set[tuple[str, str]] = set()
-        self._cut: set[frozenset[str]] = set()
         for name in self.names:
             self.start(name)
 
-    # Faults.
+    @property
+    def nodes(self) -> dict[str, Kernel]:
+        """The running nodes, by name."""
+        return {name: process.kernel for name, process in self.running.items()}
 
     def start(self, name: str) -> None:
         """Start a node and connect it to every reachable peer."""
-        self.nodes[name] = self._make(name)
+        self.running[name] = DrivenProcess(name, self._make(name))
         for other in self.names:
             if other != name:
                 self._connect(name, other)
@@ -238,17 +202,12 @@ class Cluster:
         """Crash a node, and drop the messages in flight to and from it."""
         for other in self.names:
             self._disconnect(name, other)
-        del self.nodes[name]
-
-    def cut_link(self, one: str, other: str) -> None:
-        """Break the connection between two nodes, and drop its messages in flight."""
-        self._disconnect(one, other)
-        self._cut.add(frozenset((one, other)))
+        del self.running[name]
 
     def heal_link(self, one: str, other: str) -> None:
         """Restore the connection between two nodes."""
-        self._cut.discard(frozenset((one, other)))
-        if (one, other) not in self._links:
+        self._cut_until.pop(frozenset((one, other)), None)
+        if not self.are_connected(one, other):
             self._connect(one, other)
 
     def isolate(self, name: str) -> None:
@@ -259,112 +218,35 @@ class Cluster:
 
     def heal_all(self) -> None:
         """Restore all broken connections, and resume all paused links."""
-        for pair in sorted(map(sorted, self._cut)):
-            self.heal_link(pair[0], pair[1])
-        self._held.clear()
-
-    def pause_link(self, sender: str, receiver: str) -> None:
-        """Delay all messages from `sender` to `receiver` without breaking the connection."""
-        self._held.add((sender, receiver))
-
-    def resume_link(self, sender: str, receiver: str) -> None:
-        """Resume delivery of the delayed messages from `sender` to `receiver`."""
-        self._held.discard((sender, receiver))
+        for one, other in sorted(map(sorted, self._cut_until)):
+            self.heal_link(one, other)
+        self._held_until.clear()
 
     def messages_in_flight(self, sender: str, receiver: str) -> list[Any]:
         """Return the undelivered messages from `sender` to `receiver`."""
-        return [message for _, message in self._links.get((sender, receiver), ())]
+        if not self.are_connected(sender, receiver):
+            return []
+        return [message for _, message in self.running[sender].outgoing[receiver].queue]
 
     def deliver_one(self, sender: str, receiver: str) -> None:
         """Deliver the next message of a paused link, then tick the receiver and send its outgoing messages."""
-        self.nodes[receiver].receive(sender, self._links[(sender, receiver)].popleft()[1])
-        self.run_round_on_node(receiver)
-
-    # Time.
-
-    def run_for(self, seconds: float) -> None:
-        """Run the cluster for `seconds` of virtual time."""
-        end = self.clock.now + seconds
-        while (at := self._next_event_time()) is not None and at <= end:
-            self.clock.now = max(self.clock.now, at)
-            self.run_due_rounds()
-        self.clock.now = end
+        link = self.running[sender].outgoing[receiver]
+        self._deliver(link, link.queue.popleft()[1])
+        self._run_round(link.receiver)
 
     def run_until(self, condition: Callable[[], bool], *, within: float) -> None:
         """Run the cluster until `condition` is true, or raise AssertionError after `within` virtual seconds."""
-        end = self.clock.now + within
-        while not condition():
-            at = self._next_event_time()
-            if at is None or at > end:
-                raise AssertionError(f"condition not met within {within} s of virtual time")
-            self.clock.now = max(self.clock.now, at)
-            self.run_due_rounds()
-
-    def run_due_rounds(self) -> None:
-        """Tick every node that has an incoming message or an expired deadline, and send its outgoing messages."""
-        now = self.clock.now
-        for name in self.names:
-            node = self.nodes.get(name)
-            if node is None:
-                continue
-            received = [
-                self._deliver_messages(node, sender, name, now)
-                for sender in self.names
-                if sender != name
-            ]
-            deadline = node.next_deadline()
-            if any(received) or (deadline is not None and deadline < now):
-                self.run_round_on_node(name)
+        if not condition() and not self.run_for(within, until=lambda _: condition()):
+            raise AssertionError(f"condition not met within {within} s of virtual time")
 
     def run_round_on_node(self, name: str) -> None:
         """Tick one node and send its outgoing messages."""
-        node = self.nodes[name]
-        node.tick()
-        node.sync_and_send(lambda peer, messages: self._send(name, peer, messages))
+        self._run_round(self.running[name])
 
-    # Helpers.
-
-    def _next_event_time(self) -> float | None:
-        times = [
-            link[0][0]
-            for pair, link in self._links.items()
-            if link and pair not in self._held and pair[1] in self.nodes
-        ]
-        for node in self.nodes.values():
-            deadline = node.next_deadline()
-            if deadline is not None:
-                # A deadline expires only when the clock is strictly later.
-                times.append(deadline + 1e-6)
-        return max(min(times), self.clock.now) if times else None
-
-    def _deliver_messages(self, node: ClusterNode, sender: str, receiver: str, now: float) -> bool:
-        link = self._links.get((sender, receiver))
-        if not link or (sender, receiver) in self._held:
-            return False
-        count = 0
-        while link and link[0][0] <= now:
-            node.receive(sender, link.popleft()[1])
-            count += 1
-        return count > 0
-
-    def _send(self, sender: str, receiver: str, messages: Sequence[Any]) -> None:
-        link = self._links.get((sender, receiver))
-        if link is not None:
-            at = self.clock.now + self.LATENCY_SECONDS
-            link.extend((at, self._carry(message)) for message in messages)
+    def _send(self, process: DrivenProcess, peer: str, batch: Sequence[Any]) -> None:
+        if peer in process.outgoing:
+            super()._send(process, peer, [self._carry(message) for message in batch])
 
     def _connect(self, one: str, other: str) -> None:
-        if frozenset((one, other)) in self._cut or not {one, other} <= self.nodes.keys():
-            return
-        for pair in ((one, other), (other, one)):
-            self._links[pair] = deque()
-        self.nodes[one].on_peer_connected(other)
-        self.nodes[other].on_peer_connected(one)
-
-    def _disconnect(self, one: str, other: str) -> None:
-        if self._links.pop((one, other), None) is None:
-            return
-        del self._links[(other, one)]
-        for name, peer in ((one, other), (other, one)):
-            if name in self.nodes:
-                self.nodes[name].on_peer_disconnected(peer)
+        if not self._is_cut(one, other) and {one, other} <= self.running.keys():
+            self._open(self.running[one], self.running[other])

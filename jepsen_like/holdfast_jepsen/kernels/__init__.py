@@ -7,7 +7,7 @@ The kernels run without an event loop, sockets or a lock table.
     safety      Raft's invariants, checked on every message and tick
     timing      the rules for timeouts, step-downs, responses and leadership transfers away from slow disks
     rollbacks   the rules for detecting a data directory that was restored from an older copy
-    cluster     the network, virtual time and the faults
+    cluster     the handshakes, the faults and the operator, on the time and connections of `doubles.raft_driver`
     liveness    what a healed cluster must achieve, and how soon
     machine     the Hypothesis state machine that chooses the faults; the only module that imports Hypothesis
 

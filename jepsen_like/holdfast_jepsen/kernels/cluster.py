@@ -1,8 +1,7 @@
 """A deterministic cluster of Raft state machines (kernels), with a simulated network, virtual time, faults and an operator.
 
-Like `raft.scheduler`, the cluster runs a kernel only when a message, the end of a journal write or the kernel's own deadline
-requires it. Each such round ticks the kernel, sends its messages and starts its next write. A connection is ordered and loses
-nothing until it closes. The safety and timing checkers inspect every step, and raise `Violation` if a rule is broken.
+A node also gets a round when its journal write ends. The safety and timing checkers inspect every step, and raise `Violation` if
+a rule is broken.
 """
 
 from __future__ import annotations
@@ -11,8 +10,8 @@ import contextlib
 import itertools
 import math
 import random
-from collections import defaultdict, deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
@@ -24,6 +23,13 @@ from holdfast_coordinator.raft.core.kernel import KernelConfig
 from holdfast_coordinator.raft.errors import AdminRefused
 from holdfast_coordinator.raft.membership.peers import ACCEPTED
 from holdfast_coordinator.raft.storage.run_history import Position
+from holdfast_jepsen.doubles.raft_driver import (
+    LATENCY_SECONDS,
+    DrivenProcess,
+    Link,
+    RaftDriver,
+    VirtualClock,
+)
 from holdfast_jepsen.kernels import rollbacks
 from holdfast_jepsen.kernels.history import History, Situation, Violation
 from holdfast_jepsen.kernels.node import (
@@ -39,7 +45,6 @@ from holdfast_jepsen.kernels.timing import TimingChecker
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-LATENCY_SECONDS: Final = 0.001
 TIMER_LATENESS_SECONDS: Final = 0.0001
 """The time by which a round follows its deadline, because pysyncobj compares strictly."""
 
@@ -81,43 +86,41 @@ class Settings:
     sync_seconds: float = 0.002
 
 
-@dataclass(slots=True, eq=False)
-class _Link:
-    """One direction of a connection, as a queue of (arrival time, message). A message of None marks the connection's close."""
-
-    sender: Process
-    queue: deque[tuple[float, messages.Message | None]] = field(default_factory=deque)
-    is_full: bool = False
-
-
-class Process:
+class Process(DrivenProcess):
     """A running node with its checkers, its connections and the state of its scheduler."""
 
     def __init__(self, node: Node, history: History) -> None:
-        self.node, self.name, self.kernel = node, node.name, node.kernel
+        super().__init__(node.name, node.kernel)
+        self.node = node
         self.safety = SafetyChecker(node, history)
         self.timing = TimingChecker(node, history)
-        self.incoming: dict[str, _Link] = {}
-        self.outgoing: dict[str, tuple[Process, _Link]] = {}
-        self.round_at = self.wake_at = node.now
-        """The time of the next round, and the time of the next round, message or end of a write."""
+        self.round_at = node.now
         self.housekeeping_at = node.now + scheduler.JOURNAL_TIMER_SECONDS
         self.late_at = math.inf
         self.stalls = self.immediate_rounds = 0
         self.last_sent: messages.Message | None = None
         """The last message of the last round, if it sent any."""
 
+    @property
+    def due_at(self) -> float:
+        """The time of the next round, or of the end of the write in flight if that is earlier."""
+        return min(self.round_at, self.node.journal.write_ends_at)
 
-class KernelCluster:
+    @property
+    def blocked_until(self) -> float:
+        """The node's own clock."""
+        return self.node.now
+
+
+class KernelCluster(RaftDriver[Process]):
     """Raft kernels that run in virtual time, under the faults that the caller injects."""
 
     def __init__(self, settings: Settings) -> None:
+        super().__init__(VirtualClock())
         self.settings = settings
-        self.now = 1000.0
-        self.latency_seconds = LATENCY_SECONDS
+        self.message_seconds = settings.message_seconds
         founders = [f"n{number}" for number in range(1, settings.nodes + 1)]
         self.history = History(founders)
-        self.running: dict[str, Process] = {}
         self.names = founders
         """Every node that has been started, member or not."""
         self.replaced: str | None = None
@@ -127,10 +130,8 @@ class KernelCluster:
             name: (self._create_storage(name, is_founder=True), 0.0) for name in founders
         }
         """The storage of each node that is down, and the time of its restart."""
-        self._held_until: defaultdict[tuple[str, str], float] = defaultdict(float)
-        self._cut_until: defaultdict[frozenset[str], float] = defaultdict(float)
-        self._upkeep_at = self._proposal_at = self.now
         self._run_upkeep()
+        self._timers[self._propose_periodically] = self.now
 
     # State.
 
@@ -146,39 +147,7 @@ class KernelCluster:
         names = self.history.committed.membership.names
         return [self.running[name] for name in sorted(names & self.running.keys())]
 
-    def are_connected(self, one: Process, other: Process) -> bool:
-        """Return whether both nodes have the same connection open."""
-        there, back = one.outgoing.get(other.name), other.outgoing.get(one.name)
-        return there is not None and back is not None and there[0] is other and back[0] is one
-
     # Time.
-
-    def run(
-        self, seconds: float, until: Callable[[Process], object] | None = None
-    ) -> Process | None:
-        """Advance virtual time by `seconds`, or until `until` is true for a node that has just taken a step.
-
-        Returns:
-            The node that satisfied `until`, or None if the time ran out.
-        """
-        end = self.now + seconds
-        while True:
-            process = min(self.running.values(), key=attrgetter("wake_at"), default=None)
-            wake_at = math.inf if process is None else process.wake_at
-            at = min(wake_at, self._upkeep_at, self._proposal_at)
-            if at > end:
-                self.now = end
-                return None
-            self.now = max(self.now, at)
-            if process is not None and at == wake_at:
-                self._perform(process, self._step)
-                if until is not None and process.name in self.running and until(process):
-                    return process
-            elif at == self._upkeep_at:
-                self._run_upkeep()
-            else:
-                self._proposal_at = self.now + self.settings.proposal_seconds
-                self.propose(1)
 
     def call(self, process: Process, action: Callable[[Process], object]) -> None:
         """Call `action` on a node as soon as any sync or pause that blocks the node ends, and schedule the node's next tick."""
@@ -198,33 +167,19 @@ class KernelCluster:
 
     # Faults.
 
-    def hold(self, sender: str, receiver: str, seconds: float) -> None:
-        """Deliver nothing from `sender` to `receiver` for `seconds` from now, without closing their connection."""
-        self._held_until[sender, receiver] = self.now + seconds
-        if (process := self.running.get(receiver)) is not None:
-            self._schedule(process)
-
     def isolate(
         self, name: str, seconds: float, *, inbound: bool = True, outbound: bool = True
     ) -> None:
         """Delay a node's incoming messages, outgoing messages or both for `seconds`, without closing its connections."""
         for peer in self.names:
             if inbound:
-                self.hold(peer, name, seconds)
+                self.pause_link(peer, name, seconds)
             if outbound:
-                self.hold(name, peer, seconds)
-
-    def disconnect(self, one: str, other: str, seconds: float) -> None:
-        """Close a connection, lose its messages, and prevent a new one for `seconds`."""
-        self._cut_until[frozenset((one, other))] = self.now + seconds
-        for name, peer in ((one, other), (other, one)):
-            if (process := self.running.get(name)) is not None:
-                self._close(process, peer)
+                self.pause_link(name, peer, seconds)
 
     def freeze(self, process: Process, seconds: float) -> None:
         """Stop a process for `seconds`, as SIGSTOP does."""
         process.node.now = max(process.node.now, self.now + seconds)
-        self._schedule(process)
 
     def crash(self, process: Process, seconds: float, *, is_kill: bool = False) -> None:
         """Cut a node's power (with `is_kill`, kill its process), and restart it after `seconds`. Sent messages still arrive.
@@ -235,9 +190,9 @@ class KernelCluster:
         process.node.journal.cut_power(self._rng.choice(list(CutPoint)))
         storage = process.node.copy_storage(keeps_page_cache=is_kill)
         self._stopped[process.name] = storage, self.now + seconds
-        for receiver, link in process.outgoing.values():
+        for link in process.outgoing.values():
             link.queue.append((self.now + (0.0 if is_kill else IDLE_TIMEOUT_SECONDS), None))
-            self._schedule(receiver)
+            self._schedule(link.receiver)
         process.outgoing.clear()
 
     def lose_disk(self, process: Process) -> None:
@@ -257,7 +212,6 @@ class KernelCluster:
             node = process.node
             node.storage.sync_seconds = self.settings.sync_seconds
             node.hang_seconds, node.journal.cut_point = 0.0, None
-            self._schedule(process)
 
     # Clients and the operator.
 
@@ -268,7 +222,10 @@ class KernelCluster:
         for process in leaders:
             process.node.host.proposals += count
             process.round_at = min(process.round_at, self.now)
-            self._schedule(process)
+
+    def _propose_periodically(self) -> None:
+        self._timers[self._propose_periodically] = self.now + self.settings.proposal_seconds
+        self.propose(1)
 
     def elect(self, process: Process, seconds: float) -> bool:
         """Postpone all other nodes' elections so that `process` wins a new term, and return whether it did within `seconds`."""
@@ -277,7 +234,9 @@ class KernelCluster:
             for other in self.running.values():
                 if other is not process:
                     self._perform(other, lambda each: each.kernel.postpone_election())
-            if self.run(0.1, until=lambda each: each.kernel.is_leader and each.kernel.term > term):
+            if self.run_for(
+                0.1, until=lambda each: each.kernel.is_leader and each.kernel.term > term
+            ):
                 return self.leader is process
         return False
 
@@ -296,37 +255,29 @@ class KernelCluster:
     # Rounds.
 
     def _step(self, process: Process) -> None:
-        """Deliver the messages that have arrived for a node and, if it has work due, run a round."""
-        node, process.last_sent = process.node, None
-        is_due = process.round_at <= node.now
-        if node.journal.write_ends_at <= node.now:
-            node.journal.end_write()
-            is_due = True
-        for peer, link in list(process.incoming.items()):
-            queue = link.queue
-            if queue and queue[0][0] <= self.now >= self._held_until[peer, process.name]:
-                is_due |= self._receive(process, link)
-        if is_due:
-            self._run_round(process)
+        self._perform(process, self._end_write_and_step)
 
-    def _receive(self, process: Process, link: _Link) -> bool:
-        node, sender, queue = process.node, link.sender, link.queue
-        peer, directory, is_due = sender.name, sender.node.directory.id, False
-        while queue and queue[0][0] <= self.now:
-            if (message := queue.popleft()[1]) is None:
-                self._close(process, peer)
-                return True
-            node.guard.observe_messages(peer, (message,))
-            process.timing.before_receive(peer, message)
-            is_due |= node.kernel.receive(peer, message)
-            process.safety.after_receive(peer, directory, message)
-            process.timing.after_receive(peer, message)
-            self._check_evidence(node, sender, rollbacks.list_forgetful_positions(message))
-            if isinstance(message, messages.Vote) and message.term == sender.kernel.term:
-                rollbacks.check_evidence_is_written(node, sender.node)
-        if link.is_full and not queue:
+    def _end_write_and_step(self, process: Process) -> None:
+        process.last_sent = None
+        if process.node.journal.write_ends_at <= self.now:
+            process.node.journal.end_write()
+            process.round_at = self.now
+        super()._step(process)
+
+    def _deliver(self, link: Link[Process], message: messages.Message) -> bool:
+        process, sender = link.receiver, link.sender
+        node, peer = process.node, sender.name
+        node.guard.observe_messages(peer, (message,))
+        process.timing.before_receive(peer, message)
+        is_due = node.kernel.receive(peer, message)
+        process.safety.after_receive(peer, sender.node.directory.id, message)
+        process.timing.after_receive(peer, message)
+        self._check_evidence(node, sender, rollbacks.list_forgetful_positions(message))
+        if isinstance(message, messages.Vote) and message.term == sender.kernel.term:
+            rollbacks.check_evidence_is_written(node, sender.node)
+        if link.is_full and not link.queue:
             link.is_full = False
-            if self.running.get(peer) is sender and process.name in sender.outgoing:
+            if self.are_connected(peer, process.name):
                 self.call(sender, lambda each: each.kernel.resume_peer(process.name))
         return is_due
 
@@ -362,11 +313,10 @@ class KernelCluster:
         process.kernel.run_housekeeping()
         process.timing.check_timeouts()
         process.housekeeping_at = node.now + scheduler.JOURNAL_TIMER_SECONDS
-        for peer, (receiver, link) in process.outgoing.items():
+        for peer, link in process.outgoing.items():
             is_idle = not link.queue and self._held_until[node.name, peer] <= self.now
-            is_open = self.running.get(peer) is receiver and self.are_connected(process, receiver)
-            if is_idle and is_open:
-                self._report_progress(process, receiver)
+            if is_idle and self.are_connected(node.name, peer):
+                self._report_progress(process, link.receiver)
 
     def _report_progress(self, sender: Process, receiver: Process) -> None:
         node, index = sender.node, sender.node.guard.stored_commit_index
@@ -384,50 +334,28 @@ class KernelCluster:
         node = current if current.directory.id == directory else sender.node
         rollbacks.check_evidence(witness, node, self.history, forgetful)
 
-    def _schedule(self, process: Process) -> None:
-        at = min(process.round_at, process.node.journal.write_ends_at)
-        for peer, link in process.incoming.items():
-            if link.queue:
-                at = min(at, max(link.queue[0][0], self._held_until[peer, process.name]))
-        process.wake_at = max(at, process.node.now)
-
     # The network.
 
     def _send(self, process: Process, peer: str, batch: Sequence[messages.Message]) -> None:
         for message in batch:
             process.safety.on_send(peer, message)
             process.timing.on_send(peer, message)
-        process.last_sent = batch[-1]
-        if peer not in process.outgoing:
-            return
-        receiver, link = process.outgoing[peer]
-        queue, settings = link.queue, self.settings
-        at = max(process.node.now + self.latency_seconds, queue[-1][0] if queue else 0.0)
-        for message in batch:
-            at += settings.message_seconds
             wire = msgpack.unpackb(msgpack.packb(messages.encode(message)))
-            if messages.decode(wire, settings.entry_bytes_max) != message:
+            if messages.decode(wire, self.settings.entry_bytes_max) != message:
                 raise Violation(f"codec: {message} changes on the wire")
-            queue.append((at, message))
-        if len(queue) >= settings.buffered_messages_max and not link.is_full:
+        process.last_sent = batch[-1]
+        super()._send(process, peer, batch)
+        link = process.outgoing.get(peer)
+        if link and len(link.queue) >= self.settings.buffered_messages_max and not link.is_full:
             link.is_full = True
             process.kernel.pause_peer(peer)
             self.history.situations[Situation.FULL_SEND_BUFFER] += 1
-        self._schedule(receiver)
-
-    def _close(self, process: Process, peer: str) -> None:
-        """Close one end of a connection. The other end learns of it after the messages in flight."""
-        if process.incoming.pop(peer, None) is None:
-            return
-        receiver, link = process.outgoing.pop(peer)
-        link.queue.append((max(process.node.now, self.now) + self.latency_seconds, None))
-        self._schedule(receiver)
-        process.node.guard.on_peer_disconnected()
-        self.call(process, lambda each: self._report_connection(each, peer, is_open=False))
 
     def _report_connection(self, process: Process, peer: str, *, is_open: bool) -> None:
+        if not is_open:
+            process.node.guard.on_peer_disconnected()
         process.timing.before_connection_change(peer, is_open=is_open)
-        (process.kernel.on_peer_connected if is_open else process.kernel.on_peer_disconnected)(peer)
+        self.call(process, partial(super()._report_connection, peer=peer, is_open=is_open))
 
     def _connect(self, one: Process, other: Process) -> None:
         """Run the handshake of `raft.transport`. A connection that both sides accept replaces an older one."""
@@ -446,31 +374,25 @@ class KernelCluster:
             node.registry.on_peer_accepted(peer.name, identities[side], verdicts[1 - side])
             if not node.guard.on_peer_accepted(peer.name, peer.directory.id, runs[side]):
                 raise Violation(f"false accusation: {node.name} rejects {runs[side]}")
-        for sender, receiver in ((one, other), (other, one)):
-            receiver.incoming[sender.name] = link = _Link(sender)
-            sender.outgoing[receiver.name] = receiver, link
-        self.call(one, lambda each: self._report_connection(each, other.name, is_open=True))
-        self.call(other, lambda each: self._report_connection(each, one.name, is_open=True))
+        self._open(one, other)
 
     def _can_dial(self, one: Process, other: Process) -> bool:
         a, b = one.name, other.name
-        blocked_until = max(
-            self._cut_until[frozenset((a, b))], self._held_until[a, b], self._held_until[b, a]
-        )
+        is_held = max(self._held_until[a, b], self._held_until[b, a]) > self.now
         is_known = b in one.kernel.allowed_peers or a in other.kernel.allowed_peers
-        return is_known and blocked_until <= self.now
+        return is_known and not (is_held or self._is_cut(a, b) or self.are_connected(a, b))
 
     # Upkeep.
 
     def _run_upkeep(self) -> None:
-        self._upkeep_at = self.now + UPKEEP_SECONDS
+        self._timers[self._run_upkeep] = self.now + UPKEEP_SECONDS
         for name, (storage, start_at) in list(self._stopped.items()):
             if start_at <= self.now:
                 del self._stopped[name]
                 node = Node(storage, self.history, self.now, self._rng.random())
                 self.running[name] = Process(node, self.history)
         for one, other in itertools.combinations(self.running.values(), 2):
-            if not self.are_connected(one, other) and self._can_dial(one, other):
+            if self._can_dial(one, other):
                 self._connect(one, other)
         if self.replaced is not None and (process := self.running.get(self.replaced)) is not None:
             self._replace_node(process)

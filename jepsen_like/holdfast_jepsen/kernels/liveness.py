@@ -52,14 +52,15 @@ def converge(cluster: KernelCluster) -> Process:
             and cluster.replaced is None
             and all(
                 (each.kernel.applied_index, each.kernel.leader) == (committed.index, leader.name)
-                and (each is leader or cluster.are_connected(each, leader))
+                and (each is leader or cluster.are_connected(each.name, leader.name))
                 for each in cluster.members
             )
         )
 
     seconds = RECOVERY_SECONDS + RECOVERY_SYNCS * slowest + max(blocked, 0.0)
     _await(cluster, is_converged, seconds, "the healed cluster has not converged")
-    return _find_leader(cluster)
+    assert cluster.leader is not None
+    return cluster.leader
 
 
 def calm_down(cluster: KernelCluster) -> None:
@@ -67,12 +68,14 @@ def calm_down(cluster: KernelCluster) -> None:
     converge(cluster)
     ends = [process.node.journal.write_ends_at for process in cluster.members]
     if hang_ends := [at for at in ends if cluster.now < at < math.inf]:
-        cluster.run(max(hang_ends) - cluster.now)  # a node converges without waiting for its write
+        cluster.run_for(
+            max(hang_ends) - cluster.now
+        )  # a node converges without waiting for its write
     for _ in range(int(BACKOFF_EXPIRY_SECONDS)):
         timings = [process.kernel.timing for process in cluster.members]
         if not any(timing.backoff_ms or timing.slow_sync_ms for timing in timings):
             return
-        cluster.run(1.0)
+        cluster.run_for(1.0)
     raise Violation(f"liveness: the timeouts have not recovered: {timings}")
 
 
@@ -84,7 +87,7 @@ def propose_to_calm_cluster(cluster: KernelCluster, leader: Process) -> None:
     for _ in range(3):
         goal = leader.kernel.last_index + 1
         cluster.propose(1)
-        cluster.run(COMMIT_SECONDS)
+        cluster.run_for(COMMIT_SECONDS)
         if late := [each.name for each in cluster.members if each.kernel.applied_index < goal]:
             raise Violation(f"liveness: {late} have not applied entry {goal} in {COMMIT_SECONDS} s")
 
@@ -98,7 +101,7 @@ def isolate_follower(cluster: KernelCluster, leader: Process) -> None:
 
 def disconnect_follower(cluster: KernelCluster, leader: Process) -> None:
     """Close one follower's connection to the leader, and check that the leader is not deposed."""
-    cluster.disconnect(leader.name, _list_followers(cluster, leader)[0].name, 0.5)
+    cluster.cut_link(leader.name, _list_followers(cluster, leader)[0].name, 0.5)
     _check_leader_stays(cluster, leader, 0.7, "one closed connection")
 
 
@@ -118,7 +121,7 @@ def kill_leader(cluster: KernelCluster, leader: Process) -> None:
 def isolate_leader(cluster: KernelCluster, leader: Process) -> None:
     """Partition the leader, and check that it steps down within its configured timeout and that a new leader is elected."""
     cluster.isolate(leader.name, FAILOVER_SECONDS)
-    cluster.run(leader.node.config.election_s[1] + 2 * leader.node.config.heartbeat_s)
+    cluster.run_for(leader.node.config.election_s[1] + 2 * leader.node.config.heartbeat_s)
     if leader.kernel.is_leader:
         raise Violation(f"liveness: {leader.name} still leads a second after it was cut off")
     _await_successor(cluster, leader, FAILOVER_SECONDS, "a partition")
@@ -130,10 +133,10 @@ def deliver_stale_acks(cluster: KernelCluster, leader: Process) -> None:
     The leader must date each acknowledgement by when it sent the append, not by when the acknowledgement arrived.
     """
     cluster.isolate(leader.name, 0.65, outbound=False)
-    cluster.run(0.11)
+    cluster.run_for(0.11)
     for process in _list_followers(cluster, leader):
         cluster.freeze(process, 2.2)
-    cluster.run(2.15)  # three response times, and two heartbeats
+    cluster.run_for(2.15)  # three response times, and two heartbeats
     if leader.kernel.is_leader:
         raise Violation(f"liveness: {leader.name} still leads on stale acknowledgements")
 
@@ -142,7 +145,7 @@ def transfer_leadership(cluster: KernelCluster, leader: Process) -> None:
     """Transfer leadership under load while one follower lags, and check that this takes less than a heartbeat interval."""
     cluster.isolate(_list_followers(cluster, leader)[0].name, 0.2)
     cluster.propose(1)
-    cluster.run(COMMIT_SECONDS)
+    cluster.run_for(COMMIT_SECONDS)
     cluster.propose(20)
     cluster.call(leader, lambda process: process.kernel.transfer_leadership())
     _await_successor(cluster, leader, TRANSFER_SECONDS, "a transfer")
@@ -172,10 +175,10 @@ def stall_leader(cluster: KernelCluster, leader: Process) -> None:
     Meanwhile it must commit without waiting for its own disk, and afterwards follow its successor while it stores the new term.
     """
     leader.node.storage.sync_seconds = 0.32
-    cluster.run(0.6, until=lambda _: leader.node.journal.write_in_flight)
+    cluster.run_for(0.6, until=lambda _: leader.node.journal.write_in_flight)
     _await_commit(cluster, leader, leader.kernel.last_index + 1, COMMIT_SECONDS)
     _check_slow_disk_transfer(cluster, leader, 2.5)
-    cluster.run(COMMIT_SECONDS)
+    cluster.run_for(COMMIT_SECONDS)
     if leader.kernel.leader in (None, leader.name) or leader.node.journal.is_vote_durable:
         raise Violation(f"liveness: {leader.name} stored the new term before it knew its successor")
 
@@ -191,7 +194,7 @@ def hang_leader_among_slow_disks(cluster: KernelCluster, leader: Process) -> Non
     """Let a write of the leader hang while all disks are slow, and check that one election suffices to replace it."""
     for process in cluster.members:
         process.node.storage.sync_seconds = 0.3
-    cluster.run(2.0)
+    cluster.run_for(2.0)
     leader.node.hang_seconds, elections = 10.0, cluster.history.situations[Situation.ELECTION]
     _await_successor(cluster, leader, 5.0, "a hung write")
     if cluster.history.situations[Situation.ELECTION] > elections + 1:
@@ -213,7 +216,7 @@ def slow_down_every_leader(cluster: KernelCluster, leader: Process) -> None:
                 0.32 if process is leader else cluster.settings.sync_seconds
             )
         term = leader.kernel.term
-        successor = cluster.run(2.5, until=partial(_leads_after, term))
+        successor = cluster.run_for(2.5, until=partial(_leads_after, term))
         if successor is None:
             return
         leader = successor
@@ -230,7 +233,7 @@ def stall_quorum(cluster: KernelCluster, leader: Process) -> None:
     """Slow down all disks but one follower's, and check that no leadership transfer starts, as it would need slow voters."""
     for process in (leader, *_list_followers(cluster, leader)[1:]):
         process.node.storage.sync_seconds = 1.0
-    cluster.run(8.0)
+    cluster.run_for(8.0)
     if any(process.kernel.stats.slow_disk_transfers for process in cluster.members):
         raise Violation("liveness: a leader handed over without a quorum of fast voters")
 
@@ -260,7 +263,7 @@ def stall_followers(cluster: KernelCluster, leader: Process) -> None:
     for process in _list_followers(cluster, leader):
         process.node.storage.sync_seconds = 1.0
     _check_leader_stays(cluster, leader, 2.5, "slow followers")
-    if cluster.run(2.0, until=lambda _: not leader.kernel.is_leader):
+    if cluster.run_for(2.0, until=lambda _: not leader.kernel.is_leader):
         raise Violation(f"liveness: {leader.name} keeps stepping down for slow followers")
 
 
@@ -268,7 +271,7 @@ def fail_over_on_slow_disks(cluster: KernelCluster, leader: Process) -> None:
     """Kill the leader, and check that a new one is elected although syncing a vote outlasts the configured election timeout."""
     for process in cluster.members:
         process.node.storage.sync_seconds = 0.5
-    cluster.run(2.0)
+    cluster.run_for(2.0)
     cluster.crash(cluster.leader or leader, 60.0, is_kill=True)
     _await_successor(cluster, leader, 60 * 0.5, "a kill on slow disks")
 
@@ -308,7 +311,7 @@ EXPERIMENTS: Final = (
 def _await(
     cluster: KernelCluster, condition: Callable[[Process], bool], seconds: float, failure: str
 ) -> None:
-    if cluster.run(seconds, until=condition) is None:
+    if cluster.run_for(seconds, until=condition) is None:
         states = {
             name: (each.kernel.term, each.kernel.leader, each.kernel.applied_index)
             for name, each in sorted(cluster.running.items())
@@ -347,16 +350,10 @@ def _check_leader_stays(
     cluster: KernelCluster, leader: Process, seconds: float, cause: str
 ) -> None:
     term, index = leader.kernel.term, cluster.history.committed.index
-    if cluster.run(seconds, until=lambda process: process.kernel.term > term):
+    if cluster.run_for(seconds, until=lambda process: process.kernel.term > term):
         raise Violation(f"liveness: {leader.name} was deposed after {cause}")
     if cluster.history.committed.index == index:
         raise Violation(f"liveness: {leader.name} has committed nothing after {cause}")
-
-
-def _find_leader(cluster: KernelCluster) -> Process:
-    leader = cluster.leader
-    assert leader is not None
-    return leader
 
 
 def _list_followers(cluster: KernelCluster, leader: Process) -> list[Process]:

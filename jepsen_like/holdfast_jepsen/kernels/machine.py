@@ -94,19 +94,19 @@ class KernelMachine(RuleBasedStateMachine):
 
         Keep this rule cheap. Hypothesis sorts rules by argument count and name, and its first example only repeats the first rule.
         """
-        self.cluster.run(0.002)
+        self.cluster.run_for(0.002)
 
     @rule(seconds=DURATIONS)
     def wait(self, seconds: float) -> None:
         """Run the cluster for `seconds` of virtual time without injecting a new fault."""
-        self.cluster.run(seconds)
+        self.cluster.run_for(seconds)
 
     @precondition(lambda self: self.cluster.leader)
     @rule(count=st.sampled_from((1, 12)), pause=PAUSES)
     def propose(self, count: int, pause: float) -> None:
         """Give a burst of proposals to every leader."""
         self.cluster.propose(count)
-        self.cluster.run(pause)
+        self.cluster.run_for(pause)
 
     # The network.
 
@@ -120,18 +120,18 @@ class KernelMachine(RuleBasedStateMachine):
         """Delay a node's incoming messages, outgoing messages or both for `seconds`, then run the cluster for `pause` seconds."""
         name = self._find(who).name
         self.cluster.isolate(name, seconds, inbound=direction != "out", outbound=direction != "in")
-        self.cluster.run(pause)
+        self.cluster.run_for(pause)
 
     @rule(sender=TARGETS, receiver=TARGETS, seconds=DURATIONS)
     def hold_link(self, sender: str, receiver: str, seconds: float) -> None:
         """Delay all messages from `sender` to `receiver` for `seconds`, without closing their connection."""
-        self.cluster.hold(self._find(sender).name, self._find(receiver).name, seconds)
+        self.cluster.pause_link(self._find(sender).name, self._find(receiver).name, seconds)
 
     @rule(one=TARGETS, other=TARGETS, seconds=DURATIONS, pause=PAUSES)
     def disconnect(self, one: str, other: str, seconds: float, pause: float) -> None:
         """Close the connection between two nodes for `seconds`, then run the cluster for `pause` seconds."""
-        self.cluster.disconnect(self._find(one).name, self._find(other).name, seconds)
-        self.cluster.run(pause)
+        self.cluster.cut_link(self._find(one).name, self._find(other).name, seconds)
+        self.cluster.run_for(pause)
 
     @rule(seconds=st.sampled_from((0.001, 0.03, 0.15, 0.3)))
     def set_latency(self, seconds: float) -> None:
@@ -144,32 +144,32 @@ class KernelMachine(RuleBasedStateMachine):
     def set_disk(self, who: str, seconds: float, pause: float) -> None:
         """Make each disk sync of a node take about `seconds`, then run the cluster for `pause` seconds."""
         self._find(who).node.storage.sync_seconds = seconds
-        self.cluster.run(pause)
+        self.cluster.run_for(pause)
 
     @rule(who=TARGETS, strike=STRIKES, seconds=DURATIONS, pause=PAUSES)
     def strike(self, who: str, strike: str, seconds: float, pause: float) -> None:
         """Inject the fault `strike` (a crash, a partition or a hung sync) into a node, then let `pause` seconds pass."""
         self._strike(self._find(who), strike, seconds)
-        self.cluster.run(pause)
+        self.cluster.run_for(pause)
 
     @rule(who=TARGETS, seconds=DURATIONS)
     def freeze(self, who: str, seconds: float) -> None:
         """Pause a node for `seconds`, as SIGSTOP does, and run the rest of the cluster meanwhile."""
         self.cluster.freeze(self._find(who), seconds)
-        self.cluster.run(seconds)
+        self.cluster.run_for(seconds)
 
     @rule(who=TARGETS, point=st.sampled_from(CutPoint), pause=PAUSES)
     def cut_power_in_next_sync(self, who: str, point: CutPoint, pause: float) -> None:
         """Let a node's power fail inside its current or next write."""
         self._find(who).node.journal.cut_point = point
-        self.cluster.run(pause)
+        self.cluster.run_for(pause)
 
     @rule(pause=PAUSES)
     def cut_all_power(self, pause: float) -> None:
         """Cut the power of all nodes at once."""
         for process in list(self.cluster.running.values()):
             self.cluster.crash(process, 0.0)
-        self.cluster.run(pause)
+        self.cluster.run_for(pause)
 
     @rule(who=TARGETS)
     def take_snapshot(self, who: str) -> None:
@@ -201,11 +201,11 @@ class KernelMachine(RuleBasedStateMachine):
         if event == "snapshot":
             # Each response waits for the write in flight, so the write must start after the last.
             self._compact_behind(process)
-            cluster.run(0.3, until=lambda _: isinstance(process.last_sent, SnapshotResponse))
+            cluster.run_for(0.3, until=lambda _: isinstance(process.last_sent, SnapshotResponse))
             self.take_snapshot("focus")
         else:
             cluster.propose(2)
-        cluster.run(0.02)
+        cluster.run_for(0.02)
         if event == "compaction":
             self.take_snapshot("focus")
         elif event == "election":
@@ -223,11 +223,11 @@ class KernelMachine(RuleBasedStateMachine):
         cluster, leader = self.cluster, self._find("leader")
         self._prolong_next_write(leader, 0.6)
         for name in cluster.names:
-            cluster.disconnect(leader.name, name, 0.3)
+            cluster.cut_link(leader.name, name, 0.3)
         cluster.propose(3)
-        cluster.run(0.5)
+        cluster.run_for(0.5)
         if has_ended:
-            cluster.run(0.3, until=lambda _: leader.node.journal.finished_write)
+            cluster.run_for(0.3, until=lambda _: leader.node.journal.finished_write)
         self.strike("focus", strike, 0.05, 0.0)
 
     @precondition(lambda self: self.cluster.leader)
@@ -271,22 +271,22 @@ class KernelMachine(RuleBasedStateMachine):
         """
         cluster, first, second = self.cluster, self._find("leader"), self._find(rival)
         witness = self._find("last follower" if rival == "first follower" else "first follower")
-        cluster.hold(witness.name, first.name, 4.0)
+        cluster.pause_link(witness.name, first.name, 4.0)
         cluster.propose(entries)
-        cluster.run(0.03)
+        cluster.run_for(0.03)
         current, successor = first, second
         for delay in delays:
             cluster.propose(entries)
             for name in cluster.names:
                 if name != witness.name or current is not first:
-                    cluster.disconnect(current.name, name, 0.0 if name == successor.name else 0.2)
-            cluster.hold(current.name, witness.name, 0.3)
-            cluster.hold(current.name, successor.name, 0.3)
+                    cluster.cut_link(current.name, name, 0.0 if name == successor.name else 0.2)
+            cluster.pause_link(current.name, witness.name, 0.3)
+            cluster.pause_link(current.name, successor.name, 0.3)
             if not cluster.elect(successor, 1.5):
                 break
             if successor is first:
-                cluster.hold(witness.name, first.name, 0.0)
-            cluster.run(delay)
+                cluster.resume_link(witness.name, first.name)
+            cluster.run_for(delay)
             current, successor = successor, current
 
     @precondition(lambda self: self.cluster.leader)
@@ -300,46 +300,46 @@ class KernelMachine(RuleBasedStateMachine):
         cluster, leader = self.cluster, self._find("leader")
         cluster.isolate(leader.name, 0.05, outbound=False)
         cluster.propose(6)
-        cluster.run(0.04)
+        cluster.run_for(0.04)
         for name in cluster.names:
-            cluster.disconnect(leader.name, name, 1.0)
+            cluster.cut_link(leader.name, name, 1.0)
         cluster.propose(6)
-        cluster.run(0.5, until=self._describe_stage("elected"))
-        cluster.run(0.02)
+        cluster.run_for(0.5, until=self._describe_stage("elected"))
+        cluster.run_for(0.02)
         self.depose_leader_until("transfer", "elected", "nothing", 0.0)
-        cluster.run(0.02)
+        cluster.run_for(0.02)
         cluster.heal()
-        cluster.run(0.05)
+        cluster.run_for(0.05)
 
     @precondition(lambda self: self.cluster.leader)
     @rule()
     def reelect_leader(self) -> None:
         """Delay a follower's acknowledgements until the leader has been deposed and re-elected, then deliver them."""
         cluster, leader, late = self.cluster, self._find("leader"), self._find("last follower")
-        cluster.hold(late.name, leader.name, 2.0)
+        cluster.pause_link(late.name, leader.name, 2.0)
         cluster.propose(2)
-        cluster.run(0.02)
+        cluster.run_for(0.02)
         self.depose_leader_until("transfer", "elected", "nothing", 0.0)
-        cluster.run(0.02)
+        cluster.run_for(0.02)
         self._strike(self._find("leader"), "kill", 0.0)
         cluster.elect(leader, 1.0)
-        cluster.hold(late.name, leader.name, 0.0)
-        cluster.run(0.01)
+        cluster.resume_link(late.name, leader.name)
+        cluster.run_for(0.01)
 
     @rule(who=st.sampled_from(("first follower", "last follower")))
     def repeat_vote(self, who: str) -> None:
         """Let a candidate receive only one node's vote, then reconnect the two so that the vote is requested and sent again."""
         cluster = self.cluster
         self._strike(self._find("leader"), "kill", 0.3)
-        if (candidate := cluster.run(1.0, until=self._describe_stage("candidate"))) is None:
+        if (candidate := cluster.run_for(1.0, until=self._describe_stage("candidate"))) is None:
             return
         voters = [each.name for each in cluster.members if each is not candidate]
         cluster.isolate(candidate.name, 0.25, outbound=False)
         for name in voters[:1] if who == "first follower" else voters[-1:]:
-            cluster.hold(name, candidate.name, 0.0)
-            cluster.run(0.01)
-            cluster.disconnect(name, candidate.name, 0.0)
-        cluster.run(0.15)
+            cluster.resume_link(name, candidate.name)
+            cluster.run_for(0.01)
+            cluster.cut_link(name, candidate.name, 0.0)
+        cluster.run_for(0.15)
 
     @rule(times=st.integers(3, 6))
     def lose_votes(self, times: int) -> None:
@@ -347,7 +347,7 @@ class KernelMachine(RuleBasedStateMachine):
         cluster = self.cluster
         self._strike(self._find("leader"), "kill", 0.0)
         for _ in range(times):
-            candidate = cluster.run(2.0, until=self._describe_stage("candidate"))
+            candidate = cluster.run_for(2.0, until=self._describe_stage("candidate"))
             if candidate is None:
                 return
             cluster.isolate(self._focus, 0.0, outbound=False)
@@ -371,19 +371,19 @@ class KernelMachine(RuleBasedStateMachine):
         term = leader.kernel.term
         cluster.isolate(leader.name, 6.0, outbound=False)
         if meanwhile != "nothing":
-            cluster.run(0.25)
+            cluster.run_for(0.25)
             cluster.isolate(leader.name, 6.0, inbound=False)
-        cluster.run(2.0, until=lambda _: not leader.kernel.is_leader)
+        cluster.run_for(2.0, until=lambda _: not leader.kernel.is_leader)
         if meanwhile == "a long time":
-            cluster.run(2.0)
+            cluster.run_for(2.0)
         elif meanwhile != "nothing":
-            rival = cluster.run(1.0, until=lambda each: each.kernel.term > term)
+            rival = cluster.run_for(1.0, until=lambda each: each.kernel.term > term)
             if rival is not None and meanwhile != "election":
-                cluster.hold(rival.name, leader.name, 0.0)
-                cluster.run(0.02)
+                cluster.resume_link(rival.name, leader.name)
+                cluster.run_for(0.02)
         for number, name in enumerate(cluster.names):
-            cluster.hold(name, leader.name, 0.002 * number)
-            cluster.hold(leader.name, name, 0.1)
+            cluster.pause_link(name, leader.name, 0.002 * number)
+            cluster.pause_link(leader.name, name, 0.1)
         self._strike_when(
             lambda each: each is leader and each.kernel.is_leader, 0.1, strike, seconds
         )
@@ -394,13 +394,13 @@ class KernelMachine(RuleBasedStateMachine):
         """Compact the leader's log while a follower is disconnected, and inject the fault `strike` around the snapshot transfer."""
         cluster, follower = self.cluster, self._find("last follower")
         self._compact_behind(follower)
-        cluster.run(
+        cluster.run_for(
             0.2,
             until=lambda each: (
-                each.last_sent and cluster.are_connected(follower, self._find("leader"))
+                each.last_sent and cluster.are_connected(follower.name, self._find("leader").name)
             ),
         )
-        cluster.run(delay)
+        cluster.run_for(delay)
         self._focus = follower.name
         self._strike(self._find(who), strike, 0.5)
 
@@ -429,7 +429,7 @@ class KernelMachine(RuleBasedStateMachine):
                 cluster.change_members(leader, f"n{len(cluster.names) + 1}", adds=True)
             elif change != "add" and cluster.replaced is None:
                 cluster.change_members(leader, self._find(change).name, adds=False)
-        cluster.run(pause)
+        cluster.run_for(pause)
 
     @precondition(lambda self: self.cluster.leader)
     @rule(change=st.sampled_from(("add", "last follower")))
@@ -437,7 +437,7 @@ class KernelMachine(RuleBasedStateMachine):
         """Make a partitioned leader append a membership change, and make the next leader overwrite it with another change."""
         cluster, leader = self.cluster, self._find("leader")
         for name in cluster.names:
-            cluster.disconnect(leader.name, name, 0.3)
+            cluster.cut_link(leader.name, name, 0.3)
         self.change_members(["add"], "now", 0.35)
         self.change_members([change], "now", 0.1)
 
@@ -450,7 +450,7 @@ class KernelMachine(RuleBasedStateMachine):
             return  # the others are no quorum
         admissions = cluster.history.committed.admissions
         cluster.propose(1)
-        cluster.run(pause / 100)
+        cluster.run_for(pause / 100)
         cluster.lose_disk(self._find(who))
         self._strike_when(
             lambda each: (
@@ -460,7 +460,7 @@ class KernelMachine(RuleBasedStateMachine):
             strike,
             1.0,
         )
-        cluster.run(pause)
+        cluster.run_for(pause)
 
     @rule(restarts=st.booleans(), strike=st.sampled_from(("nothing", "kill", "power cut")))
     def start_older_copy(self, restarts: bool, strike: str) -> None:
@@ -478,9 +478,9 @@ class KernelMachine(RuleBasedStateMachine):
         if witness.kernel.match_index.get(original.name, 0) <= copy.journal.durable_index:
             return  # the witness has seen nothing that the copy lacks
         if strike == "kill" or (strike == "power cut" and restarts):  # only runs are synced
-            cluster.disconnect(witness.name, original.name, 0.2)
+            cluster.cut_link(witness.name, original.name, 0.2)
             self._strike(witness, strike, 0.0)
-            cluster.run(UPKEEP_SECONDS + 0.01)
+            cluster.run_for(UPKEEP_SECONDS + 0.01)
         nodes = cluster.running[original.name].node, cluster.running[witness.name].node
         rollbacks.check_copy_is_refused(copy, *nodes, cluster.history)
 
@@ -510,9 +510,9 @@ class KernelMachine(RuleBasedStateMachine):
 
     def _compact_behind(self, follower: Process) -> None:
         """Disconnect a follower briefly, and replace entries that it lacks with a snapshot on the leader."""
-        self.cluster.disconnect(self._find("leader").name, follower.name, 0.05)
+        self.cluster.cut_link(self._find("leader").name, follower.name, 0.05)
         self.cluster.propose(3)
-        self.cluster.run(0.04)
+        self.cluster.run_for(0.04)
         self.take_snapshot("leader")
 
     def _prolong_next_write(self, process: Process, seconds: float) -> None:
@@ -520,13 +520,13 @@ class KernelMachine(RuleBasedStateMachine):
         self._focus = process.name
         process.node.hang_seconds = 0.03  # after one slow write, none runs in place
         self.cluster.propose(1)
-        self.cluster.run(0.05)
+        self.cluster.run_for(0.05)
         process.node.hang_seconds = seconds
 
     def _strike_when(
         self, condition: Callable[[Process], bool], within: float, strike: str, seconds: float
     ) -> None:
-        if (process := self.cluster.run(within, until=condition)) is not None:
+        if (process := self.cluster.run_for(within, until=condition)) is not None:
             self._focus = process.name
             self._strike(process, strike, seconds)
 

@@ -10,8 +10,9 @@ from recording_host import RecordingHost
 
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.membership.peers import ACCEPTED, PeerRegistry
-from holdfast_jepsen.doubles.memory_cluster import Cluster, MemoryJournal, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import Cluster, MemoryJournal
 from holdfast_jepsen.doubles.memory_disk import MemoryDisk
+from holdfast_jepsen.doubles.raft_driver import DrivenProcess, VirtualClock
 
 NAMES = ("n1", "n2", "n3")
 WHERE = Path("/data")
@@ -72,7 +73,7 @@ class Gated(Cluster):
         return node
 
     def _connect(self, one: str, other: str) -> None:
-        if not {one, other} <= self.nodes.keys() or frozenset((one, other)) in self._cut:
+        if not {one, other} <= self.nodes.keys() or self._is_cut(one, other):
             return
         books = self.books[one], self.books[other]
         told = books[0].build_introduction(), books[1].build_introduction()
@@ -86,14 +87,13 @@ class Gated(Cluster):
         """Try to connect every pair of nodes that is not connected."""
         for place, one in enumerate(self.names):
             for other in self.names[place + 1 :]:
-                if (one, other) not in self._links:
+                if not self.are_connected(one, other):
                     self._connect(one, other)
 
-    def run_round_on_node(self, name: str) -> None:
-        super().run_round_on_node(name)
-        node = self.kernel(name)
-        while node.to_disconnect:
-            self._disconnect(name, node.to_disconnect.pop())
+    def _run_round(self, process: DrivenProcess) -> None:
+        super()._run_round(process)
+        while process.kernel.to_disconnect:
+            self._disconnect(process.name, process.kernel.to_disconnect.pop())
 
     def leader(self) -> str | None:
         leaders = [name for name in self.nodes if self.kernel(name).has_own_term_commit]

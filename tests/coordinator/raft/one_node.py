@@ -9,7 +9,8 @@ from recording_host import RecordingHost
 
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.core.messages import Append, Message, PreVote, Vote
-from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import MemoryJournal
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 
 SHORTEST, LONGEST, HEARTBEAT = 1.0, 2.0, 0.25
 JUST = 2**-10

@@ -19,7 +19,8 @@ from holdfast_coordinator.raft.core.messages import (
     encode,
 )
 from holdfast_coordinator.raft.membership.peers import PeerRegistry
-from holdfast_jepsen.doubles.memory_cluster import Cluster, MemoryJournal, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import Cluster, MemoryJournal
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 
 
 def through_the_codec(message: Message) -> Message:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import heapq
 import itertools
+import math
 import random
 import statistics
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 
 from recording_host import RecordingHost
@@ -15,6 +15,7 @@ from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.core.messages import Message
 from holdfast_coordinator.raft.storage.writer import JournalWrite
 from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, State
+from holdfast_jepsen.doubles.raft_driver import DrivenProcess, Link, RaftDriver, VirtualClock
 
 FAST = 0.0005
 """The seconds that a healthy disk takes for a sync; such a disk is written in place."""
@@ -45,7 +46,7 @@ class SlowJournal(MemoryJournal):
 
     def start(self, write: JournalWrite) -> None:
         self._skip_to_longest_sync(write)
-        self._node.end_write_at(self._ends_at, write)
+        self._node.write_ends_at = self._ends_at
 
     def wait(self) -> None:
         assert self.write_in_flight is not None
@@ -57,50 +58,42 @@ class SlowJournal(MemoryJournal):
     def _store(self, state: State) -> None:
         self._skip_to_longest_sync(self.write_in_flight)
         self._node.busy_until = max(self.clock(), self._ends_at)
+        self._node.write_ends_at = math.inf
         super()._store(state)
 
 
-class SlowNode:
+class SlowNode(DrivenProcess):
     """A Raft kernel whose clock runs ahead of the cluster's while it is blocked on a write."""
 
     def __init__(self, cluster: SlowCluster, name: str) -> None:
-        self.name = name
         self.sync_seconds: Callable[[], float] = lambda: FAST
-        self.is_running = True
-        self.busy_until = 0.0
-        self.round_at = float("inf")
-        self.housekeeping_at = 0.0
-        self.inbox: list[tuple[str, Message]] = []
+        self.busy_until = self.round_at = self.housekeeping_at = 0.0
+        self.write_ends_at = math.inf
         self._cluster = cluster
         self.host, self.journal = RecordingHost(), SlowJournal(self)
         peers = tuple(each for each in cluster.names if each != name)
         rng = random.Random(cluster.random.random())  # noqa: S311 - a seeded run
-        self.kernel = Kernel(
-            KernelConfig(name, peers), self.journal, self.host, clock=self.clock, rng=rng
-        )
-        for peer in peers:
-            self.kernel.on_peer_connected(peer)
+        config = KernelConfig(name, peers)
+        super().__init__(name, Kernel(config, self.journal, self.host, clock=self.clock, rng=rng))
 
     def clock(self) -> float:
         return max(self._cluster.now, self.busy_until)
 
-    def end_write_at(self, instant: float, write: JournalWrite) -> None:
-        """Schedule `write` to finish at `instant` and wake the node, unless the node has already waited for the write."""
+    @property
+    def due_at(self) -> float:
+        return min(self.round_at, self.write_ends_at)
 
-        def end() -> None:
-            if not write.has_ended:
-                write.run()
-                self._cluster.wake(self, instant)
-
-        self._cluster.at(instant, end)
+    @property
+    def blocked_until(self) -> float:
+        return self.busy_until
 
 
-class SlowCluster:
+class SlowCluster(RaftDriver[SlowNode]):
     """Nodes with adjustable disks and network delay, and a client that proposes an entry every `interval` seconds."""
 
     def __init__(self, count: int = 3, *, seed: int = 0, interval: float = 0.25) -> None:
-        self.now = 1000.0
-        self.latency = 0.0005
+        super().__init__(VirtualClock())
+        self.latency_seconds = 0.0005
         self.interval = interval
         self.random = random.Random(seed)  # noqa: S311 - a seeded run
         self.names = [f"n{number}" for number in range(1, count + 1)]
@@ -108,18 +101,16 @@ class SlowCluster:
         """Nodes to which no message is delivered."""
         self.commits: list[tuple[float, float]] = []
         """The time at which a leader applied each entry, and how long after its proposal that was."""
-        self._events: list[tuple[float, int, Callable[[], None]]] = []
-        self._numbers = itertools.count()
-        self._arrivals: dict[tuple[str, str], float] = {}
         self.nodes = {name: SlowNode(self, name) for name in self.names}
-        for node in self.nodes.values():
-            self.wake(node, self.now)
+        self.running.update(self.nodes)
+        for one, other in itertools.combinations(self.nodes.values(), 2):
+            self._open(one, other)
         self._propose()
         self.run_for(2)
 
     @property
     def leader(self) -> SlowNode | None:
-        leaders = [n for n in self.nodes.values() if n.is_running and n.kernel.is_leader]
+        leaders = [n for n in self.running.values() if n.kernel.is_leader]
         return max(leaders, key=lambda node: node.kernel.term, default=None)
 
     @property
@@ -137,12 +128,13 @@ class SlowCluster:
         for node in nodes or self.nodes.values():
             node.sync_seconds = lambda: seconds
 
-    def run_for(self, seconds: float) -> None:
-        end = self.now + seconds
-        while self._events[0][0] <= end:
-            self.now, _, action = heapq.heappop(self._events)
-            action()
-        self.now = end
+    def silence(self, node: SlowNode) -> None:
+        """Stop a node for good, without closing its connections."""
+        del self.running[node.name]
+
+    def inject(self, sender: SlowNode, receiver: SlowNode, *messages: Message) -> None:
+        """Send messages in the name of `sender`."""
+        self._send(sender, receiver.name, messages)
 
     def longest_gap(self, seconds: float) -> float:
         """Run for `seconds`, and return the longest time without a commit."""
@@ -157,32 +149,24 @@ class SlowCluster:
         self.run_for(seconds)
         return max(latency for _, latency in self.commits[count:])
 
-    def at(self, instant: float, action: Callable[[], None]) -> None:
-        heapq.heappush(self._events, (instant, next(self._numbers), action))
-
     def _propose(self) -> None:
-        self.at(self.now + self.interval, self._propose)
+        self._timers[self._propose] = self.now + self.interval
         if (leader := self.leader) is not None:
             leader.host.queue.append(repr(self.now).encode())
-            self.wake(leader, self.now)
+            leader.round_at = self.now
 
-    def wake(self, node: SlowNode, instant: float) -> None:
-        instant = max(instant, node.clock())
-        if instant < node.round_at:
-            node.round_at = instant
-            self.at(instant, partial(self._run_round, node))
+    def _step(self, node: SlowNode) -> None:
+        if node.write_ends_at <= self.now:
+            node.journal.wait()
+            node.round_at = self.now
+        self._before_step = len(node.host.applied), node.kernel.commit_index
+        super()._step(node)
+
+    def _deliver(self, link: Link[SlowNode], message: Message) -> bool:
+        return link.receiver.name not in self.held and super()._deliver(link, message)
 
     def _run_round(self, node: SlowNode) -> None:
-        if node.round_at != self.now or not node.is_running:
-            return
-        kernel, applied, commit_index = (
-            node.kernel,
-            len(node.host.applied),
-            node.kernel.commit_index,
-        )
-        inbox, node.inbox = node.inbox, []
-        for peer, message in inbox:
-            kernel.receive(peer, message)
+        kernel, (applied, commit_index) = node.kernel, self._before_step
         kernel.tick()
         if not kernel.is_leader:
             node.host.queue.clear()
@@ -198,16 +182,5 @@ class SlowCluster:
         if self.now >= node.housekeeping_at:
             kernel.run_housekeeping()
             node.housekeeping_at = node.clock() + 1
-        node.round_at = float("inf")
         deadline = kernel.next_deadline()
-        self.wake(node, self.now + 1 if deadline is None else max(deadline, node.clock()) + 1e-4)
-
-    def _send(self, sender: SlowNode, peer: str, messages: Sequence[Message]) -> None:
-        link = sender.name, peer
-        at = self._arrivals[link] = max(self._arrivals.get(link, 0), sender.clock() + self.latency)
-        self.at(at, partial(self._deliver, sender.name, self.nodes[peer], messages))
-
-    def _deliver(self, sender: str, node: SlowNode, messages: Sequence[Message]) -> None:
-        if node.name not in self.held:
-            node.inbox += [(sender, message) for message in messages]
-            self.wake(node, self.now)
+        node.round_at = self.now + 1 if deadline is None else max(deadline, node.clock()) + 1e-4

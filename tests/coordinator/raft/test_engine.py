@@ -28,7 +28,7 @@ from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.scheduler import RoundScheduler
 from holdfast_coordinator.raft.transport.peer_connection import SEND_BUFFER_HIGH_BYTES
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
-from holdfast_jepsen.doubles.memory_cluster import VirtualClock
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 from kit.waiting import until
 
 pytestmark = pytest.mark.slow

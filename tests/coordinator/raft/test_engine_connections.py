@@ -25,7 +25,7 @@ from holdfast_coordinator.raft.transport.peer_network import (
     AcceptAllPeers,
     PeerNetwork,
 )
-from holdfast_jepsen.doubles.memory_cluster import VirtualClock
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 from kit.waiting import until
 
 

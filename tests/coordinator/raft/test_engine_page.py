@@ -20,7 +20,7 @@ from holdfast_coordinator.raft.core.message_filter import next_index_after_rejec
 from holdfast_coordinator.raft.core.messages import Ack, Append
 from holdfast_coordinator.raft.core.pysyncobj_adapter import Raft
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_jepsen.doubles.memory_cluster import VirtualClock
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs" / "internals" / "engine.md").read_text()

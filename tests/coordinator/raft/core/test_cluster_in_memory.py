@@ -11,7 +11,8 @@ from raft_schedules import Shielded
 from stock_pysyncobj import StockNode
 
 from holdfast_coordinator.raft.core.messages import Append, VoteRequest
-from holdfast_jepsen.doubles.memory_cluster import Cluster, MemoryJournal, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import Cluster, MemoryJournal
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 
 
 def test_three_nodes_elect_leader_and_apply_same_entries_in_order() -> None:

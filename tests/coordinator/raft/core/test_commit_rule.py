@@ -12,7 +12,8 @@ from test_deviations import ack, lead
 
 from holdfast_coordinator.raft.core.messages import Ack
 from holdfast_coordinator.raft.core.pysyncobj_adapter import KernelTransport
-from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import MemoryJournal
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 
 
 def test_replication_and_commits_go_through_pysyncobj(

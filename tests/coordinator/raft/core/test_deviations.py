@@ -32,7 +32,8 @@ from holdfast_coordinator.raft.core.messages import (
 )
 from holdfast_coordinator.raft.core.replication import COMMIT_NOTICE_DELAY_SECONDS
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, State, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, State
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 
 FOUR = ("n2", "n3", "n4", "n5")
 TWO = ("n2", "n3")

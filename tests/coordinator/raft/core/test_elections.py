@@ -6,7 +6,7 @@ import pytest
 from raft_schedules import Shielded, append, kernel, say
 
 from holdfast_coordinator.raft.core.messages import Append, TimeoutNow, VoteRequest
-from holdfast_jepsen.doubles.memory_cluster import VirtualClock
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 
 LATENCY = 0.001
 

@@ -74,7 +74,7 @@ def test_follower_ignores_leader_commit_index_until_the_leader_commits_in_its_ow
     three.crash(leader)
     heard_too_little = False
     while three.leader() is None:
-        three.cluster.run_due_rounds()
+        three.cluster.run_for(0)
         three.clock.now += 0.001
         for name in others:
             node = three.kernel(name)

@@ -232,7 +232,7 @@ class TestBackoff:
         cluster.set_disks(0.5)
         cluster.run_for(3)
         old, stale, _ = cluster.roles()
-        old.inbox.append((stale.name, VoteRequest(cluster.term + 1, 1, 0, is_transfer=True)))
+        cluster.inject(stale, old, VoteRequest(cluster.term + 1, 1, 0, is_transfer=True))
         assert cluster.longest_gap(10) < 7.5
         assert cluster.leader is old
 
@@ -243,8 +243,8 @@ class TestBackoff:
         cluster.set_disks(0.5)
         cluster.run_for(3)
         old, stale, _ = cluster.roles()
-        old.inbox.append((stale.name, VoteRequest(cluster.term + 1, 1, 0)))
-        old.inbox.append((stale.name, TermNotice(cluster.term + 1)))
+        cluster.inject(stale, old, VoteRequest(cluster.term + 1, 1, 0))
+        cluster.inject(stale, old, TermNotice(cluster.term + 1))
         assert cluster.longest_gap(15) < 7.5
         assert cluster.leader is old
 
@@ -253,7 +253,7 @@ class TestBackoff:
         cluster = SlowCluster()
         cluster.set_disks(seconds)
         cluster.run_for(3 * seconds)
-        cluster.roles()[0].is_running = False
+        cluster.silence(cluster.roles()[0])
         assert cluster.longest_gap(22 * seconds) < 19 * seconds
 
     @pytest.mark.parametrize("seconds", [0.5, 2.0])
@@ -267,9 +267,9 @@ class TestBackoff:
     @pytest.mark.parametrize("latency", [0.3, 1.0])
     def test_a_slow_network_keeps_its_leader_and_can_elect_another(self, latency: float) -> None:
         cluster = SlowCluster()
-        cluster.latency = latency
+        cluster.latency_seconds = latency
         assert cluster.longest_gap(10) < 2 * latency
-        cluster.roles()[0].is_running = False
+        cluster.silence(cluster.roles()[0])
         assert cluster.longest_gap(25 * latency) < 20 * latency
 
     def test_election_timeouts_return_to_normal_when_slow_disks_recover(
@@ -287,7 +287,7 @@ class TestBackoff:
         assert {node.kernel.timing for node in cluster.nodes.values()} == {TimingStatus()}
         for event in ("disk_slow", "timeouts_backed_off", "disk_recovered", "timeouts_recovered"):
             assert caplog.messages.count(event) == 3
-        cluster.roles()[0].is_running = False
+        cluster.silence(cluster.roles()[0])
         assert cluster.longest_gap(3) < 1.3
 
     def test_one_slow_follower_delays_neither_the_quorum_check_nor_a_failover(self) -> None:
@@ -296,7 +296,7 @@ class TestBackoff:
         cluster.set_disks(1.0, slow)
         cluster.run_for(5)
         assert old.kernel.timing.backoff_ms == 0
-        old.is_running = False
+        cluster.silence(old)
         assert cluster.longest_gap(3) < 1.3
 
     def test_elections_without_a_winner_double_the_timeout(self) -> None:

@@ -26,7 +26,8 @@ from holdfast.table.operations import Acquire, Entry, Origin
 from holdfast.table.outcomes import Granted, Refused
 from holdfast_coordinator.raft.core.messages import MessageError, PreVote, Vote, validate_log_entry
 from holdfast_coordinator.raft.engine import boot_clock
-from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import MemoryJournal
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 
 TWO = ("n2", "n3")
 REGULAR, NO_OP, MEMBERSHIP, VERSION = (bytes([kind]) for kind in range(4))

@@ -9,7 +9,8 @@ from pysyncobj import FAIL_REASON
 from raft_schedules import stock, stock_append
 from stock_pysyncobj import StockNode
 
-from holdfast_jepsen.doubles.memory_cluster import Cluster, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import Cluster
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 
 NAMES = ("n1", "n2", "n3")
 

@@ -28,8 +28,8 @@ from holdfast_coordinator.raft.errors import JournalError
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
-from holdfast_jepsen.doubles.memory_cluster import VirtualClock
 from holdfast_jepsen.doubles.memory_disk import MemoryDisk
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 
 Sent = list[tuple[str, Message]]
 

@@ -38,7 +38,8 @@ from holdfast_coordinator.raft.membership.peers import (
     PeerRegistry,
     is_bootstrapped,
 )
-from holdfast_jepsen.doubles.memory_cluster import Cluster, MemoryJournal, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import Cluster, MemoryJournal
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 
 
 def schedule(cluster: Gated) -> tuple[str, str, str]:

@@ -14,7 +14,8 @@ from holdfast_coordinator.raft.core.messages import encode_members_entry
 from holdfast_coordinator.raft.errors import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.membership.peers import PEERS_FILE_NAME, HandshakeVerdict
-from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import MemoryJournal
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 
 pytestmark = pytest.mark.slow
 
@@ -172,7 +173,7 @@ def test_removed_node_learns_of_its_removal() -> None:
     cluster.change(removed, adds=False)
     cluster.live(1)
     assert removed not in cluster.kernel(removed).latest_membership.names
-    assert not any(removed in pair for pair in cluster._links)
+    assert not any(cluster.are_connected(removed, name) for name in cluster.names)
     assert cluster.kernel(removed).leader is None, "its callers have to go elsewhere"
     cluster.serves(b"E")
 

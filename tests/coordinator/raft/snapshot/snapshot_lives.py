@@ -19,8 +19,9 @@ from holdfast_coordinator.raft.snapshot.replay import build_snapshot
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
-from holdfast_jepsen.doubles.memory_cluster import Cluster, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import Cluster
 from holdfast_jepsen.doubles.memory_disk import MemoryDisk
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 
 PATH = Path("/data/node")
 CLUSTER = "c"

@@ -46,8 +46,8 @@ from holdfast_coordinator.raft.storage.journal_reader import (
     read_committed_entries,
 )
 from holdfast_jepsen.doubles.entries import encode_entry
-from holdfast_jepsen.doubles.memory_cluster import VirtualClock
 from holdfast_jepsen.doubles.memory_disk import DiskOperation
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 from kit.waiting import until
 
 pytestmark = pytest.mark.slow

@@ -26,7 +26,7 @@ from holdfast_coordinator.raft.snapshot import (
 )
 from holdfast_coordinator.raft.storage import disk, journal, journal_files
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
-from holdfast_jepsen.doubles.memory_cluster import VirtualClock
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 
 pytestmark = pytest.mark.slow
 

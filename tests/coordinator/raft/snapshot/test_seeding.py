@@ -19,8 +19,9 @@ from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.raft.storage.seeding import InitialState, seed_data_directories
-from holdfast_jepsen.doubles.memory_cluster import Cluster, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import Cluster
 from holdfast_jepsen.doubles.memory_disk import DiskOperation, MemoryDisk
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 
 pytestmark = pytest.mark.slow
 
@@ -192,7 +193,7 @@ def restored_again(seed: InitialState) -> Founding:
     seed_data_directories(seed, {"n3": place("n3")}, THREE, disk=cluster.disks["n3"])
     cluster.start("n3")
     cluster.run_for(1)
-    assert ("n1", "n3") not in cluster._links, "it has forgotten what it acknowledged"
+    assert not cluster.are_connected("n1", "n3"), "it has forgotten what it acknowledged"
     return cluster
 
 

@@ -21,7 +21,8 @@ from pysyncobj.node import Node
 from pysyncobj.serializer import Serializer
 from pysyncobj.transport import Transport
 
-from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import MemoryJournal
+from holdfast_jepsen.doubles.raft_driver import VirtualClock
 
 
 class _Wire(Transport):  # type: ignore[misc]

@@ -113,7 +113,7 @@ def test_slow_snapshot_transfer_triggers_no_election() -> None:
     other = next(name for name in nodes.names if name not in (leader, away))
     nodes.crash(other)
     term = nodes.lives[leader].kernel.term
-    nodes.cluster.LATENCY_SECONDS = 0.05
+    nodes.cluster.latency_seconds = 0.05
     nodes.cluster.heal_all()
     nodes.cluster.run_for(1.5)
     assert nodes.lives[away].kernel.applied_index < nodes.lives[leader].kernel.last_index
@@ -129,7 +129,7 @@ def test_transfer_completes_while_leader_takes_newer_snapshots() -> None:
     """
     nodes, leader, away = behind(entries=200)
     life = nodes.lives[leader]
-    nodes.cluster.LATENCY_SECONDS = 0.05
+    nodes.cluster.latency_seconds = 0.05
     nodes.cluster.heal_all()
     for number in range(100):
         nodes.propose(leader, b"during %d" % number)
@@ -210,7 +210,7 @@ def test_out_of_order_chunks_are_dropped_and_requested_again() -> None:
     nodes, leader, away = behind()
     nodes.cluster.heal_all()
     nodes.cluster.pause_link(leader, away)
-    link = nodes.cluster._links[(leader, away)]
+    link = nodes.cluster.running[leader].outgoing[away].queue
     shuffled = 0
     for _ in range(200):
         nodes.cluster.run_for(0.12)
