@@ -153,6 +153,7 @@ class KernelCluster(RaftDriver[Process]):
         """Call `action` on a node as soon as any sync or pause that blocks the node ends, and schedule the node's next tick."""
         process.round_at = self.now
         self._perform(process, action)
+        self._schedule(process)
 
     def _perform(self, process: Process, action: Callable[[Process], object]) -> None:
         process.node.now = max(process.node.now, self.now)
@@ -163,7 +164,6 @@ class KernelCluster(RaftDriver[Process]):
             self.crash(process, RESTART_SECONDS)
         else:
             process.safety.after_step()
-            self._schedule(process)
 
     # Faults.
 
