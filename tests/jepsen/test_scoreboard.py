@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from holdfast_jepsen.command import main
-from holdfast_jepsen.mutation.scoreboard import runner, unit_tested_mutants
+from holdfast_jepsen.mutation.scoreboard import runner
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME, MUTANTS
 from holdfast_jepsen.mutation.scoreboard.pytest_plugin import is_kill
 from holdfast_jepsen.mutation.scoreboard.runner import find_killing_seed
@@ -27,6 +27,7 @@ FOUND_WITHIN = {
 """Seeds, for the mutants that are quick to find; the others are left to the whole scoreboard."""
 pytestmark = pytest.mark.timeout(300)
 ROOT = Path(__file__).parents[2]
+ONE_BY_ONE = next(each for each in UNIT_TESTED_MUTANTS if each.name == "one-by-one")
 
 
 @pytest.mark.slow
@@ -76,14 +77,12 @@ def test_every_test_referenced_by_the_mutant_scoreboard_exists(test: str) -> Non
 
 
 def test_mutant_patch_is_applied_and_reverted() -> None:
-    for mutant in UNIT_TESTED_MUTANTS:
-        if mutant.patch is None:
-            continue
-        owner, name, value = mutant.patch
-        before = owner.__dict__[name]
-        with mutant.applied():
-            assert owner.__dict__[name] is value
-        assert owner.__dict__[name] is before
+    for mutant in (*MUTANTS, *UNIT_TESTED_MUTANTS):
+        for owner, name, value in mutant.patches:
+            before = owner.__dict__[name]
+            with mutant.applied():
+                assert owner.__dict__[name] is value
+            assert owner.__dict__[name] is before
 
 
 def test_test_error_does_not_count_as_killed_mutant(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,8 +100,8 @@ def test_test_error_does_not_count_as_killed_mutant(monkeypatch: pytest.MonkeyPa
     def breaks(*tests: str, mutant: str) -> bool:
         raise RuntimeError(f"{tests[0]} cannot be run")
 
-    monkeypatch.setattr(unit_tested_mutants, "passes", breaks)
-    row = runner.score_by_test(unit_tested_mutants.by_name()["one-by-one"], passes_without=True)
+    monkeypatch.setattr(runner, "passes", breaks)
+    row = runner.score_by_test(ONE_BY_ONE, passes_without=True)
     assert not row.found
     assert row.why.endswith(" cannot be run")
 
@@ -114,5 +113,4 @@ def test_unknown_mutant_name_exits_2(capsys: pytest.CaptureFixture[str]) -> None
 
 @pytest.mark.slow
 def test_unit_test_assigned_to_a_mutant_fails_with_the_mutant_and_passes_without_it() -> None:
-    mutant = unit_tested_mutants.by_name()["one-by-one"]
-    assert unit_tested_mutants.is_killed(mutant)
+    assert runner.score_by_test(ONE_BY_ONE, passes_without=False).found

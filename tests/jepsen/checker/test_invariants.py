@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -28,16 +27,9 @@ def watch() -> RaftInvariants:
     return RaftInvariants(NAMES, lambda what: None)
 
 
-def patched(owner: type, name: str, value: Any) -> AbstractContextManager[None]:
-    """Return a context manager that patches an attribute in the same way as a scoreboard mutant."""
-    from holdfast_jepsen.mutation.scoreboard.mutants import _patched
-
-    return _patched(owner, name, value)
-
-
 def run_with(owner: type, name: str, value: Any) -> RunResult:
     """Run a short simulation without power failures, with one attribute patched."""
-    around = lambda: patched(owner, name, value)  # noqa: E731 - as the scoreboard's
+    around = lambda: mock.patch.object(owner, name, value)  # noqa: E731 - as the scoreboard's
     return run(1, run_options=RunOptions(plan=QUIET_RUN, around=around, pace=1), fault_seconds=2.0)
 
 

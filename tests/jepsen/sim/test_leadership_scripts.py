@@ -50,7 +50,7 @@ def test_unmodified_cluster_passes_every_scripted_leadership_fault():
 @pytest.mark.parametrize("mutant", SCENARIO_MUTANTS + WRITE_MUTANTS, ids=lambda each: each.name)
 def test_each_scripted_leadership_fault_detects_the_mutant_it_targets(mutant):
     kind, symptom = MUTANT_SCRIPTS[mutant.name]
-    with mock.patch.object(mutant.owner, mutant.attribute, mutant.value):
+    with mutant.applied():
         result = run_scripts((kind,), 4.0)
     assert any(symptom in reason for reason in result.reasons), result.reasons
 

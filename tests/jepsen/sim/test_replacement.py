@@ -17,9 +17,9 @@ def test_clients_whose_address_leads_to_two_clusters_charge_everybody_once():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda each: each.name)
-def test_mistake_in_the_comparison_of_clusters_charges_somebody_twice(mutant, monkeypatch):
-    monkeypatch.setattr(mutant.owner, mutant.attribute, mutant.value)
-    assert "charged 2 times" in check_replacements(0)[0]
+def test_mistake_in_the_comparison_of_clusters_charges_somebody_twice(mutant):
+    with mutant.applied():
+        assert "charged 2 times" in check_replacements(0)[0]
 
 
 @pytest.mark.slow

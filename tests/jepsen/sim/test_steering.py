@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
 from holdfast_jepsen.mutation.scoreboard.runner import find_killing_seed
-from holdfast_jepsen.mutation.scoreboard.steered_mutants import STEERED_MUTANTS, SteeredMutant
+from holdfast_jepsen.mutation.scoreboard.steered_mutants import STEERED_MUTANTS
 from holdfast_jepsen.nemesis.schedule import STEERED_KINDS
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import run
@@ -39,8 +40,8 @@ def test_runs_with_scripted_faults_reach_every_rare_raft_scenario_within_three_s
 
 @pytest.mark.parametrize("mutant", STEERED_MUTANTS, ids=lambda each: each.name)
 def test_runs_with_scripted_faults_detect_the_mutant_that_each_script_targets(
-    mutant: SteeredMutant,
+    mutant: Mutant,
 ) -> None:
     seed, why = find_killing_seed(BY_NAME[mutant.name], 5, fault_seconds=5.0)
     assert seed is not None, f"{mutant.name} survived"
-    assert any(symptom in why for symptom in SYMPTOMS[mutant.kind]), why
+    assert any(symptom in why for symptom in SYMPTOMS[mutant.options["kinds"][0]]), why

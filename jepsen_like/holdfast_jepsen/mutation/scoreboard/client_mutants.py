@@ -5,6 +5,7 @@ Each mutant names the simulator scenario in `sim/reach/` that must detect it.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -20,7 +21,7 @@ from holdfast.sessions import session
 from holdfast.sessions.known_cluster import KnownCluster
 from holdfast.sessions.pool import SessionPool
 from holdfast.sessions.request_ids import RequestIdAllocator
-from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
+from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
 from holdfast_jepsen.sim.checker.overload import CAPACITY
 from holdfast_jepsen.sim.reach.overload import OVERLOAD
 
@@ -65,25 +66,26 @@ def _keep_place_of_last_try(waiter: Waiter, *, is_granted: bool) -> None:
     _end_wait(waiter, is_granted=is_granted)
 
 
+_mutant = partial(Mutant, weakens="client")
 CLIENT_MUTANTS: Final = (
-    AttributeMutant("hedge-refusal-is-final", "a refused hedge counts as definite while the first try is open",
-           Requester, "_conclude", _conclude_without_open_tries, "hedged-locks"),
-    AttributeMutant("settles-open-requests", "a client settles request ids whose outcome it does not know",
-           RequestIdAllocator, "settled_before", lambda _, request_id: request_id - 1, "hedged-locks"),
-    AttributeMutant("direct-try-forgotten", "the event loop forgets the unanswered try of a direct stream",
-           driver.BlockingDriver, "_exchange", _forget_unanswered_acquire, "blocking-threads"),
-    AttributeMutant("direct-lease-from-receipt", "a lease counts from the response on a direct stream",
-           driver.BlockingDriver, "_exchange", _exchange_and_restart_lease, "blocking-threads"),
-    AttributeMutant("cluster-forgotten", "a client does not remember its cluster",
-           KnownCluster, "learn", lambda *_: None, "hedged-payments"),
-    AttributeMutant("session-at-two-clusters", "a client keeps a first session that another cluster may have opened too",
-           SessionPool, "_send", _send_and_forget_other_tries, "hedged-payments"),
-    AttributeMutant("place-leaked", "an acquire whose wait has ended in a line keeps its place",
-           Waiter, "end", _keep_place_of_last_try, OVERLOAD),
-    AttributeMutant("finishing-last", "releases and completions queue behind new acquires",
-           session, "FINISHING", NEW, OVERLOAD),
-    AttributeMutant("admission-unbounded", "every request gets a place at once",
-           core, "_choose_capacity", lambda _: CAPACITY._replace(places=10_000), OVERLOAD),
-    AttributeMutant("silence-ignored", "in an outage, each queued call waits for a place and then for its own timeout",
-           Admission, "note_silence", lambda *_: None, OVERLOAD),
+    _mutant("hedge-refusal-is-final", "a refused hedge counts as definite while the first try is open",
+            (Requester, "_conclude", _conclude_without_open_tries), scenario="hedged-locks"),
+    _mutant("settles-open-requests", "a client settles request ids whose outcome it does not know",
+            (RequestIdAllocator, "settled_before", lambda _, request_id: request_id - 1), scenario="hedged-locks"),
+    _mutant("direct-try-forgotten", "the event loop forgets the unanswered try of a direct stream",
+            (driver.BlockingDriver, "_exchange", _forget_unanswered_acquire), scenario="blocking-threads"),
+    _mutant("direct-lease-from-receipt", "a lease counts from the response on a direct stream",
+            (driver.BlockingDriver, "_exchange", _exchange_and_restart_lease), scenario="blocking-threads"),
+    _mutant("cluster-forgotten", "a client does not remember its cluster",
+            (KnownCluster, "learn", lambda *_: None), scenario="hedged-payments"),
+    _mutant("session-at-two-clusters", "a client keeps a first session that another cluster may have opened too",
+            (SessionPool, "_send", _send_and_forget_other_tries), scenario="hedged-payments"),
+    _mutant("place-leaked", "an acquire whose wait has ended in a line keeps its place",
+            (Waiter, "end", _keep_place_of_last_try), scenario=OVERLOAD),
+    _mutant("finishing-last", "releases and completions queue behind new acquires",
+            (session, "FINISHING", NEW), scenario=OVERLOAD),
+    _mutant("admission-unbounded", "every request gets a place at once",
+            (core, "_choose_capacity", lambda _: CAPACITY._replace(places=10_000)), scenario=OVERLOAD),
+    _mutant("silence-ignored", "in an outage, each queued call waits for a place and then for its own timeout",
+            (Admission, "note_silence", lambda *_: None), scenario=OVERLOAD),
 )  # fmt: skip

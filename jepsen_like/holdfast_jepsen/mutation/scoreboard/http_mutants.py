@@ -5,10 +5,12 @@ The workload `plain-http` must detect each, without help from the reference mode
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final
 
 from holdfast.table.refused_acquires import RefusedAcquires
-from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
+from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
+from holdfast_jepsen.workload.catalog import PLAIN_HTTP
 
 _remember = RefusedAcquires.remember
 
@@ -25,9 +27,10 @@ def _remember_only(*, early_cancels: bool) -> Any:
     return remember
 
 
+_mutant = partial(Mutant, weakens="G9", workload=PLAIN_HTTP, model_checked_share=0.0)
 HTTP_MUTANTS: Final = (
-    AttributeMutant("refusal-forgotten", "a late copy of a refused acquire with an implicit session is granted",
-                    RefusedAcquires, "remember", _remember_only(early_cancels=True)),
-    AttributeMutant("early-cancel-forgotten", "an acquire with an implicit session is granted after its cancel",
-                    RefusedAcquires, "remember", _remember_only(early_cancels=False)),
+    _mutant("refusal-forgotten", "a late copy of a refused acquire with an implicit session is granted",
+            (RefusedAcquires, "remember", _remember_only(early_cancels=True))),
+    _mutant("early-cancel-forgotten", "an acquire with an implicit session is granted after its cancel",
+            (RefusedAcquires, "remember", _remember_only(early_cancels=False))),
 )  # fmt: skip

@@ -1,16 +1,15 @@
-"""Mutants that each remove one safety rule of Raft membership changes (`raft.membership`).
-
-Each patches one attribute for the duration of a run. The `mutants` module applies them.
-"""
+"""Mutants that each remove one safety rule of Raft membership changes (`raft.membership`)."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.raft.membership.configuration import Configuration, VoterSet
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
 from holdfast_coordinator.raft.snapshot import compaction
+from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
 from holdfast_jepsen.nemesis.schedule import MEMBERSHIP_KINDS
 
 if TYPE_CHECKING:
@@ -19,22 +18,8 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.membership.configuration import Member
 
 
-@dataclass(frozen=True, slots=True)
-class MembershipMutant:
-    """A membership mutant that sets `owner.attribute` to `value`. `extra_faults` are injected along with membership changes."""
-
-    name: str
-    description: str
-    owner: Any
-    attribute: str
-    value: Any
-    extra_faults: tuple[str, ...] = ("kill-leader", "isolate-leader", "hand-over")
-
-    @property
-    def kinds(self) -> tuple[str, ...]:
-        """Return the fault kinds for the mutant's runs, weighted so that about half are membership changes."""
-        return (*MEMBERSHIP_KINDS, *MEMBERSHIP_KINDS, *self.extra_faults)
-
+_CHANGES: Final = 2 * MEMBERSHIP_KINDS
+"""Each kind twice, so that about half of the faults of a run are membership changes."""
 
 _find_change_blocker = Membership._find_change_blocker
 _update_voters = Membership._update_voters_and_allowed_peers
@@ -70,18 +55,23 @@ def _promote_without_catch_up(membership: Membership) -> None:
         )
 
 
+_mutant = partial(
+    Mutant, weakens="members", kinds=(*_CHANGES, "kill-leader", "isolate-leader", "hand-over")
+)
 MEMBERSHIP_MUTANTS: Final = (
-    MembershipMutant("two-changes-at-once", "a leader changes the members while the last change is not committed",
-         Membership, "_find_change_blocker", _ignore_blocker("another membership change is in progress")),
-    MembershipMutant("changes-too-soon", "a leader changes the members before an entry of its term is committed",
-         Membership, "_find_change_blocker", _ignore_blocker("the new leader has not committed an entry yet")),
-    MembershipMutant("newcomer-votes", "a new member votes at once", Configuration, "with_learner", _votes_at_once),
-    MembershipMutant("promoted-unseen", "a learner is promoted before catching up", Membership, "promote_learner_if_ready",
-         _promote_without_catch_up),
-    MembershipMutant("counts-when-committed", "majorities are those of the last members that are committed",
-         Membership, "_update_voters_and_allowed_peers", _counts_when_committed),
-    MembershipMutant("removes-anybody", "a leader removes itself, or a voter that the quorum needs",
-         Membership, "_check_removal", lambda membership, name: None, ("kill", "kill-minority")),
-    MembershipMutant("members-not-in-snapshots", "a snapshot omits the members",
-         compaction, "build_snapshot_payload", lambda members, state: state, ("kill", "kill-all", "lost-chunks")),
+    _mutant("two-changes-at-once", "a leader changes the members while the last change is not committed",
+            (Membership, "_find_change_blocker", _ignore_blocker("another membership change is in progress"))),
+    _mutant("changes-too-soon", "a leader changes the members before an entry of its term is committed",
+            (Membership, "_find_change_blocker", _ignore_blocker("the new leader has not committed an entry yet"))),
+    _mutant("newcomer-votes", "a new member votes at once",
+            (Configuration, "with_learner", _votes_at_once)),
+    _mutant("promoted-unseen", "a learner is promoted before catching up",
+            (Membership, "promote_learner_if_ready", _promote_without_catch_up)),
+    _mutant("counts-when-committed", "majorities are those of the last members that are committed",
+            (Membership, "_update_voters_and_allowed_peers", _counts_when_committed)),
+    _mutant("removes-anybody", "a leader removes itself, or a voter that the quorum needs",
+            (Membership, "_check_removal", lambda membership, name: None), kinds=(*_CHANGES, "kill", "kill-minority")),
+    _mutant("members-not-in-snapshots", "a snapshot omits the members",
+            (compaction, "build_snapshot_payload", lambda members, state: state),
+            kinds=(*_CHANGES, "kill", "kill-all", "lost-chunks")),
 )  # fmt: skip

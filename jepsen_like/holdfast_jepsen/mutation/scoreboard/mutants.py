@@ -6,10 +6,10 @@ and G numbers are the guarantees of ARCHITECTURE.md. Mutants that seeds do not e
 
 from __future__ import annotations
 
-import contextlib
 import heapq
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 import msgspec
 
@@ -34,6 +34,7 @@ from holdfast_jepsen.mutation.scoreboard import repair_mutants, store_mutants, t
 from holdfast_jepsen.mutation.scoreboard.client_mutants import CLIENT_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.http_mutants import HTTP_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.member_mutants import MEMBERSHIP_MUTANTS
+from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
 from holdfast_jepsen.mutation.scoreboard.once_mutants import ONCE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.outage_mutants import OUTAGE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.payment_mutants import PAYMENT_MUTANTS
@@ -41,44 +42,9 @@ from holdfast_jepsen.mutation.scoreboard.steered_mutants import SCENARIO_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.watch_mutants import WATCH_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.write_mutants import WRITE_MUTANTS
 from holdfast_jepsen.sim.client import SimClient, SimTransport
-from holdfast_jepsen.sim.options import RunOptions
-from holdfast_jepsen.sim.reach.payments import CHANGING_PAYMENTS
-from holdfast_jepsen.workload.catalog import PLAIN_HTTP
-from holdfast_jepsen.workload.once import PAYMENT
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-
-@dataclass(frozen=True, slots=True)
-class Mutant:
-    """A named, deliberate bug that the simulator must detect.
-
-    `weakens` names the guarantee, or the fix to pysyncobj, that the bug removes. `run_options` returns the options that apply it.
-    """
-
-    name: str
-    weakens: str
-    description: str
-    run_options: Callable[[], RunOptions]
-
-
-@contextlib.contextmanager
-def _patched(owner: Any, name: str, value: Any) -> Iterator[None]:
-    before = owner.__dict__[name]
-    setattr(owner, name, value)
-    try:
-        yield
-    finally:
-        setattr(owner, name, before)
-
-
-def _patch(owner: Any, name: str, value: Any, **more: Any) -> Callable[[], RunOptions]:
-    return lambda: RunOptions(around=lambda: _patched(owner, name, value), **more)
-
-
-def _client(client_class: type[SimClient], **more: Any) -> Callable[[], RunOptions]:
-    return lambda: RunOptions(client_class=client_class, **more)
+    from collections.abc import Callable
 
 
 # The engine.
@@ -118,7 +84,7 @@ def _count_votes(voters: message_filter.VoteTally, term: int, name: str) -> bool
 
 
 def _accept_without_saving(book: PeerRegistry, *handshake: Any) -> None:
-    with _patched(PeerRegistry, "_save", lambda _: None):
+    with mock.patch.object(PeerRegistry, "_save"):
         _on_peer_accepted(book, *handshake)
 
 
@@ -152,19 +118,6 @@ def _no_elections_after_term_3(election: Election) -> float:
         hasattr(replica, "raft") and replica.raft.term >= 3
     )  # pysyncobj calls this once in its constructor, before `replica.raft` exists
     return 1e9 if is_late else _election_timeout(election)
-
-
-@contextlib.contextmanager
-def _skip_identity_checks() -> Iterator[None]:
-    """Disable the disk identity checks, so that any peer with a known name may vote and acknowledge entries."""
-    with contextlib.ExitStack() as stack:
-        for name, value in (
-            ("check_peer", lambda *_: HandshakeVerdict()),
-            ("may_vote", lambda *_: True),
-            ("can_count_ack", lambda *_: True),
-        ):
-            stack.enter_context(_patched(PeerRegistry, name, value))
-        yield
 
 
 # The lock table.
@@ -209,15 +162,6 @@ def _is_last_of_each(state: Any, waiter: Any) -> bool:
     )
 
 
-@contextlib.contextmanager
-def _serves_the_latest() -> Iterator[None]:
-    with (
-        _patched(table, "_push_first_waiters_to_heap", _last_of_each),
-        _patched(table, "_is_grantable", _is_last_of_each),
-    ):
-        yield
-
-
 def _treat_retry_as_new(
     state: Any, origin: Any, operation: Any, session: Any, request: Any, out: Any
 ) -> None:
@@ -229,9 +173,9 @@ def _treat_retry_as_new(
         out.append((origin, refusal))
 
 
-_repeat: Callable[..., Any] = getattr(lock_rules, "replay_outcome")  # noqa: B009 - as `_patched` does
-_decide: Callable[..., Any] = getattr(lock_rules, "_grant_or_enqueue")  # noqa: B009 - as `_patched` does
-_is_open: Callable[[Any, Any, Any], bool] = getattr(lock_rules, "are_keys_available")  # noqa: B009 - as `_patched` does
+_repeat: Callable[..., Any] = getattr(lock_rules, "replay_outcome")  # noqa: B009 - not exported
+_decide: Callable[..., Any] = getattr(lock_rules, "_grant_or_enqueue")  # noqa: B009 - not exported
+_is_open: Callable[[Any, Any, Any], bool] = getattr(lock_rules, "are_keys_available")  # noqa: B009 - not exported
 
 
 _is_joinable = table.can_share_or_recover_key
@@ -313,98 +257,88 @@ class ClockStopsInSuspend(SimClient):
 
 
 REORDERING = ("duplicates", "supersede", "slow-links", "one-way", "isolate", "kill-leader")
-LATE = ("one-way", "isolate-leader", "slow-links", "pause-leader")
 DEPOSED = ("kill-leader", "isolate-leader", "pause-leader", "hand-over", "reset")
 ELECTIONS = ("kill", "kill-leader", "crash-at-step", "duplicates", "slow-links", "isolate-leader")
 POWER = ("power", "power-all", "crash-at-step")
 STALLS = ("pause-client", "slow-client", "cut-client", "crash-client")
 
 MUTANTS: tuple[Mutant, ...] = (
-    Mutant("truncation", "D2", "an append truncates the entries that follow it",
-           _patch(message_filter, "compare_append_with_log", _truncating, kinds=REORDERING)),
-    Mutant("journal-cleared", "D1", "a restart clears a journal that is longer than its snapshot",
-           lambda: RunOptions(settings=lambda s: replace(s, compact_after=50), around=lambda: _patched(
-               recovery, "recover_from_snapshot", _recover_clearing_journal),
-               kinds=("kill", "kill-at-point", "crash-at-step"), workload="hot-key")),
-    Mutant("suspended-clock", "D30", "a client's clock stops while its machine sleeps",
-           _client(ClockStopsInSuspend, kinds=("pause-client",), workload="short-leases")),
-    Mutant("lost-disk-votes", "D37", "a node on an empty disk votes and is counted",
-           lambda: RunOptions(around=_skip_identity_checks, kinds=("wipe", "kill-leader", "isolate-leader"))),
-    *[Mutant(each.name, "D5", each.description, _patch(each.owner, each.attribute, each.value, scenario=each.scenario))
-      for each in WRITE_MUTANTS],
-    Mutant("sync-does-nothing", "D5, G7", "fsync has no effect",
-           _patch(MemoryFile, "sync", lambda file: None, kinds=POWER)),
-    Mutant("trusts-the-cache", "D5", "a restart trusts the page cache after a failed sync",
-           _patch(JournalFiles, "_replay_segment", _trusting_the_cache, kinds=("sync-error", *POWER))),
-    Mutant("damage-unnoticed", "frames", "a frame's authentication code is not checked",
-           _patch(frames, "verify_frame", lambda key, sequence, frame: frame[frames.MAC_BYTES:], kinds=("corrupt", "kill"))),
-    Mutant("votes-forgotten", "D6", "a restart forgets the vote",
-           _patch(JournalFiles, "_open_and_replay", _forgetting_votes, size=5, kinds=ELECTIONS)),
-    Mutant("votes-counted", "D17", "duplicate votes of one node count",
-           _patch(message_filter.VoteTally, "record_vote", _count_votes, size=5, kinds=ELECTIONS)),
-    Mutant("grants-twice", "G1", "a held key is sometimes granted again",
-           _patch(lock_rules, "are_keys_available", _steal_held_keys)),
-    Mutant("one-permit-too-many", "G1", "a semaphore grants one more than its limit",
-           _patch(table, "can_share_or_recover_key", _allow_extra_permit, workload="semaphore")),
-    Mutant("newest-fence", "G2", "a reader's fence is its own token",
-           _patch(table, "fence_of", _newest_fence, workload="readers")),
-    Mutant("half-granted", "G11", "only the first of several keys is checked",
-           _patch(lock_rules, "are_keys_available", _looks_at_one_key, workload="several-keys")),
-    Mutant("done-too-short", "done", "a result is forgotten 0.9 s early",
-           _patch(holder_rules, "Closure", _short_closure, workload="done")),
-    Mutant("forgetful-trail", "watch", "some events are missing from the event log",
-           _patch(EventLog, "append", _drop_some_events)),
-    Mutant("queue-jumped", "G5", "a new waiter goes to the head of the queue",
-           _patch(table, "index_waiter", _jumps_the_queue, workload="queue")),
-    Mutant("latest-first", "G5", "the newest waiter is granted first",
-           lambda: RunOptions(around=_serves_the_latest, workload="queue")),
-    Mutant("level-too-soon", "upgrade", "the format level rises though a node of an older version lives",
-           _patch(FormatLevelTracker, "highest_common_level", lambda self, connected: self.supported.highest,
-                  kinds=("upgrade", "kill"))),
-    Mutant("nobody-stands", "G8", "no node starts an election after term 3",
-           _patch(Election, "random_timeout", _no_elections_after_term_3, kinds=("kill-leader", "isolate-leader"))),
-    Mutant("unknown-is-refused", "G9", "a client reports a missing response as a refusal",
-           _patch(RetryState, "build_error", _report_unknown_as_failed, scenario="hedged-payments")),
-    *[Mutant(each.name, "G9", each.description,
-             _patch(each.owner, each.attribute, each.value, workload=PLAIN_HTTP, model_checked_share=0.0))
-      for each in HTTP_MUTANTS],
-    Mutant("fast-time", "G4", "the cluster's time runs a quarter too fast", _patch(Machine, "_advance_time", _fast_time)),
-    Mutant("forgets-requests", "G6", "a retry of a granted acquire counts as a new request",
-           _patch(lock_rules, "replay_outcome", _treat_retry_as_new)),
-    Mutant("repeats-origins", "G6", "an operation that is forwarded twice is applied twice",
-           _patch(OriginDeduplicator, "admit", lambda book, origin: True,
-                  kinds=DEPOSED, workload="implicit")),
-    Mutant("boots-again", "D15", "a node on a replaced disk counts its boots from 1 again",
-           _patch(PeerRegistry, "boot_id", lambda book, opened: opened, kinds=("truncate", "kill-leader"))),
-    Mutant("founder-votes-early", "members", "a founder votes before it has met every other founder",
-           _patch(PeerRegistry, "may_vote", lambda book, term: book.is_self_admitted, scenario="foundings")),
-    Mutant("founders-forgotten", "members", "a founder does not store the directory ids of the others",
-           _patch(PeerRegistry, "on_peer_accepted", _accept_without_saving, scenario="foundings")),
-    Mutant("deadline-from-receipt", "G3", "a client's lease counts from the response",
-           _client(DeadlineFromReceipt, kinds=STALLS)),
-    Mutant("hopeful-renewals", "G3", "a client trusts a renewal without a response",
-           _patch(LeaseKeeper, "_record_renewal_failure", _extend_lease_on_failure, scenario="hedged-locks")),
-    *[Mutant(each.name, "members", each.description, _patch(each.owner, each.attribute, each.value, kinds=each.kinds))
-      for each in MEMBERSHIP_MUTANTS],
-    *[Mutant(each.name, "Raft", each.description, _patch(each.owner, each.attribute, each.value, kinds=(each.kind,),
-             settings=lambda drawn: replace(drawn, uncommitted_max=1024)))  # so that a cut-off leader's log can grow
-      for each in STEERED_MUTANTS],
-    *[Mutant(each.name, "once", each.description,
-             _patch(each.owner, each.attribute, each.value, workload=each.workload, scenario=each.scenario,
-                    model_checked_share=0.0, older_backup_share=each.older_backup_share))
-      for each in ONCE_MUTANTS],
-    *[Mutant(each.name, "payment", each.description, _patch(each.owner, each.attribute, each.value, scenario=CHANGING_PAYMENTS))
-      for each in PAYMENT_MUTANTS if not each.older_backup_share],
-    *[Mutant(each.name, "payment", each.description,
-             _patch(each.owner, each.attribute, each.value, workload=PAYMENT, older_backup_share=each.older_backup_share))
-      for each in PAYMENT_MUTANTS if each.older_backup_share],
-    *[Mutant(each.name, "limits", each.description, _patch(each.owner, each.attribute, each.value, kinds=store_mutants.KINDS))
-      for each in store_mutants.SIMULATED],
-    *[Mutant(each.name, area, each.description, _patch(each.owner, each.attribute, each.value, scenario=each.scenario))
-      for area, group in (("Raft", SCENARIO_MUTANTS), ("client", CLIENT_MUTANTS), ("store", store_mutants.IN_SCENARIOS),
-                          ("store", repair_mutants.IN_SCENARIO + repair_mutants.IN_DISASTERS),
-                          ("watches", WATCH_MUTANTS), ("table", table_mutants.TABLE_MUTANTS)) for each in group],
-    *[Mutant(each.name, "outages", each.description, each.run_options) for each in OUTAGE_MUTANTS],
+    Mutant("truncation", "an append truncates the entries that follow it",
+           (message_filter, "compare_append_with_log", _truncating), weakens="D2", kinds=REORDERING),
+    Mutant("journal-cleared", "a restart clears a journal that is longer than its snapshot",
+           (recovery, "recover_from_snapshot", _recover_clearing_journal), weakens="D1",
+           settings=lambda s: replace(s, compact_after=50), kinds=("kill", "kill-at-point", "crash-at-step"), workload="hot-key"),
+    Mutant("suspended-clock", "a client's clock stops while its machine sleeps",
+           weakens="D30", client_class=ClockStopsInSuspend, kinds=("pause-client",), workload="short-leases"),
+    Mutant("lost-disk-votes", "a node on an empty disk votes and is counted",
+           (PeerRegistry, "check_peer", lambda *_: HandshakeVerdict()), (PeerRegistry, "may_vote", lambda *_: True),
+           (PeerRegistry, "can_count_ack", lambda *_: True), weakens="D37", kinds=("wipe", "kill-leader", "isolate-leader")),
+    Mutant("sync-does-nothing", "fsync has no effect",
+           (MemoryFile, "sync", lambda file: None), weakens="D5, G7", kinds=POWER),
+    Mutant("trusts-the-cache", "a restart trusts the page cache after a failed sync",
+           (JournalFiles, "_replay_segment", _trusting_the_cache), weakens="D5", kinds=("sync-error", *POWER)),
+    Mutant("damage-unnoticed", "a frame's authentication code is not checked",
+           (frames, "verify_frame", lambda key, sequence, frame: frame[frames.MAC_BYTES:]), weakens="frames",
+           kinds=("corrupt", "kill")),
+    Mutant("votes-forgotten", "a restart forgets the vote",
+           (JournalFiles, "_open_and_replay", _forgetting_votes), weakens="D6", size=5, kinds=ELECTIONS),
+    Mutant("votes-counted", "duplicate votes of one node count",
+           (message_filter.VoteTally, "record_vote", _count_votes), weakens="D17", size=5, kinds=ELECTIONS),
+    Mutant("grants-twice", "a held key is sometimes granted again",
+           (lock_rules, "are_keys_available", _steal_held_keys), weakens="G1"),
+    Mutant("one-permit-too-many", "a semaphore grants one more than its limit",
+           (table, "can_share_or_recover_key", _allow_extra_permit), weakens="G1", workload="semaphore"),
+    Mutant("newest-fence", "a reader's fence is its own token",
+           (table, "fence_of", _newest_fence), weakens="G2", workload="readers"),
+    Mutant("half-granted", "only the first of several keys is checked",
+           (lock_rules, "are_keys_available", _looks_at_one_key), weakens="G11", workload="several-keys"),
+    Mutant("done-too-short", "a result is forgotten 0.9 s early",
+           (holder_rules, "Closure", _short_closure), weakens="done", workload="done"),
+    Mutant("forgetful-trail", "some events are missing from the event log",
+           (EventLog, "append", _drop_some_events), weakens="watch"),
+    Mutant("queue-jumped", "a new waiter goes to the head of the queue",
+           (table, "index_waiter", _jumps_the_queue), weakens="G5", workload="queue"),
+    Mutant("latest-first", "the newest waiter is granted first",
+           (table, "_push_first_waiters_to_heap", _last_of_each), (table, "_is_grantable", _is_last_of_each), weakens="G5",
+           workload="queue"),
+    Mutant("level-too-soon", "the format level rises though a node of an older version lives",
+           (FormatLevelTracker, "highest_common_level", lambda self, connected: self.supported.highest), weakens="upgrade",
+           kinds=("upgrade", "kill")),
+    Mutant("nobody-stands", "no node starts an election after term 3",
+           (Election, "random_timeout", _no_elections_after_term_3), weakens="G8", kinds=("kill-leader", "isolate-leader")),
+    Mutant("unknown-is-refused", "a client reports a missing response as a refusal",
+           (RetryState, "build_error", _report_unknown_as_failed), weakens="G9", scenario="hedged-payments"),
+    Mutant("fast-time", "the cluster's time runs a quarter too fast",
+           (Machine, "_advance_time", _fast_time), weakens="G4"),
+    Mutant("forgets-requests", "a retry of a granted acquire counts as a new request",
+           (lock_rules, "replay_outcome", _treat_retry_as_new), weakens="G6"),
+    Mutant("repeats-origins", "an operation that is forwarded twice is applied twice",
+           (OriginDeduplicator, "admit", lambda book, origin: True), weakens="G6", kinds=DEPOSED, workload="implicit"),
+    Mutant("boots-again", "a node on a replaced disk counts its boots from 1 again",
+           (PeerRegistry, "boot_id", lambda book, opened: opened), weakens="D15", kinds=("truncate", "kill-leader")),
+    Mutant("founder-votes-early", "a founder votes before it has met every other founder",
+           (PeerRegistry, "may_vote", lambda book, term: book.is_self_admitted), weakens="members", scenario="foundings"),
+    Mutant("founders-forgotten", "a founder does not store the directory ids of the others",
+           (PeerRegistry, "on_peer_accepted", _accept_without_saving), weakens="members", scenario="foundings"),
+    Mutant("deadline-from-receipt", "a client's lease counts from the response",
+           weakens="G3", client_class=DeadlineFromReceipt, kinds=STALLS),
+    Mutant("hopeful-renewals", "a client trusts a renewal without a response",
+           (LeaseKeeper, "_record_renewal_failure", _extend_lease_on_failure), weakens="G3", scenario="hedged-locks"),
+    *WRITE_MUTANTS,
+    *HTTP_MUTANTS,
+    *MEMBERSHIP_MUTANTS,
+    *STEERED_MUTANTS,
+    *SCENARIO_MUTANTS,
+    *ONCE_MUTANTS,
+    *PAYMENT_MUTANTS,
+    *CLIENT_MUTANTS,
+    *WATCH_MUTANTS,
+    *OUTAGE_MUTANTS,
+    *store_mutants.SIMULATED,
+    *store_mutants.IN_SCENARIOS,
+    *repair_mutants.IN_SCENARIO,
+    *repair_mutants.IN_DISASTERS,
+    *table_mutants.TABLE_MUTANTS,
 )  # fmt: skip
 
 

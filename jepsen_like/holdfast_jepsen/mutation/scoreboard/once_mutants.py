@@ -6,7 +6,8 @@ The audit of the simulated payment provider's charges must detect each, without 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from functools import partial
+from typing import Any, Final
 
 import msgspec
 
@@ -22,23 +23,8 @@ from holdfast.sessions.session import Session
 from holdfast.table import incarnations
 from holdfast.table.once import doubts, verification
 from holdfast.table.rules import repeats
+from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
 from holdfast_jepsen.workload.once import ONCE, WITH_OPERATOR
-
-
-class AttributeMutant(NamedTuple):
-    """A named mutant that replaces `owner.attribute` with `value`."""
-
-    name: str
-    description: str
-    owner: Any
-    attribute: str
-    value: Any
-    scenario: str = ""
-    """The scenario of `sim.reach` that exposes the mutant, if it needs one."""
-    workload: str = ONCE
-    older_backup_share: float = 0.0
-    """1 for a mutant that only the restore of an older backup exposes."""
-
 
 _find_doubt = doubts.find_doubt_after_attempt
 _create_lookup = KeyLookup.__init__
@@ -100,41 +86,49 @@ def _ignore_verify(call: OnceCall, report: Any) -> Any:
     return _recover_or_run_body(call, report)
 
 
+_mutant = partial(
+    Mutant,
+    weakens="once",
+    workload=ONCE,
+    scenario="",
+    model_checked_share=0.0,
+    older_backup_share=0.0,
+)
 ONCE_MUTANTS: Final = (
-    AttributeMutant("failure-drops-doubt", "an attempt that raises leaves its key free",
-           doubts, "find_doubt_after_attempt", _forget_doubt_after("failed"), workload=WITH_OPERATOR),
-    AttributeMutant("expiry-drops-doubt", "an attempt whose lease expires leaves its key free",
-           doubts, "find_doubt_after_attempt", _forget_doubt_after("expired")),
-    AttributeMutant("cancel-drops-doubt", "a cancelled recovery deletes the doubt that it took over",
-           doubts, "find_doubt_after_attempt", _forget_doubt_after("unused"), "hedged-payments"),
-    AttributeMutant("recover-skipped", "the body runs again without a call of recover",
-           OnceFunction, "build_recover_call", lambda *_: Call(lambda: NOT_DONE, (), {}), workload=WITH_OPERATOR),
-    AttributeMutant("digest-ignored", "all arguments have the same digest",
-           ArgumentHasher, "__call__", lambda *_: "constant"),
-    AttributeMutant("key-per-attempt", "each attempt has its own idempotency key",
-           Grant, "idempotency_key", property(lambda grant: str(grant.token))),
-    AttributeMutant("no-reconciler", "reconcile finds no keys, so only messages and webhooks end a doubt",
-           Scheduler, "add_keys", lambda *_: None),
-    AttributeMutant("no-effect-drops-doubt", "a body without effect deletes the doubt of an earlier attempt",
-           doubts, "find_doubt_after_attempt", _forget_doubt_after_refused_body),
-    AttributeMutant("reopens-early", "reconcile acts on NOT_DONE before reopen_after",
-           KeyLookup, "__init__", _look_up_with(reopen_after=0.0)),
-    AttributeMutant("reruns-unasked", "reconcile runs the body without rerun",
-           KeyLookup, "__init__", _look_up_with(rerun=True)),
-    AttributeMutant("settle-runs-body", "settle is an ordinary call",
-           OnceCall, "settle", OnceCall.attempt),
-    AttributeMutant("pending-ignored", "Pending leaves an ordinary doubt",
-           Session, "mark", _mark_unless_pending),
-    AttributeMutant("decline-not-stored", "a final error counts as one without effect",
-           OnceFunction, "classify_error", _treat_final_as_no_effect),
-    AttributeMutant("done-before-commit", "a result is stored although the caller's transaction may roll back",
-           TransactionOption, "list_awaited", lambda *_: []),
-    AttributeMutant("restore-unverified", "a restore starts no verification period",
-           incarnations, "start_period_after_restore", lambda state: None, older_backup_share=1.0),
-    AttributeMutant("verify-leaves-doubt", "a verifying first attempt is not granted as a lookup",
-           verification, "set_first_stage", _grant_lookup_only_if_asked, older_backup_share=1.0),
-    AttributeMutant("verify-skipped", "the client runs the body of a verifying first attempt without a lookup",
-           OnceCall, "_recover_or_run_body", _ignore_verify, older_backup_share=1.0),
-    AttributeMutant("repeat-unverified", "a repeated grant does not name its verification period",
-           repeats, "add_attempt_fields", _repeat_grant_without_period, "hedged-payments"),
+    _mutant("failure-drops-doubt", "an attempt that raises leaves its key free",
+            (doubts, "find_doubt_after_attempt", _forget_doubt_after("failed")), workload=WITH_OPERATOR),
+    _mutant("expiry-drops-doubt", "an attempt whose lease expires leaves its key free",
+            (doubts, "find_doubt_after_attempt", _forget_doubt_after("expired"))),
+    _mutant("cancel-drops-doubt", "a cancelled recovery deletes the doubt that it took over",
+            (doubts, "find_doubt_after_attempt", _forget_doubt_after("unused")), scenario="hedged-payments"),
+    _mutant("recover-skipped", "the body runs again without a call of recover",
+            (OnceFunction, "build_recover_call", lambda *_: Call(lambda: NOT_DONE, (), {})), workload=WITH_OPERATOR),
+    _mutant("digest-ignored", "all arguments have the same digest",
+            (ArgumentHasher, "__call__", lambda *_: "constant")),
+    _mutant("key-per-attempt", "each attempt has its own idempotency key",
+            (Grant, "idempotency_key", property(lambda grant: str(grant.token)))),
+    _mutant("no-reconciler", "reconcile finds no keys, so only messages and webhooks end a doubt",
+            (Scheduler, "add_keys", lambda *_: None)),
+    _mutant("no-effect-drops-doubt", "a body without effect deletes the doubt of an earlier attempt",
+            (doubts, "find_doubt_after_attempt", _forget_doubt_after_refused_body)),
+    _mutant("reopens-early", "reconcile acts on NOT_DONE before reopen_after",
+            (KeyLookup, "__init__", _look_up_with(reopen_after=0.0))),
+    _mutant("reruns-unasked", "reconcile runs the body without rerun",
+            (KeyLookup, "__init__", _look_up_with(rerun=True))),
+    _mutant("settle-runs-body", "settle is an ordinary call",
+            (OnceCall, "settle", OnceCall.attempt)),
+    _mutant("pending-ignored", "Pending leaves an ordinary doubt",
+            (Session, "mark", _mark_unless_pending)),
+    _mutant("decline-not-stored", "a final error counts as one without effect",
+            (OnceFunction, "classify_error", _treat_final_as_no_effect)),
+    _mutant("done-before-commit", "a result is stored although the caller's transaction may roll back",
+            (TransactionOption, "list_awaited", lambda *_: [])),
+    _mutant("restore-unverified", "a restore starts no verification period",
+            (incarnations, "start_period_after_restore", lambda state: None), older_backup_share=1.0),
+    _mutant("verify-leaves-doubt", "a verifying first attempt is not granted as a lookup",
+            (verification, "set_first_stage", _grant_lookup_only_if_asked), older_backup_share=1.0),
+    _mutant("verify-skipped", "the client runs the body of a verifying first attempt without a lookup",
+            (OnceCall, "_recover_or_run_body", _ignore_verify), older_backup_share=1.0),
+    _mutant("repeat-unverified", "a repeated grant does not name its verification period",
+            (repeats, "add_attempt_fields", _repeat_grant_without_period), scenario="hedged-payments"),
 )  # fmt: skip

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -18,7 +19,9 @@ from holdfast.payments.outcomes import Paid, Reversed
 from holdfast.payments.progress import Progress
 from holdfast.table import table
 from holdfast.table.once import attempts
-from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
+from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
+from holdfast_jepsen.sim.reach.payments import CHANGING_PAYMENTS
+from holdfast_jepsen.workload.once import PAYMENT
 from holdfast_jepsen.workload.once.handlers import HandlerError
 
 if TYPE_CHECKING:
@@ -142,47 +145,48 @@ def _reopen_as_plain_doubt(state: Any, hold: Any, attempt: Any, closure: Any) ->
         hold.doubt.details = msgspec.structs.replace(hold.doubt.details, check_at_ms=None)
 
 
+_mutant = partial(Mutant, weakens="payment", scenario=CHANGING_PAYMENTS)
 PAYMENT_MUTANTS: Final = (
-    AttributeMutant("first-send-unchecked", "the first request is sent without a lookup",
-           PaymentCall, "_find", _find_only_after_attempt),
-    AttributeMutant("resends-for-ever", "resend_for counts from the last send",
-           attempts, "measure_first_age", lambda state, details: state.cluster_time_ms - details.body_ended_ms),
-    AttributeMutant("not-found-early", "an unfound payment is declined without the wait for a late request",
-           PaymentCall, "_handle_unfound", _give_up_at_once),
-    AttributeMutant("timeout-declines", "a decline that the handler makes of a timeout is recorded",
-           payment_flow, "take_handled_error", lambda _: None),
-    AttributeMutant("book-before-record", "an outcome is not recorded before book runs",
-           PaymentCall, "_record", _without_marks(PaymentCall._record)),
-    AttributeMutant("processing-unrecorded", "Processing leaves an ordinary doubt",
-           PaymentCall, "_keep_processing", _without_marks(PaymentCall._keep_processing)),
-    AttributeMutant("done-before-book", "the key is done before book runs",
-           PaymentCall, "_finish", _complete_and_then_book),
-    AttributeMutant("failed-book-ignored", "the key is done although book has failed",
-           PaymentCall, "_book", _book_despite_failure),
-    AttributeMutant("outcome-goes-back", "a lagging lookup replaces a later outcome",
-           Progress, "_contradict", _follow_every_change),
-    AttributeMutant("reverses-unbooked", "the reversal of an unbooked payment is booked as a reversal",
-           Progress, "advance", _advance_without_history),
-    AttributeMutant("declines-booked", "a reversal is booked as a decline although book may have committed the payment",
-           Progress, "advance", _forget_unfinished_booking),
-    AttributeMutant("declines-unsent", "a record that a lookup has begun proves that book never got Paid",
-           PaymentCall, "_has_whole_history", _trust_every_record),
-    AttributeMutant("settle-keeps-finished", "settle does not look at a finished key",
-           PaymentCall, "take_key", _take_key_unless_done),
-    AttributeMutant("settle-sends", "settle sends a payment that it does not find",
-           PaymentCall, "_handle_unfound", _always_allow_sending),
-    AttributeMutant("reopened-not-pending", "a key that settle reopens is an ordinary doubt",
-           table, "inherit_closed_key", _reopen_as_plain_doubt),
-    AttributeMutant("unknown-is-none", "UNKNOWN counts as a payment that has not been made",
-           PaymentCall, "_handle_unfound", _take_unknown_for_none),
-    AttributeMutant("unknown-sends", "UNKNOWN allows a request although no attempt is recorded",
-           PaymentCall, "_handle_unfound", _send_unrecorded, older_backup_share=1.0),
-    AttributeMutant("contradiction-dropped", "an answer that is behind the recorded outcome leaves no trace",
-           Progress, "advance", _drop_contradiction),
-    AttributeMutant("repaid-at-once", "Paid after Reversed is booked without a confirmation",
-           Progress, "_contradict", _confirm_at_once),
-    AttributeMutant("repaid-twice", "a confirmed Paid after Reversed is booked although book has got Paid before",
-           Progress, "_contradict", _assume_never_paid),
-    AttributeMutant("none-closes-key", "a lookup that finds nothing closes a contradicted key",
-           PaymentCall, "_finish", _close_if_unfound),
+    _mutant("first-send-unchecked", "the first request is sent without a lookup",
+            (PaymentCall, "_find", _find_only_after_attempt)),
+    _mutant("resends-for-ever", "resend_for counts from the last send",
+            (attempts, "measure_first_age", lambda state, details: state.cluster_time_ms - details.body_ended_ms)),
+    _mutant("not-found-early", "an unfound payment is declined without the wait for a late request",
+            (PaymentCall, "_handle_unfound", _give_up_at_once)),
+    _mutant("timeout-declines", "a decline that the handler makes of a timeout is recorded",
+            (payment_flow, "take_handled_error", lambda _: None)),
+    _mutant("book-before-record", "an outcome is not recorded before book runs",
+            (PaymentCall, "_record", _without_marks(PaymentCall._record))),
+    _mutant("processing-unrecorded", "Processing leaves an ordinary doubt",
+            (PaymentCall, "_keep_processing", _without_marks(PaymentCall._keep_processing))),
+    _mutant("done-before-book", "the key is done before book runs",
+            (PaymentCall, "_finish", _complete_and_then_book)),
+    _mutant("failed-book-ignored", "the key is done although book has failed",
+            (PaymentCall, "_book", _book_despite_failure)),
+    _mutant("outcome-goes-back", "a lagging lookup replaces a later outcome",
+            (Progress, "_contradict", _follow_every_change)),
+    _mutant("reverses-unbooked", "the reversal of an unbooked payment is booked as a reversal",
+            (Progress, "advance", _advance_without_history)),
+    _mutant("declines-booked", "a reversal is booked as a decline although book may have committed the payment",
+            (Progress, "advance", _forget_unfinished_booking)),
+    _mutant("declines-unsent", "a record that a lookup has begun proves that book never got Paid",
+            (PaymentCall, "_has_whole_history", _trust_every_record)),
+    _mutant("settle-keeps-finished", "settle does not look at a finished key",
+            (PaymentCall, "take_key", _take_key_unless_done)),
+    _mutant("settle-sends", "settle sends a payment that it does not find",
+            (PaymentCall, "_handle_unfound", _always_allow_sending)),
+    _mutant("reopened-not-pending", "a key that settle reopens is an ordinary doubt",
+            (table, "inherit_closed_key", _reopen_as_plain_doubt)),
+    _mutant("unknown-is-none", "UNKNOWN counts as a payment that has not been made",
+            (PaymentCall, "_handle_unfound", _take_unknown_for_none)),
+    _mutant("unknown-sends", "UNKNOWN allows a request although no attempt is recorded",
+            (PaymentCall, "_handle_unfound", _send_unrecorded), scenario=None, workload=PAYMENT, older_backup_share=1.0),
+    _mutant("contradiction-dropped", "an answer that is behind the recorded outcome leaves no trace",
+            (Progress, "advance", _drop_contradiction)),
+    _mutant("repaid-at-once", "Paid after Reversed is booked without a confirmation",
+            (Progress, "_contradict", _confirm_at_once)),
+    _mutant("repaid-twice", "a confirmed Paid after Reversed is booked although book has got Paid before",
+            (Progress, "_contradict", _assume_never_paid)),
+    _mutant("none-closes-key", "a lookup that finds nothing closes a contradicted key",
+            (PaymentCall, "_finish", _close_if_unfound)),
 )  # fmt: skip

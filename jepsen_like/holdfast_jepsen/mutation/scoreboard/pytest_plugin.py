@@ -11,19 +11,20 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from holdfast_jepsen.mutation.scoreboard.unit_tested_mutants import (
-    BROKEN_STATUS,
     MUTANT_VARIABLE,
-    apply_mutant,
-    by_name,
+    UNIT_TESTED_MUTANTS,
 )
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 ASSERTIONS = (AssertionError, pytest.fail.Exception)
-name = os.environ.get(MUTANT_VARIABLE, "")
-if name:
-    undo = apply_mutant(name)  # keep the reference: garbage collection would undo the patches
+BROKEN_STATUS = 70
+"""The exit status if a test raises an unexpected exception. pytest's own statuses are 0 to 5."""
+name = os.environ.get(MUTANT_VARIABLE)
+mutant = {each.name: each for each in UNIT_TESTED_MUTANTS}[name] if name else None
+for patch in mutant.patches if mutant else ():
+    setattr(*patch)
 broken: list[str] = []
 
 
@@ -36,7 +37,7 @@ def is_kill(error: BaseException, errors: Sequence[str] = ()) -> bool:
 
 def pytest_exception_interact(call: pytest.CallInfo[Any]) -> None:
     """Record a test that failed with an exception that does not count as killing the mutant."""
-    errors = by_name()[name].errors if name else ()
+    errors = mutant.errors if mutant else ()
     if call.excinfo is not None and not is_kill(call.excinfo.value, errors):
         broken.append(repr(call.excinfo.value))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final
 from unittest import mock
 
@@ -10,10 +11,7 @@ from holdfast_coordinator.raft.core import follower
 from holdfast_coordinator.raft.snapshot import members_file, snapshot_transfer
 from holdfast_coordinator.raft.snapshot.install_snapshot import SnapshotInstaller
 from holdfast_coordinator.raft.snapshot.repair import StoreRepair
-from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
-
-SCENARIO: Final = "store-repairs"
-DISASTERS: Final = "disasters-with-full-logs"
+from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
 
 _install = SnapshotInstaller._install
 _begin = StoreRepair.begin
@@ -39,24 +37,26 @@ def _suspend_with_readable_table(table: Any) -> None:
     table._steps, table._is_readable, table.is_suspended = None, True, True
 
 
+_disaster = partial(Mutant, weakens="store", scenario="disasters-with-full-logs")
 IN_DISASTERS: Final = (
-    AttributeMutant("no-second-look", "a damaged node never resumes from its own files",
-           StoreRepair, "can_resume_from", lambda repair, info: False, DISASTERS),
-    AttributeMutant("founders-again", "a node without its snapshot file takes the founders for the members",
-           members_file, "decode", lambda data, journal: b"", DISASTERS),
-    AttributeMutant("only-a-later-snapshot", "a refused snapshot is never offered again",
-           snapshot_transfer, "LATER_SNAPSHOT_SECONDS", float("inf"), DISASTERS),
-    AttributeMutant("full-log-blocks-repair", "a full log refuses the entries that its repair needs",
-           follower, "_is_log_full", lambda damage, append: damage is not None, DISASTERS),
+    _disaster("no-second-look", "a damaged node never resumes from its own files",
+              (StoreRepair, "can_resume_from", lambda repair, info: False)),
+    _disaster("founders-again", "a node without its snapshot file takes the founders for the members",
+              (members_file, "decode", lambda data, journal: b"")),
+    _disaster("only-a-later-snapshot", "a refused snapshot is never offered again",
+              (snapshot_transfer, "LATER_SNAPSHOT_SECONDS", float("inf"))),
+    _disaster("full-log-blocks-repair", "a full log refuses the entries that its repair needs",
+              (follower, "_is_log_full", lambda damage, append: damage is not None)),
 )  # fmt: skip
 
+_repair = partial(Mutant, weakens="store", scenario="store-repairs")
 IN_SCENARIO: Final = (
-    AttributeMutant("repair-resets-log", "a repair discards the acknowledged entries after its snapshot",
-           SnapshotInstaller, "_install", _install_and_reset_log, SCENARIO),
-    AttributeMutant("repair-goes-back", "a damaged node accepts a snapshot that is older than its state",
-           StoreRepair, "begin", _begin_with_any_snapshot, SCENARIO),
-    AttributeMutant("damaged-leader-stays", "a damaged leader does not hand over",
-           StoreRepair, "advance", _advance_only_as_follower, SCENARIO),
-    AttributeMutant("damaged-table-is-read", "a damaged node answers reads from its lock table",
-           LockTableReplica, "suspend", _suspend_with_readable_table, SCENARIO),
+    _repair("repair-resets-log", "a repair discards the acknowledged entries after its snapshot",
+            (SnapshotInstaller, "_install", _install_and_reset_log)),
+    _repair("repair-goes-back", "a damaged node accepts a snapshot that is older than its state",
+            (StoreRepair, "begin", _begin_with_any_snapshot)),
+    _repair("damaged-leader-stays", "a damaged leader does not hand over",
+            (StoreRepair, "advance", _advance_only_as_follower)),
+    _repair("damaged-table-is-read", "a damaged node answers reads from its lock table",
+            (LockTableReplica, "suspend", _suspend_with_readable_table)),
 )  # fmt: skip

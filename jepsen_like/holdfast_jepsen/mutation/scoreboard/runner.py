@@ -9,20 +9,22 @@ from __future__ import annotations
 import os
 import re
 import statistics
+import subprocess
 import sys
 import time
 from collections import Counter
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from holdfast_jepsen.exit_codes import EXIT_CODES
-from holdfast_jepsen.mutation.scoreboard import unit_tested_mutants
-from holdfast_jepsen.mutation.scoreboard.mutants import MUTANTS, Mutant
+from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
+from holdfast_jepsen.mutation.scoreboard.mutants import MUTANTS
 from holdfast_jepsen.mutation.scoreboard.stock_tests import STOCK_FAILURE_TESTS
 from holdfast_jepsen.mutation.scoreboard.unit_tested_mutants import (
+    MUTANT_VARIABLE,
     UNIT_TESTED_MUTANTS,
-    UnitTestedMutant,
 )
+from holdfast_jepsen.mutation.targets import ROOT
 from holdfast_jepsen.sim.run import run
 
 if TYPE_CHECKING:
@@ -41,6 +43,9 @@ STALE_MUTANT_ERRORS = (
 """Exceptions that show that a mutant no longer fits the product's code, when a violation or a node's crash names one."""
 SEARCH_SECONDS_MAX = 600.0
 """The CPU time limit of one search for a killing seed."""
+TEST_SECONDS_MAX = 900
+"""The timeout of one pytest process. On a busy machine, interpreter startup takes most of the time."""
+PLUGIN = "holdfast_jepsen.mutation.scoreboard.pytest_plugin"
 GROUP_TITLES = {"D": "corrections to pysyncobj", "G": "guarantees G1 to G11"}
 
 
@@ -57,7 +62,6 @@ class Row:
     slowest: float
     why: str
     """The violation or the test that killed the mutant."""
-    stock: str = ""
 
 
 def find_killing_seed(
@@ -105,15 +109,37 @@ def score_by_simulation(mutant: Mutant, seeds: int, starts: Sequence[int]) -> Ro
     )
 
 
-def score_by_test(mutant: UnitTestedMutant, passes_without: bool | None) -> Row:
-    """Run a mutant's test, and return its scoreboard row. If `passes_without` is None, also run the test on unmutated code."""
+def passes(*tests: str, mutant: str = "") -> bool:
+    """Run the tests in a subprocess, under `mutant` if given, and return whether all pass.
+
+    Raises:
+        RuntimeError: A test is broken, for example because it fails with an unexpected exception instead of an assertion.
+    """
+    done = subprocess.run(  # noqa: S603
+        [sys.executable, "-m", "pytest", "-xq", "-p", "no:cacheprovider", "-p", PLUGIN, *tests],
+        cwd=ROOT,
+        env={**os.environ, MUTANT_VARIABLE: mutant},
+        capture_output=True,
+        text=True,
+        timeout=TEST_SECONDS_MAX,
+        check=False,
+    )
+    if done.returncode not in (0, 1):
+        raise RuntimeError(f"{tests[0]} cannot be run: {done.stdout[-300:]}{done.stderr[-300:]}")
+    return done.returncode == 0
+
+
+def score_by_test(mutant: Mutant, *, passes_without: bool) -> Row:
+    """Run a mutant's test, and return its row. Unless the test is known to pass without the mutant, check that first."""
     began, why = _seconds_of_children(), mutant.test
     try:
-        is_found = unit_tested_mutants.is_killed(mutant, passes_without=passes_without)
+        is_found = passes_without or passes(mutant.test)
+        if is_found and mutant.patches:
+            is_found = not passes(mutant.test, mutant=mutant.name)
     except RuntimeError as error:
         is_found, why = False, str(error)
     seconds = _seconds_of_children() - began
-    by = "test" if mutant.patch is not None else "absent"
+    by = "test" if mutant.patches else "absent"
     return Row(mutant.name, mutant.weakens, is_found, by, 0, seconds, seconds, why)
 
 
@@ -136,7 +162,7 @@ def run_scoreboard(
     Returns:
         The exit code: 0 if all mutants were killed, 1 if one survived, 2 if a name is unknown.
     """
-    mutants: tuple[Mutant | UnitTestedMutant, ...] = (*MUTANTS, *UNIT_TESTED_MUTANTS)
+    mutants = (*MUTANTS, *UNIT_TESTED_MUTANTS)
     if unknown := set(names) - {each.name for each in mutants}:
         print(f"there is no mutant {', '.join(sorted(unknown))}", file=sys.stderr)
         return EXIT_CODES["unknown"]
@@ -146,27 +172,18 @@ def run_scoreboard(
     )
     rows = []
     # Run all tests in one process, because startup dominates the time of a single test.
-    tests = sorted({each.test for each in chosen if isinstance(each, UnitTestedMutant)})
-    product_passes = True if not tests or unit_tested_mutants.passes(*tests) else None
-    weakened = [each.weakens.split(",")[0] for each in chosen]
-    shown = (
-        sorted({STOCK_FAILURE_TESTS[each] for each in weakened if each in STOCK_FAILURE_TESTS})
-        if with_stock
-        else []
-    )
-    stock_fails = bool(shown) and unit_tested_mutants.passes(*shown)
+    tests = sorted({each.test for each in chosen if each.test})
+    product_passes = not tests or passes(*tests)
+    stock = _confirm_stock_failures(chosen) if with_stock else {}
     for mutant in sorted(chosen, key=_order):
-        row = (
-            score_by_simulation(mutant, seeds, START_SEEDS[:starts])
-            if isinstance(mutant, Mutant)
-            else score_by_test(mutant, product_passes)
-        )
-        if with_stock:
-            row = replace(row, stock=_stock(row.weakens, all_fail=stock_fails))
+        if mutant.test:
+            row = score_by_test(mutant, passes_without=product_passes)
+        else:
+            row = score_by_simulation(mutant, seeds, START_SEEDS[:starts])
         rows.append(row)
         print(
             f"{row.name:24}{row.weakens:9}{'yes' if row.found else 'NO':7}{row.by:8}{row.seeds:6.0f}"
-            f"{row.seconds:9.1f}{row.slowest:9.1f}  {row.stock:7}{row.why[:100]}\n"
+            f"{row.seconds:9.1f}{row.slowest:9.1f}  {stock.get(row.name, ''):7}{row.why[:100]}\n"
             f"    {mutant.description}",
             flush=True,
         )
@@ -209,17 +226,14 @@ def render_summary(rows: Sequence[Row], total: Sequence[str]) -> str:
     return "\n".join([*lines, "", " ".join(total), ""])
 
 
-def _order(mutant: Mutant | UnitTestedMutant) -> tuple[str, int, str]:
+def _order(mutant: Mutant) -> tuple[str, int, str]:
     letter, digits = mutant.weakens[:1], "".join(filter(str.isdigit, mutant.weakens.split(",")[0]))
     return letter, int(digits or 0), mutant.name
 
 
-def _stock(weakens: str, *, all_fail: bool) -> str:
-    """Return "fails" if a test confirms the bug `weakens` in unmodified pysyncobj, "?" if it does not, and "" if there is no test.
-
-    `all_fail` means that all such bugs are already confirmed, so the bug's test is not run again.
-    """
-    test = STOCK_FAILURE_TESTS.get(weakens.split(",")[0])
-    if test is None:
-        return ""
-    return "fails" if all_fail or unit_tested_mutants.passes(test) else "?"
+def _confirm_stock_failures(mutants: Sequence[Mutant]) -> dict[str, str]:
+    """Run the tests that show the mutants' bugs in unmodified pysyncobj. Return "fails" or, if unconfirmed, "?", by mutant."""
+    bugs = {each.name: each.weakens.split(",")[0] for each in mutants}
+    tests = {name: test for name, bug in bugs.items() if (test := STOCK_FAILURE_TESTS.get(bug))}
+    all_fail = not tests or passes(*sorted(set(tests.values())))
+    return {name: "fails" if all_fail or passes(test) else "?" for name, test in tests.items()}

@@ -5,7 +5,8 @@ The targeted faults of `sim.nemesis.steering` and `sim.nemesis.leadership` creat
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -17,20 +18,7 @@ from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.core.messages import Ack, Message, PreVoteRequest, VoteRequest
 from holdfast_coordinator.raft.core.replication import Replication
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
-from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
-
-
-@dataclass(frozen=True, slots=True)
-class SteeredMutant:
-    """A mutant that sets `owner.attribute` to `value`, and the `kind` of fault that exposes it."""
-
-    name: str
-    description: str
-    kind: str
-    owner: Any
-    attribute: str
-    value: Any
-
+from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
 
 _resume_leading = Election.resume_leading_if_quorum_responds
 _begin_term = LogEntryBatcher.begin_term
@@ -81,20 +69,23 @@ def _count_stall_again(batcher: LogEntryBatcher, term: int, **options: Any) -> b
     return entry
 
 
+_mutant = partial(Mutant, weakens="Raft")
 SCENARIO_MUTANTS: Final = (
-    AttributeMutant("resumes-newer-term", "a former leader resumes leading in a term that another node has won",
-                    Election, "resume_leading_if_quorum_responds", _resume_in_any_term, "resumed-leaders"),
-    AttributeMutant("keeps-accepted-ranges", "a re-elected leader skips operations that it dropped with its old queue",
-                    LogEntryBatcher, "begin_term", _begin_term_with_old_ranges, "resumed-leaders"),
-    AttributeMutant("stall-counted-again", "a leader's stall advances cluster time in every later entry",
-                    LogEntryBatcher, "build_next_entry_if_due", _count_stall_again, "slow-leaders"),
+    _mutant("resumes-newer-term", "a former leader resumes leading in a term that another node has won",
+            (Election, "resume_leading_if_quorum_responds", _resume_in_any_term), scenario="resumed-leaders"),
+    _mutant("keeps-accepted-ranges", "a re-elected leader skips operations that it dropped with its old queue",
+            (LogEntryBatcher, "begin_term", _begin_term_with_old_ranges), scenario="resumed-leaders"),
+    _mutant("stall-counted-again", "a leader's stall advances cluster time in every later entry",
+            (LogEntryBatcher, "build_next_entry_if_due", _count_stall_again), scenario="slow-leaders"),
 )  # fmt: skip
 
+# The high limit lets the log of a cut-off leader grow.
+_steered = partial(_mutant, settings=lambda drawn: replace(drawn, uncommitted_max=1024))
 STEERED_MUTANTS: Final = (
-    SteeredMutant("longest-log-wins", "a voter compares the lengths of logs and ignores their last terms",
-                  "divergent-logs", Kernel, "receive", _receive_ignoring_last_term),
-    SteeredMutant("commits-older-term", "a leader commits an entry of an earlier term by counting its replicas",
-                  "figure-8", Replication, "on_ack", _commit_by_counting),
-    SteeredMutant("truncated-members-stay", "a truncated membership entry stays in effect",
-                  "truncated-members", Membership, "on_log_truncated", lambda membership, last_index: None),
+    _steered("longest-log-wins", "a voter compares the lengths of logs and ignores their last terms",
+             (Kernel, "receive", _receive_ignoring_last_term), kinds=("divergent-logs",)),
+    _steered("commits-older-term", "a leader commits an entry of an earlier term by counting its replicas",
+             (Replication, "on_ack", _commit_by_counting), kinds=("figure-8",)),
+    _steered("truncated-members-stay", "a truncated membership entry stays in effect",
+             (Membership, "on_log_truncated", lambda membership, last_index: None), kinds=("truncated-members",)),
 )  # fmt: skip

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final
 
 from holdfast.table.formats import snapshot
@@ -14,7 +15,7 @@ from holdfast.table.state import State
 from holdfast_coordinator.raft.snapshot.attachments import AttachmentWriter
 from holdfast_coordinator.raft.storage.run_history import RunHistory
 from holdfast_coordinator.record_store.history_writer import HistoryWriter
-from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
+from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
 from holdfast_jepsen.nemesis.schedule import LIMIT_CHANGE
 
 _replace_limits = limit_rules.replace_limits
@@ -68,44 +69,44 @@ def _lacks_boot_number(history: Any, boot: int, run_id: bytes) -> bool:
     return all(run.boot != boot for run in history.runs)
 
 
+_store = partial(Mutant, weakens="store")
 IN_SCENARIOS: Final = (
-    AttributeMutant("switch-revives-record", "a switch forgets the deletions since the store's last entry",
-           StoredRecords, "attach_store", _attach_without_deletions, "store-generations"),
-    AttributeMutant("pruned-by-wall-clock", "a wall clock that jumps ahead prunes the history",
-           HistoryWriter, "_drop_expired_segments", _prune_by_wall_clock, "store-generations"),
-    AttributeMutant("received-store-unsynced", "the directories of a received store are not synced",
-           AttachmentWriter, "verify_and_close", AttachmentWriter.close, "store-crashes"),
-    AttributeMutant("run-id-ignored", "a rolled-back directory regains a lost run by restarting",
-           RunHistory, "lacks", _lacks_boot_number, "rollbacks"),
+    _store("switch-revives-record", "a switch forgets the deletions since the store's last entry",
+           (StoredRecords, "attach_store", _attach_without_deletions), scenario="store-generations"),
+    _store("pruned-by-wall-clock", "a wall clock that jumps ahead prunes the history",
+           (HistoryWriter, "_drop_expired_segments", _prune_by_wall_clock), scenario="store-generations"),
+    _store("received-store-unsynced", "the directories of a received store are not synced",
+           (AttachmentWriter, "verify_and_close", AttachmentWriter.close), scenario="store-crashes"),
+    _store("run-id-ignored", "a rolled-back directory regains a lost run by restarting",
+           (RunHistory, "lacks", _lacks_boot_number), scenario="rollbacks"),
 )  # fmt: skip
 """The mutants that one scenario of `sim.reach.storage` must expose."""
 
-KINDS: Final = (LIMIT_CHANGE, "kill", "crash-client")
+_limits = partial(Mutant, weakens="limits", kinds=(LIMIT_CHANGE, "kill", "crash-client"))
 SIMULATED: Final = (
-    AttributeMutant("lowering-drops-done", "lowering done_max deletes the records above it",
-           limit_rules, "replace_limits", _drop_excess_done_records),
-    AttributeMutant("quota-usage-kept", "changed quotas inherit the usage of the former ones",
-           quotas, "rebuild_usage", _keep_quota_usage),
-    AttributeMutant("limits-from-file", "a node that loads a snapshot returns to its initial limits",
-           snapshot, "decode_state", _load_with_own_limits),
-    AttributeMutant("unclean-end-evicted", "clean ends of other keys evict an unclean end",
-           HoldAndSessionEndHistory, "_store_unclean_end", _keep_with_clean_ends),
+    _limits("lowering-drops-done", "lowering done_max deletes the records above it",
+            (limit_rules, "replace_limits", _drop_excess_done_records)),
+    _limits("quota-usage-kept", "changed quotas inherit the usage of the former ones",
+            (quotas, "rebuild_usage", _keep_quota_usage)),
+    _limits("limits-from-file", "a node that loads a snapshot returns to its initial limits",
+            (snapshot, "decode_state", _load_with_own_limits)),
+    _limits("unclean-end-evicted", "clean ends of other keys evict an unclean end",
+            (HoldAndSessionEndHistory, "_store_unclean_end", _keep_with_clean_ends)),
 )  # fmt: skip
 """The mutants that simulated runs with changing limits must expose."""
-
-TESTED: Final = (
-    AttributeMutant("deletion-lost", "a record that was deleted while the next store was written returns with that store",
-           StoredRecords, "attach_store", _attach_without_deletions),
-    AttributeMutant("record-hidden", "a key that the previous store lacked counts as absent from the next",
-           StoredRecords, "attach_store", _attach_with_stale_absences),
-    AttributeMutant("expired-still-done", "an expired record closes its key until it is deleted",
-           State, "_find_unexpired_done_record", lambda state, key: state.records.find_done(key)),
-    AttributeMutant("expired-kept", "an acquire leaves the expired record of its key",
-           done_records, "forget_if_expired", lambda state, key: None),
-)  # fmt: skip
-"""The mutants that need a store or a backlog of expired records, which `TEST` has."""
 
 TEST: Final = (
     "tests/table/test_against_reference.py"
     "::test_random_operations_with_disk_store_and_limit_changes_match_the_reference_model"
 )
+TESTED: Final = (
+    _store("deletion-lost", "a record that was deleted while the next store was written returns with that store",
+           (StoredRecords, "attach_store", _attach_without_deletions), test=TEST),
+    _store("record-hidden", "a key that the previous store lacked counts as absent from the next",
+           (StoredRecords, "attach_store", _attach_with_stale_absences), test=TEST),
+    _store("expired-still-done", "an expired record closes its key until it is deleted",
+           (State, "_find_unexpired_done_record", lambda state, key: state.records.find_done(key)), test=TEST),
+    _store("expired-kept", "an acquire leaves the expired record of its key",
+           (done_records, "forget_if_expired", lambda state, key: None), test=TEST),
+)  # fmt: skip
+"""The mutants that need a store or a backlog of expired records, which `TEST` has."""

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from holdfast.connection import silence
 from holdfast_coordinator.node.node import Node
-from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
+from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
 from holdfast_jepsen.sim.reach.progress import CUT_OFF_WATCHES
 
+_mutant = partial(Mutant, weakens="watches", scenario=CUT_OFF_WATCHES)
 WATCH_MUTANTS: Final = (
-    AttributeMutant("cut-off-keeps-watches", "a node that is cut off from its peers keeps its watches alive",
-                    Node, "follows_log", True, scenario=CUT_OFF_WATCHES),
-    AttributeMutant("frozen-keeps-watches", "a watch waits 25 s for a heartbeat of a frozen node",
-                    silence, "HEARTBEAT_LATE_SECONDS_MAX", 25.0, scenario=CUT_OFF_WATCHES),
+    _mutant("cut-off-keeps-watches", "a node that is cut off from its peers keeps its watches alive",
+            (Node, "follows_log", True)),
+    _mutant("frozen-keeps-watches", "a watch waits 25 s for a heartbeat of a frozen node",
+            (silence, "HEARTBEAT_LATE_SECONDS_MAX", 25.0)),
 )  # fmt: skip

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.core.messages import Ack, Message, Vote
 from holdfast_coordinator.raft.core.pysyncobj_adapter import Raft
 from holdfast_coordinator.raft.storage.journal import Journal
-from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
+from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -36,13 +37,14 @@ def _limit_only_finished_writes(journal: Journal, index: int) -> None:
     journal.durable_index = min(journal.durable_index, index)
 
 
+_mutant = partial(Mutant, weakens="D5", scenario="slow-leaders")
 WRITE_MUTANTS: Final = (
-    AttributeMutant("leader-counts-early", "a leader counts its own copy of an entry before it is durable",
-                    Raft, "_is_durable_on_quorum", lambda raft, index: True, "slow-leaders"),
-    AttributeMutant("answers-before-sync", "a follower acknowledges entries before they are durable",
-                    Kernel, "sync_and_send", _send_early(Ack), "slow-leaders"),
-    AttributeMutant("votes-early", "a vote is sent before it is durable",
-                    Kernel, "sync_and_send", _send_early(Vote), "slow-leaders"),
-    AttributeMutant("stale-write-counts", "a write counts for the entries that replaced its own while it was in flight",
-                    Journal, "_limit_durable_index", _limit_only_finished_writes, "slow-leaders"),
+    _mutant("leader-counts-early", "a leader counts its own copy of an entry before it is durable",
+            (Raft, "_is_durable_on_quorum", lambda raft, index: True)),
+    _mutant("answers-before-sync", "a follower acknowledges entries before they are durable",
+            (Kernel, "sync_and_send", _send_early(Ack))),
+    _mutant("votes-early", "a vote is sent before it is durable",
+            (Kernel, "sync_and_send", _send_early(Vote))),
+    _mutant("stale-write-counts", "a write counts for the entries that replaced its own while it was in flight",
+            (Journal, "_limit_durable_index", _limit_only_finished_writes)),
 )  # fmt: skip
