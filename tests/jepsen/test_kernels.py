@@ -5,10 +5,8 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
 import os
-import textwrap
 
 import pytest
 
@@ -23,6 +21,7 @@ from holdfast_jepsen.kernels import liveness, machine, rollbacks
 from holdfast_jepsen.kernels.cluster import KernelCluster, Settings
 from holdfast_jepsen.kernels.history import Situation, Violation
 from holdfast_jepsen.kernels.machine import KernelMachine, explore
+from holdfast_jepsen.mutation.scoreboard.mutant import Edit, edit_function
 
 EXAMPLES = int(os.environ.get("HOLDFAST_TEST_KERNEL_EXAMPLES", "50"))
 
@@ -78,12 +77,7 @@ def test_same_settings_and_faults_give_the_same_history():
 
 def plant(monkeypatch, owner, name, correct, mistake):
     """Replace one piece of a method's source for the rest of the test."""
-    method = getattr(owner, name)
-    source = textwrap.dedent(inspect.getsource(method))
-    assert source.count(correct) == 1, f"{name} has changed; plant the mistake in its new source"
-    defined = {}
-    exec(source.replace(correct, mistake), method.__globals__, defined)  # noqa: S102 - the product's source
-    monkeypatch.setattr(owner, name, defined[name])
+    monkeypatch.setattr(owner, name, edit_function(getattr(owner, name), Edit(correct, mistake)))
 
 
 MISTAKES = {

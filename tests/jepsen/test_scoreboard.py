@@ -12,6 +12,7 @@ import pytest
 
 from holdfast_jepsen.command import main
 from holdfast_jepsen.mutation.scoreboard import runner
+from holdfast_jepsen.mutation.scoreboard.mutant import Edit, edit_function
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME, MUTANTS
 from holdfast_jepsen.mutation.scoreboard.pytest_plugin import is_kill
 from holdfast_jepsen.mutation.scoreboard.runner import find_killing_seed
@@ -47,7 +48,7 @@ def test_every_simulated_mutant_replaces_something_that_exists() -> None:
         try:
             with mutant.run_options().around():
                 pass
-        except (AttributeError, KeyError) as error:
+        except LookupError as error:
             pytest.fail(f"{mutant.name} no longer fits the product: {error!r}")
 
 
@@ -78,11 +79,21 @@ def test_every_test_referenced_by_the_mutant_scoreboard_exists(test: str) -> Non
 
 def test_mutant_patch_is_applied_and_reverted() -> None:
     for mutant in (*MUTANTS, *UNIT_TESTED_MUTANTS):
-        for owner, name, value in mutant.patches:
+        for owner, name, _ in mutant.patches:
             before = owner.__dict__[name]
             with mutant.applied():
-                assert owner.__dict__[name] is value
+                assert owner.__dict__[name] is not before
             assert owner.__dict__[name] is before
+
+
+def test_edit_changes_a_copy_of_a_function_and_must_fit_exactly_one_place() -> None:
+    def double(number: int) -> int:
+        return number + number
+
+    assert (edit_function(double, Edit("+", "*"))(3), double(3)) == (9, 6)
+    for correct in ("number", "absent"):
+        with pytest.raises(LookupError, match="not once"):
+            edit_function(double, Edit(correct, "1"))
 
 
 def test_test_error_does_not_count_as_killed_mutant(monkeypatch: pytest.MonkeyPatch) -> None:

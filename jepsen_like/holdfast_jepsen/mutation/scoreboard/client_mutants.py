@@ -8,31 +8,25 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
-
 from holdfast.blocking import driver
 from holdfast.connection.admission import NEW, Admission
 from holdfast.connection.requester import FinalResponse, Requester
-from holdfast.connection.transport import UnansweredTry
 from holdfast.locking import core
 from holdfast.locking.waiter import Waiter
-from holdfast.results.granted import GrantResponse
 from holdfast.sessions import session
 from holdfast.sessions.known_cluster import KnownCluster
 from holdfast.sessions.pool import SessionPool
 from holdfast.sessions.request_ids import RequestIdAllocator
-from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
+from holdfast_jepsen.mutation.scoreboard.mutant import Edit, Mutant
 from holdfast_jepsen.sim.checker.overload import CAPACITY
 from holdfast_jepsen.sim.reach.overload import OVERLOAD
 
 if TYPE_CHECKING:
     from holdfast.connection.open_tries import OpenTries
-    from holdfast.connection.stream.stream_frames import Entry
     from holdfast.connection.transport import Response
 
 _end_wait = Waiter.end
 _send = SessionPool._send
-_exchange = driver.BlockingDriver._exchange
 
 
 async def _conclude_without_open_tries(
@@ -40,20 +34,6 @@ async def _conclude_without_open_tries(
 ) -> FinalResponse:
     tries.cancel_all()
     return FinalResponse(response, tries.state.may_have_acted)
-
-
-def _forget_unanswered_acquire(
-    self: driver.BlockingDriver, entry: Entry, now: float, keys: tuple[str, ...] = ()
-) -> object:
-    first = _exchange(self, entry, now, keys)
-    return None if keys and isinstance(first, UnansweredTry) else first
-
-
-def _exchange_and_restart_lease(self: driver.BlockingDriver, *arguments: Any) -> object:
-    first = _exchange(self, *arguments)
-    if isinstance(first, GrantResponse):
-        return msgspec.structs.replace(first, sent_at=self._now())
-    return first
 
 
 async def _send_and_forget_other_tries(pool: SessionPool, request: Any) -> FinalResponse:
@@ -73,9 +53,10 @@ CLIENT_MUTANTS: Final = (
     _mutant("settles-open-requests", "a client settles request ids whose outcome it does not know",
             (RequestIdAllocator, "settled_before", lambda _, request_id: request_id - 1), scenario="hedged-locks"),
     _mutant("direct-try-forgotten", "the event loop forgets the unanswered try of a direct stream",
-            (driver.BlockingDriver, "_exchange", _forget_unanswered_acquire), scenario="blocking-threads"),
+            (driver.BlockingDriver, "_exchange", Edit("return UnansweredTry", "return None if keys else UnansweredTry")),
+            scenario="blocking-threads"),
     _mutant("direct-lease-from-receipt", "a lease counts from the response on a direct stream",
-            (driver.BlockingDriver, "_exchange", _exchange_and_restart_lease), scenario="blocking-threads"),
+            (driver.BlockingDriver, "_exchange", Edit("keys, sent_at", "keys, self._now()")), scenario="blocking-threads"),
     _mutant("cluster-forgotten", "a client does not remember its cluster",
             (KnownCluster, "learn", lambda *_: None), scenario="hedged-payments"),
     _mutant("session-at-two-clusters", "a client keeps a first session that another cluster may have opened too",

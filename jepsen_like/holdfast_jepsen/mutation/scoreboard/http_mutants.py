@@ -6,31 +6,16 @@ The workload `plain-http` must detect each, without help from the reference mode
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from holdfast.table.refused_acquires import RefusedAcquires
-from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
+from holdfast_jepsen.mutation.scoreboard.mutant import Edit, Mutant
 from holdfast_jepsen.workload.catalog import PLAIN_HTTP
-
-_remember = RefusedAcquires.remember
-
-
-def _remember_only(*, early_cancels: bool) -> Any:
-    """Return a `remember` that keeps only the cancels which precede their acquire, or only the other refusals."""
-
-    def remember(
-        memory: Any, session: str, request_id: Any, fingerprint: Any, refusal: Any
-    ) -> None:
-        if (fingerprint is None) == early_cancels:
-            _remember(memory, session, request_id, fingerprint, refusal)
-
-    return remember
-
 
 _mutant = partial(Mutant, weakens="G9", workload=PLAIN_HTTP, model_checked_share=0.0)
 HTTP_MUTANTS: Final = (
     _mutant("refusal-forgotten", "a late copy of a refused acquire with an implicit session is granted",
-            (RefusedAcquires, "remember", _remember_only(early_cancels=True))),
+            (RefusedAcquires, "remember", Edit("in self.by_name:", "in self.by_name or fingerprint is not None:"))),
     _mutant("early-cancel-forgotten", "an acquire with an implicit session is granted after its cancel",
-            (RefusedAcquires, "remember", _remember_only(early_cancels=False))),
+            (RefusedAcquires, "remember", Edit("in self.by_name:", "in self.by_name or fingerprint is None:"))),
 )  # fmt: skip

@@ -2,48 +2,21 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from holdfast_coordinator.raft.membership.configuration import Configuration, VoterSet
+from holdfast_coordinator.raft.membership.configuration import Configuration
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
 from holdfast_coordinator.raft.snapshot import compaction
-from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
+from holdfast_jepsen.mutation.scoreboard.mutant import Edit, Mutant
 from holdfast_jepsen.nemesis.schedule import MEMBERSHIP_KINDS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from holdfast_coordinator.raft.membership.configuration import Member
+    pass
 
 
 _CHANGES: Final = 2 * MEMBERSHIP_KINDS
 """Each kind twice, so that about half of the faults of a run are membership changes."""
-
-_find_change_blocker = Membership._find_change_blocker
-_update_voters = Membership._update_voters_and_allowed_peers
-
-
-def _ignore_blocker(reason: str) -> Callable[[Membership], str | None]:
-    def why_not_now(membership: Membership) -> str | None:
-        found = _find_change_blocker(membership)
-        return None if found == reason else found
-
-    return why_not_now
-
-
-def _votes_at_once(configuration: Configuration, member: Member) -> tuple[Member, ...]:
-    members = [*configuration.members, replace(member, votes=True)]
-    return tuple(sorted(members, key=lambda each: each.name))
-
-
-def _counts_when_committed(membership: Membership) -> None:
-    _update_voters(membership)
-    replica, committed = membership._replica, membership._history[0]
-    replica.voter_set = VoterSet(replica.config.node, committed.voters)
-    voters = {replica.peers[name] for name in replica.voter_set.other_voters}
-    replica.raft.set_voters_and_learners(voters, set(replica.peers.values()) - voters)
 
 
 def _promote_without_catch_up(membership: Membership) -> None:
@@ -60,15 +33,15 @@ _mutant = partial(
 )
 MEMBERSHIP_MUTANTS: Final = (
     _mutant("two-changes-at-once", "a leader changes the members while the last change is not committed",
-            (Membership, "_find_change_blocker", _ignore_blocker("another membership change is in progress"))),
+            (Membership, "_find_change_blocker", Edit('"another membership change is in progress"', "None"))),
     _mutant("changes-too-soon", "a leader changes the members before an entry of its term is committed",
-            (Membership, "_find_change_blocker", _ignore_blocker("the new leader has not committed an entry yet"))),
+            (Membership, "_find_change_blocker", Edit('"the new leader has not committed an entry yet"', "None"))),
     _mutant("newcomer-votes", "a new member votes at once",
-            (Configuration, "with_learner", _votes_at_once)),
+            (Configuration, "with_learner", Edit("votes=False", "votes=True"))),
     _mutant("promoted-unseen", "a learner is promoted before catching up",
             (Membership, "promote_learner_if_ready", _promote_without_catch_up)),
     _mutant("counts-when-committed", "majorities are those of the last members that are committed",
-            (Membership, "_update_voters_and_allowed_peers", _counts_when_committed)),
+            (Membership, "_update_voters_and_allowed_peers", Edit("node, configuration.voters", "node, self._history[0].voters"))),
     _mutant("removes-anybody", "a leader removes itself, or a voter that the quorum needs",
             (Membership, "_check_removal", lambda membership, name: None), kinds=(*_CHANGES, "kill", "kill-minority")),
     _mutant("members-not-in-snapshots", "a snapshot omits the members",

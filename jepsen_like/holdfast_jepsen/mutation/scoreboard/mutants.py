@@ -6,18 +6,13 @@ and G numbers are the guarantees of ARCHITECTURE.md. Mutants that seeds do not e
 
 from __future__ import annotations
 
-import heapq
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
-from unittest import mock
-
-import msgspec
 
 from holdfast.connection.failures import RetryState
-from holdfast.errors import Unreachable
 from holdfast.sessions.lease_keeper import LeaseKeeper
 from holdfast.table import table
-from holdfast.table.entities import Closure, SharedHoldGroup
+from holdfast.table.entities import Closure
 from holdfast.table.event_log import EventLog
 from holdfast.table.machine import Machine
 from holdfast.table.rules import holder_rules, lock_rules
@@ -26,7 +21,7 @@ from holdfast_coordinator.node.peer_levels import FormatLevelTracker
 from holdfast_coordinator.raft.core import message_filter
 from holdfast_coordinator.raft.core.election import Election
 from holdfast_coordinator.raft.membership.peers import HandshakeVerdict, PeerRegistry
-from holdfast_coordinator.raft.storage import recovery, segments
+from holdfast_coordinator.raft.storage import recovery
 from holdfast_coordinator.raft.storage.journal_files import JournalFiles
 from holdfast_coordinator.raft.transport import frames
 from holdfast_jepsen.doubles.memory_disk import MemoryFile
@@ -34,7 +29,7 @@ from holdfast_jepsen.mutation.scoreboard import repair_mutants, store_mutants, t
 from holdfast_jepsen.mutation.scoreboard.client_mutants import CLIENT_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.http_mutants import HTTP_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.member_mutants import MEMBERSHIP_MUTANTS
-from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
+from holdfast_jepsen.mutation.scoreboard.mutant import Edit, Mutant
 from holdfast_jepsen.mutation.scoreboard.once_mutants import ONCE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.outage_mutants import OUTAGE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.payment_mutants import PAYMENT_MUTANTS
@@ -76,38 +71,6 @@ def _forgetting_votes(files: JournalFiles) -> Any:
     return log
 
 
-def _count_votes(voters: message_filter.VoteTally, term: int, name: str) -> bool:
-    if term != voters._term:
-        voters._term, voters._names = term, set()
-    voters._names.add(name)
-    return True
-
-
-def _accept_without_saving(book: PeerRegistry, *handshake: Any) -> None:
-    with mock.patch.object(PeerRegistry, "_save"):
-        _on_peer_accepted(book, *handshake)
-
-
-_on_peer_accepted = PeerRegistry.on_peer_accepted
-_replay_segment = JournalFiles._replay_segment
-
-
-def _trusting_the_cache(files: JournalFiles, number: int, replay: Any, *, is_last: bool) -> None:
-    _replay_segment(files, number, replay, is_last=is_last)
-    files._last_group = (segments.GROUPS_OFFSET, b"")
-
-
-def _recover_clearing_journal(journal: Any, store: Any) -> Any:
-    """Recover like stock pysyncobj, which discards a journal that has not been compacted up to its snapshot."""
-    restored = _recover(journal, store)
-    if restored is not None and journal[0][1] != restored.info.index:
-        recovery.reset_log_to_snapshot(journal, restored.info)
-    return restored
-
-
-_recover = recovery.recover_from_snapshot
-
-
 _election_timeout = Election.random_timeout
 
 
@@ -123,22 +86,6 @@ def _no_elections_after_term_3(election: Election) -> float:
 # The lock table.
 
 
-_link_waiter = table.index_waiter
-
-
-def _jumps_the_queue(state: Any, session: Any, waiter: Any) -> None:
-    _link_waiter(state, session, waiter)
-    for key in waiter.keys:
-        state.queues[key].move_to_end(waiter.number, last=False)
-
-
-_advance_time = Machine._advance_time
-
-
-def _fast_time(machine: Machine, entry: Any) -> None:
-    _advance_time(machine, msgspec.structs.replace(entry, elapsed_ms=entry.elapsed_ms * 5 // 4))
-
-
 def _steal_held_keys(state: Any, keys: Any, terms: Any) -> bool:
     if _is_open(state, keys, terms):
         return True
@@ -147,19 +94,6 @@ def _steal_held_keys(state: Any, keys: Any, terms: Any) -> bool:
     for hold in {hold.token: hold for key in keys for hold in table.holds_on(state, key)}.values():
         table.end_hold(state, state.sessions[hold.session], hold, "expired")
     return _is_open(state, keys, terms)
-
-
-def _last_of_each(state: Any, keys: Any, heads: list[int]) -> None:
-    heads += (next(reversed(state.queues[key])) for key in keys if key in state.queues)
-    heapq.heapify(heads)
-
-
-def _is_last_of_each(state: Any, waiter: Any) -> bool:
-    return all(
-        next(reversed(state.queues[key])) == waiter.number
-        and (key not in state.occupants or _is_joinable(state.occupants[key], waiter.terms))
-        for key in waiter.keys
-    )
 
 
 def _treat_retry_as_new(
@@ -178,20 +112,6 @@ _decide: Callable[..., Any] = getattr(lock_rules, "_grant_or_enqueue")  # noqa: 
 _is_open: Callable[[Any, Any, Any], bool] = getattr(lock_rules, "are_keys_available")  # noqa: B009 - not exported
 
 
-_is_joinable = table.can_share_or_recover_key
-
-
-def _allow_extra_permit(stands: Any, terms: Any) -> bool:
-    limit = terms.limit
-    return _is_joinable(stands, terms) or (
-        limit is not None and isinstance(stands, SharedHoldGroup) and len(stands.holds) == limit
-    )
-
-
-def _newest_fence(_state: Any, hold: Any) -> Any:
-    return hold.token
-
-
 def _short_closure(
     key: str, by: Any, token: int, ended: Any, deadline_ms: int, *rest: Any
 ) -> Closure:
@@ -204,10 +124,6 @@ _append = EventLog.append
 def _drop_some_events(event_log: EventLog, record: Any, keys: int) -> None:
     if record[3] % 7:  # record[3] is the fencing token
         _append(event_log, record, keys)
-
-
-def _looks_at_one_key(state: Any, keys: Any, terms: Any) -> bool:
-    return _is_open(state, keys[:1], terms)
 
 
 # The client.
@@ -237,11 +153,6 @@ def _extend_lease_on_failure(keeper: LeaseKeeper, told: str) -> None:
 _record_renewal_failure = LeaseKeeper._record_renewal_failure
 
 
-def _report_unknown_as_failed(tries: RetryState) -> Unreachable:
-    """Report a request without a response as having had no effect, although its outcome is unknown."""
-    return Unreachable(tries.last_error)
-
-
 class ClockStopsInSuspend(SimClient):
     """A mutant client whose clock stops while it is suspended, so that it misses the expiry of its lease."""
 
@@ -266,7 +177,8 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("truncation", "an append truncates the entries that follow it",
            (message_filter, "compare_append_with_log", _truncating), weakens="D2", kinds=REORDERING),
     Mutant("journal-cleared", "a restart clears a journal that is longer than its snapshot",
-           (recovery, "recover_from_snapshot", _recover_clearing_journal), weakens="D1",
+           (recovery, "recover_from_snapshot",
+            Edit("restored.replaces_journal", "restored.replaces_journal or journal[0][1] != restored.info.index")), weakens="D1",
            settings=lambda s: replace(s, compact_after=50), kinds=("kill", "kill-at-point", "crash-at-step"), workload="hot-key"),
     Mutant("suspended-clock", "a client's clock stops while its machine sleeps",
            weakens="D30", client_class=ClockStopsInSuspend, kinds=("pause-client",), workload="short-leases"),
@@ -276,30 +188,35 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("sync-does-nothing", "fsync has no effect",
            (MemoryFile, "sync", lambda file: None), weakens="D5, G7", kinds=POWER),
     Mutant("trusts-the-cache", "a restart trusts the page cache after a failed sync",
-           (JournalFiles, "_replay_segment", _trusting_the_cache), weakens="D5", kinds=("sync-error", *POWER)),
+           (JournalFiles, "_replay_segment",
+            Edit("contents.last, data[contents.last : contents.end]", "segments.GROUPS_OFFSET, b''")),
+           weakens="D5", kinds=("sync-error", *POWER)),
     Mutant("damage-unnoticed", "a frame's authentication code is not checked",
            (frames, "verify_frame", lambda key, sequence, frame: frame[frames.MAC_BYTES:]), weakens="frames",
            kinds=("corrupt", "kill")),
     Mutant("votes-forgotten", "a restart forgets the vote",
            (JournalFiles, "_open_and_replay", _forgetting_votes), weakens="D6", size=5, kinds=ELECTIONS),
     Mutant("votes-counted", "duplicate votes of one node count",
-           (message_filter.VoteTally, "record_vote", _count_votes), weakens="D17", size=5, kinds=ELECTIONS),
+           (message_filter.VoteTally, "record_vote", Edit("name in self._names", "False")), weakens="D17", size=5, kinds=ELECTIONS),
     Mutant("grants-twice", "a held key is sometimes granted again",
            (lock_rules, "are_keys_available", _steal_held_keys), weakens="G1"),
     Mutant("one-permit-too-many", "a semaphore grants one more than its limit",
-           (table, "can_share_or_recover_key", _allow_extra_permit), weakens="G1", workload="semaphore"),
+           (table, "can_share_or_recover_key", Edit("< occupant.limit", "<= occupant.limit")), weakens="G1", workload="semaphore"),
     Mutant("newest-fence", "a reader's fence is its own token",
-           (table, "fence_of", _newest_fence), weakens="G2", workload="readers"),
+           (table, "fence_of", lambda state, hold: hold.token), weakens="G2", workload="readers"),
     Mutant("half-granted", "only the first of several keys is checked",
-           (lock_rules, "are_keys_available", _looks_at_one_key), weakens="G11", workload="several-keys"),
+           (lock_rules, "are_keys_available", Edit("in keys:", "in keys[:1]:")), weakens="G11", workload="several-keys"),
     Mutant("done-too-short", "a result is forgotten 0.9 s early",
            (holder_rules, "Closure", _short_closure), weakens="done", workload="done"),
     Mutant("forgetful-trail", "some events are missing from the event log",
            (EventLog, "append", _drop_some_events), weakens="watch"),
     Mutant("queue-jumped", "a new waiter goes to the head of the queue",
-           (table, "index_waiter", _jumps_the_queue), weakens="G5", workload="queue"),
+           (table, "index_waiter",
+            Edit("queue[waiter.number] = waiter", "queue[waiter.number] = waiter; queue.move_to_end(waiter.number, last=False)")),
+           weakens="G5", workload="queue"),
     Mutant("latest-first", "the newest waiter is granted first",
-           (table, "_push_first_waiters_to_heap", _last_of_each), (table, "_is_grantable", _is_last_of_each), weakens="G5",
+           (table, "_push_first_waiters_to_heap",
+            Edit("iter(queue)", "reversed(queue)")), (table, "_is_grantable", Edit("next(iter(", "next(reversed(")), weakens="G5",
            workload="queue"),
     Mutant("level-too-soon", "the format level rises though a node of an older version lives",
            (FormatLevelTracker, "highest_common_level", lambda self, connected: self.supported.highest), weakens="upgrade",
@@ -307,9 +224,9 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("nobody-stands", "no node starts an election after term 3",
            (Election, "random_timeout", _no_elections_after_term_3), weakens="G8", kinds=("kill-leader", "isolate-leader")),
     Mutant("unknown-is-refused", "a client reports a missing response as a refusal",
-           (RetryState, "build_error", _report_unknown_as_failed), weakens="G9", scenario="hedged-payments"),
+           (RetryState, "build_error", Edit("self.may_have_acted", "False")), weakens="G9", scenario="hedged-payments"),
     Mutant("fast-time", "the cluster's time runs a quarter too fast",
-           (Machine, "_advance_time", _fast_time), weakens="G4"),
+           (Machine, "_advance_time", Edit("entry.elapsed_ms", "entry.elapsed_ms * 5 // 4")), weakens="G4"),
     Mutant("forgets-requests", "a retry of a granted acquire counts as a new request",
            (lock_rules, "replay_outcome", _treat_retry_as_new), weakens="G6"),
     Mutant("repeats-origins", "an operation that is forwarded twice is applied twice",
@@ -319,7 +236,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("founder-votes-early", "a founder votes before it has met every other founder",
            (PeerRegistry, "may_vote", lambda book, term: book.is_self_admitted), weakens="members", scenario="foundings"),
     Mutant("founders-forgotten", "a founder does not store the directory ids of the others",
-           (PeerRegistry, "on_peer_accepted", _accept_without_saving), weakens="members", scenario="foundings"),
+           (PeerRegistry, "on_peer_accepted", Edit("self._save()", "pass")), weakens="members", scenario="foundings"),
     Mutant("deadline-from-receipt", "a client's lease counts from the response",
            weakens="G3", client_class=DeadlineFromReceipt, kinds=STALLS),
     Mutant("hopeful-renewals", "a client trusts a renewal without a response",

@@ -23,16 +23,13 @@ from holdfast.sessions.session import Session
 from holdfast.table import incarnations
 from holdfast.table.once import doubts, verification
 from holdfast.table.rules import repeats
-from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
+from holdfast_jepsen.mutation.scoreboard.mutant import Edit, Mutant
 from holdfast_jepsen.workload.once import ONCE, WITH_OPERATOR
 
 _find_doubt = doubts.find_doubt_after_attempt
 _create_lookup = KeyLookup.__init__
-_classify_error = OnceFunction.classify_error
 _mark = Session.mark
-_set_first_stage = verification.set_first_stage
 _add_attempt_fields = repeats.add_attempt_fields  # type: ignore[attr-defined]
-_recover_or_run_body = OnceCall._recover_or_run_body
 
 
 def _forget_doubt_after(ending: str) -> Any:
@@ -47,11 +44,6 @@ def _forget_doubt_after(ending: str) -> Any:
     return find_doubt
 
 
-def _forget_doubt_after_refused_body(state: Any, hold: Any, ended: Any, outcome: Any) -> Any:
-    is_refused = outcome == "no_effect" and hold.stage == "body"
-    return None if is_refused else _find_doubt(state, hold, ended, outcome)
-
-
 def _look_up_with(**changes: Any) -> Any:
     """Return a constructor of `KeyLookup` that overrides options of `reconcile`."""
     return lambda lookup, closed, calls, options: _create_lookup(
@@ -59,19 +51,9 @@ def _look_up_with(**changes: Any) -> Any:
     )
 
 
-def _treat_final_as_no_effect(function: OnceFunction, error: Exception) -> Any:
-    kind, recorded = _classify_error(function, error)
-    return kind and "no_effect", recorded
-
-
 async def _mark_unless_pending(session: Session, hold: Any, mark: Any, *details: Any) -> None:
     if mark != "pending":
         await _mark(session, hold, mark, *details)
-
-
-def _grant_lookup_only_if_asked(hold: Any, periods: Any, now_ms: int) -> None:
-    _set_first_stage(hold, periods, now_ms)
-    hold.stage = "lookup" if hold.terms.attempt.lookup else None
 
 
 def _repeat_grant_without_period(state: Any, hold: Any, granted: Any) -> Any:
@@ -79,11 +61,6 @@ def _repeat_grant_without_period(state: Any, hold: Any, granted: Any) -> Any:
     return msgspec.structs.replace(
         granted, attempt=msgspec.structs.replace(attempt, verification=None)
     )
-
-
-def _ignore_verify(call: OnceCall, report: Any) -> Any:
-    call.options = replace(call.options, verify=False)
-    return _recover_or_run_body(call, report)
 
 
 _mutant = partial(
@@ -110,7 +87,7 @@ ONCE_MUTANTS: Final = (
     _mutant("no-reconciler", "reconcile finds no keys, so only messages and webhooks end a doubt",
             (Scheduler, "add_keys", lambda *_: None)),
     _mutant("no-effect-drops-doubt", "a body without effect deletes the doubt of an earlier attempt",
-            (doubts, "find_doubt_after_attempt", _forget_doubt_after_refused_body)),
+            (doubts, "find_doubt_after_attempt", Edit("state.level < DOUBT_DETAILS_LEVEL", "hold.stage == 'body'"))),
     _mutant("reopens-early", "reconcile acts on NOT_DONE before reopen_after",
             (KeyLookup, "__init__", _look_up_with(reopen_after=0.0))),
     _mutant("reruns-unasked", "reconcile runs the body without rerun",
@@ -118,17 +95,17 @@ ONCE_MUTANTS: Final = (
     _mutant("settle-runs-body", "settle is an ordinary call",
             (OnceCall, "settle", OnceCall.attempt)),
     _mutant("pending-ignored", "Pending leaves an ordinary doubt",
-            (Session, "mark", _mark_unless_pending)),
+            (Session, "mark", Edit("await self.", "if mark != 'pending': await self."))),
     _mutant("decline-not-stored", "a final error counts as one without effect",
-            (OnceFunction, "classify_error", _treat_final_as_no_effect)),
+            (OnceFunction, "classify_error", Edit("return kind,", "return kind and 'no_effect',"))),
     _mutant("done-before-commit", "a result is stored although the caller's transaction may roll back",
             (TransactionOption, "list_awaited", lambda *_: [])),
     _mutant("restore-unverified", "a restore starts no verification period",
             (incarnations, "start_period_after_restore", lambda state: None), older_backup_share=1.0),
     _mutant("verify-leaves-doubt", "a verifying first attempt is not granted as a lookup",
-            (verification, "set_first_stage", _grant_lookup_only_if_asked), older_backup_share=1.0),
+            (verification, "set_first_stage", Edit("if is_lookup", "if attempt.lookup")), older_backup_share=1.0),
     _mutant("verify-skipped", "the client runs the body of a verifying first attempt without a lookup",
-            (OnceCall, "_recover_or_run_body", _ignore_verify), older_backup_share=1.0),
+            (OnceCall, "_recover_or_run_body", Edit("options.verify", "False")), older_backup_share=1.0),
     _mutant("repeat-unverified", "a repeated grant does not name its verification period",
             (repeats, "add_attempt_fields", _repeat_grant_without_period), scenario="hedged-payments"),
 )  # fmt: skip

@@ -10,28 +10,23 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
-
-from holdfast.locking.flows import Complete, Mark
+from holdfast.locking.flows import Complete
 from holdfast.payments import flow as payment_flow
 from holdfast.payments.flow import PaymentCall
 from holdfast.payments.outcomes import Paid, Reversed
 from holdfast.payments.progress import Progress
 from holdfast.table import table
 from holdfast.table.once import attempts
-from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
+from holdfast_jepsen.mutation.scoreboard.mutant import Edit, Mutant
 from holdfast_jepsen.sim.reach.payments import CHANGING_PAYMENTS
 from holdfast_jepsen.workload.once import PAYMENT
 from holdfast_jepsen.workload.once.handlers import HandlerError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from holdfast.locking.flows import Flow
     from holdfast.payments.outcomes import Outcome
     from holdfast.payments.progress import Decision
 
-_DAY_MS: Final = 86_400_000
 
 _advance = Progress.advance
 _book = PaymentCall._book
@@ -41,33 +36,11 @@ _finish = PaymentCall._finish
 _handle_unfound = PaymentCall._handle_unfound
 _has_whole_history = PaymentCall._has_whole_history
 _take_key = PaymentCall.take_key
-_inherit_closed_key = table.inherit_closed_key  # type: ignore[attr-defined]
-
-
-def _without_marks(method: Callable[..., Flow]) -> Callable[..., Flow]:
-    """Wrap a method of `PaymentCall` that yields only marks, so that the method runs but sends none of its marks."""
-
-    def run(*args: Any) -> Flow:
-        yield from ()
-        flow = method(*args)
-        try:
-            while True:
-                assert isinstance(next(flow), Mark)
-        except StopIteration as end:
-            return end.value
-
-    return run
 
 
 def _find_only_after_attempt(call: PaymentCall) -> Flow:
     is_first_send = call.hold.response.attempt.recovering is None and not call.options.lookup
     return None if is_first_send else (yield from _find(call))
-
-
-def _give_up_at_once(call: PaymentCall, *args: Any) -> Flow:
-    attempt = msgspec.structs.replace(call.hold.response.attempt, doubt_age_ms=_DAY_MS)
-    call.hold.response = msgspec.structs.replace(call.hold.response, attempt=attempt)
-    return _handle_unfound(call, *args)
 
 
 def _complete_and_then_book(call: PaymentCall, progress: Progress, _: object) -> Flow:
@@ -95,11 +68,6 @@ def _take_unknown_for_none(call: PaymentCall, _: bool, *args: Any) -> Flow:
     return _handle_unfound(call, False, *args)
 
 
-def _send_unrecorded(call: PaymentCall, is_unknown: bool, *args: Any) -> Flow:
-    has_record = call.hold.response.attempt.recovering is not None
-    return _handle_unfound(call, is_unknown and has_record, *args)
-
-
 def _drop_contradiction(progress: Progress, found: Outcome, **known: Any) -> Progress:
     return replace(_advance(progress, found, **known), contradiction=None)
 
@@ -108,11 +76,6 @@ def _confirm_at_once(progress: Progress, found: Decision, *args: Any) -> Progres
     if progress.was_never_paid:
         return progress._replace_outcome(found)
     return _contradict(progress, found, *args)
-
-
-def _assume_never_paid(progress: Progress, found: Decision, *args: Any) -> Progress:
-    advanced = _contradict(replace(progress, was_never_paid=True), found, *args)
-    return replace(advanced, was_never_paid=advanced.was_never_paid and progress.was_never_paid)
 
 
 def _close_if_unfound(call: PaymentCall, progress: Progress, found: Any) -> Flow:
@@ -139,12 +102,6 @@ def _forget_unfinished_booking(progress: Progress, found: Outcome, **known: Any)
     return _advance(Progress() if is_forgotten else progress, found, **known)
 
 
-def _reopen_as_plain_doubt(state: Any, hold: Any, attempt: Any, closure: Any) -> None:
-    _inherit_closed_key(state, hold, attempt, closure)
-    if hold.reopened is not None:
-        hold.doubt.details = msgspec.structs.replace(hold.doubt.details, check_at_ms=None)
-
-
 _mutant = partial(Mutant, weakens="payment", scenario=CHANGING_PAYMENTS)
 PAYMENT_MUTANTS: Final = (
     _mutant("first-send-unchecked", "the first request is sent without a lookup",
@@ -152,13 +109,13 @@ PAYMENT_MUTANTS: Final = (
     _mutant("resends-for-ever", "resend_for counts from the last send",
             (attempts, "measure_first_age", lambda state, details: state.cluster_time_ms - details.body_ended_ms)),
     _mutant("not-found-early", "an unfound payment is declined without the wait for a late request",
-            (PaymentCall, "_handle_unfound", _give_up_at_once)),
+            (PaymentCall, "_handle_unfound", Edit("left <= 0", "True"))),
     _mutant("timeout-declines", "a decline that the handler makes of a timeout is recorded",
             (payment_flow, "take_handled_error", lambda _: None)),
     _mutant("book-before-record", "an outcome is not recorded before book runs",
-            (PaymentCall, "_record", _without_marks(PaymentCall._record))),
+            (PaymentCall, "_record", Edit('yield Mark("pending", 0, note)', "yield from ()"))),
     _mutant("processing-unrecorded", "Processing leaves an ordinary doubt",
-            (PaymentCall, "_keep_processing", _without_marks(PaymentCall._keep_processing))),
+            (PaymentCall, "_keep_processing", Edit('yield Mark("pending", round(seconds * MS_PER_SECOND))', "pass"))),
     _mutant("done-before-book", "the key is done before book runs",
             (PaymentCall, "_finish", _complete_and_then_book)),
     _mutant("failed-book-ignored", "the key is done although book has failed",
@@ -176,17 +133,18 @@ PAYMENT_MUTANTS: Final = (
     _mutant("settle-sends", "settle sends a payment that it does not find",
             (PaymentCall, "_handle_unfound", _always_allow_sending)),
     _mutant("reopened-not-pending", "a key that settle reopens is an ordinary doubt",
-            (table, "inherit_closed_key", _reopen_as_plain_doubt)),
+            (table, "inherit_closed_key", Edit("now_ms + REOPENED_CHECK_AFTER_MS", "None"))),
     _mutant("unknown-is-none", "UNKNOWN counts as a payment that has not been made",
             (PaymentCall, "_handle_unfound", _take_unknown_for_none)),
     _mutant("unknown-sends", "UNKNOWN allows a request although no attempt is recorded",
-            (PaymentCall, "_handle_unfound", _send_unrecorded), scenario=None, workload=PAYMENT, older_backup_share=1.0),
+            (PaymentCall, "_handle_unfound", Edit("is_unknown and may_send", "False")),
+            scenario=None, workload=PAYMENT, older_backup_share=1.0),
     _mutant("contradiction-dropped", "an answer that is behind the recorded outcome leaves no trace",
             (Progress, "advance", _drop_contradiction)),
     _mutant("repaid-at-once", "Paid after Reversed is booked without a confirmation",
             (Progress, "_contradict", _confirm_at_once)),
     _mutant("repaid-twice", "a confirmed Paid after Reversed is booked although book has got Paid before",
-            (Progress, "_contradict", _assume_never_paid)),
+            (Progress, "_contradict", Edit("self.was_never_paid and ", ""))),
     _mutant("none-closes-key", "a lookup that finds nothing closes a contradicted key",
             (PaymentCall, "_finish", _close_if_unfound)),
 )  # fmt: skip

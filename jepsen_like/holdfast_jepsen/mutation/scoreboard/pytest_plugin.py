@@ -5,6 +5,7 @@ Only a failed assertion, or an exception that the mutant lists, kills the mutant
 
 from __future__ import annotations
 
+import contextlib
 import os
 from typing import TYPE_CHECKING, Any
 
@@ -23,9 +24,17 @@ BROKEN_STATUS = 70
 """The exit status if a test raises an unexpected exception. pytest's own statuses are 0 to 5."""
 name = os.environ.get(MUTANT_VARIABLE)
 mutant = {each.name: each for each in UNIT_TESTED_MUTANTS}[name] if name else None
-for patch in mutant.patches if mutant else ():
-    setattr(*patch)
+patches = contextlib.ExitStack()  # keep the reference: garbage collection would undo the patches
 broken: list[str] = []
+
+
+def pytest_load_initial_conftests() -> None:
+    """Apply the mutant. A misfit is a usage error, because any other exception would exit with the status of a failed test."""
+    if mutant is not None:
+        try:
+            patches.enter_context(mutant.applied())
+        except LookupError as error:
+            raise pytest.UsageError(f"{name} no longer fits the product: {error}") from error
 
 
 def is_kill(error: BaseException, errors: Sequence[str] = ()) -> bool:

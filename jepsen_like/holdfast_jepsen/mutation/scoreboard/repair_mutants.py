@@ -4,33 +4,13 @@ from __future__ import annotations
 
 from functools import partial
 from typing import Any, Final
-from unittest import mock
 
 from holdfast_coordinator.node.applied_table import LockTableReplica
 from holdfast_coordinator.raft.core import follower
 from holdfast_coordinator.raft.snapshot import members_file, snapshot_transfer
 from holdfast_coordinator.raft.snapshot.install_snapshot import SnapshotInstaller
 from holdfast_coordinator.raft.snapshot.repair import StoreRepair
-from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
-
-_install = SnapshotInstaller._install
-_begin = StoreRepair.begin
-_advance = StoreRepair.advance
-
-
-def _install_and_reset_log(installer: Any, installation: Any) -> None:
-    with mock.patch.object(type(installer._replica), "log_matches_up_to", return_value=False):
-        _install(installer, installation)
-
-
-def _begin_with_any_snapshot(repair: Any, reason: str, **options: Any) -> None:
-    _begin(repair, reason, **options)
-    repair._replica.damage.index_min = 1
-
-
-def _advance_only_as_follower(repair: Any) -> None:
-    if not repair._replica.raft.is_leader:
-        _advance(repair)
+from holdfast_jepsen.mutation.scoreboard.mutant import Edit, Mutant
 
 
 def _suspend_with_readable_table(table: Any) -> None:
@@ -52,11 +32,11 @@ IN_DISASTERS: Final = (
 _repair = partial(Mutant, weakens="store", scenario="store-repairs")
 IN_SCENARIO: Final = (
     _repair("repair-resets-log", "a repair discards the acknowledged entries after its snapshot",
-            (SnapshotInstaller, "_install", _install_and_reset_log)),
+            (SnapshotInstaller, "_install", Edit("replica.log_matches_up_to(info.index, info.term)", "False"))),
     _repair("repair-goes-back", "a damaged node accepts a snapshot that is older than its state",
-            (StoreRepair, "begin", _begin_with_any_snapshot)),
+            (StoreRepair, "begin", Edit("max(applied, after_index) + 1", "1"))),
     _repair("damaged-leader-stays", "a damaged leader does not hand over",
-            (StoreRepair, "advance", _advance_only_as_follower)),
+            (StoreRepair, "advance", Edit("self._transfer.begin()", "pass"))),
     _repair("damaged-table-is-read", "a damaged node answers reads from its lock table",
             (LockTableReplica, "suspend", _suspend_with_readable_table)),
 )  # fmt: skip

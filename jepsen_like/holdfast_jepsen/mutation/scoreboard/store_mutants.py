@@ -15,13 +15,11 @@ from holdfast.table.state import State
 from holdfast_coordinator.raft.snapshot.attachments import AttachmentWriter
 from holdfast_coordinator.raft.storage.run_history import RunHistory
 from holdfast_coordinator.record_store.history_writer import HistoryWriter
-from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
+from holdfast_jepsen.mutation.scoreboard.mutant import Edit, Mutant
 from holdfast_jepsen.nemesis.schedule import LIMIT_CHANGE
 
 _replace_limits = limit_rules.replace_limits
-_attach_store = StoredRecords.attach_store
 _decode_state = snapshot.decode_state
-_drop_expired_segments = HistoryWriter._drop_expired_segments
 
 
 def _drop_excess_done_records(state: Any, limits: Any) -> Any:
@@ -48,37 +46,18 @@ def _keep_with_clean_ends(history: Any, key: str, end: Any) -> None:
     history._record_last_holds({key: end})
 
 
-def _attach_without_deletions(records: Any, store: Any) -> None:
-    _attach_store(records, store)
-    records._changes = {key: each for key, each in records._changes.items() if each[3] is not None}
-
-
-def _attach_with_stale_absences(records: Any, store: Any) -> None:
-    absent = set(records._absent)
-    _attach_store(records, store)
-    records._absent = absent
-
-
-def _prune_by_wall_clock(writer: Any, cluster_cutoff_ms: int, wall_cutoff_ms: int) -> None:
-    del cluster_cutoff_ms
-    _drop_expired_segments(writer, 1 << 62, wall_cutoff_ms)
-
-
-def _lacks_boot_number(history: Any, boot: int, run_id: bytes) -> bool:
-    del run_id
-    return all(run.boot != boot for run in history.runs)
-
-
 _store = partial(Mutant, weakens="store")
 IN_SCENARIOS: Final = (
     _store("switch-revives-record", "a switch forgets the deletions since the store's last entry",
-           (StoredRecords, "attach_store", _attach_without_deletions), scenario="store-generations"),
+           (StoredRecords, "attach_store", Edit("each for each in kept}", "each for each in kept if each[3] is not None}")),
+           scenario="store-generations"),
     _store("pruned-by-wall-clock", "a wall clock that jumps ahead prunes the history",
-           (HistoryWriter, "_drop_expired_segments", _prune_by_wall_clock), scenario="store-generations"),
+           (HistoryWriter, "_drop_expired_segments", Edit("each.last_cluster_ms < cluster_cutoff_ms and ", "")),
+           scenario="store-generations"),
     _store("received-store-unsynced", "the directories of a received store are not synced",
            (AttachmentWriter, "verify_and_close", AttachmentWriter.close), scenario="store-crashes"),
     _store("run-id-ignored", "a rolled-back directory regains a lost run by restarting",
-           (RunHistory, "lacks", _lacks_boot_number), scenario="rollbacks"),
+           (RunHistory, "lacks", Edit(" and run.id == run_id", "")), scenario="rollbacks"),
 )  # fmt: skip
 """The mutants that one scenario of `sim.reach.storage` must expose."""
 
@@ -101,9 +80,10 @@ TEST: Final = (
 )
 TESTED: Final = (
     _store("deletion-lost", "a record that was deleted while the next store was written returns with that store",
-           (StoredRecords, "attach_store", _attach_without_deletions), test=TEST),
+           (StoredRecords, "attach_store", Edit("each for each in kept}", "each for each in kept if each[3] is not None}")),
+           test=TEST),
     _store("record-hidden", "a key that the previous store lacked counts as absent from the next",
-           (StoredRecords, "attach_store", _attach_with_stale_absences), test=TEST),
+           (StoredRecords, "attach_store", Edit("self._absent.clear()", "pass")), test=TEST),
     _store("expired-still-done", "an expired record closes its key until it is deleted",
            (State, "_find_unexpired_done_record", lambda state, key: state.records.find_done(key)), test=TEST),
     _store("expired-kept", "an acquire leaves the expired record of its key",

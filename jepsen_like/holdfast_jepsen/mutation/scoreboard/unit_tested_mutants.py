@@ -10,7 +10,6 @@ a TypeError does not count: it means that the mutant no longer fits the product.
 from __future__ import annotations
 
 import contextlib
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from holdfast.errors import NotAcquired
@@ -25,43 +24,23 @@ from holdfast_coordinator.raft.core import pysyncobj_adapter as library
 from holdfast_coordinator.raft.core.apply import EntryApplier
 from holdfast_coordinator.raft.core.election import Election
 from holdfast_coordinator.raft.core.kernel import Kernel
-from holdfast_coordinator.raft.core.messages import Ack
 from holdfast_coordinator.raft.core.replica import Replica
 from holdfast_coordinator.raft.core.replication import Replication
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
 from holdfast_coordinator.raft.scheduler import RoundScheduler
 from holdfast_coordinator.raft.snapshot import snapshots
-from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore, SnapshotWriter, file_name
+from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore, SnapshotWriter
 from holdfast_coordinator.raft.storage import recovery, segments
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_jepsen.mutation.scoreboard import store_mutants
-from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
+from holdfast_jepsen.mutation.scoreboard.mutant import Edit, Mutant
 
 if TYPE_CHECKING:
-    from holdfast_coordinator.raft.core.messages import VoteRequest
+    pass
 
 MUTANT_VARIABLE = "HOLDFAST_MUTANT"
 
-_on_ack, _on_vote_request = Replication.on_ack, Election.on_vote_request
-_add = Journal.add
 _apply_committed = EntryApplier.apply_committed
-
-
-def _any_term(self: Replication, peer: str, ack: Ack) -> None:
-    replica = self._replica
-    stamp = min(ack.stamp, replica.stamp)
-    term = max(ack.term, replica.raft.term)
-    _on_ack(self, peer, Ack(term, ack.next_index, ack.success, ack.reset, stamp))
-
-
-def _treat_ack_as_fresh(self: Replication, peer: str, ack: Ack) -> None:
-    """Handle an acknowledgement as if it responded to a request sent just now."""
-    stamp = self._replica.next_timestamp()
-    _on_ack(self, peer, Ack(ack.term, ack.next_index, ack.success, ack.reset, stamp))
-
-
-def _no_exemption(self: Election, peer: str, request: VoteRequest) -> None:
-    _on_vote_request(self, peer, replace(request, is_transfer=False))
 
 
 def _applies_again(self: EntryApplier) -> None:
@@ -76,11 +55,6 @@ def _applies_again(self: EntryApplier) -> None:
 def _ignore_apply_errors(self: EntryApplier) -> None:
     with contextlib.suppress(Exception):  # the planted bug
         _apply_committed(self)
-
-
-def _stamps_without_leading(self: Kernel) -> None:
-    self._notify_host_of_leader_change()
-    self._replication.append_pending_entries()
 
 
 def _unverified(self: SnapshotWriter) -> None:
@@ -98,31 +72,8 @@ def _ignores_damage(journal: Any, store: SnapshotStore) -> Any:
     return None
 
 
-def _never_beyond_its_own_end(ack: Ack, match_index: int, last: int) -> int:
-    del last
-    return max(ack.next_index, match_index + 1, 2)
-
-
-def _decides_at_once(self: RoundScheduler, kernel: Any) -> bool:
-    del self, kernel
-    return False
-
-
 def _takes_into_its_queue(self: Any, command: bytes, callback: Any, kind: int) -> None:
     self._SyncObj__commandsQueue.put_nowait((bytes([kind]) + command, callback))
-
-
-def _same_name(self: SnapshotStore, index: int) -> str:
-    return file_name(index) + ".tmp"
-
-
-def _beyond_the_end(self: Journal) -> int:
-    return max(1, self._commit_index)
-
-
-def _lists(self: Journal, command: bytes, idx: int, term: int) -> None:
-    _add(self, command, idx, term)
-    self[-1] = [command, idx, term]  # type: ignore[call-overload]
 
 
 _enter_block = Lock.__aenter__
@@ -154,11 +105,6 @@ def _rewriting(journal: Journal, count: int) -> None:
     journal.sync()
 
 
-def _first_only(log: Any, index: int, commit_index: int) -> int:
-    del log, commit_index
-    return index
-
-
 RAFT = "tests/coordinator/raft"
 DEVIATIONS, ELECTIONS = f"{RAFT}/core/test_deviations.py", f"{RAFT}/core/test_elections.py"
 JOURNAL, SNAPSHOTS = f"{RAFT}/storage", f"{RAFT}/snapshot"
@@ -166,7 +112,7 @@ SKIP_ENTRY_VALIDATION = (messages, "validate_log_entry", lambda command, entry_b
 
 UNIT_TESTED_MUTANTS = (
     Mutant("stale-acks", "an ack of another term counts",
-           (Replication, "on_ack", _any_term), weakens="D3",
+           (Replication, "on_ack", Edit("ack.term < raft.term or ", "")), weakens="D3",
            test=f"{DEVIATIONS}::TestD3AcknowledgementsWithoutATerm::test_holdfast_drops_ack_from_older_term"),
     Mutant("older-connection", "an append from a superseded connection truncates the log",
            (message_filter, "compare_append_with_log", lambda append, log, commit_index: message_filter.NewEntries(
@@ -174,7 +120,8 @@ UNIT_TESTED_MUTANTS = (
            weakens="D4",
            test=f"{DEVIATIONS}::TestD4SupersededSocketsDeliver::test_holdfast_stale_append_leaves_matching_log_unchanged"),
     Mutant("commit-beyond-log", "the commit index may exceed the last index",
-           (Journal, "getRaftCommitIndex", _beyond_the_end), weakens="D7",
+           (Journal, "getRaftCommitIndex", Edit("min(self._commit_index, self._next_index - 1)", "self._commit_index")),
+           weakens="D7",
            test=f"{JOURNAL}/test_stock.py::test_d7_holdfast_clamps_commit_index_to_log_end"),
     Mutant("rewritten-in-place", "compaction clears the log, and rewrites the rest",
            (Journal, "deleteEntriesTo", _rewriting), weakens="D8",
@@ -207,14 +154,14 @@ UNIT_TESTED_MUTANTS = (
            (Election, "is_other_leader_active", lambda self, candidate: False), weakens="D19",
            test=f"{RAFT}/core/test_cluster_in_memory.py::TestD19Elections::test_rejoining_partitioned_node_does_not_depose_leader"),
     Mutant("old-news", "a delayed ack counts as recent contact",
-           (Replication, "on_ack", _treat_ack_as_fresh), weakens="D20",
+           (Replication, "on_ack", Edit("ack.stamp / 1_000_000", "replica.clock()")), weakens="D20",
            test=f"{RAFT}/core/test_cluster_in_memory.py::TestD20OldAnswersAreNoNews"),
     Mutant("never-again", "a lost forwarded operation is not resent",
            (OperationForwarder, "resend_if_stalled", lambda self, now_ns: None), weakens="D21",
            test="tests/coordinator/node/test_node.py::test_lost_forwarded_operation_is_resent_and_applied_once",
            errors=("InvalidStateError",)),  # no response yet
     Mutant("one-by-one", "a follower names one entry before the conflict, not its term",
-           (message_filter, "_first_uncommitted_index_of_term", _first_only), weakens="D22",
+           (message_filter, "_first_uncommitted_index_of_term", lambda log, index, commit_index: index), weakens="D22",
            test=f"{DEVIATIONS}::TestD22BacktrackingOneIndexAProbe::test_holdfast_repairs_divergent_follower_in_two_responses"),
     Mutant("forks", "impossible here: a new interpreter compacts; its test watches that it ends with its parent",
            weakens="D23", test=f"{SNAPSHOTS}/test_compactor.py::test_d23_compactor_exits_when_parent_dies"),
@@ -222,14 +169,15 @@ UNIT_TESTED_MUTANTS = (
            (Journal, "_raise_if_failed", lambda self: None), weakens="D24",
            test=f"{JOURNAL}/test_journal.py::test_journal_never_reports_durability_after_disk_error"),
     Mutant("decides-first", "after a stall, timeouts are checked before sockets are read",
-           (RoundScheduler, "_must_read_sockets_first", _decides_at_once), weakens="D25",
+           (RoundScheduler, "_must_read_sockets_first", lambda self, kernel: False), weakens="D25",
            test=f"{RAFT}/test_engine.py::test_d25_stalled_follower_reads_sockets_before_starting_election",
            errors=("TimeoutError",)),  # the test's wait times out
     Mutant("library-queue", "the library's queue takes commands",
            (library.Raft, "_applyCommand", _takes_into_its_queue), weakens="D26",
            test=f"{RAFT}/test_engine_page.py::test_d26_stock_pysyncobj_queues_a_command_despite_raising_and_holdfast_bans_that_queue"),
     Mutant("beyond-the-end", "a follower's next index may exceed the leader's log",
-           (message_filter, "next_index_after_rejection", _never_beyond_its_own_end), weakens="D27",
+           (message_filter, "next_index_after_rejection", lambda ack, match_index, last: max(ack.next_index, match_index + 1, 2)),
+           weakens="D27",
            test=f"{RAFT}/test_engine_page.py::test_d27_leader_next_index_never_exceeds_log_end"),
     Mutant("members-in-the-log", "the log may change the members",
            SKIP_ENTRY_VALIDATION, weakens="D28",
@@ -244,10 +192,10 @@ UNIT_TESTED_MUTANTS = (
            weakens="D29",
            test=f"{RAFT}/test_engine_page.py::test_d29_no_product_module_imports_the_pysyncobj_lock_manager"),
     Mutant("lists", "entries come back as lists",
-           (Journal, "add", _lists), weakens="D31",
+           (Journal, "add", Edit("(command, idx, term)", "[command, idx, term]")), weakens="D31",
            test=f"{JOURNAL}/test_journal.py::test_journal_indexes_and_slices_like_list_of_tuples"),
     Mutant("one-temporary-name", "all processes of a node share one temporary file name",
-           (SnapshotStore, "new_temporary_name", _same_name), weakens="D32",
+           (SnapshotStore, "new_temporary_name", Edit(".{self._boot}-{self._temporary_count}", "")), weakens="D32",
            test=f"{SNAPSHOTS}/test_recovery.py::test_d32_temporary_snapshot_names_are_unique_across_restarts"),
     Mutant("commit-index-one", "the commit index is not kept",
            (Journal, "setRaftCommitIndex", lambda self, index: None), weakens="D33",
@@ -256,10 +204,11 @@ UNIT_TESTED_MUTANTS = (
            SKIP_ENTRY_VALIDATION, weakens="D34",
            test=f"{DEVIATIONS}::TestD34PickleInTheLog::test_holdfast_rejects_unknown_entry_types_from_peer"),
     Mutant("stale-stamps", "a deposed leader appends entries",
-           (Kernel, "_propose_entries_if_leader", _stamps_without_leading), weakens="D35",
+           (Kernel, "_propose_entries_if_leader", Edit("self._raft.is_leader", "True")), weakens="D35",
            test=f"{DEVIATIONS}::TestD35StaleStamps"),
     Mutant("no-exemption", "voters refuse the target of a leadership transfer",
-           (Election, "on_vote_request", _no_exemption), weakens="D36", test=f"{ELECTIONS}::TestD36LeadershipTransfer"),
+           (Election, "on_vote_request", Edit("not request.is_transfer and ", "")),
+           weakens="D36", test=f"{ELECTIONS}::TestD36LeadershipTransfer"),
     Mutant("body-without-lock", "a `with` block runs although the lock was refused",
            (Lock, "__aenter__", _enters_anyway), (Lock, "__aexit__", _leaves_anyway), weakens="G10",
            test="tests/client/locking/test_acquire.py::test_lock_held_by_another_raises_not_acquired_and_with_block_does_not_run"),

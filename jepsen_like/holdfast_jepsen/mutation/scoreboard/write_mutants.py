@@ -9,7 +9,7 @@ from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.core.messages import Ack, Message, Vote
 from holdfast_coordinator.raft.core.pysyncobj_adapter import Raft
 from holdfast_coordinator.raft.storage.journal import Journal
-from holdfast_jepsen.mutation.scoreboard.mutant import Mutant
+from holdfast_jepsen.mutation.scoreboard.mutant import Edit, Mutant
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -33,10 +33,6 @@ def _send_early(kind: type[Message]) -> Callable[[Kernel, Deliver], None]:
     return sync_and_send
 
 
-def _limit_only_finished_writes(journal: Journal, index: int) -> None:
-    journal.durable_index = min(journal.durable_index, index)
-
-
 _mutant = partial(Mutant, weakens="D5", scenario="slow-leaders")
 WRITE_MUTANTS: Final = (
     _mutant("leader-counts-early", "a leader counts its own copy of an entry before it is durable",
@@ -46,5 +42,5 @@ WRITE_MUTANTS: Final = (
     _mutant("votes-early", "a vote is sent before it is durable",
             (Kernel, "sync_and_send", _send_early(Vote))),
     _mutant("stale-write-counts", "a write counts for the entries that replaced its own while it was in flight",
-            (Journal, "_limit_durable_index", _limit_only_finished_writes)),
+            (Journal, "_limit_durable_index", Edit("min(write.last_index, index)", "write.last_index"))),
 )  # fmt: skip
