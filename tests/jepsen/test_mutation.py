@@ -297,8 +297,9 @@ def test_every_file_that_the_mutation_targets_name_exists() -> None:
         *targets.NOT_SIMULATED_FILES,
         *targets.SEVERITY,
         *detectors.SLOW_TEST_FILES,
+        *(f"tests/{each}" for each in detectors.TEST_PATHS),
     }
-    assert [each for each in named if not (targets.ROOT / each).is_file()] == []
+    assert [each for each in named if not (targets.ROOT / each).exists()] == []
 
 
 RULE = "def f(a):\n    b = a + a\n    c = b * b\n    return (\n        b\n        - c\n    )\n"
@@ -376,3 +377,24 @@ def test_interrupted_campaign_does_not_pass_and_counts_equivalent_mutants_apart(
     monkeypatch.setattr(Campaign, "run_seeds", Mock(side_effect=KeyboardInterrupt))
     assert main(["mutants"]) == 2
     assert "0 mutants, and 1 that make no difference" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+@FORKS
+def test_test_file_that_dies_or_cannot_be_imported_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def measure(source: str) -> list[Any]:
+        (tmp_path / "test_bad.py").write_text(source, encoding="utf-8")
+        return list(child_process.run_in_child(detectors.run_quick_tests, Switches(), [], {}))
+
+    (tmp_path / "test_good.py").write_text("def test(): pass", encoding="utf-8")
+    monkeypatch.setattr(
+        detectors, "PYTEST_OPTIONS", (*detectors.PYTEST_OPTIONS, f"--rootdir={tmp_path}")
+    )
+    monkeypatch.setattr(detectors, "TEST_PATHS", (tmp_path,))
+    monkeypatch.setattr(detectors, "SLOW_TEST_FILES", ("test_bad.py", "test_good.py"))
+    warning, reach = measure("import os\ndef test(): os._exit(3)")
+    assert str(warning).endswith("test_bad.py: its process exited with status 3")
+    assert list(reach) == ["test_good.py::test"]
+    assert measure("raise OSError") == ["it breaks: RuntimeError('test_bad.py (its import)')"]

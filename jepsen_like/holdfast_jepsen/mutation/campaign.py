@@ -94,7 +94,9 @@ class Campaign:
         ):
             if isinstance(message, str):
                 raise RuntimeError(f"cannot run the quick tests: {message}")  # noqa: TRY004 - the str is an error message
-            if isinstance(message, dict):
+            if isinstance(message, Warning):
+                self._say(str(message))
+            elif isinstance(message, dict):
                 known = message
                 path.parent.mkdir(exist_ok=True)
                 path.write_text(json.dumps(known), encoding="utf-8")

@@ -4,7 +4,7 @@ Both work in a process that contains all mutants behind run-time switches (see `
 run only the tests or seeds that reach a mutant. Tests are collected once, and the process forks for each mutant. A seed is
 simulated once for all mutants: the process forks where a mutant is first reached, and the fork stops at the first violation.
 
-The quick tests are those in `TEST_FOLDERS` that are in the fast tier, and `SLOW_TEST_FILES`. The harness's tests are excluded.
+The quick tests are those in `TEST_PATHS` that are in the fast tier, and `SLOW_TEST_FILES`. The harness's tests are excluded.
 Only tests can kill mutants in code that is not simulated: TLS, the real disk, the snapshot process and the offline journal reader.
 """
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.mutation.switches import Switches
     from holdfast_jepsen.sim.run import RunResult
 
-TEST_FOLDERS: Final = (
+TEST_PATHS: Final = (
     "table",
     "coordinator/node",
     "coordinator/raft",
@@ -44,7 +44,9 @@ TEST_FOLDERS: Final = (
     "coordinator/http",
     "coordinator/record_store",
     "conformance",
-    "contrib",
+    "contrib/test_transactions.py",
+    "contrib/test_payment_transactions.py",
+    "contrib/test_kept_holds.py",
 )
 SLOW_TEST_FILES: Final = (
     "tests/client/locking/test_admission.py",
@@ -190,18 +192,20 @@ def run_quick_tests(
 ) -> None:
     """Run the quick tests against each mutant in `pending`, and report the results through `say`.
 
-    If `known` is empty, the first message is the measured `ReachByTest`. Each further message is (mutant number, id of the failed
-    test or "", number of selected tests).
+    If `known` is empty, the first messages are a `Warning` for each test file that cannot be used, and the measured `ReachByTest`.
+    Each further message is (mutant number, id of the failed test or "", number of selected tests).
+
+    Raises:
+        RuntimeError: pytest could not collect or run the tests.
     """
     import pytest
 
     with tempfile.TemporaryDirectory(prefix="mutants-") as directory:
         os.environ["PYTEST_DEBUG_TEMPROOT"] = directory
-        folders = [str(targets.ROOT / "tests" / each) for each in TEST_FOLDERS]
-        pytest.main(
-            [*PYTEST_OPTIONS, *folders],
-            plugins=[_ForkingPlugin(say, switches, pending, known, directory)],
-        )
+        folders = [str(targets.ROOT / "tests" / each) for each in TEST_PATHS]
+        plugin = _ForkingPlugin(say, switches, pending, known, directory)
+        if code := pytest.main([*PYTEST_OPTIONS, *folders], plugins=[plugin]):
+            raise RuntimeError(plugin.failed or f"pytest ends with {code}")
 
 
 def run_tests_on_imported_mutant(
@@ -241,6 +245,11 @@ class _FailureRecorder:
         if report.failed and not self.failed:
             self.failed = report.nodeid
 
+    def pytest_collectreport(self, report: Any) -> None:
+        """Record a test file that fails to import as a failure."""
+        if report.failed and not self.failed:
+            self.failed = f"{report.nodeid} (its import)"
+
 
 class _SelectionPlugin(_FailureRecorder):
     def __init__(self, chosen: Sequence[str]) -> None:
@@ -252,11 +261,6 @@ class _SelectionPlugin(_FailureRecorder):
             (each for each in items if each.nodeid in self._order),
             key=lambda each: self._order[each.nodeid],
         )
-
-    def pytest_collectreport(self, report: Any) -> None:
-        """Record a test file that fails to import as a failure."""
-        if report.failed and not self.failed:
-            self.failed = f"{report.nodeid} (its import)"
 
 
 class _ForkingPlugin(_FailureRecorder):
@@ -279,21 +283,16 @@ class _ForkingPlugin(_FailureRecorder):
 
     def pytest_runtestloop(self, session: Any) -> bool:
         """Replace pytest's main loop: measure which tests reach which mutants if unknown, then test each pending mutant."""
+        if self.failed:
+            return True  # a file could not be imported
         items = {
             each.nodeid: each
             for each in session.items
             if ("tier", "fast") in each.user_properties or each.nodeid.startswith(SLOW_TEST_FILES)
         }
         if not self._known:
-            path = self._directory / "met.json"
-            if self._forks.fork(0, MEASURING_SECONDS_MAX):
-                try:
-                    reach = self._measure_reach(list(items.values()))
-                    path.write_text(json.dumps(reach), encoding="utf-8")
-                finally:
-                    self._forks.report_and_exit("")
-            self._forks.finish()
-            self._known = json.loads(path.read_text(encoding="utf-8"))
+            for _, of_file in itertools.groupby(items.values(), key=lambda each: each.path):
+                self._measure_file(list(of_file))
             self._say(self._known)
         for number in self._left:
             chosen = self._select_tests(number, items)
@@ -304,6 +303,20 @@ class _ForkingPlugin(_FailureRecorder):
                 failed = self._first_failure(number, chosen)
             self._say((number, failed, len(chosen)))
         return True
+
+    def _measure_file(self, items: Sequence[Any]) -> None:
+        """Measure the tests of one file in a fork, so that an aborted test cannot harm those of other files."""
+        path = self._directory / "met.json"
+        if self._forks.fork(0, MEASURING_SECONDS_MAX):
+            try:
+                path.write_text(json.dumps(self._measure_reach(items)), encoding="utf-8")
+            except BaseException as error:  # noqa: BLE001 - reported to the parent as the result
+                self._forks.report_and_exit(repr(error))
+            self._forks.report_and_exit("")
+        if failure := self._forks.finish()[0]:
+            self._say(Warning(f"not using {items[0].path}: {failure}"))
+        else:
+            self._known |= json.loads(path.read_text(encoding="utf-8"))
 
     def _measure_reach(self, items: Sequence[Any]) -> ReachByTest:
         """Run every test on unmutated code. For each that passes in time, return its CPU seconds and the mutants it reaches."""
