@@ -50,7 +50,6 @@ TEST_PATHS: Final = (
 )
 SLOW_TEST_FILES: Final = (
     "tests/client/locking/test_admission.py",
-    "tests/client/locking/test_admission_model.py",
     "tests/client/once/test_scheduler.py",
     "tests/client/sessions/test_ownership.py",
 )
