@@ -275,6 +275,8 @@ def _http() -> Iterator[tuple[str, dict[str, Need]]]:
         fields: dict[str, Need] = {}
         for part in (schema, *parts):
             for name, below in part.get("properties", {}).items():
+                if name == " unused":  # the placeholder in a map, see wire_types.py
+                    continue
                 fields[name] = given if name in part.get("required", []) else else_
                 yield from objects(below, f"{path}.{name}", given, else_, depth + 1)
             if "items" in part:

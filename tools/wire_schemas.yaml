@@ -1,7 +1,7 @@
 # The input of wire_types.py. Add a line here for each new message type. New fields are picked up automatically.
 
 # The published name of each message, and its msgspec type. A type that is not listed is inlined wherever it is used.
-# Only the schemas of `open_responses` allow additional properties.
+# Only the schemas of `responses` allow additional properties and values. A request type inside a response is sent back whole, and allows none.
 messages:
   requests:
     holdfast.protocol.bodies:
@@ -38,7 +38,7 @@ messages:
     holdfast.portable:
       PortableRecord: PortableRecord
       PortableDoubt: PortableDoubt
-  closed_responses:
+  responses:
     holdfast.protocol.views:
       Renewed: RenewedView
       Previous: PreviousHoldView
@@ -60,6 +60,21 @@ messages:
       Holder: HolderView
       Waiter: QueuedView
       Lock: LockState
+      Session: SessionOpenedView
+      SessionClosed: SessionClosedView
+      Released: ReleasedView
+      SteppedDown: SteppedDown
+      NodeReplaced: NodeReplaced
+      MemberAdded: MemberAdded
+      MemberRemoved: MemberRemoved
+      Cancelled: CancelledView
+      LockPage: LockPage
+      Check: TokenCheckView
+      Cluster: ClusterView
+      Reloaded: ConfigReloadedView
+      Alive: LivenessView
+      Ready: ReadinessView
+      Problem: ProblemBody
     holdfast.wire:
       Doubt: DoubtView
     holdfast.protocol.grants:
@@ -79,23 +94,6 @@ messages:
       WaitChain: WaitChain
       SessionRows: SessionRows
       Findings: HealthFindings
-  open_responses:
-    holdfast.protocol.views:
-      Session: SessionOpenedView
-      SessionClosed: SessionClosedView
-      Released: ReleasedView
-      SteppedDown: SteppedDown
-      NodeReplaced: NodeReplaced
-      MemberAdded: MemberAdded
-      MemberRemoved: MemberRemoved
-      Cancelled: CancelledView
-      LockPage: LockPage
-      Check: TokenCheckView
-      Cluster: ClusterView
-      Reloaded: ConfigReloadedView
-      Alive: LivenessView
-      Ready: ReadinessView
-      Problem: ProblemBody
     holdfast.protocol.cluster.administration:
       Founding: FoundingStatus
       Limits: LimitListView
@@ -105,6 +103,10 @@ messages:
       BackupSummary: BackupSummary
       NodeReport: NodeReportView
 
+# The responses that are one of several messages.
+unions:
+  LockOrPage: [Lock, LockPage]
+
 # The types of fields that are also published with null allowed, as `OptionalKey` is.
 optional: [Key, Prefix, SessionId, Permits, Delay, Token, Count, Ttl, Owner, Reason, Operator, Context, RequestId]
 
@@ -113,7 +115,8 @@ rules:
   ChangeLimitsRequest:
     required: [revision]  # a preview has the same type, and needs no revision
   Attempt:
-    not: {required: [reopen], properties: {reopen: {const: true}, payment: {enum: [false, null]}}}
+    dependentSchemas:  # with `then`, a field of this type would be untyped in generated clients
+      reopen: {not: {properties: {reopen: {const: true}, payment: {enum: [false, null]}}}}
   AcquireRequest:
     allOf:
       - anyOf:
@@ -138,15 +141,13 @@ rules:
               delay_ms: {type: "null"}
               require_clean: {enum: [false, null]}
   ReleaseRequest:
-    allOf:
-      - anyOf:
-          - {properties: {error: {type: "null"}}}
-          - {required: [outcome], properties: {outcome: {type: string}}}
+    anyOf:
+      - {properties: {error: {type: "null"}}}
+      - {required: [outcome], properties: {outcome: {type: string}}}
   MarkRequest:
-    allOf:
-      - anyOf:
-          - {properties: {mark: {enum: [lookup, body, not_done]}, check_after_ms: {type: "null"}, note: {type: "null"}}}
-          - {required: [check_after_ms], properties: {mark: {const: pending}, check_after_ms: {type: integer}}}
+    anyOf:
+      - {properties: {mark: {enum: [lookup, body, not_done]}, check_after_ms: {type: "null"}, note: {type: "null"}}}
+      - {required: [check_after_ms], properties: {mark: {const: pending}, check_after_ms: {type: integer}}}
   ResolveRequest:
     anyOf:
       - {properties: {result: {type: "null"}, retain_ms: {type: "null"}}}

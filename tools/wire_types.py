@@ -5,6 +5,14 @@ below the field. `wire_schemas.yaml` gives the types their published names.
 
 In a request, a field with a default may be absent or null. In a response, a field is required unless the encoder can omit the
 field. No schema has a `default`, because type generators make a property with a default required.
+
+OpenAPI Generator's clients for Go and Java, which `make generated-clients` runs, decide between equivalent forms of a schema:
+
+* Every number has a `format`. Without one, it gets 32 bits.
+* A response allows unknown fields and values, which a newer node may send. `x-extensible-enum` lists the known values.
+* Rules between fields stand under `then`, which validators apply and generators skip. Elsewhere they become union types.
+* A union of scalars is an `anyOf`, because a list of types loses its `format`.
+* A map in a union compiles only as a class, so it has a name and a placeholder field.
 """
 
 from __future__ import annotations
@@ -36,6 +44,10 @@ CATALOG: Final = yaml.safe_load((ROOT / "tools/wire_schemas.yaml").read_text())
 COMMAND: Final = "python tools/wire_types.py"
 REFERENCE_PREFIX: Final = "#/components/schemas/"
 NULL: Final = {"type": "null"}
+KNOWN_VALUES: Final = "x-extensible-enum"
+PLACEHOLDER: Final = " unused"
+FORMATS: Final = {"integer": "int64", "number": "double"}
+BOUNDS: Final = {"integer": ("minimum", "maximum"), "string": ("minLength", "maxLength", "pattern")}
 
 Schema = dict[str, Any]
 
@@ -123,7 +135,13 @@ class SchemaBuilder:
             self._group = group
             rules = CATALOG["rules"].get(name, {})
             messages[name] = self._convert_struct(struct, rules)
+        for name, members in CATALOG["unions"].items():
+            messages[name] = merge_objects(members, messages)
         return dict(sorted(self._aliases.items())) | messages
+
+    @property
+    def _is_response(self) -> bool:
+        return self._group == "responses"
 
     def _describe_alias(self, name: str) -> Schema:
         for struct in self._names:
@@ -144,12 +162,11 @@ class SchemaBuilder:
             properties[field.encode_name] = schema | describe(struct, field.name)
             if is_required:
                 required.append(field.encode_name)
-        schema = describe(struct) | {"type": "object"}
-        if self._group != "open_responses":
-            schema["additionalProperties"] = False
+        schema = describe(struct) | {"type": "object", "additionalProperties": self._is_response}
         if required:
             schema["required"] = required
-        return schema | {"properties": properties} | rules
+        schema["properties"] = properties
+        return hide_rules(schema | rules)
 
     def _convert_response_field(
         self, struct: Any, field: msgspec.structs.FieldInfo
@@ -167,11 +184,8 @@ class SchemaBuilder:
             case types.Metadata():
                 schema = self._convert(kind.type, keep_null=keep_null)
                 for keyword, value in (kind.extra_json_schema or {}).items():
-                    schema[keyword] = resolve_constant(value)
-                if name := schema.pop("title", None):
-                    self._aliases.setdefault(name, schema | self._describe_alias(name))
-                    return refer_to(name)
-                return schema
+                    find_member(schema, keyword)[keyword] = add_formats(resolve_constant(value))
+                return self._name_alias(self._open_values(schema))
             case types.UnionType():
                 return self._convert_union(kind, keep_null=keep_null)
             case types.StructType():
@@ -181,17 +195,43 @@ class SchemaBuilder:
                 return {"type": "array", "items": self._convert(kind.item_type)}
             case types.DictType():
                 return {"type": "object", "additionalProperties": self._convert(kind.value_type)}
-        return convert_scalar(kind)
+        return self._open_values(convert_scalar(kind))
+
+    def _open_values(self, schema: Schema) -> Schema:
+        """In a response, list the values of an enum or a constant without forbidding others."""
+        if self._is_response and schema.keys() & {"enum", "const"}:
+            schema[KNOWN_VALUES] = schema.pop("enum", None) or [schema.pop("const")]
+        return schema
+
+    def _name_alias(self, schema: Schema) -> Schema:
+        """Publish a schema that has a title, and return a reference. A response cannot share the closed enum of a request."""
+        name = schema.pop("title", None)
+        if not name or (KNOWN_VALUES in schema and "enum" in self._aliases.get(name, ())):
+            return schema
+        if "oneOf" in schema:  # the generator finds no type for a nullable alias of an alias
+            target = self._aliases[read_reference(schema.pop("oneOf")[0])]
+            schema = self._allow_null(target) | schema
+        self._aliases.setdefault(name, schema | self._describe_alias(name))
+        return refer_to(name)
 
     def _convert_union(self, union: types.UnionType, *, keep_null: bool) -> Schema:
         members = [self._convert(each) for each in union.types if each != types.NoneType()]
-        if len(members) == 1:
-            schema = members[0]
-        elif all(each.keys() == {"type"} for each in members):
-            schema = {"type": [each["type"] for each in members]}
-        else:
-            schema = {"anyOf": members}
+        schema = members[0] if len(members) == 1 else {"anyOf": list(map(self._name_map, members))}
         return self._allow_null(schema) if keep_null and union.includes_none else schema
+
+    def _name_map(self, schema: Schema) -> Schema:
+        """Publish a map under the name of its values, and return a reference. Return any other schema unchanged."""
+        values = schema.get("additionalProperties")
+        if not isinstance(values, dict):
+            return schema
+        # The client for Gson drops the entries unless this name sorts before that of the message.
+        name = f"ByKey{read_reference(values.get('oneOf', [values])[0])}"
+        if "oneOf" in values:  # here, Go would need a further module for a `oneOf`
+            values["anyOf"] = values.pop("oneOf")
+        field = values | {"description": "A placeholder, which code generators need."}
+        description = {"description": "A map with one entry for each key."}
+        self._aliases[name] = description | schema | {"properties": {PLACEHOLDER: field}}
+        return refer_to(name)
 
     def _allow_null(self, schema: Schema) -> Schema:
         name = read_reference(schema)
@@ -199,7 +239,7 @@ class SchemaBuilder:
         if "null" in list_types(target) or NULL in target.get("oneOf", target.get("anyOf", ())):
             return schema
         # In a response, keep the `$ref` to a type that has its own description.
-        is_described = "description" in target and self._group.endswith("responses")
+        is_described = "description" in target and self._is_response
         if name in CATALOG["optional"] and not is_described:
             bounds = {key: value for key, value in target.items() if key != "description"}
             self._aliases[f"Optional{name}"] = self._allow_null(bounds)
@@ -208,8 +248,43 @@ class SchemaBuilder:
             return {"oneOf": [schema, NULL]}
         if "anyOf" in schema:
             return schema | {"anyOf": [*schema["anyOf"], NULL]}
-        values = {"enum": [*schema["enum"], None]} if "enum" in schema else {}
+        values = {key: [*schema[key], None] for key in ("enum", KNOWN_VALUES) if key in schema}
         return schema | {"type": [*list_types(schema), "null"]} | values
+
+
+def add_formats(value: Any) -> Any:
+    """Return a part of a schema in which every number has a `format`."""
+    if not isinstance(value, dict):
+        return value
+    schema = {key: add_formats(each) for key, each in value.items()}
+    for kind in FORMATS.keys() & list_types(schema):
+        schema["format"] = FORMATS[kind]
+    return schema
+
+
+def find_member(schema: Schema, keyword: str) -> Schema:
+    """Return the member of a union that `keyword` bounds, or else the schema itself."""
+    members = schema.get("anyOf", ())
+    return next((each for each in members if keyword in BOUNDS.get(each.get("type"), ())), schema)
+
+
+def hide_rules(schema: Schema) -> Schema:
+    """Move the rules of an object that would change its generated type under `then`."""
+    rules = {keyword: schema.pop(keyword) for keyword in ("allOf", "anyOf") if keyword in schema}
+    for name, field in schema["properties"].items():
+        # Java would get a `Set`, but order matters: an attempt's record belongs to its first key.
+        if field.pop("uniqueItems", False):
+            rules.setdefault("properties", {})[name] = {"uniqueItems": True}
+            rules["additionalProperties"] = True  # Redocly assumes the opposite
+    return schema | {"if": {"type": "object"}, "then": rules} if rules else schema
+
+
+def merge_objects(names: list[str], schemas: dict[str, Schema]) -> Schema:
+    """Return a union of responses as one object. Given a union type, Jackson decodes every member as the first."""
+    fields = {key: field for name in names for key, field in schemas[name]["properties"].items()}
+    schema = {"description": f"A `{'` or a `'.join(names)}`.", "type": "object"}
+    members = {"anyOf": list(map(refer_to, names))}
+    return hide_rules(schema | {"additionalProperties": True, "properties": fields} | members)
 
 
 def convert_scalar(kind: types.Type) -> Schema:
@@ -217,7 +292,7 @@ def convert_scalar(kind: types.Type) -> Schema:
     match kind:
         case types.IntType() | types.FloatType():
             name = "integer" if isinstance(kind, types.IntType) else "number"
-            schema = {"type": name, "minimum": kind.ge, "maximum": kind.le}
+            schema = {"type": name, "format": FORMATS[name], "minimum": kind.ge, "maximum": kind.le}
             return {key: value for key, value in schema.items() if value is not None}
         case types.LiteralType() if all(isinstance(each, str) for each in kind.values):
             return {"type": "string", "enum": list(kind.values)}
@@ -274,7 +349,7 @@ def render_typescript(schemas: dict[str, Schema]) -> str:
             return f"Array<{render(schema['items'])}>"
         if kind != "object":
             return "number" if kind == "integer" else kind
-        if "properties" not in schema:
+        if isinstance(schema["additionalProperties"], dict):
             return f"Record<string, {render(schema['additionalProperties'])}>"
         lines = [
             f"{name}{'' if name in schema.get('required', ()) else '?'}: {render(field)};\n"

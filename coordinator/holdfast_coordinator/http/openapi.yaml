@@ -18,8 +18,11 @@ info:
     After a long wait, the deadline computed from the grant may have passed: renew the session before you start the work.
 
     **Media types.** Requests are JSON, or msgpack with `Content-Type: application/msgpack`; no Content-Type means JSON, any other is a
-    415. Responses are JSON, or msgpack if `Accept` names `application/msgpack`. Errors (RFC 9457) are always
+    415. Responses are JSON, or msgpack if `Accept` names `application/msgpack`. The calls list only the JSON response, because a
+    generated client may ask for every listed type. Errors (RFC 9457) are always
     `application/problem+json`. Unknown fields and query parameters are refused. An optional field may be null, which means absent.
+
+    **Newer nodes.** Ignore unknown fields of a response. `x-extensible-enum` lists the values that a field has in this version; expect others.
 
     **Secrets.** A session id is a secret: it authorizes calls for the session. Listings show `session_ref`, a keyed hash, instead.
     Keys may be personal data: use `POST /v1/locks/read` where URLs are logged.
@@ -63,7 +66,6 @@ paths:
           description: The session is open.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Session"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Session"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -87,7 +89,6 @@ paths:
           description: The lease is renewed. Count `remaining_ms` from when the request was sent, and check `forced`.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Renewed"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Renewed"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -110,7 +111,6 @@ paths:
           description: The session is closed. `released` lists the tokens of the holds that ended with it.
           content:
             application/json: {schema: {$ref: "#/components/schemas/SessionClosed"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/SessionClosed"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -137,7 +137,6 @@ paths:
           description: The matching sessions. In a list of several, each shows at most five holds and five waits.
           content:
             application/json: {schema: {$ref: "#/components/schemas/SessionRows"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/SessionRows"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -176,7 +175,6 @@ paths:
           description: Granted.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Grant"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Grant"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -202,7 +200,6 @@ paths:
           description: The hold is released.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Released"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Released"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -236,7 +233,6 @@ paths:
           description: The hold has ended and the result is stored.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Completed"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Completed"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -264,7 +260,6 @@ paths:
           description: The checkpoint is stored.
           content:
             application/json: {schema: {$ref: "#/components/schemas/CheckpointWritten"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/CheckpointWritten"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -296,7 +291,6 @@ paths:
           description: The mark is stored.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Marked"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Marked"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -323,7 +317,6 @@ paths:
           description: The holds have ended.
           content:
             application/json: {schema: {$ref: "#/components/schemas/ForceReleased"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/ForceReleased"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -358,7 +351,6 @@ paths:
           description: "`resolved` says whether the token and `recorded` matched."
           content:
             application/json: {schema: {$ref: "#/components/schemas/Resolved"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Resolved"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -384,7 +376,6 @@ paths:
           description: The request is cancelled. `released` is the token of the hold that this call ended, or null.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Cancelled"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Cancelled"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -412,7 +403,6 @@ paths:
           description: The node has recorded the report.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Noted"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Noted"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -449,7 +439,7 @@ paths:
       parameters:
         - {name: key, in: query, required: false, schema: {$ref: "#/components/schemas/Key"}}
         - {name: prefix, in: query, required: false, description: Only keys with this prefix., schema: {$ref: "#/components/schemas/Prefix"}}
-        - {name: limit, in: query, required: false, schema: {type: integer, minimum: 1, maximum: 1000, default: 100}}
+        - {name: limit, in: query, required: false, description: The size of a page; 100 by default., schema: {type: integer, format: int64, minimum: 1, maximum: 1000}}
         - {name: after, in: query, required: false, schema: {$ref: "#/components/schemas/Key"}}
         - {$ref: "#/components/parameters/consistency"}
       responses:
@@ -475,7 +465,6 @@ paths:
           description: "`current` is true if the token holds the key."
           content:
             application/json: {schema: {$ref: "#/components/schemas/Check"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Check"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -498,7 +487,6 @@ paths:
           description: The explanation.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Explanation"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Explanation"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -515,7 +503,6 @@ paths:
           description: The explanation.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Explanation"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Explanation"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -539,7 +526,6 @@ paths:
           description: A summary of each lock.
           content:
             application/json: {schema: {$ref: "#/components/schemas/TopLocks"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/TopLocks"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -564,7 +550,6 @@ paths:
           description: The chain, starting at the holder of the key. Empty if the key is free.
           content:
             application/json: {schema: {$ref: "#/components/schemas/WaitChain"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/WaitChain"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -585,7 +570,7 @@ paths:
         - {name: prefix, in: query, required: false, description: Only keys with this prefix., schema: {$ref: "#/components/schemas/Prefix"}}
         - {name: by, in: query, required: false, description: "`done` includes `declined`.", schema: {type: string, enum: [delay, in_doubt, pending, done]}}
         - {name: due, in: query, required: false, description: "Only the keys that need a lookup now. Not with `by`. The order may change between releases.", schema: {type: string, enum: [doubts, checks]}}
-        - {name: limit, in: query, required: false, schema: {type: integer, minimum: 1, maximum: 1000, default: 100}}
+        - {name: limit, in: query, required: false, description: The size of a page; 100 by default., schema: {type: integer, format: int64, minimum: 1, maximum: 1000}}
         - {name: after, in: query, required: false, schema: {$ref: "#/components/schemas/Key"}}
         - {$ref: "#/components/parameters/consistency"}
       responses:
@@ -593,7 +578,6 @@ paths:
           description: A page.
           content:
             application/json: {schema: {$ref: "#/components/schemas/ClosedPage"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/ClosedPage"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -612,7 +596,6 @@ paths:
           description: A page.
           content:
             application/json: {schema: {$ref: "#/components/schemas/ClosedPage"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/ClosedPage"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -635,7 +618,6 @@ paths:
           description: The periods, sorted by prefix.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Periods"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Periods"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -654,7 +636,6 @@ paths:
           description: The periods are as requested.
           content:
             application/json: {schema: {$ref: "#/components/schemas/VerificationChanged"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/VerificationChanged"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -680,7 +661,6 @@ paths:
           description: A page.
           content:
             application/json: {schema: {$ref: "#/components/schemas/RecordPage"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/RecordPage"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -704,7 +684,6 @@ paths:
           description: The outcome of each record.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Imported"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Imported"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -731,14 +710,13 @@ paths:
         - {name: to_ms, in: query, required: false, description: "Unix milliseconds; not before from_ms.", schema: {$ref: "#/components/schemas/Count"}}
         - {name: after, in: query, required: false, description: Only events after this revision., schema: {$ref: "#/components/schemas/Count"}}
         - {name: before, in: query, required: false, description: "Only events before this revision, newest first.", schema: {$ref: "#/components/schemas/Count"}}
-        - {name: limit, in: query, required: false, schema: {type: integer, minimum: 1, maximum: 1000, default: 100}}
+        - {name: limit, in: query, required: false, description: The size of a page; 100 by default., schema: {type: integer, format: int64, minimum: 1, maximum: 1000}}
         - {$ref: "#/components/parameters/consistency"}
       responses:
         "200":
           description: A page.
           content:
             application/json: {schema: {$ref: "#/components/schemas/HistoryPage"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/HistoryPage"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -757,7 +735,6 @@ paths:
           description: A page.
           content:
             application/json: {schema: {$ref: "#/components/schemas/HistoryPage"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/HistoryPage"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -867,13 +844,12 @@ paths:
           description: |
             `true` adds a hash of the replicated state. Nodes with the same `applied_index` must return the same hash. Hashing blocks the
             node, so it is refused with `limit_reached` above 20,000 sessions, holds and retained records; compare snapshots instead.
-          schema: {type: string, enum: ["true", "false"], default: "false"}
+          schema: {type: string, enum: ["true", "false"]}
       responses:
         "200":
           description: This node's local view.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Cluster"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Cluster"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -894,7 +870,6 @@ paths:
           description: The report of this node.
           content:
             application/json: {schema: {$ref: "#/components/schemas/NodeReport"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/NodeReport"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "500": {$ref: "#/components/responses/Internal"}
         "503": {$ref: "#/components/responses/Unavailable"}
@@ -912,7 +887,6 @@ paths:
           description: The findings, most severe first.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Findings"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Findings"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -931,7 +905,6 @@ paths:
           description: Another node leads; `leader` is its name.
           content:
             application/json: {schema: {$ref: "#/components/schemas/SteppedDown"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/SteppedDown"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -957,7 +930,6 @@ paths:
           description: The new data directory is admitted.
           content:
             application/json: {schema: {$ref: "#/components/schemas/NodeReplaced"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/NodeReplaced"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -978,7 +950,6 @@ paths:
           description: This node's view of the founding.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Founding"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Founding"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -997,7 +968,6 @@ paths:
           description: The node is a founder.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Founding"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Founding"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -1021,7 +991,6 @@ paths:
           description: The node has joined as a learner.
           content:
             application/json: {schema: {$ref: "#/components/schemas/MemberAdded"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/MemberAdded"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -1045,7 +1014,6 @@ paths:
           description: The node is no longer a member.
           content:
             application/json: {schema: {$ref: "#/components/schemas/MemberRemoved"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/MemberRemoved"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -1067,7 +1035,6 @@ paths:
           description: The limits in force.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Limits"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Limits"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -1087,7 +1054,6 @@ paths:
           description: The limits have the requested values.
           content:
             application/json: {schema: {$ref: "#/components/schemas/LimitsChanged"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/LimitsChanged"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -1110,7 +1076,6 @@ paths:
           description: The difference from the limits in force.
           content:
             application/json: {schema: {$ref: "#/components/schemas/LimitsPreview"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/LimitsPreview"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Forbidden"}
@@ -1134,7 +1099,6 @@ paths:
           description: This node uses the addresses of that epoch, and the file's settings except those that the response names.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Reloaded"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Reloaded"}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "409": {$ref: "#/components/responses/Conflict"}
         "500": {$ref: "#/components/responses/Internal"}
@@ -1253,7 +1217,6 @@ paths:
           description: The process is alive.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Alive"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Alive"}}
         "503": {$ref: "#/components/responses/Unavailable"}
 
   /readyz:
@@ -1267,7 +1230,6 @@ paths:
           description: A leader is known, and this node has applied nearly all that is committed.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Ready"}}
-            application/msgpack: {schema: {$ref: "#/components/schemas/Ready"}}
         "503": {$ref: "#/components/responses/Unavailable"}
 
   /metrics:
@@ -1297,9 +1259,9 @@ components:
       in: query
       required: false
       description: |
-        `linearizable`: the response reflects every write acknowledged before the request. `local`: the response is this node's possibly
+        `linearizable` (the default): the response reflects every write acknowledged before the request. `local`: the response is this node's possibly
         stale view, needs no leader, and includes `age_ms`.
-      schema: {type: string, enum: [linearizable, local], default: linearizable}
+      schema: {type: string, enum: [linearizable, local]}
 
   requestBodies:
     Open:
@@ -1481,10 +1443,41 @@ components:
 
   schemas:
     # BEGIN GENERATED from the msgspec types by `python tools/wire_types.py`. Do not edit.
-    Age: {oneOf: [{$ref: '#/components/schemas/Milliseconds'}, {type: 'null'}], description: 'Only with `consistency=local`: the time since the node last knew that it had applied all commits; null if it never has.'}
+    Age: {type: [integer, 'null'], format: int64, minimum: 0, maximum: 9007199254740991, description: 'Only with `consistency=local`: the time since the node last knew that it had applied all commits; null if it never has.'}
+    ByKeyCheckpointNote:
+      description: A map with one entry for each key.
+      type: object
+      additionalProperties:
+        anyOf:
+        - {$ref: '#/components/schemas/CheckpointNote'}
+        - {type: 'null'}
+      properties:
+        ' unused':
+          anyOf:
+          - {$ref: '#/components/schemas/CheckpointNote'}
+          - {type: 'null'}
+          description: A placeholder, which code generators need.
+    ByKeyPrevious:
+      description: A map with one entry for each key.
+      type: object
+      additionalProperties:
+        anyOf:
+        - {$ref: '#/components/schemas/Previous'}
+        - {type: 'null'}
+      properties:
+        ' unused':
+          anyOf:
+          - {$ref: '#/components/schemas/Previous'}
+          - {type: 'null'}
+          description: A placeholder, which code generators need.
+    ByKeyToken:
+      description: A map with one entry for each key.
+      type: object
+      additionalProperties: {$ref: '#/components/schemas/Token'}
+      properties: {' unused': {$ref: '#/components/schemas/Token', description: 'A placeholder, which code generators need.'}}
     ClosedBy:
       type: string
-      enum: [delay, in_doubt, pending, done, declined]
+      x-extensible-enum: [delay, in_doubt, pending, done, declined]
       description: |-
         Why a key is closed. `delay`: until `delay_ms` has passed. `in_doubt`: until it is resolved or recovered.
 
@@ -1508,16 +1501,16 @@ components:
 
         An acquire that would complete a cycle of waiting tasks is refused with `deadlock`. Requests without a context are not checked.
         At most 128 bytes, without control characters.
-    Count: {type: integer, minimum: 0, maximum: 9007199254740991}
-    Delay: {type: integer, minimum: 1, maximum: 3600000, description: 'How long a key stays closed, in milliseconds.'}
-    Ended: {type: string, enum: [released, completed, expired, forced], description: How a hold ended. A failed hold is `released`.}
+    Count: {type: integer, format: int64, minimum: 0, maximum: 9007199254740991}
+    Delay: {type: integer, format: int64, minimum: 1, maximum: 3600000, description: 'How long a key stays closed, in milliseconds.'}
+    Ended: {type: string, x-extensible-enum: [released, completed, expired, forced], description: How a hold ended. A failed hold is `released`.}
     ErrorClass: {type: [string, 'null'], maxLength: 200, description: The name of an error's class.}
     HistoryGaps:
       type: array
       items:
         description: A range of lost events. The two times come from the events before and after the range.
         type: object
-        additionalProperties: false
+        additionalProperties: true
         required: [first_revision, last_revision, from_wall_ms, to_wall_ms]
         properties:
           first_revision: {$ref: '#/components/schemas/Count'}
@@ -1531,7 +1524,7 @@ components:
       items:
         description: A write that a resource rejected for a stale fence.
         type: object
-        additionalProperties: false
+        additionalProperties: true
         required: [key, fence, highest, wall_ms]
         properties:
           key: {$ref: '#/components/schemas/Key'}
@@ -1545,58 +1538,64 @@ components:
       items:
         description: The change of one limit.
         type: object
+        additionalProperties: true
         required: [limit, label, cache, old, new, used]
         properties:
           limit: {type: string}
           label: {type: string}
           cache: {type: boolean}
-          old: {type: [integer, 'null'], description: The value before the change. Null if a quota gains this limit.}
-          new: {type: [integer, 'null'], description: The value after the change. Null if a quota loses this limit.}
-          used: {type: [integer, 'null'], description: 'The current usage. Null for a bound on single requests, and for a new quota.'}
+          old: {type: [integer, 'null'], format: int64, description: The value before the change. Null if a quota gains this limit.}
+          new: {type: [integer, 'null'], format: int64, description: The value after the change. Null if a quota loses this limit.}
+          used: {type: [integer, 'null'], format: int64, description: 'The current usage. Null for a bound on single requests, and for a new quota.'}
       description: The limits that change. If only the order of the quotas changes, the one item is named `order of quotas` and has no values.
     LimitValues:
       type: [object, 'null']
-      additionalProperties: {type: integer, minimum: 1}
+      additionalProperties: {type: integer, minimum: 1, format: int64}
       examples: [{done_max: 100000000}]
       description: |-
         New values by `limit` or `label`, within the bounds of cluster.yml; other limits keep theirs.
 
         `quota.holds:reports/` sets a limit of an existing quota. The HTTP limits and `acquires_per_second` belong to each node and are
         refused.
-    Local: {type: string, const: local, description: The mark of a response that may be stale. Present only with `consistency=local`.}
+    Local: {type: string, x-extensible-enum: [local], description: The mark of a response that may be stale. Present only with `consistency=local`.}
     MemberList:
       type: array
       items:
         description: One node of the cluster.
         type: object
+        additionalProperties: true
         required: [name, http, raft, state, match_index, votes]
         properties:
           name: {type: string}
           http: {type: string}
           raft: {type: string}
-          state: {type: string, enum: [leader, follower, candidate, unreachable, unknown]}
+          state: {type: string, x-extensible-enum: [leader, follower, candidate, unreachable, unknown]}
           match_index: {$ref: '#/components/schemas/OptionalCount', description: 'The last log index known to be on that member''s disk, or null if unknown.'}
           votes: {type: boolean, description: False for a learner that is still catching up.}
-    Milliseconds: {type: integer, minimum: 0, maximum: 9007199254740991}
+    Milliseconds: {type: integer, format: int64, minimum: 0, maximum: 9007199254740991}
     Mode: {type: string, enum: [exclusive, shared]}
     NodeName: {type: string, pattern: '^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$', description: The unique name of a node.}
     OnUnclean: {type: string, enum: [delay, grant, refuse]}
     Operator: {type: string, minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]*[^\s\u0000-\u001f\u007f-\u009f][^\u0000-\u001f\u007f-\u009f]*$', maxLength: 256, description: 'The operator''s name, recorded in the history. Not blank.'}
     OptionalContext: {type: [string, 'null'], pattern: '^[^\u0000-\u001f\u007f-\u009f]*$', maxLength: 128}
-    OptionalCount: {type: [integer, 'null'], minimum: 0, maximum: 9007199254740991}
-    OptionalDelay: {type: [integer, 'null'], minimum: 1, maximum: 3600000}
+    OptionalCount: {type: [integer, 'null'], format: int64, minimum: 0, maximum: 9007199254740991}
+    OptionalDelay: {type: [integer, 'null'], format: int64, minimum: 1, maximum: 3600000}
     OptionalKey: {type: [string, 'null'], minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]+$', maxLength: 512}
     OptionalOperator: {type: [string, 'null'], minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]*[^\s\u0000-\u001f\u007f-\u009f][^\u0000-\u001f\u007f-\u009f]*$', maxLength: 256}
     OptionalOwner: {type: [string, 'null'], pattern: '^[^\u0000-\u001f\u007f-\u009f]*$', maxLength: 256}
-    OptionalPermits: {type: [integer, 'null'], minimum: 1, maximum: 1000000}
+    OptionalPermits: {type: [integer, 'null'], format: int64, minimum: 1, maximum: 1000000}
     OptionalPrefix: {type: [string, 'null'], pattern: '^[^\u0000-\u001f\u007f-\u009f]*$', maxLength: 512}
     OptionalReason: {type: [string, 'null'], minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]*[^\s\u0000-\u001f\u007f-\u009f][^\u0000-\u001f\u007f-\u009f]*$', maxLength: 512}
-    OptionalRequestId: {type: [integer, string, 'null'], minimum: 0, maximum: 9007199254740991, minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]+$', maxLength: 128}
+    OptionalRequestId:
+      anyOf:
+      - {type: integer, format: int64, minimum: 0, maximum: 9007199254740991}
+      - {type: string, minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]+$', maxLength: 128}
+      - {type: 'null'}
     OptionalSessionId: {type: [string, 'null'], minLength: 16, maxLength: 64, pattern: '^[A-Za-z0-9._~-]+$'}
-    OptionalToken: {type: [integer, 'null'], minimum: 1, maximum: 9007199254740991}
-    OptionalTtl: {type: [integer, 'null'], minimum: 1000, maximum: 86400000}
+    OptionalToken: {type: [integer, 'null'], format: int64, minimum: 1, maximum: 9007199254740991}
+    OptionalTtl: {type: [integer, 'null'], format: int64, minimum: 1000, maximum: 86400000}
     Owner: {type: string, pattern: '^[^\u0000-\u001f\u007f-\u009f]*$', maxLength: 256, description: 'A display name for the holder. At most 256 bytes, without control characters.'}
-    Permits: {type: integer, minimum: 1, maximum: 1000000, description: The maximum number of concurrent holders.}
+    Permits: {type: integer, format: int64, minimum: 1, maximum: 1000000, description: The maximum number of concurrent holders.}
     Prefix: {type: string, pattern: '^[^\u0000-\u001f\u007f-\u009f]*$', maxLength: 512}
     Quotas:
       type: [array, 'null']
@@ -1607,19 +1606,16 @@ components:
         properties:
           prefix: {type: [string, 'null']}
           owner: {type: [string, 'null']}
-          sessions: {type: [integer, 'null'], minimum: 1}
-          holds: {type: [integer, 'null'], minimum: 1}
-          waiters: {type: [integer, 'null'], minimum: 1}
+          sessions: {type: [integer, 'null'], format: int64, minimum: 1}
+          holds: {type: [integer, 'null'], format: int64, minimum: 1}
+          waiters: {type: [integer, 'null'], format: int64, minimum: 1}
       maxItems: 64
       description: The quotas that replace all replicated quotas. Each has either `prefix` or `owner`, and at least one limit.
     Reason: {type: string, minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]*[^\s\u0000-\u001f\u007f-\u009f][^\u0000-\u001f\u007f-\u009f]*$', maxLength: 512, description: 'The reason for the intervention, recorded in the history. Not blank.'}
     RequestId:
-      type: [integer, string]
-      minimum: 0
-      maximum: 9007199254740991
-      minLength: 1
-      pattern: ^[^\u0000-\u001f\u007f-\u009f]+$
-      maxLength: 128
+      anyOf:
+      - {type: integer, format: int64, minimum: 0, maximum: 9007199254740991}
+      - {type: string, minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]+$', maxLength: 128}
       description: |-
         The idempotency key of one acquire within its session. Never derive it from the message being processed.
 
@@ -1627,8 +1623,8 @@ components:
         `request_ids_per_session_max`.
     SessionId: {type: string, minLength: 16, maxLength: 64, pattern: '^[A-Za-z0-9._~-]+$', description: A secret that identifies a session. Generate it from 128 random bits.}
     SessionRef: {type: string, description: A keyed hash of a session's id; the same on every node.}
-    Token: {type: integer, minimum: 1, maximum: 9007199254740991}
-    Ttl: {type: integer, minimum: 1000, maximum: 86400000, description: 'The length of a session''s lease, in milliseconds.'}
+    Token: {type: integer, format: int64, minimum: 1, maximum: 9007199254740991}
+    Ttl: {type: integer, format: int64, minimum: 1000, maximum: 86400000, description: 'The length of a session''s lease, in milliseconds.'}
     Value: {type: string, maxLength: 4096, description: 'Application data, at most 4096 bytes of UTF-8.'}
     OpenRequest:
       description: The request body for opening a session.
@@ -1659,10 +1655,10 @@ components:
       additionalProperties: false
       properties:
         key: {$ref: '#/components/schemas/OptionalKey', description: The key to lock.}
-        keys: {type: [array, 'null'], items: {$ref: '#/components/schemas/Key'}, minItems: 1, maxItems: 64, uniqueItems: true}
+        keys: {type: [array, 'null'], items: {$ref: '#/components/schemas/Key'}, minItems: 1, maxItems: 64}
         session: {$ref: '#/components/schemas/OptionalSessionId', description: The session that will hold the lock.}
         ttl_ms: {$ref: '#/components/schemas/OptionalTtl', description: Creates a session with this TTL for this one hold.}
-        wait_ms: {type: [integer, 'null'], minimum: 0, maximum: 30000, description: How long to wait in the queue; 0 if absent.}
+        wait_ms: {type: [integer, 'null'], format: int64, minimum: 0, maximum: 30000, description: How long to wait in the queue; 0 if absent.}
         mode: {oneOf: [{$ref: '#/components/schemas/Mode'}, {type: 'null'}], description: The mode of the lock; exclusive if absent.}
         limit: {$ref: '#/components/schemas/OptionalPermits', description: Makes a shared lock a semaphore with this many permits.}
         on_unclean: {oneOf: [{$ref: '#/components/schemas/OnUnclean'}, {type: 'null'}], description: The policy after an unclean end; `grant` if absent.}
@@ -1678,17 +1674,21 @@ components:
         owner: {$ref: '#/components/schemas/OptionalOwner', description: A display name for the holder.}
         context: {$ref: '#/components/schemas/OptionalContext', description: The task or thread. See `Context`.}
         attempt: {oneOf: [{$ref: '#/components/schemas/Attempt'}, {type: 'null'}], description: Marks work that must happen once.}
-      allOf:
-      - anyOf:
-        - {required: [key, session], properties: {key: {type: string}, keys: {type: 'null'}, session: {type: string}}}
-        - {required: [keys, session], properties: {key: {type: 'null'}, keys: {type: array}, session: {type: string}}}
-        - {required: [key, ttl_ms], properties: {key: {type: string}, keys: {type: 'null'}, ttl_ms: {type: integer}, request_id: {type: 'null'}, settled: {type: 'null'}}}
-        - {required: [keys, ttl_ms], properties: {key: {type: 'null'}, keys: {type: array}, ttl_ms: {type: integer}, request_id: {type: 'null'}, settled: {type: 'null'}}}
-      - anyOf:
-        - {properties: {mode: {enum: [exclusive, null]}, limit: {type: 'null'}, on_unclean: {enum: [grant, refuse, null]}, delay_ms: {type: 'null'}, attempt: {type: 'null'}}}
-        - {required: [on_unclean, delay_ms], properties: {mode: {enum: [exclusive, null]}, limit: {type: 'null'}, on_unclean: {const: delay}, delay_ms: {type: integer}, attempt: {type: 'null'}}}
-        - {required: [mode], properties: {mode: {const: shared}, on_unclean: {enum: [grant, null]}, delay_ms: {type: 'null'}, attempt: {type: 'null'}}}
-        - {required: [attempt], properties: {attempt: {$ref: '#/components/schemas/Attempt'}, mode: {enum: [exclusive, null]}, limit: {type: 'null'}, on_unclean: {enum: [grant, null]}, delay_ms: {type: 'null'}, require_clean: {enum: [false, null]}}}
+      if: {type: object}
+      then:
+        allOf:
+        - anyOf:
+          - {required: [key, session], properties: {key: {type: string}, keys: {type: 'null'}, session: {type: string}}}
+          - {required: [keys, session], properties: {key: {type: 'null'}, keys: {type: array}, session: {type: string}}}
+          - {required: [key, ttl_ms], properties: {key: {type: string}, keys: {type: 'null'}, ttl_ms: {type: integer}, request_id: {type: 'null'}, settled: {type: 'null'}}}
+          - {required: [keys, ttl_ms], properties: {key: {type: 'null'}, keys: {type: array}, ttl_ms: {type: integer}, request_id: {type: 'null'}, settled: {type: 'null'}}}
+        - anyOf:
+          - {properties: {mode: {enum: [exclusive, null]}, limit: {type: 'null'}, on_unclean: {enum: [grant, refuse, null]}, delay_ms: {type: 'null'}, attempt: {type: 'null'}}}
+          - {required: [on_unclean, delay_ms], properties: {mode: {enum: [exclusive, null]}, limit: {type: 'null'}, on_unclean: {const: delay}, delay_ms: {type: integer}, attempt: {type: 'null'}}}
+          - {required: [mode], properties: {mode: {const: shared}, on_unclean: {enum: [grant, null]}, delay_ms: {type: 'null'}, attempt: {type: 'null'}}}
+          - {required: [attempt], properties: {attempt: {$ref: '#/components/schemas/Attempt'}, mode: {enum: [exclusive, null]}, limit: {type: 'null'}, on_unclean: {enum: [grant, null]}, delay_ms: {type: 'null'}, require_clean: {enum: [false, null]}}}
+        properties: {keys: {uniqueItems: true}}
+        additionalProperties: true
     ReleaseRequest:
       description: The request body for releasing a lock.
       type: object
@@ -1708,8 +1708,9 @@ components:
             * `no_effect`: this attempt had no effect. An inherited doubt stays; below format level 8 it is deleted.
             * `unused`: the caller did nothing under the grant. Checkpoint, doubt and a failed or unclean `previous` stay as they were.
         error: {type: [string, 'null'], minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]*[^\s\u0000-\u001f\u007f-\u009f][^\u0000-\u001f\u007f-\u009f]*$', maxLength: 200, description: 'The class of the error that ended the work, never its message. Only with `outcome`. At most 200 bytes; not blank.'}
-      allOf:
-      - anyOf:
+      if: {type: object}
+      then:
+        anyOf:
         - {properties: {error: {type: 'null'}}}
         - {required: [outcome], properties: {outcome: {type: string}}}
     MarkRequest:
@@ -1721,10 +1722,11 @@ components:
         session: {$ref: '#/components/schemas/SessionId'}
         token: {$ref: '#/components/schemas/Token'}
         mark: {type: string, enum: [body, lookup, not_done, pending]}
-        check_after_ms: {type: [integer, 'null'], minimum: 0, maximum: 31622400000, description: 'The time until the key is due for a lookup. Required with `pending`, and allowed only then.'}
+        check_after_ms: {type: [integer, 'null'], format: int64, minimum: 0, maximum: 31622400000, description: 'The time until the key is due for a lookup. Required with `pending`, and allowed only then.'}
         note: {type: [string, 'null'], minLength: 1, maxLength: 4096, description: 'With `pending` in a payment''s attempt: replaces the note of the key. At most 4096 bytes of UTF-8.'}
-      allOf:
-      - anyOf:
+      if: {type: object}
+      then:
+        anyOf:
         - {properties: {mark: {enum: [lookup, body, not_done]}, check_after_ms: {type: 'null'}, note: {type: 'null'}}}
         - {required: [check_after_ms], properties: {mark: {const: pending}, check_after_ms: {type: integer}}}
     CompleteRequest:
@@ -1736,17 +1738,18 @@ components:
         session: {$ref: '#/components/schemas/SessionId'}
         token: {$ref: '#/components/schemas/Token'}
         result: {$ref: '#/components/schemas/Value'}
-        retain_ms: {type: integer, minimum: 1000, maximum: 2592000000}
+        retain_ms: {type: integer, format: int64, minimum: 1000, maximum: 2592000000}
         keys:
           type: [array, 'null']
           items: {$ref: '#/components/schemas/Key'}
           minItems: 1
           maxItems: 64
-          uniqueItems: true
           description: |-
             The keys of the hold that are done, spelled as in an acquire; all keys if absent. The other keys are released.
 
             A key that the hold cannot complete is a `conflict`.
+      if: {type: object}
+      then: {properties: {keys: {uniqueItems: true}}, additionalProperties: true}
     CheckpointRequest:
       description: The request body for storing a holder's progress.
       type: object
@@ -1756,7 +1759,7 @@ components:
         session: {$ref: '#/components/schemas/SessionId'}
         token: {$ref: '#/components/schemas/Token'}
         value: {$ref: '#/components/schemas/Value'}
-        number: {type: [integer, 'null'], minimum: 1, maximum: 9007199254740991, description: A sequence number among the checkpoints of this hold.}
+        number: {type: [integer, 'null'], format: int64, minimum: 1, maximum: 9007199254740991, description: A sequence number among the checkpoints of this hold.}
     ForceReleaseRequest:
       description: The request body for an operator's force-release of a lock.
       type: object
@@ -1778,7 +1781,7 @@ components:
         reason: {$ref: '#/components/schemas/Reason'}
         operator: {$ref: '#/components/schemas/Operator'}
         result: {type: [string, 'null'], maxLength: 4096, description: 'The work was done, with this result. At most 4096 bytes of UTF-8. The Python client''s `once` reads it as JSON.'}
-        retain_ms: {type: [integer, 'null'], minimum: 1000, maximum: 2592000000, description: How long `result` is kept. Only with `result`; 30 days if absent.}
+        retain_ms: {type: [integer, 'null'], format: int64, minimum: 1000, maximum: 2592000000, description: How long `result` is kept. Only with `result`; 30 days if absent.}
         new_idempotency_key: {type: [boolean, 'null'], description: 'Give later attempts a new `generation`, so that the provider does not replay its old response. Not with `result`.'}
         recorded:
           type: [string, 'null']
@@ -1787,9 +1790,11 @@ components:
             The recorded outcome that the operator saw: the key's `result`, or else its `doubt.note`, or else an empty text.
 
             If the key has another one, nothing changes. From format level 11 on.
-      anyOf:
-      - {properties: {result: {type: 'null'}, retain_ms: {type: 'null'}}}
-      - {required: [result], properties: {result: {type: string}, new_idempotency_key: {enum: [false, null]}}}
+      if: {type: object}
+      then:
+        anyOf:
+        - {properties: {result: {type: 'null'}, retain_ms: {type: 'null'}}}
+        - {required: [result], properties: {result: {type: string}, new_idempotency_key: {enum: [false, null]}}}
     SetVerificationRequest:
       description: The request body to start or end a verification period, in which `once` can recheck work after possible record loss.
       type: object
@@ -1800,17 +1805,19 @@ components:
         reason: {$ref: '#/components/schemas/Reason'}
         operator: {$ref: '#/components/schemas/Operator'}
         prefix: {$ref: '#/components/schemas/OptionalPrefix', description: The prefix of the keys that the period covers; all keys if absent.}
-        duration_ms: {type: [integer, 'null'], minimum: 0, maximum: 31622400000, description: 'The period lasts at least this long after `start` (30 days if absent), and at most this long after `end` (0 if absent).'}
-      anyOf:
-      - {properties: {action: {const: end}}}
-      - {properties: {duration_ms: {type: [integer, 'null'], minimum: 1}}}
+        duration_ms: {type: [integer, 'null'], format: int64, minimum: 0, maximum: 31622400000, description: 'The period lasts at least this long after `start` (30 days if absent), and at most this long after `end` (0 if absent).'}
+      if: {type: object}
+      then:
+        anyOf:
+        - {properties: {action: {const: end}}}
+        - {properties: {duration_ms: {type: [integer, 'null'], minimum: 1}}}
     ReadRecordsRequest:
       description: The request body for reading one page of an export.
       type: object
       additionalProperties: false
       properties:
         prefix: {$ref: '#/components/schemas/OptionalPrefix'}
-        limit: {type: [integer, 'null'], minimum: 1, maximum: 5000, description: The page size; 100 if absent. A node with a lowered `list_limit_max` returns at most that many.}
+        limit: {type: [integer, 'null'], format: int64, minimum: 1, maximum: 5000, description: The page size; 100 if absent. A node with a lowered `list_limit_max` returns at most that many.}
         after: {$ref: '#/components/schemas/OptionalKey'}
     ImportRecordsRequest:
       description: The request body for importing records of another store.
@@ -1819,7 +1826,7 @@ components:
       required: [records, floor, operator]
       properties:
         records: {type: array, items: {$ref: '#/components/schemas/PortableRecord'}, maxItems: 500, description: 'The records to import. Each key appears once, and starts with `prefix`.'}
-        floor: {type: integer, minimum: 0, maximum: 4503599627370496, description: The `floor` of the exported page.}
+        floor: {type: integer, format: int64, minimum: 0, maximum: 4503599627370496, description: The `floor` of the exported page.}
         operator: {$ref: '#/components/schemas/Operator'}
         prefix: {$ref: '#/components/schemas/OptionalPrefix', description: The prefix that was exported.}
     LateWriteRequest:
@@ -1844,7 +1851,7 @@ components:
       properties:
         prefix: {$ref: '#/components/schemas/OptionalPrefix'}
         by: {type: [string, 'null'], enum: [delay, done, in_doubt, pending, null]}
-        limit: {type: [integer, 'null'], minimum: 1, maximum: 1000, description: The page size; 100 if absent.}
+        limit: {type: [integer, 'null'], format: int64, minimum: 1, maximum: 1000, description: The page size; 100 if absent.}
         after: {$ref: '#/components/schemas/OptionalKey'}
         due:
           type: [string, 'null']
@@ -1862,7 +1869,7 @@ components:
         from_ms: {$ref: '#/components/schemas/OptionalCount'}
         to_ms: {$ref: '#/components/schemas/OptionalCount'}
         after: {$ref: '#/components/schemas/OptionalCount', description: Only events after this revision.}
-        limit: {type: [integer, 'null'], minimum: 1, maximum: 1000, description: The page size; 100 if absent.}
+        limit: {type: [integer, 'null'], format: int64, minimum: 1, maximum: 1000, description: The page size; 100 if absent.}
         before: {$ref: '#/components/schemas/OptionalCount', description: 'Only events before this revision, newest first.'}
     CancelRequest:
       description: The request body for cancelling an acquire.
@@ -1880,11 +1887,13 @@ components:
         owner: {$ref: '#/components/schemas/OptionalOwner', description: A prefix of the owner's name.}
         session_ref: {type: [string, 'null'], pattern: '^[^\u0000-\u001f\u007f-\u009f]*$', maxLength: 256}
         token: {$ref: '#/components/schemas/OptionalToken', description: The token of one of the session's holds.}
-        limit: {type: [integer, 'null'], minimum: 1, maximum: 1000, description: The page size; 100 if absent.}
-      anyOf:
-      - {properties: {session_ref: {type: 'null'}, token: {type: 'null'}}}
-      - {properties: {owner: {type: 'null'}, limit: {type: 'null'}, token: {type: 'null'}}}
-      - {properties: {owner: {type: 'null'}, limit: {type: 'null'}, session_ref: {type: 'null'}}}
+        limit: {type: [integer, 'null'], format: int64, minimum: 1, maximum: 1000, description: The page size; 100 if absent.}
+      if: {type: object}
+      then:
+        anyOf:
+        - {properties: {session_ref: {type: 'null'}, token: {type: 'null'}}}
+        - {properties: {owner: {type: 'null'}, limit: {type: 'null'}, token: {type: 'null'}}}
+        - {properties: {owner: {type: 'null'}, limit: {type: 'null'}, session_ref: {type: 'null'}}}
     ReadTopRequest:
       description: The request body for listing the most contended or longest-held locks.
       type: object
@@ -1892,7 +1901,7 @@ components:
       properties:
         prefix: {$ref: '#/components/schemas/OptionalPrefix'}
         by: {type: [string, 'null'], enum: [held, waiters, null], description: The sort order; `waiters` if absent.}
-        limit: {type: [integer, 'null'], minimum: 1, maximum: 1000, description: The page size; 100 if absent.}
+        limit: {type: [integer, 'null'], format: int64, minimum: 1, maximum: 1000, description: The page size; 100 if absent.}
     StepDownRequest:
       description: The request body for making the leader step down.
       type: object
@@ -1928,11 +1937,13 @@ components:
       properties:
         key: {$ref: '#/components/schemas/OptionalKey'}
         prefix: {$ref: '#/components/schemas/OptionalPrefix'}
-        limit: {type: [integer, 'null'], minimum: 1, maximum: 1000, description: The page size; 100 if absent.}
+        limit: {type: [integer, 'null'], format: int64, minimum: 1, maximum: 1000, description: The page size; 100 if absent.}
         after: {$ref: '#/components/schemas/OptionalKey'}
-      anyOf:
-      - {properties: {key: {type: 'null'}}}
-      - {properties: {prefix: {type: 'null'}, limit: {type: 'null'}, after: {type: 'null'}}}
+      if: {type: object}
+      then:
+        anyOf:
+        - {properties: {key: {type: 'null'}}}
+        - {properties: {prefix: {type: 'null'}, limit: {type: 'null'}, after: {type: 'null'}}}
     PreviewLimitsRequest:
       description: The request body for previewing or changing the replicated limits. `quotas` is applied first, and then `limits`.
       type: object
@@ -1986,7 +1997,7 @@ components:
 
             That makes the key pending, with its result as the note (`null` for an empty one). A cancel, or a release as `unused` or
             `no_effect`, restores the result unless the hold was marked `pending`.
-      not: {required: [reopen], properties: {reopen: {const: true}, payment: {enum: [false, null]}}}
+      dependentSchemas: {reopen: {not: {properties: {reopen: {const: true}, payment: {enum: [false, null]}}}}}
     PortableRecord:
       description: 'The exported state of one key: a result (`result` and `retain_ms`), an unknown outcome (`doubt`), or only a `generation`.'
       type: object
@@ -1996,9 +2007,9 @@ components:
         key: {$ref: '#/components/schemas/Key'}
         digest: {type: [string, 'null'], minLength: 1, maxLength: 128, description: 'The digest of the arguments, if `once` has used the key.'}
         result: {type: [string, 'null'], maxLength: 4096}
-        retain_ms: {type: [integer, 'null'], minimum: 1, maximum: 2592000000, description: The remaining retention time.}
+        retain_ms: {type: [integer, 'null'], format: int64, minimum: 1, maximum: 2592000000, description: The remaining retention time.}
         doubt: {oneOf: [{$ref: '#/components/schemas/PortableDoubt'}, {type: 'null'}], description: 'Present if the key is in doubt or pending, or if an attempt was running.'}
-        generation: {type: [integer, 'null'], minimum: 1, maximum: 4503599627370496, description: 'The number from which a new idempotency key derives, as in a grant.'}
+        generation: {type: [integer, 'null'], format: int64, minimum: 1, maximum: 4503599627370496, description: 'The number from which a new idempotency key derives, as in a grant.'}
     PortableDoubt:
       description: A key that is in doubt or pending. Each field means the same as in `Closure` or `Doubt`.
       type: object
@@ -2006,23 +2017,23 @@ components:
       required: [ended]
       properties:
         ended: {type: string, enum: [expired, forced, released]}
-        age_ms: {type: integer, minimum: 0, maximum: 9007199254740991}
+        age_ms: {type: integer, format: int64, minimum: 0, maximum: 9007199254740991}
         owner: {$ref: '#/components/schemas/OptionalOwner'}
         context: {$ref: '#/components/schemas/OptionalContext'}
-        ended_wall_ms: {type: [integer, 'null'], minimum: 0, maximum: 9007199254740991}
+        ended_wall_ms: {type: [integer, 'null'], format: int64, minimum: 0, maximum: 9007199254740991}
         error: {$ref: '#/components/schemas/ErrorClass'}
         arguments: {type: [string, 'null'], maxLength: 4096}
-        check_after_ms: {type: [integer, 'null'], minimum: 0, maximum: 31622400000}
-        later_attempts: {type: integer, minimum: 0, maximum: 9007199254740991}
-        later_age_ms: {type: [integer, 'null'], minimum: 0, maximum: 9007199254740991}
-        later_wall_ms: {type: [integer, 'null'], minimum: 0, maximum: 9007199254740991}
+        check_after_ms: {type: [integer, 'null'], format: int64, minimum: 0, maximum: 31622400000}
+        later_attempts: {type: integer, format: int64, minimum: 0, maximum: 9007199254740991}
+        later_age_ms: {type: [integer, 'null'], format: int64, minimum: 0, maximum: 9007199254740991}
+        later_wall_ms: {type: [integer, 'null'], format: int64, minimum: 0, maximum: 9007199254740991}
         later_error: {$ref: '#/components/schemas/ErrorClass'}
-        first_age_ms: {type: [integer, 'null'], minimum: 0, maximum: 9007199254740991, description: The time since a payment's first attempt began.}
+        first_age_ms: {type: [integer, 'null'], format: int64, minimum: 0, maximum: 9007199254740991, description: The time since a payment's first attempt began.}
         note: {type: [string, 'null'], maxLength: 4096, description: The `doubt_note` of a grant. A note that is not empty needs `check_after_ms`.}
     Renewed:
       description: The response to a lease renewal.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [remaining_ms, forced]
       properties:
         remaining_ms: {$ref: '#/components/schemas/Milliseconds'}
@@ -2037,18 +2048,18 @@ components:
     Previous:
       description: How the last hold of the key ended. After `expired`, `forced` or a failure, work may be half done.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [token, ended]
       properties:
         token: {$ref: '#/components/schemas/Token'}
         ended: {$ref: '#/components/schemas/Ended'}
         floor: {$ref: '#/components/schemas/Token', description: Only after a forced release. The resource should reject lower fences.}
-        resolved: {type: boolean, const: true, description: Only if an operator has resolved the unclean end.}
-        failed: {type: boolean, const: true, description: Only if the hold was released with its work unfinished.}
+        resolved: {type: boolean, x-extensible-enum: [true], description: Only if an operator has resolved the unclean end.}
+        failed: {type: boolean, x-extensible-enum: [true], description: Only if the hold was released with its work unfinished.}
     CheckpointNote:
       description: The progress that a holder has stored.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [token, value]
       properties:
         token: {$ref: '#/components/schemas/Token', description: The token of the hold that stored the checkpoint.}
@@ -2056,7 +2067,7 @@ components:
     Closure:
       description: A key that cannot be acquired because it is done, in doubt, pending or delayed, and the holder that left it so.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [key, by, token, ended, remaining_ms, result]
       properties:
         key: {$ref: '#/components/schemas/Key'}
@@ -2079,23 +2090,23 @@ components:
     PaymentDescription:
       description: What an operator needs to know about a payment. `label`, `next_step` and `loss` are display text that may change.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [state, label, next_step, booked]
       properties:
         state: {type: string, description: 'The name of the state, such as `unbooked`, `paid_twice` or `finished`. Later releases may add states.'}
         label: {type: string}
         next_step: {type: string}
-        booked: {type: string, enum: ['yes', 'no', partly, unknown], description: '`no`: no booking is known to have committed. `partly`: the outcome is booked, but not a second charge or a later outcome.'}
+        booked: {type: string, x-extensible-enum: ['yes', 'no', partly, unknown], description: '`no`: no booking is known to have committed. `partly`: the outcome is booked, but not a second charge or a later outcome.'}
         outcome: {type: string, description: 'The recorded outcome: `paid`, `declined` or `reversed`.'}
         reference: {type: string}
         second_reference: {type: string}
         reason: {type: string}
         loss: {type: string, description: 'What resolving the key would discard. Absent if it discards nothing, and `book` gets the operator''s result.'}
-        is_automatic: {type: boolean, const: true, description: 'Only if the payment has an outcome and needs no person, so that the key should not be resolved.'}
+        is_automatic: {type: boolean, x-extensible-enum: [true], description: 'Only if the payment has an outcome and needs no person, so that the key should not be resolved.'}
     ClosedPage:
       description: One page of a closed-key listing, with the cursor for the next page.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [closed, next]
       properties:
         closed: {type: array, items: {$ref: '#/components/schemas/Closure'}}
@@ -2105,7 +2116,7 @@ components:
     Blocked:
       description: 'One step of a deadlock cycle: a task waits for `key`, which the next task holds. The last task waits for the first.'
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [session_ref, context, owner, key, token]
       properties:
         session_ref: {$ref: '#/components/schemas/SessionRef'}
@@ -2116,27 +2127,27 @@ components:
     Completed:
       description: The response to storing a result and releasing the lock.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [completed, remaining_ms]
       properties:
-        completed: {type: boolean, const: true}
+        completed: {type: boolean, x-extensible-enum: [true]}
         remaining_ms: {$ref: '#/components/schemas/Milliseconds', description: The remaining retention time of the result.}
     CheckpointWritten:
       description: The response to storing a checkpoint.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [written]
-      properties: {written: {type: boolean, const: true}}
+      properties: {written: {type: boolean, x-extensible-enum: [true]}}
     Marked:
       description: The response to recording the progress of a `once` attempt.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [marked]
-      properties: {marked: {type: boolean, const: true}}
+      properties: {marked: {type: boolean, x-extensible-enum: [true]}}
     ForceReleased:
       description: 'The response to a force-release: the ended tokens, and a fencing token above all of them.'
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [released, floor]
       properties:
         released: {type: array, items: {$ref: '#/components/schemas/Token'}, minItems: 1}
@@ -2144,19 +2155,19 @@ components:
     Noted:
       description: The response to a report of a write with a stale fencing token.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [noted]
       properties: {noted: {type: boolean}}
     Resolved:
       description: The response to resolving a closed key.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [resolved]
       properties: {resolved: {type: boolean}}
     Periods:
       description: The verification periods, sorted by prefix.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [periods]
       properties:
         periods:
@@ -2164,14 +2175,14 @@ components:
           items:
             description: A period after possible record loss, in which `once` can ask the provider before running work for a key under `prefix`.
             type: object
-            additionalProperties: false
+            additionalProperties: true
             required: [prefix, number, age_ms, remaining_ms, cause, reason, operator]
             properties:
               prefix: {$ref: '#/components/schemas/Prefix'}
               number: {$ref: '#/components/schemas/Token', description: The `verification` of the grants in this period.}
               age_ms: {$ref: '#/components/schemas/Milliseconds'}
               remaining_ms: {$ref: '#/components/schemas/Milliseconds', description: 'With 0, the keys are exempt from the period of a shorter prefix.'}
-              cause: {type: string, enum: [restore, failover, missing_tables, import, operator, replaced], description: Why the period began. Only SQL stores report `failover` and `missing_tables`.}
+              cause: {type: string, x-extensible-enum: [restore, failover, missing_tables, import, operator, replaced], description: Why the period began. Only SQL stores report `failover` and `missing_tables`.}
               reason: {oneOf: [{$ref: '#/components/schemas/Reason'}, {type: 'null'}]}
               operator: {oneOf: [{$ref: '#/components/schemas/Operator'}, {type: 'null'}]}
         consistency: {$ref: '#/components/schemas/Local'}
@@ -2179,13 +2190,13 @@ components:
     VerificationChanged:
       description: The response to starting or ending a verification period.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [changed]
-      properties: {changed: {type: boolean, const: true}}
+      properties: {changed: {type: boolean, x-extensible-enum: [true]}}
     RecordPage:
       description: One page of an export.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [records, next, floor]
       properties:
         records: {type: array, items: {$ref: '#/components/schemas/PortableRecord'}}
@@ -2194,12 +2205,12 @@ components:
     Imported:
       description: The response to an import.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [outcomes, floor]
       properties:
         outcomes:
           type: array
-          items: {type: string, enum: [added, updated, unchanged, already_done, held, other_arguments, other_result, other_attempt, other_idempotency_key]}
+          items: {type: string, x-extensible-enum: [added, updated, unchanged, already_done, held, other_arguments, other_result, other_attempt, other_idempotency_key]}
           description: |-
             One outcome for each of `records`. `updated`: an earlier import had brought the key's doubt.
 
@@ -2209,36 +2220,36 @@ components:
     Holder:
       description: The holder of a lock.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [token, session_ref, owner, context, mode, limit, held_ms, remaining_ms]
       properties:
         token: {$ref: '#/components/schemas/Token'}
         session_ref: {$ref: '#/components/schemas/SessionRef'}
         owner: {oneOf: [{$ref: '#/components/schemas/Owner'}, {type: 'null'}]}
         context: {oneOf: [{$ref: '#/components/schemas/Context'}, {type: 'null'}]}
-        mode: {$ref: '#/components/schemas/Mode'}
+        mode: {type: string, x-extensible-enum: [exclusive, shared]}
         limit: {oneOf: [{$ref: '#/components/schemas/Permits'}, {type: 'null'}]}
         held_ms: {$ref: '#/components/schemas/Milliseconds'}
         remaining_ms: {$ref: '#/components/schemas/Milliseconds'}
-        redis: {type: boolean, const: true, description: 'Present for a key of the Redis port, whose `session_ref` names no session.'}
+        redis: {type: boolean, x-extensible-enum: [true], description: 'Present for a key of the Redis port, whose `session_ref` names no session.'}
     Waiter:
       description: A waiting acquire request in an API response.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [session_ref, owner, context, keys, mode, limit, waited_ms, remaining_wait_ms]
       properties:
         session_ref: {$ref: '#/components/schemas/SessionRef'}
         owner: {oneOf: [{$ref: '#/components/schemas/Owner'}, {type: 'null'}]}
         context: {oneOf: [{$ref: '#/components/schemas/Context'}, {type: 'null'}]}
         keys: {type: array, items: {$ref: '#/components/schemas/Key'}, minItems: 1}
-        mode: {$ref: '#/components/schemas/Mode'}
+        mode: {type: string, x-extensible-enum: [exclusive, shared]}
         limit: {oneOf: [{$ref: '#/components/schemas/Permits'}, {type: 'null'}]}
         waited_ms: {$ref: '#/components/schemas/Milliseconds'}
         remaining_wait_ms: {$ref: '#/components/schemas/Milliseconds'}
     Lock:
       description: The state of one key in an API response.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [key, holders, waiters, queue_length, closed, checkpoint, previous]
       properties:
         key: {$ref: '#/components/schemas/Key'}
@@ -2252,10 +2263,139 @@ components:
         age_ms: {$ref: '#/components/schemas/Age'}
         holder_count: {$ref: '#/components/schemas/Count', description: 'The total number of holders, if `holders` is truncated.'}
         generation: {$ref: '#/components/schemas/Token', description: The token that was last resolved with `new_idempotency_key`.}
+    Session:
+      description: The response to opening a session.
+      type: object
+      additionalProperties: true
+      required: [session, ttl_ms, remaining_ms]
+      properties:
+        session: {$ref: '#/components/schemas/SessionId'}
+        ttl_ms: {$ref: '#/components/schemas/Ttl'}
+        remaining_ms: {$ref: '#/components/schemas/Milliseconds'}
+        cluster_id: {$ref: '#/components/schemas/ClusterId'}
+    SessionClosed:
+      description: The response to closing a session, with the tokens that were released.
+      type: object
+      additionalProperties: true
+      required: [released]
+      properties: {released: {type: array, items: {$ref: '#/components/schemas/Token'}}}
+    Released:
+      description: The response to releasing a lock.
+      type: object
+      additionalProperties: true
+      required: [released]
+      properties: {released: {type: boolean, x-extensible-enum: [true]}}
+    SteppedDown:
+      description: The response to a step-down request, naming the new leader.
+      type: object
+      additionalProperties: true
+      required: [leader]
+      properties: {leader: {type: string}}
+    NodeReplaced:
+      description: The response to replacing a node's data directory.
+      type: object
+      additionalProperties: true
+      required: [node]
+      properties: {node: {type: string}}
+    MemberAdded:
+      description: The response to adding a node, which starts as a learner and votes once it has caught up.
+      type: object
+      additionalProperties: true
+      required: [added]
+      properties: {added: {type: string}}
+    MemberRemoved:
+      description: The response to removing a node from the cluster.
+      type: object
+      additionalProperties: true
+      required: [removed]
+      properties: {removed: {type: string}}
+    Cancelled:
+      description: The response to cancelling an acquire, with the token that was released, if any.
+      type: object
+      additionalProperties: true
+      required: [released]
+      properties: {released: {$ref: '#/components/schemas/OptionalToken'}}
+    LockPage:
+      description: One page of a lock listing, with the cursor for the next page.
+      type: object
+      additionalProperties: true
+      required: [locks, next]
+      properties:
+        locks: {type: array, items: {$ref: '#/components/schemas/Lock'}}
+        next: {oneOf: [{$ref: '#/components/schemas/Key'}, {type: 'null'}], description: The cursor to pass as `after` for the next page. Null on the last page.}
+        consistency: {$ref: '#/components/schemas/Local'}
+        age_ms: {$ref: '#/components/schemas/Age'}
+    Check:
+      description: The response that says whether a token currently holds a key.
+      type: object
+      additionalProperties: true
+      required: [current]
+      properties:
+        current: {type: boolean}
+        consistency: {$ref: '#/components/schemas/Local'}
+        age_ms: {$ref: '#/components/schemas/Age'}
+    Cluster:
+      description: The cluster status as the responding node sees it.
+      type: object
+      additionalProperties: true
+      required: [cluster, node, leader, term, nodes, commit_index, applied_index, cluster_time_ms, epoch]
+      properties:
+        cluster: {type: string}
+        node: {type: string, description: The name of the responding node.}
+        leader: {type: [string, 'null']}
+        term: {$ref: '#/components/schemas/Count'}
+        nodes: {$ref: '#/components/schemas/MemberList'}
+        commit_index: {$ref: '#/components/schemas/Count'}
+        applied_index: {$ref: '#/components/schemas/Count'}
+        cluster_time_ms: {$ref: '#/components/schemas/Milliseconds', description: The replicated lease clock. It is unrelated to wall time.}
+        epoch: {$ref: '#/components/schemas/Count', description: The `epoch` of the cluster.yml whose addresses this node uses.}
+        state_hash: {type: string, description: The hexadecimal hash of the state at `applied_index`. Only if requested.}
+    Reloaded:
+      description: The response to a configuration reload, which names the settings of the file that are not in force.
+      type: object
+      additionalProperties: true
+      required: [epoch]
+      properties:
+        epoch: {$ref: '#/components/schemas/Count'}
+        needs_restart: {type: array, items: {type: string}, description: The changed settings that apply only after a restart. Absent if there are none.}
+        outdated_limits: {type: array, items: {type: string}, description: The limits in which the file differs from the replicated ones. Absent if there are none.}
+    Alive:
+      description: The response to a liveness probe.
+      type: object
+      additionalProperties: true
+      required: [alive]
+      properties: {alive: {type: boolean, x-extensible-enum: [true]}}
+    Ready:
+      description: The response to a readiness probe.
+      type: object
+      additionalProperties: true
+      required: [ready]
+      properties: {ready: {type: boolean, x-extensible-enum: [true]}}
+    Problem:
+      description: An error response in the format of RFC 9457. Branch on `code`. Fields that do not apply are omitted, never null.
+      type: object
+      additionalProperties: true
+      required: [type, title, status, detail, code]
+      properties:
+        type: {type: string}
+        title: {type: string}
+        status: {type: integer, format: int64, minimum: 400, maximum: 599}
+        detail: {type: string, description: A message for display; it may change.}
+        code: {type: string, x-extensible-enum: [bad_request, unauthenticated, forbidden, not_found, no_such_session, method_not_allowed, held, wait_timeout, not_held, deadlock, closed, in_doubt, already_done, declined, cluster_replaced, payload_mismatch, no_longer_kept, conflict, session_expired, too_large, unsupported_media_type, upgrade_required, limit_reached, internal, no_leader, overloaded, unknown_outcome]}
+        field: {type: string, description: 'The invalid input: `ttl_ms`, `keys[3]`, a query parameter''s name, or `body`.'}
+        limit: {type: string, description: The name of the limit that is reached.}
+        ended: {$ref: '#/components/schemas/Ended', description: How the hold ended.}
+        holders: {type: array, items: {$ref: '#/components/schemas/Holder'}, description: 'With `held`: the holders, at most 100.'}
+        holder_count: {$ref: '#/components/schemas/Count', description: 'With `held`: the total number of holders, if `holders` is truncated.'}
+        queue_length: {$ref: '#/components/schemas/Count', description: 'With `held`: the number of waiters.'}
+        closed: {$ref: '#/components/schemas/Closure', description: 'With `closed`, `in_doubt`, `already_done` and `declined`: the closed key.'}
+        cycle: {type: array, items: {$ref: '#/components/schemas/Blocked'}, description: 'With `deadlock`: the cycle, starting at this request; at most 100 steps.'}
+        first_revision: {$ref: '#/components/schemas/Count', description: 'With `no_longer_kept`: the oldest retained revision.'}
+        retry_after_ms: {$ref: '#/components/schemas/Milliseconds', description: 'The time to wait before a retry. With `no_leader`, `overloaded`, and rate quotas.'}
     Doubt:
       description: The details of a key that is delayed, in doubt or pending. Absent in refusals, and below format level 8.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [age_ms, error, arguments, check_after_ms, later_attempts, later_age_ms, later_wall_ms, later_error, recovering]
       properties:
         age_ms: {$ref: '#/components/schemas/Milliseconds', description: The time since the end of the last hold that may have had an effect.}
@@ -2268,18 +2408,18 @@ components:
         later_error: {$ref: '#/components/schemas/ErrorClass', description: 'The `error` of the last of the later attempts, or `expired` or `forced`.'}
         recovering: {type: boolean, description: Whether an attempt holds the key now.}
         note: {$ref: '#/components/schemas/Value', description: What a payment has recorded. Absent if the key has no note.}
-        has_empty_note: {type: boolean, const: true, description: 'Present if only payments have attempted the key, and have recorded no outcome. An operator''s result is then booked.'}
+        has_empty_note: {type: boolean, x-extensible-enum: [true], description: 'Present if only payments have attempted the key, and have recorded no outcome. An operator''s result is then booked.'}
     Grant:
       description: The response to a successful acquire.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [token, fence, keys, mode, session, remaining_ms, previous, previous_horizon, checkpoint]
       properties:
         token: {$ref: '#/components/schemas/Token'}
         fence:
           anyOf:
           - {$ref: '#/components/schemas/Token'}
-          - {type: object, additionalProperties: {$ref: '#/components/schemas/Token'}}
+          - {$ref: '#/components/schemas/ByKeyToken'}
           - {type: 'null'}
           description: |-
             The number to send with every write to the protected resource. For an exclusive hold it is the token.
@@ -2287,13 +2427,13 @@ components:
             For a shared hold it is the token that opened the key's current shared phase, or a map by key if there are several keys. Null
             for a semaphore (`limit`).
         keys: {type: array, items: {$ref: '#/components/schemas/Key'}, minItems: 1}
-        mode: {$ref: '#/components/schemas/Mode'}
+        mode: {type: string, x-extensible-enum: [exclusive, shared]}
         session: {$ref: '#/components/schemas/SessionId'}
         remaining_ms: {$ref: '#/components/schemas/Milliseconds'}
         previous:
           anyOf:
           - {$ref: '#/components/schemas/Previous'}
-          - {type: object, additionalProperties: {oneOf: [{$ref: '#/components/schemas/Previous'}, {type: 'null'}]}}
+          - {$ref: '#/components/schemas/ByKeyPrevious'}
           - {type: 'null'}
           description: |-
             How the key's last hold ended, or a map by key if there are several keys.
@@ -2303,7 +2443,7 @@ components:
         checkpoint:
           anyOf:
           - {$ref: '#/components/schemas/CheckpointNote'}
-          - {type: object, additionalProperties: {oneOf: [{$ref: '#/components/schemas/CheckpointNote'}, {type: 'null'}]}}
+          - {$ref: '#/components/schemas/ByKeyCheckpointNote'}
           - {type: 'null'}
           description: The key's latest checkpoint or null, or a map by key if there are several keys.
         limit: {$ref: '#/components/schemas/Permits', description: 'The number of permits, only if the request had a `limit`.'}
@@ -2330,7 +2470,7 @@ components:
     Blocker:
       description: A hold that has to end before a waiter is granted, and the key on which they conflict.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [key, token, session_ref, owner, context]
       properties:
         key: {$ref: '#/components/schemas/Key'}
@@ -2341,14 +2481,14 @@ components:
     ExplainedWaiter:
       description: A waiter in an explain response, with the holds that block it.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [session_ref, owner, context, keys, mode, limit, waited_ms, remaining_wait_ms, waits_for]
       properties:
         session_ref: {$ref: '#/components/schemas/SessionRef'}
         owner: {oneOf: [{$ref: '#/components/schemas/Owner'}, {type: 'null'}]}
         context: {oneOf: [{$ref: '#/components/schemas/Context'}, {type: 'null'}]}
         keys: {type: array, items: {$ref: '#/components/schemas/Key'}, minItems: 1}
-        mode: {$ref: '#/components/schemas/Mode'}
+        mode: {type: string, x-extensible-enum: [exclusive, shared]}
         limit: {oneOf: [{$ref: '#/components/schemas/Permits'}, {type: 'null'}]}
         waited_ms: {$ref: '#/components/schemas/Milliseconds'}
         remaining_wait_ms: {$ref: '#/components/schemas/Milliseconds'}
@@ -2356,7 +2496,7 @@ components:
     Durations:
       description: The lower median and the maximum of a set of durations, in milliseconds.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [p50, max]
       properties:
         p50: {$ref: '#/components/schemas/Milliseconds'}
@@ -2364,7 +2504,7 @@ components:
     Explanation:
       description: 'The response to an explain request: the state of a lock and the holds that block each waiter.'
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [key, holders, waiters, queue_length, closed, checkpoint, previous, grants, late_writes]
       properties:
         key: {$ref: '#/components/schemas/Key'}
@@ -2377,7 +2517,7 @@ components:
         grants:
           description: Statistics of a key's grants since `since_revision`. The durations are null if there are no samples.
           type: object
-          additionalProperties: false
+          additionalProperties: true
           required: [count, waited_ms, held_ms, since_revision]
           properties:
             count: {$ref: '#/components/schemas/Count'}
@@ -2405,18 +2545,18 @@ components:
         The `reason` of an attempt's end is "failed", "pending", "lookup", "no_effect" or "declined", and absent after an ordinary
         result. A colon and the error's class may follow the last two.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [revision, kind, cluster_ms, wall_ms, token, keys]
       properties:
-        revision: {type: integer, minimum: 1, maximum: 9007199254740991, description: 'The number of the event: 1, 2, 3, ... over the whole cluster.'}
-        kind: {type: string, enum: [granted, ended, resolved, forgotten]}
+        revision: {type: integer, format: int64, minimum: 1, maximum: 9007199254740991, description: 'The number of the event: 1, 2, 3, ... over the whole cluster.'}
+        kind: {type: string, x-extensible-enum: [granted, ended, resolved, forgotten]}
         cluster_ms: {$ref: '#/components/schemas/Milliseconds'}
         wall_ms: {$ref: '#/components/schemas/Milliseconds', description: 'Unix milliseconds by the leader''s clock, for display only.'}
         token: {$ref: '#/components/schemas/Token'}
         keys: {type: array, items: {$ref: '#/components/schemas/Key'}, minItems: 1}
         owner: {$ref: '#/components/schemas/Owner'}
         context: {$ref: '#/components/schemas/Context'}
-        mode: {$ref: '#/components/schemas/Mode'}
+        mode: {type: string, x-extensible-enum: [exclusive, shared]}
         limit: {$ref: '#/components/schemas/Permits'}
         waited_ms: {$ref: '#/components/schemas/Milliseconds', description: The time in the queue; only with `granted`.}
         held_ms: {$ref: '#/components/schemas/Milliseconds', description: The duration of the hold; only with `ended`.}
@@ -2428,7 +2568,7 @@ components:
     HistoryPage:
       description: One page of a key's event history.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [key, records, next, first_revision, last_revision, late_writes]
       properties:
         key: {$ref: '#/components/schemas/Key'}
@@ -2444,7 +2584,7 @@ components:
     EventAt:
       description: The data of the event `at`, which is the first message of an event stream.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [revision, first_revision, node, heartbeat_ms]
       properties:
         revision: {$ref: '#/components/schemas/Count', description: The stream starts after this revision.}
@@ -2454,10 +2594,10 @@ components:
     EventGone:
       description: The data of the event `gone`, which is the last message of an event stream that the server ends.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [reason, detail, first_revision]
       properties:
-        reason: {type: string, enum: [no_longer_kept, no_leader, slow_reader, stopping]}
+        reason: {type: string, x-extensible-enum: [no_longer_kept, no_leader, slow_reader, stopping]}
         detail: {type: string}
         first_revision: {$ref: '#/components/schemas/Count'}
     HolderLease:
@@ -2467,22 +2607,22 @@ components:
         `ttl_ms` minus `remaining_ms` is the time since the last renewal. Clients renew about every third of `ttl_ms`; a much longer
         time means that the client is paused, partitioned or dead.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [token, session_ref, owner, context, mode, held_ms, ttl_ms, remaining_ms]
       properties:
         token: {$ref: '#/components/schemas/Token'}
         session_ref: {$ref: '#/components/schemas/SessionRef'}
         owner: {oneOf: [{$ref: '#/components/schemas/Owner'}, {type: 'null'}]}
         context: {oneOf: [{$ref: '#/components/schemas/Context'}, {type: 'null'}]}
-        mode: {$ref: '#/components/schemas/Mode'}
+        mode: {type: string, x-extensible-enum: [exclusive, shared]}
         held_ms: {$ref: '#/components/schemas/Milliseconds'}
         ttl_ms: {$ref: '#/components/schemas/Milliseconds'}
         remaining_ms: {$ref: '#/components/schemas/Milliseconds'}
-        redis: {type: boolean, const: true, description: 'Present for a key of the Redis port, whose `session_ref` names no session.'}
+        redis: {type: boolean, x-extensible-enum: [true], description: 'Present for a key of the Redis port, whose `session_ref` names no session.'}
     TopLocks:
       description: The response with a ranking of locks and the recently rejected late writes.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [locks, late_writes]
       properties:
         locks:
@@ -2490,7 +2630,7 @@ components:
           items:
             description: A summary of one lock in a ranking by contention or hold time.
             type: object
-            additionalProperties: false
+            additionalProperties: true
             required: [key, holder, waits_for, holder_count, queue_length, waited_ms]
             properties:
               key: {$ref: '#/components/schemas/Key'}
@@ -2505,7 +2645,7 @@ components:
     WaitChain:
       description: A chain of lock holders, each waiting for the next; `cycle` marks a probable deadlock.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [key, links, cycle]
       properties:
         key: {$ref: '#/components/schemas/Key'}
@@ -2514,7 +2654,7 @@ components:
           items:
             description: 'One step of a wait chain: a lock, its holder, and the keys for which that holder is waiting.'
             type: object
-            additionalProperties: false
+            additionalProperties: true
             required: [key, holder, waits_for]
             properties:
               key: {$ref: '#/components/schemas/Key'}
@@ -2527,7 +2667,7 @@ components:
     SessionRows:
       description: The response with a list of session summaries.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [sessions]
       properties:
         sessions:
@@ -2535,7 +2675,7 @@ components:
           items:
             description: 'A summary of one session: its lease, its oldest holds and waits, and their total counts.'
             type: object
-            additionalProperties: false
+            additionalProperties: true
             required: [session_ref, owner, ttl_ms, remaining_ms, holds, hold_count, waits, wait_count]
             properties:
               session_ref: {$ref: '#/components/schemas/SessionRef'}
@@ -2547,12 +2687,12 @@ components:
                 items:
                   description: A lock held by a session, as shown in a session listing.
                   type: object
-                  additionalProperties: false
+                  additionalProperties: true
                   required: [token, keys, mode, context, held_ms]
                   properties:
                     token: {$ref: '#/components/schemas/Token'}
                     keys: {type: array, items: {$ref: '#/components/schemas/Key'}}
-                    mode: {$ref: '#/components/schemas/Mode'}
+                    mode: {type: string, x-extensible-enum: [exclusive, shared]}
                     context: {oneOf: [{$ref: '#/components/schemas/Context'}, {type: 'null'}]}
                     held_ms: {$ref: '#/components/schemas/Milliseconds'}
                 maxItems: 100
@@ -2563,11 +2703,11 @@ components:
                 items:
                   description: A session's queued acquire request, as shown in a session listing.
                   type: object
-                  additionalProperties: false
+                  additionalProperties: true
                   required: [keys, mode, context, waited_ms, remaining_wait_ms]
                   properties:
                     keys: {type: array, items: {$ref: '#/components/schemas/Key'}}
-                    mode: {$ref: '#/components/schemas/Mode'}
+                    mode: {type: string, x-extensible-enum: [exclusive, shared]}
                     context: {oneOf: [{$ref: '#/components/schemas/Context'}, {type: 'null'}]}
                     waited_ms: {$ref: '#/components/schemas/Milliseconds'}
                     remaining_wait_ms: {$ref: '#/components/schemas/Milliseconds'}
@@ -2579,7 +2719,7 @@ components:
     Findings:
       description: The response with the health problems that one node has detected.
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [node, findings]
       properties:
         node: {type: string, description: The name of the responding node.}
@@ -2588,131 +2728,18 @@ components:
           items:
             description: A failed health check, with the affected nodes, the observation and the suggested remedy.
             type: object
-            additionalProperties: false
+            additionalProperties: true
             required: [check, severity, nodes, seen, advice]
             properties:
               check: {type: string}
-              severity: {type: string, enum: [warning, bad]}
+              severity: {type: string, x-extensible-enum: [warning, bad]}
               nodes: {type: array, items: {type: string}}
               seen: {type: string, description: 'The observation. Like `advice`, it is display text that may change.'}
               advice: {type: string}
-    Session:
-      description: The response to opening a session.
-      type: object
-      required: [session, ttl_ms, remaining_ms]
-      properties:
-        session: {$ref: '#/components/schemas/SessionId'}
-        ttl_ms: {$ref: '#/components/schemas/Ttl'}
-        remaining_ms: {$ref: '#/components/schemas/Milliseconds'}
-        cluster_id: {$ref: '#/components/schemas/ClusterId'}
-    SessionClosed:
-      description: The response to closing a session, with the tokens that were released.
-      type: object
-      required: [released]
-      properties: {released: {type: array, items: {$ref: '#/components/schemas/Token'}}}
-    Released:
-      description: The response to releasing a lock.
-      type: object
-      required: [released]
-      properties: {released: {type: boolean, const: true}}
-    SteppedDown:
-      description: The response to a step-down request, naming the new leader.
-      type: object
-      required: [leader]
-      properties: {leader: {type: string}}
-    NodeReplaced:
-      description: The response to replacing a node's data directory.
-      type: object
-      required: [node]
-      properties: {node: {type: string}}
-    MemberAdded:
-      description: The response to adding a node, which starts as a learner and votes once it has caught up.
-      type: object
-      required: [added]
-      properties: {added: {type: string}}
-    MemberRemoved:
-      description: The response to removing a node from the cluster.
-      type: object
-      required: [removed]
-      properties: {removed: {type: string}}
-    Cancelled:
-      description: The response to cancelling an acquire, with the token that was released, if any.
-      type: object
-      required: [released]
-      properties: {released: {$ref: '#/components/schemas/OptionalToken'}}
-    LockPage:
-      description: One page of a lock listing, with the cursor for the next page.
-      type: object
-      required: [locks, next]
-      properties:
-        locks: {type: array, items: {$ref: '#/components/schemas/Lock'}}
-        next: {oneOf: [{$ref: '#/components/schemas/Key'}, {type: 'null'}], description: The cursor to pass as `after` for the next page. Null on the last page.}
-        consistency: {$ref: '#/components/schemas/Local'}
-        age_ms: {$ref: '#/components/schemas/Age'}
-    Check:
-      description: The response that says whether a token currently holds a key.
-      type: object
-      required: [current]
-      properties:
-        current: {type: boolean}
-        consistency: {$ref: '#/components/schemas/Local'}
-        age_ms: {$ref: '#/components/schemas/Age'}
-    Cluster:
-      description: The cluster status as the responding node sees it.
-      type: object
-      required: [cluster, node, leader, term, nodes, commit_index, applied_index, cluster_time_ms, epoch]
-      properties:
-        cluster: {type: string}
-        node: {type: string, description: The name of the responding node.}
-        leader: {type: [string, 'null']}
-        term: {$ref: '#/components/schemas/Count'}
-        nodes: {$ref: '#/components/schemas/MemberList'}
-        commit_index: {$ref: '#/components/schemas/Count'}
-        applied_index: {$ref: '#/components/schemas/Count'}
-        cluster_time_ms: {$ref: '#/components/schemas/Milliseconds', description: The replicated lease clock. It is unrelated to wall time.}
-        epoch: {$ref: '#/components/schemas/Count', description: The `epoch` of the cluster.yml whose addresses this node uses.}
-        state_hash: {type: string, description: The hexadecimal hash of the state at `applied_index`. Only if requested.}
-    Reloaded:
-      description: The response to a configuration reload, which names the settings of the file that are not in force.
-      type: object
-      required: [epoch]
-      properties:
-        epoch: {$ref: '#/components/schemas/Count'}
-        needs_restart: {type: array, items: {type: string}, description: The changed settings that apply only after a restart. Absent if there are none.}
-        outdated_limits: {type: array, items: {type: string}, description: The limits in which the file differs from the replicated ones. Absent if there are none.}
-    Alive:
-      description: The response to a liveness probe.
-      type: object
-      required: [alive]
-      properties: {alive: {type: boolean, const: true}}
-    Ready:
-      description: The response to a readiness probe.
-      type: object
-      required: [ready]
-      properties: {ready: {type: boolean, const: true}}
-    Problem:
-      description: An error response in the format of RFC 9457. Branch on `code`. Fields that do not apply are omitted, never null.
-      type: object
-      required: [type, title, status, detail, code]
-      properties:
-        type: {type: string}
-        title: {type: string}
-        status: {type: integer, minimum: 400, maximum: 599}
-        detail: {type: string, description: A message for display; it may change.}
-        code: {type: string, enum: [bad_request, unauthenticated, forbidden, not_found, no_such_session, method_not_allowed, held, wait_timeout, not_held, deadlock, closed, in_doubt, already_done, declined, cluster_replaced, payload_mismatch, no_longer_kept, conflict, session_expired, too_large, unsupported_media_type, upgrade_required, limit_reached, internal, no_leader, overloaded, unknown_outcome]}
-        field: {type: string, description: 'The invalid input: `ttl_ms`, `keys[3]`, a query parameter''s name, or `body`.'}
-        limit: {type: string, description: The name of the limit that is reached.}
-        ended: {$ref: '#/components/schemas/Ended', description: How the hold ended.}
-        holders: {type: array, items: {$ref: '#/components/schemas/Holder'}, description: 'With `held`: the holders, at most 100.'}
-        holder_count: {$ref: '#/components/schemas/Count', description: 'With `held`: the total number of holders, if `holders` is truncated.'}
-        queue_length: {$ref: '#/components/schemas/Count', description: 'With `held`: the number of waiters.'}
-        closed: {$ref: '#/components/schemas/Closure', description: 'With `closed`, `in_doubt`, `already_done` and `declined`: the closed key.'}
-        cycle: {type: array, items: {$ref: '#/components/schemas/Blocked'}, description: 'With `deadlock`: the cycle, starting at this request; at most 100 steps.'}
-        first_revision: {$ref: '#/components/schemas/Count', description: 'With `no_longer_kept`: the oldest retained revision.'}
-        retry_after_ms: {$ref: '#/components/schemas/Milliseconds', description: 'The time to wait before a retry. With `no_leader`, `overloaded`, and rate quotas.'}
     Founding:
       description: A node's identity and configured members, which are compared across nodes before a new cluster is bootstrapped.
       type: object
+      additionalProperties: true
       required: [cluster, node, directory, nodes, ready, obstacle]
       properties:
         cluster: {type: string}
@@ -2724,6 +2751,7 @@ components:
     Limits:
       description: The replicated limits in force, returned by `GET /v1/cluster/limits`.
       type: object
+      additionalProperties: true
       required: [cluster, revision, changeable, limits]
       properties:
         cluster: {type: string}
@@ -2734,16 +2762,18 @@ components:
           items:
             description: One replicated limit with its usage.
             type: object
+            additionalProperties: true
             required: [limit, label, cache, value, used]
             properties:
               limit: {type: string, description: 'The name in cluster.yml, or for a quota `quota.holds:reports/` or `quota.sessions:owner batch`.'}
               label: {type: string, description: 'The name in this node''s metrics and logs, which omits prefixes and owners.'}
               cache: {type: boolean, description: Whether the oldest entries give way at the limit. A full cache is normal.}
               value: {$ref: '#/components/schemas/Count'}
-              used: {type: [integer, 'null'], description: The current usage. Null for a bound on single requests.}
+              used: {type: [integer, 'null'], format: int64, description: The current usage. Null for a bound on single requests.}
     LimitsPreview:
       description: The effect that a change would have, and the request that makes exactly this change on any node.
       type: object
+      additionalProperties: true
       required: [cluster, changes, request]
       properties:
         cluster: {type: string}
@@ -2752,6 +2782,7 @@ components:
     LimitsChanged:
       description: The response to changing the replicated limits.
       type: object
+      additionalProperties: true
       required: [revision, changes]
       properties:
         revision: {$ref: '#/components/schemas/Count'}
@@ -2759,11 +2790,13 @@ components:
     BackupSummary:
       description: The age of the cluster's last backup.
       type: object
+      additionalProperties: true
       required: [age_ms]
       properties: {age_ms: {$ref: '#/components/schemas/OptionalCount', description: The cluster time since the last confirmed backup. Null if there has been none since the founding or the last restore.}}
     NodeReport:
       description: The diagnostic report of one node, returned by `GET /v1/cluster/node`.
       type: object
+      additionalProperties: true
       required: [cluster, node, version, format_levels, leader, term, ready, lag_ms, commit_index, applied_index, leader_changes, clock_us, boot, stalls, peers, syncs, storage, certificates, settings, locks, doubts, reconcilers, backups, limits, redis_databases, usage, history, config, members, refused_directories]
       properties:
         cluster: {type: string}
@@ -2772,11 +2805,12 @@ components:
         format_levels:
           description: The log format version in effect on a node, and the range of versions that the node supports.
           type: object
+          additionalProperties: true
           required: [current, min, max]
           properties:
-            current: {type: integer, minimum: 1, maximum: 100}
-            min: {type: integer, minimum: 1, maximum: 100}
-            max: {type: integer, minimum: 1, maximum: 100}
+            current: {type: integer, format: int64, minimum: 1, maximum: 100}
+            min: {type: integer, format: int64, minimum: 1, maximum: 100}
+            max: {type: integer, format: int64, minimum: 1, maximum: 100}
         leader: {type: [string, 'null']}
         term: {$ref: '#/components/schemas/Count'}
         ready: {type: boolean}
@@ -2792,16 +2826,18 @@ components:
           items:
             description: A peer's connection state and version.
             type: object
+            additionalProperties: true
             required: [name, connected, version, format_level_max, differs]
             properties:
               name: {type: string}
               connected: {type: boolean}
               version: {type: [string, 'null'], description: Null if the peer has not reported its version.}
-              format_level_max: {type: [integer, 'null']}
+              format_level_max: {type: [integer, 'null'], format: int64}
               differs: {type: boolean, description: Whether the peer's lock table differed from this node's after the same log entry.}
         syncs:
           description: The durations of up to 1000 recent journal syncs, in microseconds; all 0 before the first sync.
           type: object
+          additionalProperties: true
           required: [count, median_us, p99_us, longest_us]
           properties:
             count: {$ref: '#/components/schemas/Count'}
@@ -2811,6 +2847,7 @@ components:
         timing:
           description: The timeouts in force, which back off while disks or the network are slow.
           type: object
+          additionalProperties: true
           required: [election_ms_min, election_ms_max, quorum_check_ms, backoff_ms, slow_sync_ms, elections_without_leader, slow_disk_transfers]
           properties:
             election_ms_min: {$ref: '#/components/schemas/Count'}
@@ -2823,6 +2860,7 @@ components:
         backlog:
           description: 'A node''s snapshot backlog: an estimate of the memory that snapshots have yet to free.'
           type: object
+          additionalProperties: true
           required: [size_bytes, due_bytes, failure]
           properties:
             size_bytes: {$ref: '#/components/schemas/Count'}
@@ -2831,21 +2869,23 @@ components:
         throttle:
           description: Whether the node is delaying or refusing new requests because snapshots have fallen behind.
           type: object
+          additionalProperties: true
           required: [state, delay_ms, cause]
           properties:
-            state: {type: string, enum: [none, delaying, refusing, paused]}
+            state: {type: string, x-extensible-enum: [none, delaying, refusing, paused]}
             delay_ms: {$ref: '#/components/schemas/Count'}
             cause: {type: [string, 'null'], description: The node whose backlog is the reason.}
         storage:
           description: A node's journal and store sizes, snapshot position and disk space.
           type: object
+          additionalProperties: true
           required: [journal_bytes, log_entries, snapshot_index, free_bytes, used_bytes, store_bytes]
           properties:
             journal_bytes: {$ref: '#/components/schemas/Count'}
             log_entries: {$ref: '#/components/schemas/Count'}
             snapshot_index: {$ref: '#/components/schemas/Count'}
-            free_bytes: {type: [integer, 'null'], description: Free space on the file system of the data directory.}
-            used_bytes: {type: [integer, 'null'], description: Used space on the file system of the data directory.}
+            free_bytes: {type: [integer, 'null'], format: int64, description: Free space on the file system of the data directory.}
+            used_bytes: {type: [integer, 'null'], format: int64, description: Used space on the file system of the data directory.}
             store_bytes: {$ref: '#/components/schemas/Count', description: The size of the records and the history on disk.}
             damage:
               type: [string, 'null']
@@ -2863,16 +2903,18 @@ components:
           items:
             description: The expiry date of one configured certificate.
             type: object
+            additionalProperties: true
             required: [use, file, not_after_ms, error]
             properties:
               use: {type: string, description: The setting that names the file.}
               file: {type: string}
-              not_after_ms: {type: [integer, 'null'], description: 'The expiry in Unix milliseconds. Null if the file cannot be read, in which case `error` says why.'}
+              not_after_ms: {type: [integer, 'null'], format: int64, description: 'The expiry in Unix milliseconds. Null if the file cannot be read, in which case `error` says why.'}
               error: {type: [string, 'null']}
         settings: {type: object, additionalProperties: {type: string}, description: 'The settings that must match on all nodes, as text or as a digest.'}
         locks:
           description: Counts of the lock table's contents; the `*_total` fields accumulate over the cluster's lifetime.
           type: object
+          additionalProperties: true
           required: [sessions, holds, keys, waiters, grants_total, releases_total, expired_total, forced_total, delayed, in_doubt, done, attempts, done_bytes, redis_keys, redis_bytes]
           properties:
             sessions: {$ref: '#/components/schemas/Count'}
@@ -2893,6 +2935,7 @@ components:
         doubts:
           description: The counts of keys that wait for an outcome. With more than 5,000 such keys, the figures may be 20 s old.
           type: object
+          additionalProperties: true
           required: [in_doubt, overdue, pending, oldest_age_ms]
           properties:
             in_doubt: {$ref: '#/components/schemas/Count', description: 'The keys in doubt, including overdue keys and keys that an attempt is recovering.'}
@@ -2905,6 +2948,7 @@ components:
 
             With more than 5,000 sessions and waiting keys, the figures may be 20 s old.
           type: object
+          additionalProperties: true
           required: [heartbeats, uncovered_keys, complete]
           properties:
             heartbeats:
@@ -2912,6 +2956,7 @@ components:
               items:
                 description: The time since `reconcile` last ran for the keys of one key template.
                 type: object
+                additionalProperties: true
                 required: [template, age_ms, backlog]
                 properties:
                   template: {type: [string, 'null'], description: 'A key template such as `payments/{}/collect`. Null if the caller may read none of its keys.'}
@@ -2919,6 +2964,7 @@ components:
                   backlog:
                     description: Null unless a reconciler has reported in the last minute that it falls behind.
                     type: [object, 'null']
+                    additionalProperties: true
                     required: [cause, keys, wait_seconds, lookup_ms, concurrency, rate]
                     properties:
                       cause: {type: string, description: '`slow` if it makes too few lookups, or `failing` if its lookups fail or hang.'}
@@ -2934,6 +2980,7 @@ components:
         limits:
           description: The four replicated limits that older command-line clients read. The report's `usage` field has all capacity limits.
           type: object
+          additionalProperties: true
           required: [done_max, done_bytes_max, redis_keys_max, redis_bytes_max, changeable]
           properties:
             done_max: {$ref: '#/components/schemas/Count'}
@@ -2944,24 +2991,27 @@ components:
         redis_databases:
           description: Whether each database number on the Redis-compatible port has a separate lock namespace.
           type: object
+          additionalProperties: true
           required: [mode, in_use]
           properties:
-            mode: {type: string, enum: [separate, shared]}
+            mode: {type: string, x-extensible-enum: [separate, shared]}
             in_use: {type: array, items: {$ref: '#/components/schemas/Count'}, description: The numbers that this node has recently served. Empty while they are separate.}
         usage:
           type: array
           items:
             description: The usage of one limit.
             type: object
+            additionalProperties: true
             required: [limit, kind, used, maximum]
             properties:
               limit: {type: string, description: 'The name in cluster.yml. A quota has its label, as in `quota.holds:2`.'}
-              kind: {type: string, enum: [replicated, cache, node], description: A `cache` may be full. A `node` limit applies to this node alone.}
+              kind: {type: string, x-extensible-enum: [replicated, cache, node], description: A `cache` may be full. A `node` limit applies to this node alone.}
               used: {$ref: '#/components/schemas/Count'}
               maximum: {$ref: '#/components/schemas/Count'}
         history:
           description: The size and the bounds of the history on this node's disk.
           type: object
+          additionalProperties: true
           required: [bytes, bytes_max, needed_bytes, retention_ms]
           properties:
             bytes: {$ref: '#/components/schemas/Count'}
@@ -2973,6 +3023,7 @@ components:
         config:
           description: The state of a node's cluster.yml.
           type: object
+          additionalProperties: true
           required: [outdated_limits, reload_refused, secondary_secret]
           properties:
             outdated_limits: {type: array, items: {type: string}, description: The limits in which the file differs from the replicated ones.}
@@ -2987,30 +3038,53 @@ components:
         incarnation:
           description: The configured and the actual fencing token epoch. A restore needs an `incarnation` above both. Absent on older nodes.
           type: object
+          additionalProperties: true
           required: [configured, of_tokens]
           properties:
             configured: {$ref: '#/components/schemas/Count', description: The value in this node's cluster.yml.}
             of_tokens: {$ref: '#/components/schemas/Count', description: 'The last token divided by 2^40, which an import can raise.'}
         members: {$ref: '#/components/schemas/MemberList'}
-        refused_directories: {type: object, additionalProperties: {type: string, enum: [rolled back, another data directory]}, description: 'The members whose data directory this node refuses, by name; the node itself if it was rolled back.'}
+        refused_directories: {type: object, additionalProperties: {type: string, x-extensible-enum: [rolled back, another data directory]}, description: 'The members whose data directory this node refuses, by name; the node itself if it was rolled back.'}
+    LockOrPage:
+      description: A `Lock` or a `LockPage`.
+      type: object
+      additionalProperties: true
+      properties:
+        key: {$ref: '#/components/schemas/Key'}
+        holders: {type: array, items: {$ref: '#/components/schemas/Holder'}, description: 'At most 100 holders, oldest first.'}
+        waiters: {type: array, items: {$ref: '#/components/schemas/Waiter'}, description: 'The head of the queue, at most 100, in the order in which they will be granted.'}
+        queue_length: {$ref: '#/components/schemas/Count'}
+        closed: {oneOf: [{$ref: '#/components/schemas/Closure'}, {type: 'null'}]}
+        checkpoint: {oneOf: [{$ref: '#/components/schemas/CheckpointNote'}, {type: 'null'}]}
+        previous: {oneOf: [{$ref: '#/components/schemas/Previous'}, {type: 'null'}], description: The last hold that ended; null if none is remembered.}
+        consistency: {$ref: '#/components/schemas/Local'}
+        age_ms: {$ref: '#/components/schemas/Age'}
+        holder_count: {$ref: '#/components/schemas/Count', description: 'The total number of holders, if `holders` is truncated.'}
+        generation: {$ref: '#/components/schemas/Token', description: The token that was last resolved with `new_idempotency_key`.}
+        locks: {type: array, items: {$ref: '#/components/schemas/Lock'}}
+        next: {oneOf: [{$ref: '#/components/schemas/Key'}, {type: 'null'}], description: The cursor to pass as `after` for the next page. Null on the last page.}
+      if: {type: object}
+      then:
+        anyOf:
+        - {$ref: '#/components/schemas/Lock'}
+        - {$ref: '#/components/schemas/LockPage'}
     # END GENERATED
 
     # The envelope of a server-sent event is not JSON, and has no msgspec type.
     Event:
       type: object
-      additionalProperties: false
+      additionalProperties: true
       required: [event, data]
       properties:
         id: {type: string, pattern: "^[0-9]+$", description: "A revision; `gone` has none."}
-        event: {type: string, enum: [at, granted, ended, resolved, forgotten, gone]}
+        event: {type: string, x-extensible-enum: [at, granted, ended, resolved, forgotten, gone]}
         data: {type: string, contentMediaType: application/json, description: "An `EventAt`, a `Record`, or an `EventGone`."}
 
   responses:
     Locks:
       description: A lock if `key` was given, else a page.
       content:
-        application/json: {schema: {anyOf: [{$ref: "#/components/schemas/Lock"}, {$ref: "#/components/schemas/LockPage"}]}}
-        application/msgpack: {schema: {anyOf: [{$ref: "#/components/schemas/Lock"}, {$ref: "#/components/schemas/LockPage"}]}}
+        application/json: {schema: {$ref: "#/components/schemas/LockOrPage"}}
     BadRequest:
       description: "`bad_request`: the input named by `field` is invalid."
       content: &problem {application/problem+json: {schema: {$ref: "#/components/schemas/Problem"}}}
@@ -3060,7 +3134,7 @@ components:
     LimitReached:
       description: "`limit_reached`: the limit or quota named by `limit` is exhausted; retry later."
       headers:
-        Retry-After: {description: Whole seconds; only with the rate of a quota., schema: {type: integer, minimum: 1}}
+        Retry-After: {description: Whole seconds; only with the rate of a quota., schema: {type: integer, format: int64, minimum: 1}}
       content: *problem
     Internal:
       description: "`internal`: a server error. The request may have taken effect."
@@ -3068,7 +3142,7 @@ components:
     Unavailable:
       description: "`no_leader` or `overloaded`: this request had no effect. Retry after `retry_after_ms`, on any node."
       headers:
-        Retry-After: {description: Whole seconds., schema: {type: integer, minimum: 1}}
+        Retry-After: {description: Whole seconds., schema: {type: integer, format: int64, minimum: 1}}
       content: *problem
     UnknownOutcome:
       description: "`unknown_outcome`: the request may have taken effect. Retry it unchanged, with the same `request_id`."

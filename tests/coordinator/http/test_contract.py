@@ -26,7 +26,7 @@ from holdfast.table.operations import Mode, OnUnclean, ReleaseOutcome
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http import create_app, read_openapi_document, start_http
 
-from .openapi import DOCUMENT, SCHEMAS
+from .openapi import DOCUMENT, PUBLISHED, SCHEMAS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -37,7 +37,7 @@ EXAMPLES_MAX = 6
 
 @pytest.mark.slow
 def test_openapi_document_is_valid_3_1():
-    OpenAPIV31SpecValidator(DOCUMENT).validate()
+    OpenAPIV31SpecValidator(PUBLISHED).validate()
 
 
 async def test_openapi_document_is_served_unchanged(caller):
@@ -95,11 +95,6 @@ def _pack(context: Any, value: Any) -> bytes:
     except (TypeError, OverflowError, UnicodeEncodeError):
         # What msgpack cannot carry is sent as something that is no msgpack: as negative as it was meant to be.
         return b"\xc1"
-
-
-@schemathesis.deserializer(wire.MEDIA_MSGPACK)
-def _unpack(context: Any, response: Any) -> Any:
-    return msgspec.msgpack.decode(response.content)
 
 
 @pytest.fixture(scope="module")

@@ -8,8 +8,8 @@ type Schemas = components["schemas"];
 export const minimal: Schemas["AcquireRequest"] = { key: "a", ttl_ms: 1000 };
 export const attempt: Schemas["AcquireRequest"] = { key: "a", ttl_ms: 1000, attempt: { digest: "d" } };
 export const top: Schemas["ReadTopRequest"] = {};
-// @ts-expect-error: an acquire needs a session or a TTL.
-export const incomplete: Schemas["AcquireRequest"] = { key: "a" };
+// @ts-expect-error: a session needs a TTL.
+export const incomplete: Schemas["OpenRequest"] = { owner: "a" };
 
 type Fields<Schema, Names extends keyof Schema> = Pick<Schema, Names>;
 
