@@ -40,10 +40,10 @@ OPTIMIZED_VENV ?= .venv-optimized
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install setup programs demo test test-full test-all quick packaging wheel lowest newest check docs format bench bench-publish bench-harness mutants kill soak sim torture live day conformance audit clean
+.PHONY: help install setup programs demo test test-full test-all quick packaging wheel lowest newest check docs format bench bench-publish bench-harness mutants kill soak sim stories generated-clients torture live day conformance audit clean
 
 help: ## list these targets
-	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-13s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
+	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-17s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
 
 install: $(VENV)/.ready-to-run ## create .venv with the client, the command, the server and the ledger
 
@@ -131,6 +131,9 @@ sim: $(VENV)/.ready-to-develop ## simulate 30 seeds, which must reach every prob
 	$(BIN)/python -m holdfast_jepsen sim --seeds 30 --jobs 2
 	$(BIN)/pytest --quiet tests/jepsen/test_kernels.py -k "not shrunk and not shrinking"
 
+stories: $(VENV)/.ready-to-develop ## let Hypothesis drive a simulated cluster for about ten minutes; a failure shrinks to a short story
+	$(BIN)/python -m holdfast_jepsen stories --examples 2000 $(ARGS)
+
 torture: $(VENV)/.ready-to-develop ## simulate new seeds on two cores for TORTURE_MINUTES; reports of invalid runs go to torture/
 	$(BIN)/python -m holdfast_jepsen sim --seeds 100000000 --minutes $(TORTURE_MINUTES) --jobs 2 \
 	  --start $$(date +%s) --keep-going --reports torture
@@ -145,6 +148,11 @@ live: $(VENV)/.ready-with-servers ## kill, pause, partition and damage real node
 
 day: $(VENV)/.ready-to-develop ## run the operations scenario: upgrade, restore, membership changes (needs root)
 	$(BIN)/python tools/day.py $(ARGS)
+
+generated-clients: $(VENV)/.ready-to-develop ## generate Go and Java clients from openapi.yaml, and take locks with each (needs Debian and a JDK)
+	@VENV=$(VENV) tools/install/get_go.sh
+	@VENV=$(VENV) tools/install/get_openapi_generator.sh
+	PATH="$(abspath $(VENV))/lib/go/bin:$$PATH" $(BIN)/python tools/generated_clients.py $(VENV)/lib/openapi-generator
 
 clean: ## remove caches and build output, but keep .venv and data
 	rm -rf .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis .mutants .cache build dist

@@ -51,7 +51,7 @@ jobs:
       - uses: actions/setup-node@v4
         with:
           node-version: 20
-      # micromamba installs MySQL, which Debian does not package.
+      # micromamba installs MySQL, which Debian does not package, and a current Go.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
