@@ -217,6 +217,10 @@ class SchemaBuilder:
     def _convert_union(self, union: types.UnionType, *, keep_null: bool) -> Schema:
         members = [self._convert(each) for each in union.types if each != types.NoneType()]
         schema = members[0] if len(members) == 1 else {"anyOf": list(map(self._name_map, members))}
+        if len(members) > 1 and "additionalProperties" in members[-1]:
+            # The names must sort as Token, TokenByKey, TokenOrMap. Go tries the members in
+            # alphabetical order, and Gson drops the entries of a map that sorts after its union.
+            schema["title"] = f"{read_reference(members[0])}OrMap"
         return self._allow_null(schema) if keep_null and union.includes_none else schema
 
     def _name_map(self, schema: Schema) -> Schema:
@@ -224,8 +228,7 @@ class SchemaBuilder:
         values = schema.get("additionalProperties")
         if not isinstance(values, dict):
             return schema
-        # The client for Gson drops the entries unless this name sorts before that of the message.
-        name = f"ByKey{read_reference(values.get('oneOf', [values])[0])}"
+        name = f"{read_reference(values.get('oneOf', [values])[0])}ByKey"
         if "oneOf" in values:  # here, Go would need a further module for a `oneOf`
             values["anyOf"] = values.pop("oneOf")
         field = values | {"description": "A placeholder, which code generators need."}

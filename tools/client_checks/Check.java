@@ -43,7 +43,7 @@ public class Check {
     grant = locks.acquire(request(session, Mode.SHARED, "java/1"));
     require(grant.getPrevious().getPrevious().getToken() == token, "reads the previous hold");
     grant = locks.acquire(request(session, Mode.SHARED, "java/1", "java/2"));
-    long fence = grant.getFence().getByKeyToken().getAdditionalProperty("java/2");
+    long fence = grant.getFence().getTokenByKey().getAdditionalProperty("java/2");
     require(fence == grant.getToken(), "reads fences by key");
     require(grant.getPrevious().getPrevious().getAdditionalProperty("java/1") != null, "reads previous holds by key");
     require(new NodeApi(client).cluster(null).getNodes().size() == 3, "reads the cluster's status");

@@ -59,8 +59,8 @@ func main() {
 
 	require(must(acquire(api.SHARED, "go/1")).GetPrevious().Previous.Token == token, "reads the previous hold")
 	grant = must(acquire(api.SHARED, "go/1", "go/2"))
-	require(grant.GetFence().ByKeyToken.AdditionalProperties["go/2"] == float64(grant.Token), "reads fences by key")
-	require(grant.GetPrevious().ByKeyPrevious.AdditionalProperties["go/1"] != nil, "reads previous holds by key")
+	require(grant.GetFence().TokenByKey.AdditionalProperties["go/2"] == float64(grant.Token), "reads fences by key")
+	require(grant.GetPrevious().PreviousByKey.AdditionalProperties["go/1"] != nil, "reads previous holds by key")
 	require(len(must(client.NodeAPI.Cluster(ctx).Execute()).Nodes) == 3, "reads the cluster's status")
 	var newer api.EventGone
 	err = json.Unmarshal([]byte(`{"reason": "new", "detail": "", "first_revision": 1, "new": 1}`), &newer)

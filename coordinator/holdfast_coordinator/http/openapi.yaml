@@ -1444,7 +1444,7 @@ components:
   schemas:
     # BEGIN GENERATED from the msgspec types by `python tools/wire_types.py`. Do not edit.
     Age: {type: [integer, 'null'], format: int64, minimum: 0, maximum: 9007199254740991, description: 'Only with `consistency=local`: the time since the node last knew that it had applied all commits; null if it never has.'}
-    ByKeyCheckpointNote:
+    CheckpointNoteByKey:
       description: A map with one entry for each key.
       type: object
       additionalProperties:
@@ -1457,24 +1457,6 @@ components:
           - {$ref: '#/components/schemas/CheckpointNote'}
           - {type: 'null'}
           description: A placeholder, which code generators need.
-    ByKeyPrevious:
-      description: A map with one entry for each key.
-      type: object
-      additionalProperties:
-        anyOf:
-        - {$ref: '#/components/schemas/Previous'}
-        - {type: 'null'}
-      properties:
-        ' unused':
-          anyOf:
-          - {$ref: '#/components/schemas/Previous'}
-          - {type: 'null'}
-          description: A placeholder, which code generators need.
-    ByKeyToken:
-      description: A map with one entry for each key.
-      type: object
-      additionalProperties: {$ref: '#/components/schemas/Token'}
-      properties: {' unused': {$ref: '#/components/schemas/Token', description: 'A placeholder, which code generators need.'}}
     ClosedBy:
       type: string
       x-extensible-enum: [delay, in_doubt, pending, done, declined]
@@ -1597,6 +1579,19 @@ components:
     Owner: {type: string, pattern: '^[^\u0000-\u001f\u007f-\u009f]*$', maxLength: 256, description: 'A display name for the holder. At most 256 bytes, without control characters.'}
     Permits: {type: integer, format: int64, minimum: 1, maximum: 1000000, description: The maximum number of concurrent holders.}
     Prefix: {type: string, pattern: '^[^\u0000-\u001f\u007f-\u009f]*$', maxLength: 512}
+    PreviousByKey:
+      description: A map with one entry for each key.
+      type: object
+      additionalProperties:
+        anyOf:
+        - {$ref: '#/components/schemas/Previous'}
+        - {type: 'null'}
+      properties:
+        ' unused':
+          anyOf:
+          - {$ref: '#/components/schemas/Previous'}
+          - {type: 'null'}
+          description: A placeholder, which code generators need.
     Quotas:
       type: [array, 'null']
       items:
@@ -1624,6 +1619,11 @@ components:
     SessionId: {type: string, minLength: 16, maxLength: 64, pattern: '^[A-Za-z0-9._~-]+$', description: A secret that identifies a session. Generate it from 128 random bits.}
     SessionRef: {type: string, description: A keyed hash of a session's id; the same on every node.}
     Token: {type: integer, format: int64, minimum: 1, maximum: 9007199254740991}
+    TokenByKey:
+      description: A map with one entry for each key.
+      type: object
+      additionalProperties: {$ref: '#/components/schemas/Token'}
+      properties: {' unused': {$ref: '#/components/schemas/Token', description: 'A placeholder, which code generators need.'}}
     Ttl: {type: integer, format: int64, minimum: 1000, maximum: 86400000, description: 'The length of a session''s lease, in milliseconds.'}
     Value: {type: string, maxLength: 4096, description: 'Application data, at most 4096 bytes of UTF-8.'}
     OpenRequest:
@@ -2419,8 +2419,9 @@ components:
         fence:
           anyOf:
           - {$ref: '#/components/schemas/Token'}
-          - {$ref: '#/components/schemas/ByKeyToken'}
+          - {$ref: '#/components/schemas/TokenByKey'}
           - {type: 'null'}
+          title: TokenOrMap
           description: |-
             The number to send with every write to the protected resource. For an exclusive hold it is the token.
 
@@ -2433,8 +2434,9 @@ components:
         previous:
           anyOf:
           - {$ref: '#/components/schemas/Previous'}
-          - {$ref: '#/components/schemas/ByKeyPrevious'}
+          - {$ref: '#/components/schemas/PreviousByKey'}
           - {type: 'null'}
+          title: PreviousOrMap
           description: |-
             How the key's last hold ended, or a map by key if there are several keys.
 
@@ -2443,8 +2445,9 @@ components:
         checkpoint:
           anyOf:
           - {$ref: '#/components/schemas/CheckpointNote'}
-          - {$ref: '#/components/schemas/ByKeyCheckpointNote'}
+          - {$ref: '#/components/schemas/CheckpointNoteByKey'}
           - {type: 'null'}
+          title: CheckpointNoteOrMap
           description: The key's latest checkpoint or null, or a map by key if there are several keys.
         limit: {$ref: '#/components/schemas/Permits', description: 'The number of permits, only if the request had a `limit`.'}
         recovering: {$ref: '#/components/schemas/Token', description: 'The token of the earlier attempt, if the key was in doubt. Find out what that attempt did before doing the work.'}
