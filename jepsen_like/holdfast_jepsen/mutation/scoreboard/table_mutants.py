@@ -8,6 +8,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
+from holdfast import wire
 from holdfast.table import cleanup
 from holdfast.table.formats import snapshot
 from holdfast.table.once import attempts, doubts, import_rules, portable_records
@@ -36,7 +37,8 @@ def _overwrite_other_result(record: Any, present: Any, *rest: Any) -> Any:
 _mutant = partial(Mutant, weakens="table")
 TABLE_MUTANTS: Final = (
     _mutant("recovery-needs-room", "a recovery is refused at done_max, although its key has a record",
-            (attempts, "check_room_for_attempt_result", Edit("int(closure is None)", "1")), scenario="attempts"),
+            (attempts, "check_room_for_attempt_result",
+             lambda state, attempt: attempts.check_result_capacity(state, 1, wire.RESULT_BYTES_MAX)), scenario="attempts"),
     _mutant("no-effect-erases-doubt", "an attempt without effect erases the doubt of an earlier one",
             (doubts, "find_doubt_after_attempt", Edit(" and state.level < DOUBT_DETAILS_LEVEL", "")), scenario="attempts"),
     _mutant("lookup-changes-token", "a failed lookup gives the doubt its own token",
