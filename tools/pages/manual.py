@@ -163,7 +163,7 @@ class HttpReference:
                 return f"[{name}](#{name.lower()})"
         if "type" not in schema:
             return " or ".join(map(self._type, schema.get("oneOf") or schema["anyOf"]))
-        if values := [schema["const"]] if "const" in schema else schema.get("enum"):
+        if values := schema.get("enum") or schema.get("x-extensible-enum"):
             text = ", ".join(f"`{json.dumps(value)}`" for value in values)
         elif "items" in schema:
             text = f"array of {self._type(schema['items'])}"
