@@ -5,6 +5,7 @@ import gc
 from pathlib import Path
 
 import pytest
+from aiohttp import ClientSession
 
 from holdfast.watch import Watch
 from holdfast_jepsen.command import main
@@ -113,3 +114,12 @@ def test_shrinking_does_not_change_to_another_failure():
     lines = ("state = Story()", "pass", *steps, "state.teardown()")
     shrunk = search.shrink(search.Failure(lines, ValueError("first")), None, print)
     assert shrunk.lines[2:-1] == ("raise ValueError('first')",)
+
+
+def test_finished_story_leaves_no_open_session_that_could_warn_in_a_later_test():
+    def find_open_sessions():
+        return {it for it in gc.get_objects() if type(it) is ClientSession and not it.closed}
+
+    before = find_open_sessions()
+    tell_of_a_stalled_worker()
+    assert find_open_sessions() <= before

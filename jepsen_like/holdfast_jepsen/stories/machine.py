@@ -13,7 +13,6 @@ import contextlib
 import functools
 import gc
 import sys
-import traceback
 from typing import TYPE_CHECKING, Final
 
 from hypothesis import strategies as st
@@ -81,8 +80,7 @@ def _stop_on_failure(step: Callable[..., None]) -> Callable[..., None]:
     def run(self: Story, *args: object, **named: object) -> None:
         try:
             step(self, *args, **named)
-        except BaseException as error:
-            traceback.clear_frames(error.__traceback__)  # they refer to the simulation
+        except BaseException:
             self._stop()
             raise
 
@@ -319,13 +317,9 @@ class Story(RuleBasedStateMachine):
 
     def _stop(self) -> list[str]:
         """End the simulation, undo its patches, and return the violations and doubts of the checkers."""
+        was_running, self._is_running = self._is_running, False
         with self._stack:
-            if not self._is_running:
-                return []
-            self._is_running = False
-            violations, doubts, _ = check_cluster(self.cluster)
-            # Killed processes close nothing, so their objects must be collected inside `simulated_sockets`.
-            del self.cluster, self._world, self._workers, self._payments, self._progress
+            violations, doubts, _ = check_cluster(self.cluster) if was_running else ([], [], ())
         return violations + doubts
 
     def _find_worker(self, name: str) -> StoryWorker:

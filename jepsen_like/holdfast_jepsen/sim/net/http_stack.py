@@ -110,10 +110,12 @@ class HttpPort:
 @contextlib.contextmanager
 def simulated_sockets() -> Iterator[None]:
     """Make aiohttp use simulated sockets and virtual time, and make the product's sets of objects iterate deterministically."""
+    gc.collect(0)  # so that the youngest generation holds only the objects of this run
     with contextlib.ExitStack() as stack:
         # Killed processes close nothing. Their objects are collected here, without warnings.
         stack.enter_context(warnings.catch_warnings(action="ignore", category=ResourceWarning))
         stack.callback(gc.collect, 0)
+        stack.callback(_close_connections)
         for owner, name, value in (
             (aiohappyeyeballs, "start_connection", _start_connection),
             (connector, "monotonic", _read_loop_clock),
@@ -123,6 +125,16 @@ def simulated_sockets() -> Iterator[None]:
             stack.enter_context(mock.patch.object(owner, name, value))
         stack.enter_context(_hashing_in_order_of_use())
         yield
+
+
+def _close_connections() -> None:
+    """Close the connections of killed clients. A cache of aiohttp can keep a whole run alive, and they would warn much later."""
+    for each in gc.get_objects(0):  # the collector is off during a run, so these are its objects
+        if type(each) is connector.Connection:
+            each.close()
+        elif type(each) is connector.TCPConnector:
+            with contextlib.suppress(StopIteration), contextlib.closing(each.close()) as closing:
+                closing.send(None)
 
 
 async def _start_connection(addr_infos: list[Any], *, loop: ClientProcess, **_: Any) -> Socket:
