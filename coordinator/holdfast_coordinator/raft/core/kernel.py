@@ -657,11 +657,12 @@ class Kernel:
     def _send_ready_messages(
         self, deliver: Callable[[str, Sequence[messages.Message]], None]
     ) -> None:
-        if self._journal.is_vote_durable:  # a sole voter leads before its term is on disk
+        # A sole voter leads before its term is on disk.
+        if self._journal.is_vote_durable and not self._replication.is_idle:
             _deliver_by_peer(self._replication.drain_queued_appends(), deliver)
             self._replication.resume_paused_peers()
-        if self._replica.outbox or self._writes.waiting:
-            ready = self._writes.take_sendable_messages()
+        has_messages = self._replica.outbox or self._writes.waiting
+        if has_messages and (ready := self._writes.take_sendable_messages()):
             is_valid = self._follower.is_valid_to_send
             _deliver_by_peer([item for item in ready if is_valid(*item)], deliver)
 

@@ -110,6 +110,11 @@ class Replication:
             self._paused.add(peer)
             replica.port.mark_disconnected(peer)
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether there is nothing to drain and no peer to resume, as in most rounds."""
+        return not (self._appends or self._append_bytes or self._paused or self._deferred)
+
     def drain_queued_appends(self) -> list[tuple[str, Append]]:
         """Return and clear the queued appends, and reset each peer's replication budget."""
         appends, self._appends = self._appends, []
