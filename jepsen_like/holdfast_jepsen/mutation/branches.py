@@ -1,85 +1,166 @@
-"""`holdfast-jepsen branches`: measures which branches of the core code the simulator reaches, since it can find bugs only there.
+"""`holdfast-jepsen branches`: measures which branches of the deciding code the seeds reach, since they can find bugs only there.
 
-A branch is the body of an `if`, `else`, `for`, `while`, `except` or `case` inside a function. Each reports only its first
-execution (see `switches`), so the instrumentation is cheap.
+A branch is the body of a function, a loop, an `except` or a `case`, or either side of an `if` statement. Each branch sets one byte
+when it runs, so the seeds are hardly slower than without the measurement.
 """
 
 from __future__ import annotations
 
 import ast
-from typing import TYPE_CHECKING, Any, Final
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from holdfast_jepsen.mutation import child_process, detectors, targets
-from holdfast_jepsen.mutation.switches import SWITCHES_GLOBAL, Switches, reach_marker
+from holdfast_jepsen.mutation import child_process, targets
+from holdfast_jepsen.sim.reach import SEEDS_PER_ROUND
 
 if TYPE_CHECKING:
     import argparse
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
 
-PARTS: Final = ("body", "orelse")
-BRANCHING: Final = (ast.If, ast.For, ast.While, ast.ExceptHandler, ast.match_case)
+AREAS: Final = {
+    "table": ("client/holdfast/table/**/*.py",),
+    "raft": ("coordinator/holdfast_coordinator/raft/**/*.py",),
+    "node": ("coordinator/holdfast_coordinator/node/**/*.py",),
+    "admission": (
+        *(f"client/holdfast/connection/{name}.py" for name in ("admission", "gate", "silence")),
+        *(f"client/holdfast/locking/{name}.py" for name in ("acquiring", "waiter")),
+    ),
+    "once": tuple(
+        f"client/holdfast/once/{name}.py"
+        for name in ("flow", "commits", "reconcile", "passes", "due_keys", "undecided")
+    ),
+    "payment": ("client/holdfast/payments/flow.py", "client/holdfast/payments/progress.py"),
+}
+"""The code that decides, as patterns of paths."""
+REACHED_GLOBAL: Final = "_reached_"
+FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
+BLOCKS: Final = (ast.If, ast.For, ast.AsyncFor, ast.While, ast.ExceptHandler, ast.match_case)
+
+
+class Branch(NamedTuple):
+    """One branch of the source."""
+
+    area: str
+    path: str
+    line: int
+    text: str
+    parent: int | None
+    """The number of the enclosing branch."""
 
 
 def add_to(commands: Any) -> None:
     """Add the `branches` subcommand and its options to the argument parser."""
     parser = commands.add_parser("branches", help="show which branches of the core seeds reach")
-    parser.add_argument("--seeds", type=int, default=60, help="how many (default: 60)")
+    parser.add_argument(
+        "--seeds", type=int, default=SEEDS_PER_ROUND, help="how many (default: %(default)s)"
+    )
     parser.add_argument("--start", type=int, default=0, help="the first (default: 0)")
-    parser.add_argument("--only", default="table/", help="of files whose path has this in it")
+    parser.add_argument("--only", default="", help="of files whose path has this in it")
 
 
 def run(options: argparse.Namespace) -> int:
-    """Simulate the seeds, print each unreached branch and the coverage, and return the exit code."""
-    switches, changed, places = Switches(), [], dict[int, tuple[str, int]]()
-    for path, source in targets.read_sources().items():
-        if options.only in path and path not in targets.NOT_SIMULATED_FILES:
-            tree = _BranchInstrumenter(path, places).visit(ast.parse(source))
-            known = {SWITCHES_GLOBAL: switches}
-            program = ast.fix_missing_locations(tree)
-            changed.append(
-                child_process.MutatedModuleLoader(
-                    targets.module_of(path), str(targets.ROOT / path), program, known
-                )
-            )
-    left = set(places)
+    """Simulate the seeds, print the unreached branches and the coverage by scenario and by area, and return the exit code."""
+    branches: list[Branch] = []
+    flags = bytearray()
+    changed = list(_instrument_files(options.only, branches, flags))
+    if not branches:
+        raise SystemExit(f"holdfast-jepsen: no measured file has {options.only!r} in its path")
     seeds = range(options.start, options.start + options.seeds)
-    asked = switches, set(places), seeds
+    reached: dict[str, set[int]] = {}
+    seconds: dict[str, float] = {}
+    asked = flags, seeds
     for message in child_process.run_in_child(_simulate, *asked, changed=changed, is_limited=False):
         if isinstance(message, str):
-            raise RuntimeError(f"cannot simulate: {message}")  # noqa: TRY004 - the str is an error message
-        left -= message
-    for number in sorted(left, key=lambda number: places[number]):
-        print("{}:{}".format(*places[number]))
-    found = len(places) - len(left)
-    print(f"{found} of {len(places)} branches reached ({100 * found / len(places):.1f} %)")
+            raise SystemExit(f"holdfast-jepsen: cannot measure the branches: {message}")
+        scenario, cpu_seconds, numbers = message
+        reached.setdefault(scenario, set()).update(numbers)
+        seconds[scenario] = seconds.get(scenario, 0.0) + cpu_seconds
+    print("\n".join(format_report(branches, reached, seconds)))
     return 0
 
 
-class _BranchInstrumenter(ast.NodeTransformer):
-    def __init__(self, path: str, places: dict[int, tuple[str, int]]) -> None:
-        self._path = path
-        self._places = places
-        self._depth = 0
+def format_report(
+    branches: list[Branch], reached: dict[str, set[int]], seconds: dict[str, float]
+) -> Iterator[str]:
+    """Yield the lines of the report, from the reached branches and the CPU time of each scenario.
 
-    def visit(self, node: ast.AST) -> Any:
-        is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        self._depth += is_function
-        self.generic_visit(node)
-        self._depth -= is_function
-        for part in PARTS if self._depth and isinstance(node, BRANCHING) else ():
-            body = getattr(node, part, None)
-            if body and not isinstance(body[0], ast.Raise):  # error paths are not counted
-                number = len(self._places) + 1
-                self._places[number] = self._path, body[0].lineno
-                body.insert(0, reach_marker(number, body[0]))
-        return node
+    A branch inside an unreached branch is counted, but not listed.
+    """
+    hits = Counter(number for numbers in reached.values() for number in numbers)
+    for number, branch in enumerate(branches):
+        if not hits[number] and (branch.parent is None or hits[branch.parent]):
+            yield f"{branch.path}:{branch.line}: {branch.text}"
+    yield f"\n{'scenario':26}{'CPU seconds':>12}{'branches':>10}{'only here':>11}"
+    for name, numbers in sorted(reached.items()):
+        own = sum(hits[number] == 1 for number in numbers)
+        yield f"{name:26}{seconds[name]:12.1f}{len(numbers):10}{own:11}"
+    yield f"\n{'area':26}{'reached':>12}{'branches':>10}"
+    found = Counter(branches[number].area for number in hits)
+    for area, count in Counter(branch.area for branch in branches).items():
+        yield f"{area:26}{found[area]:12}{count:10}{100 * found[area] / count:9.1f} %"
+    yield (
+        f"\n{len(hits)} of {len(branches)} branches reached ({100 * len(hits) / len(branches):.1f} %) "
+        f"in {sum(seconds.values()):.0f} CPU seconds"
+    )
 
 
-def _simulate(
-    say: Callable[[set[int]], None], switches: Switches, places: set[int], seeds: Iterable[int]
-) -> None:
-    switches.unreached = set(places)
-    for seed in seeds:
-        before = set(switches.unreached)
-        detectors.run_without_threads(seed)
-        say(before - switches.unreached)
+def _instrument_files(
+    only: str, branches: list[Branch], flags: bytearray
+) -> Iterator[child_process.MutatedModuleLoader]:
+    """Yield a loader for each measured file, and extend `branches` and `flags` with the file's branches."""
+    skipped = {*targets.NOT_SIMULATED_FILES, *targets.EXCLUDED_FILES}
+    for area, patterns in AREAS.items():
+        for file in sorted(file for each in patterns for file in targets.ROOT.glob(each)):
+            path = str(file.relative_to(targets.ROOT))
+            if only in path and path not in skipped:
+                tree = instrument(area, path, file.read_text(encoding="utf-8"), branches)
+                flags.extend(bytes(len(branches) - len(flags)))
+                yield child_process.MutatedModuleLoader(
+                    targets.module_of(path), str(file), tree, {REACHED_GLOBAL: flags}
+                )
+
+
+def instrument(area: str, path: str, source: str, branches: list[Branch]) -> ast.Module:
+    """Append the branches of `source` to `branches`, and return a program in which each sets its byte of `REACHED_GLOBAL`."""
+    tree, lines = ast.parse(source), source.splitlines()
+
+    def mark(body: list[ast.stmt], line: int, parent: int | None, note: str = "") -> None:
+        number = len(branches)
+        branches.append(Branch(area, path, line, note + lines[line - 1].strip(), parent))
+        for statement in body:
+            visit(statement, number)
+        marker = ast.increment_lineno(ast.parse(f"{REACHED_GLOBAL}[{number}] = 1"), line - 1)
+        body.insert(1 if body and _is_constant(body[0]) else 0, marker.body[0])
+
+    def visit(node: ast.AST, parent: int | None) -> None:
+        if isinstance(node, FUNCTIONS):
+            if not all(map(_is_constant, node.body)):  # a protocol's methods never run
+                mark(node.body, node.lineno, parent)
+        elif isinstance(node, BLOCKS) and parent is not None:
+            line = (node.pattern if isinstance(node, ast.match_case) else node).lineno
+            mark(node.body, line, parent)
+            if (otherwise := getattr(node, "orelse", [])) or isinstance(node, ast.If):
+                mark(otherwise, line, parent, "the else of: ")
+        else:
+            for child in ast.iter_child_nodes(node):
+                visit(child, parent)
+
+    visit(tree, None)
+    return tree
+
+
+def _is_constant(statement: ast.stmt) -> bool:
+    """Return whether a statement is a docstring or `...`."""
+    return isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
+
+
+def _simulate(say: Callable[[object], None], flags: bytearray, seeds: Iterable[int]) -> None:
+    from holdfast_jepsen.sim.run import run_many  # the child must import the instrumented product
+
+    at_import = bytes(flags)
+    for result in run_many(seeds):
+        if result.verdict == "invalid":
+            say(f"seed {result.seed} is invalid: {result.reasons[0]}")
+        numbers = {number for number, flag in enumerate(flags) if flag}
+        say((result.scenario or "(random seeds)", result.cpu_seconds, numbers))
+        flags[:] = at_import

@@ -59,6 +59,11 @@ def test_branch_coverage_report_lists_unreached_branches(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     branches.run(argparse.Namespace(seeds=1, start=10, only="table/limits/quotas"))
-    *left, said = capsys.readouterr().out.splitlines()
+    left, scenarios, areas, said = capsys.readouterr().out.split("\n\n")
+    _, _, reached, only_here = scenarios.splitlines()[1].split()
+    assert areas.splitlines()[1].split()[:2] == ["table", reached]
+    assert int(only_here) == int(reached) > 0
     assert "branches reached" in said
-    assert all(each.startswith("client/holdfast/table/limits/quotas.py:") for each in left)
+    assert all(
+        each.startswith("client/holdfast/table/limits/quotas.py:") for each in left.splitlines()
+    )
