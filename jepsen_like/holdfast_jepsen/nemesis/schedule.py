@@ -75,6 +75,8 @@ SLOW_DISK_SCRIPTS = (
     "slow-leader", "slow-leader-and-follower", "slow-leader-again", "equally-slow-disks", "sync-hiccup", "hung-leader",
     "overtaken-write",
 )  # fmt: skip
+MIXED_RELEASE_SCRIPTS = ("swapped-releases", "slower-leader", "hung-sync", "recovered-followers")
+MASS_EXPIRY = "mass-expiry"
 """The fault kinds of `sim.nemesis.leadership`. They tolerate no other fault, so only scenarios select them."""
 
 GROUPS = {

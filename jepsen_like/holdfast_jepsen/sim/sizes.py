@@ -17,19 +17,25 @@ from holdfast.connection import admission, retry
 from holdfast.protocol.history import history_search
 from holdfast.sessions import session
 from holdfast.table import cleanup, deadlines, event_log, last_holds, refused_acquires
-from holdfast.table.containers import chained_dict, steps, swept_heap
+from holdfast.table.containers import chained_dict, sharded_dict, sorted_keys, steps, swept_heap
 from holdfast.table.formats import snapshot as table_snapshot
 from holdfast.table.formats import stored_records
 from holdfast.table.limits import room
 from holdfast.table.limits.definitions import DEADLOCK_STEPS_MAX, ELAPSED_MS_MAX, Quota
-from holdfast.table.once import attempts, done_records, generations
+from holdfast.table.once import attempts, done_records, generations, open_keys
 from holdfast.table.queries import scanning
 from holdfast.table.rules import deadlocks as blocking
 from holdfast.table.rules import lock_rules
-from holdfast_coordinator.node import batch_delay, batcher, forwarding, node, orphans
+from holdfast_coordinator.node import batch_delay, batcher, forwarding, node, node_store, orphans
 from holdfast_coordinator.raft.core import apply, follower, replication, write_pipeline
 from holdfast_coordinator.raft.core import pysyncobj_adapter as library
-from holdfast_coordinator.raft.snapshot import attachments, snapshot_transfer, snapshots
+from holdfast_coordinator.raft.snapshot import (
+    attachments,
+    compaction,
+    snapshot_transfer,
+    snapshots,
+    spare_copy,
+)
 from holdfast_coordinator.raft.transport import peer_connection
 from holdfast_coordinator.raft.transport import peer_network as transport
 from holdfast_coordinator.record_store import database, history_writer
@@ -63,7 +69,7 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((event_log,), "EVENT_BLOCK_KEYS", (1, 20, SHIPPED)),
     ((blocking,), "DEADLOCK_STEPS_MAX", (1, SHIPPED)),
     ((session,), "RETAINED_OUTCOMES_MAX", (1, 3, SHIPPED)),
-    ((scanning,), "KEYS_PER_STEP", (1, SHIPPED)),
+    ((scanning, open_keys), "KEYS_PER_STEP", (1, SHIPPED)),
     ((scanning,), "RECORDS_PER_STEP", (1, SHIPPED)),
     ((transport,), "FRAME_TARGET_BYTES", (1, 500, SHIPPED)),
     ((peer_connection,), "SEND_BUFFER_HIGH_BYTES", (4_000, SHIPPED)),
@@ -104,6 +110,13 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((cleanup,), "CROWDED_KEYS", (SHIPPED,)),
     ((room,), "SPARE_KEYS", (0, 1, SHIPPED)),
     ((last_holds,), "TOKENS_PER_CHUNK", (4,)),
+    ((open_keys,), "BACKLOG_SLACK", (2, SHIPPED, SHIPPED)),
+    ((sorted_keys,), "CHUNK_KEYS_MAX", (2, SHIPPED)),
+    ((sharded_dict,), "PLAIN_DICT_ITEMS_MAX", (2, SHIPPED, SHIPPED)),
+    ((node_store,), "FREED_PER_TURN", (2,)),
+    ((spare_copy,), "HEAD_BYTES", (1_000,)),
+    # Heavy entries make the nodes throttle, so only the scenario `backlogs` has them.
+    ((compaction,), "ENTRY_OVERHEAD_BYTES", (SHIPPED,)),
 )
 """For each threshold: the modules that read it, its name, and the values to draw from (minimal, small and shipped)."""
 LIMIT_CHOICES: Final[dict[str, tuple[int, ...]]] = {

@@ -243,10 +243,13 @@ def test_provider_loses_the_requests_of_an_unreachable_order_until_it_is_healed(
     assert (provider.execute(ORDER, "key", 2, now=1), provider.knows(ORDER)) == (PAID, True)
 
 
+WITHOUT_WALKS = replace(SCENARIOS[CHANGING_PAYMENTS], also_check=lambda seed: [])
+
+
 @pytest.mark.slow
 def test_payments_agree_with_the_provider_after_an_older_backup_is_restored() -> None:
     run_options = replace(
-        SCENARIOS[CHANGING_PAYMENTS],
+        WITHOUT_WALKS,
         plan=(),
         parameters=lambda drawn, _: replace(drawn, clients=3),
         model_checked_share=1.0,
@@ -309,7 +312,7 @@ def run_mutant(name: str, seed: int, fault_seconds: float) -> list[str]:
                 assert not re.search(VIOLATIONS[name], found), found
         cluster.world.after(SECOND * cluster.world.pace, check_every_second, cluster, rng)
 
-    scenario = replace(SCENARIOS[CHANGING_PAYMENTS], on_start=check_every_second)
+    scenario = replace(WITHOUT_WALKS, on_start=check_every_second)
     if (mutant := BY_NAME[name].run_options()).older_backup_share == 1:
         scenario, fault_seconds = replace(scenario, plan=(), older_backup_share=1.0), 1.0
     run_options = RunOptions(around=mutant.around).with_scenario(scenario)

@@ -1,23 +1,26 @@
-"""Checks the rules of elections and leadership transfers in the messages that nodes send.
+"""Checks the rules of elections, leadership transfers and commit notices in the messages that nodes send.
 
 * A candidate is a voter, and has the pre-votes of a quorum or has received `TimeoutNow` from the leader of the previous term.
 * A node votes only for a candidate whose log is at least as up to date as its own.
 * A leader sends `TimeoutNow` only to a voter that has the leader's whole log.
+* A leader tells an older release of no commit that its own disk lacks, and tells a newer one how many commits it lacks.
 
 Breaking one of these rules only rarely loses an entry or deposes a leader, so checking them directly finds a bug much sooner.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Final
 
-from holdfast_coordinator.raft.core.messages import PreVote, TimeoutNow, Vote, VoteRequest
+from holdfast_coordinator.raft.core.messages import Append, PreVote, TimeoutNow, Vote, VoteRequest
 
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.kernel import Kernel
     from holdfast_coordinator.raft.core.messages import Message
     from holdfast_jepsen.sim.node.server import Server
     from holdfast_jepsen.sim.nodes import Nodes
+
+UNSTORED_COMMITS_LEVEL: Final = 10
 
 
 class ElectionChecker:
@@ -38,6 +41,8 @@ class ElectionChecker:
 
     def _check_message(self, server: Server, kernel: Kernel, peer: str, message: Message) -> None:
         match message:
+            case Append():
+                self._check_announced_commit(server, peer, message)
             case PreVote():
                 self._pre_voters.setdefault((peer, message.term), set()).add(server.name)
             case TimeoutNow():
@@ -50,6 +55,13 @@ class ElectionChecker:
                     self._check_candidate(server, message)
             case Vote() if _is_undecided(kernel, message.term):
                 self._check_vote(server, peer, message.term)
+
+    def _check_announced_commit(self, leader: Any, peer: str, append: Append) -> None:
+        receiver = self._cluster.gateway.servers[peer]
+        is_old = receiver.level and receiver.levels.highest < UNSTORED_COMMITS_LEVEL
+        stored = append.commit_index - (0 if is_old else append.unstored_commits)
+        if stored > leader.engine.journal.durable_index:
+            self._report(f"{leader.name} lets {peer} take entry {stored} for stored on its disk")
 
     def _check_transfer(self, leader: Server, kernel: Kernel, target: str) -> None:
         if target not in self._find_voters(leader):

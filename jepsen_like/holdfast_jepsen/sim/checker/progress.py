@@ -57,7 +57,9 @@ POLL_INTERVAL: Final = 100 * MILLISECOND
 PAUSE_SECONDS: Final = 1.0
 """The pause between two keys. It keeps the cost of these clients to a few percent of a run."""
 RETRY_PAUSE_SECONDS: Final = 0.05
-WATCHES: Final = 3
+WATCHES: Final = 6
+"""Each of three nodes has a watch on the stream and one with server-sent events. The later three watches poll."""
+WATCH_POLL_SECONDS: Final = 0.7
 RETURN_AFTER: Final = 5 * SECOND
 """The time after which a watch is resumed at its first node. Otherwise all watches would gather where no fault has been."""
 PREFIX: Final = "progress-"
@@ -205,6 +207,7 @@ class ProgressChecker:
     async def _watch(self, watcher: _Watcher, place: int, client: SimClient) -> None:
         """Watch the caller's keys, alternately on the stream and with server-sent events, beginning at the member `place`."""
         libraries: dict[bool, AsyncClient] = {}
+        seconds = WATCH_POLL_SECONDS if 2 * place >= WATCHES else None
         for turn in count(place):
             client.uses_stream = turn % 2 == 0
             if client.uses_stream not in libraries:
@@ -217,7 +220,9 @@ class ProgressChecker:
             with contextlib.closing(watch):
                 return_at = self._world.now + RETURN_AFTER
                 while self._world.now < return_at or self._find_missing_event(watcher):
-                    await self._receive_event(watcher, watch)
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(seconds):
+                            await self._receive_event(watcher, watch)
 
     async def _receive_event(self, watcher: _Watcher, watch: Watch) -> None:
         while True:

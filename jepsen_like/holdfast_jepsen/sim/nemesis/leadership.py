@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.table.operations import Acquire
 from holdfast.wire import TTL_MS_MAX
-from holdfast_jepsen.sim.nemesis.scripts import Step, fill_log, submit_barriers
+from holdfast_jepsen.sim.nemesis.scripts import Step, end_many_holds, fill_log, submit_barriers
 from holdfast_jepsen.sim.net.messages import links
 from holdfast_jepsen.sim.workload.random_operations import PREFIX
 from holdfast_jepsen.units import MILLISECOND, SECOND
@@ -50,6 +50,7 @@ OVERTAKEN_WRITE: Final = 700 * MILLISECOND
 """The duration of a write that outlasts an election, but does not count as hung."""
 HOLD_DOWN: Final = 10 * SECOND
 """The least time between two transfers that one process starts because of its disk."""
+MANY_HOLDS: Final = 80
 
 
 class LeadershipScripts:
@@ -83,6 +84,11 @@ class LeadershipScripts:
             "sync-hiccup": self._slow_down_briefly,
             "hung-leader": self._hang_leader,
             "overtaken-write": self._replace_leader_during_write,
+            "slower-leader": self._slow_down_after_late_commit,
+            "hung-sync": self._hang_one_sync,
+            "recovered-followers": self._let_followers_recover,
+            "swapped-releases": self._swap_releases,
+            "mass-expiry": self._end_many_holds,
         }
         return {kind: functools.partial(self._submit, script) for kind, script in scripts.items()}
 
@@ -351,11 +357,49 @@ class LeadershipScripts:
     def _slow_down_all(self, leader: Server, followers: list[Server], rng: Rng) -> Script:
         """Slow down all disks equally, and check that the leader starts no leadership transfer, which would gain nothing."""
         self._delay_syncs([leader, *followers], rng.choice(SLOW_SYNCS_MS))
-        yield 2_500 * MILLISECOND
-        if _kernel(leader).stats.slow_disk_transfers:
-            self._report(f"{leader.name} started a transfer, although all disks are equally slow")
+        yield from self._expect_no_transfer(
+            leader, 2_500 * MILLISECOND, "all disks are equally slow"
+        )
         for server in self._cluster.servers:
             server.lose_power(rng)
+
+    def _slow_down_after_late_commit(
+        self, leader: Server, followers: list[Server], _: Rng
+    ) -> Script:
+        """Make the leader's disk less than three times as slow as a recent commit, and check that it starts no transfer."""
+        self._block((each, leader) for each in followers)
+        submit_barriers([leader])
+        yield 130 * MILLISECOND
+        self._unblock_all()
+        yield 20 * MILLISECOND
+        self._delay_syncs(followers, 0)
+        self._delay_syncs([leader], SLOW_SYNCS_MS[2])
+        yield from self._expect_no_transfer(leader, 2_500 * MILLISECOND, "the gain is small")
+
+    def _let_followers_recover(self, leader: Server, followers: list[Server], rng: Rng) -> Script:
+        """Slow down all disks, and heal the followers'. The leader must hand over, but only once their slow commits are old."""
+        self._delay_syncs([leader, *followers], SLOW_SYNCS_MS[1])
+        yield SECOND
+        self._delay_syncs(followers, 0)
+        yield from self._expect_no_transfer(leader, 3_500 * MILLISECOND, "commits were just slow")
+        yield from self._await_transfer(leader, [], rng)
+
+    def _hang_one_sync(self, leader: Server, followers: list[Server], _: Rng) -> Script:
+        """Hang the leader's disk, and check that it hands over once the sync has outlasted the shortest election timeout."""
+        self._delay_syncs([leader], SLOW_SYNCS_MS[0])  # so that it stops writing in place
+        self._delay_syncs(followers, 0)
+        yield 300 * MILLISECOND
+        leader.hang_disk(self._world.now + 1_200 * MILLISECOND * self._world.pace)
+        submit_barriers([leader])
+        yield from self._expect_no_transfer(leader, PROMPTLY, "its sync has only just begun")
+        failure = f"{leader.name} has a hung sync, and did not start a transfer"
+        yield Step(lambda: _kernel(leader).stats.slow_disk_transfers, 400 * MILLISECOND, failure)
+        yield SECOND
+
+    def _expect_no_transfer(self, leader: Server, duration: int, reason: str) -> Script:
+        yield duration
+        if _kernel(leader).stats.slow_disk_transfers:
+            self._report(f"{leader.name} started a transfer, although {reason}")
 
     def _slow_down_briefly(self, leader: Server, _: list[Server], rng: Rng) -> Script:
         """Slow down the leader's disk briefly, and check that it starts no leadership transfer and that its timeouts recover."""
@@ -402,6 +446,35 @@ class LeadershipScripts:
         for server in servers:
             self._slowed.add(server.name)
             server.delay_syncs(delay_ms * MILLISECOND * self._world.pace)
+
+    # Other duties of a leader.
+
+    def _swap_releases(self, leader: Server, followers: list[Server], _: Rng) -> Script:
+        """Upgrade all nodes but a stopped one, which has reported the new release and returns with the old one.
+
+        If the leader raises the format level meanwhile, that node stops itself, which is a violation.
+        """
+        level = leader.level
+        self._slowed.update(self._cluster.names)
+        for server in self._cluster.servers:
+            server.upgrade()
+            server.start()
+        leader.install_old_version(level)
+        new = yield self._find_calm_leader
+        absent = next(each for each in followers if each is not new)
+        absent.install_old_version(level)
+        absent.kill()
+        leader.upgrade()
+        leader.start()
+        yield 1_500 * MILLISECOND
+
+    def _end_many_holds(self, leader: Any, _: list[Server], rng: Rng) -> Script:
+        """Close a session with many holds, and check that the leader drives their cleanup, for which time alone is too slow."""
+        call = leader.actor.create_task(end_many_holds(leader.node, MANY_HOLDS, rng))
+        yield call.done
+        state = leader.node._table.machine_in_any_state.state
+        failure = f"{leader.name} did not clean up {MANY_HOLDS} ended holds"
+        yield Step(lambda: call.result() not in state.sessions, 2 * PROMPTLY, failure)
 
     # The cluster.
 

@@ -7,17 +7,21 @@ simulation's time scale (`sim.pace`).
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast.table.operations import Acquire, CloseSession, OpenSession
+from holdfast.wire import TTL_MS_MAX
 from holdfast_coordinator.node.batcher import ENTRIES_IN_FLIGHT_MAX
+from holdfast_jepsen.sim.workload.random_operations import PREFIX
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
-    import asyncio
-
+    from holdfast_coordinator.node.node import Node
+    from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.nemesis.context import FaultContext
     from holdfast_jepsen.sim.node.server import Server
 
@@ -93,6 +97,15 @@ class ScriptRunner:
 def submit_barriers(servers: list[Server]) -> list[asyncio.Task[Any]]:
     """Submit a read barrier at each running node of `servers`, and return the tasks that await the responses."""
     return [s.actor.create_task(s.node.barrier()) for s in servers if s.actor and s.node]
+
+
+async def end_many_holds(node: Node, count: int, rng: Rng) -> str:
+    """Open a session at `node`, take `count` locks, close the session, and return its id."""
+    name = f"{PREFIX}many-{rng.bits():016x}"
+    await node.submit(OpenSession(name, TTL_MS_MAX))
+    await asyncio.gather(*(node.submit(Acquire((f"{name}/{n}",), name)) for n in range(count)))
+    await node.submit(CloseSession(name))
+    return name
 
 
 def fill_log(servers: list[Server]) -> Script:

@@ -65,6 +65,17 @@ def member_of(name: str) -> Member:
 class InlineCompactor(Compactor):
     """A compactor that builds snapshots in the simulator's own process, instead of a subprocess."""
 
+    def __init__(self, *arguments: Any, store: Any, **options: Any) -> None:
+        super().__init__(*arguments, store=store, **options)
+        commit = store.commit_temporary
+
+        def commit_if_durable(name: str, *rest: Any) -> None:
+            if (job := self._job) and job.output == name:
+                assert job.index <= self._journal.durable_index, "a snapshot has overtaken the log"
+            commit(name, *rest)
+
+        store.commit_temporary = commit_if_durable
+
     def _start_subprocess(self, job: SnapshotJob) -> Callable[[], SnapshotInfo]:
         capture = msgspec.msgpack.decode(msgspec.msgpack.encode(self._capture(job)), type=Capture)
         return lambda: write_capture(self._directory.files, job, capture, compaction.write_update)

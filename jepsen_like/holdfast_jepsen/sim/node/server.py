@@ -12,6 +12,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import msgpack
+
 from holdfast.protocol.problems import Problem
 from holdfast.table.formats.levels import LOWEST_LEVEL, SUPPORTED_LEVELS, FormatLevelRange
 from holdfast.table.limits.definitions import Limits
@@ -69,6 +71,7 @@ class NodeSettings:
     compact_after: int = 0
     """The number of log entries between snapshots, or 0 for no snapshots."""
     compact_keep: int = 20
+    compact_keep_bytes: int = 16 << 20
     store: StoreSettings | None = None
     """The settings of the record store, or None to keep all records in memory and in the snapshot's payload."""
     scrub_seconds: float = SCRUB_SECONDS
@@ -106,6 +109,7 @@ class NodeSettings:
             history,
             after_entries=self.compact_after,
             keep_entries=self.compact_keep,
+            keep_bytes=self.compact_keep_bytes,
             scrub_seconds=self.scrub_seconds,
         )
 
@@ -122,6 +126,12 @@ class OlderCopy:
     run_number: int
     is_excluded: bool = False
     """Whether a node that runs on the copy has recorded that it is rolled back."""
+
+
+def _shorten_version_reports(tracker: Any) -> None:
+    """Omit the fields that older releases do not send: the snapshot's age and the digest, and in the oldest also the backlog."""
+    encode, count = tracker.encode_report, 7 if tracker.supported.highest == LOWEST_LEVEL else 8
+    tracker.encode_report = lambda *args: msgpack.packb(msgpack.unpackb(encode(*args))[:count])
 
 
 class Server:
@@ -399,6 +409,8 @@ class Server:
             steps_per_turn=self.settings.steps_per_turn,
             session_ref_key=SESSION_REF_KEY,
         )
+        if self.runs_old_version:
+            _shorten_version_reports(self.node._levels)
         self.http_adapter = HttpAdapter(self.node, self.settings.limits)
         try:
             self.node.start().send(None)

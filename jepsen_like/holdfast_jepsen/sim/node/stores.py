@@ -17,6 +17,7 @@ from holdfast.table.machine import Machine
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_coordinator.raft.snapshot import attachments, received_parts, snapshots
 from holdfast_coordinator.raft.snapshot.backup_reader import BackupReader
+from holdfast_coordinator.raft.snapshot.spare_copy import SpareCopy
 from holdfast_coordinator.raft.storage import disk
 from holdfast_coordinator.record_store import database, history, history_salvage
 from holdfast_coordinator.record_store.generation import StoreGeneration
@@ -49,6 +50,12 @@ def _create_inline_thread(
     return SimpleNamespace(start=lambda: target(*args))
 
 
+def _create_unnamed_file(copy: SpareCopy) -> disk.File:
+    if copy.length % 4 == 0:  # some copies find no room, and stay in memory
+        raise OSError("the disk is nearly full")
+    return MemoryDisk().open_directory(Path("/unnamed")).create("spare copy")
+
+
 @contextlib.contextmanager
 def simulated_stores() -> Iterator[None]:
     """Redirect the product's RocksDB stores and their file operations to in-memory disks, for the duration of the context."""
@@ -73,6 +80,7 @@ def simulated_stores() -> Iterator[None]:
         ),
         mock.patch.object(database, "rocksdict", memory_rocksdb.LIBRARY),
         mock.patch.object(history, "shutil", files),
+        mock.patch.object(SpareCopy, "_create_unnamed_file", _create_unnamed_file),
         mock.patch.object(history_salvage, "shutil", files),
     ):
         yield

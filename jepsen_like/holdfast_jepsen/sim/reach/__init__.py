@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.sim.reach import (
     clients,
+    duties,
     lifecycle,
     overload,
     payments,
@@ -37,6 +38,7 @@ PROBES: Final[tuple[Probe, ...]] = (
     *lifecycle.PROBES,
     *plain_http.PROBES,
     *progress.PROBES,
+    *duties.PROBES,
 )
 SCENARIOS: Final[dict[str, RunOptions]] = (
     table.SCENARIOS
@@ -49,6 +51,7 @@ SCENARIOS: Final[dict[str, RunOptions]] = (
     | lifecycle.SCENARIOS
     | plain_http.SCENARIOS
     | progress.SCENARIOS
+    | duties.SCENARIOS
 )
 """Add a new scenario at the end, so that the others keep their seeds."""
 _PLACES: Final = (*range(0, SEEDS_PER_ROUND, 2), *range(SEEDS_PER_ROUND - 1, 0, -2))

@@ -23,6 +23,7 @@ THREADED_WRITE_NS: Final = 2 * MILLISECOND * STRETCH  # just too long to run in 
 _PAYMENTS: Final = replace(
     payments.SCENARIOS[payments.CHANGING_PAYMENTS],
     parameters=lambda drawn, _: replace(drawn, clients=2),
+    also_check=lambda seed: [],
 )
 
 

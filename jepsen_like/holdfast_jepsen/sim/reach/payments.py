@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from holdfast.once.stuck_log import StuckLog
@@ -11,6 +12,8 @@ from holdfast.payments.outcomes import Declined, Paid, Processing, Reversed
 from holdfast.payments.progress import Progress
 from holdfast.wire import MS_PER_SECOND
 from holdfast_jepsen.nemesis.schedule import Fault
+from holdfast_jepsen.sim.library.payment_walk import walk_payment
+from holdfast_jepsen.sim.library.store import check_runs
 from holdfast_jepsen.sim.node.message_engine import MessageEngine
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.probes import Probe
@@ -23,6 +26,7 @@ if TYPE_CHECKING:
     from holdfast.payments.outcomes import Outcome
 
 CHANGING_PAYMENTS: Final = "changing-payments"
+WALKS: Final = 400
 CLUSTER_FAULTS: Final = (
     Fault(3 * SECOND, "kill-leader", SECOND, 0),
     Fault(8 * SECOND, "pause-client", 2 * SECOND, 0),
@@ -91,5 +95,6 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         ),
         model_checked_share=0.0,
         older_backup_share=0.0,
+        also_check=partial(check_runs, walk_payment, runs=WALKS),
     ),
 }

@@ -44,6 +44,7 @@ CLOCK_FAULTS: Final = ("skew", "wall-jump")
 FAST_SYNC_NS: Final = 500_000 * STRETCH
 UNCOMMITTED_MAX: Final = 1024
 """The shipped limit, under which a leader that cannot commit still queues its own operations."""
+SLOW_CLEANUP: Final = {"KEYS_PER_ENTRY": 3, "KEYS_PER_MS": 0, "CLOSE_OVERDRAFT_KEYS": 0}
 
 
 def _is_writing(journal: Journal | None) -> bool:
@@ -196,7 +197,10 @@ _SCRIPTED: Final = RunOptions(
 SCENARIOS: Final[dict[str, RunOptions]] = {
     "resumed-leaders": replace(
         _SCRIPTED,
-        more_faults=functools.partial(generators.draw_scripts, kinds=schedule.LEADERSHIP_SCRIPTS),
+        thresholds={**_SCRIPTED.thresholds, **SLOW_CLEANUP},
+        more_faults=functools.partial(
+            generators.draw_scripts, kinds=(*schedule.LEADERSHIP_SCRIPTS, schedule.MASS_EXPIRY)
+        ),
     ),
     "slow-leaders": replace(
         _SCRIPTED,

@@ -131,7 +131,7 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         (LIMIT_CHANGE, "kill"),
         lambda seed: (
             walk.check_walks("limits", seed)
-            or walk.check_walks("cleanup", seed, 10)
+            or walk.check_walks("cleanup", seed, 25)
             or limit_lift.check_runs(seed)
         ),
     ),

@@ -6,7 +6,15 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from holdfast.table.limits.definitions import Quota
-from holdfast.table.operations import Acquire, OpenSession, RedisTransaction, RedisWrite, Terms
+from holdfast.table.operations import (
+    Acquire,
+    Checkpoint,
+    CloseSession,
+    OpenSession,
+    RedisTransaction,
+    RedisWrite,
+    Terms,
+)
 from holdfast_jepsen.sim.table.operations import KEYS, WIDE
 
 if TYPE_CHECKING:
@@ -18,13 +26,27 @@ if TYPE_CHECKING:
 QUOTAS: Final = (Quota(owner="tenant", sessions=2, holds=4), Quota(prefix="q/", holds=3))
 LIMITS: Final = replace(WIDE, ttl_ms_min=1, redis_keys_max=4, quotas=QUOTAS)
 PERIOD_MS: Final = 400
-TERMS: Final = (*(Terms("shared"),) * 5, Terms("shared", limit=5), Terms())
+TERMS: Final = (
+    *(Terms("shared"),) * 5,
+    Terms("shared", limit=5),
+    Terms("shared", require_clean=True),
+    Terms(),
+)
+THEMES: Final = ("quotas", "sessions", "readers")
+"""What the records of a walk mostly fill: small quotas, a few sessions, or one shared key."""
 
 
-def draw_operation(rng: random.Random, model: ReferenceModel) -> Operation:
+def draw_operation(rng: random.Random, model: ReferenceModel, theme: str) -> Operation:
     """Return an operation whose lease ends at the next multiple of `PERIOD_MS`."""
     name, ttl_ms = f"x{rng.randrange(10**9)}", PERIOD_MS - model.now % PERIOD_MS
     owner, key = rng.choice(("tenant", "other", "other")), rng.choice(("q/", "")) + name
+    if theme == "sessions" and rng.random() < 0.8:
+        return _draw_for_session(rng, model, name)
+    if theme == "readers" and not model.is_behind:
+        return Acquire(KEYS[:1], name, ttl_ms, owner="other", terms=TERMS[0])
+    if theme == "readers":
+        terms, wait_ms = rng.choice(TERMS[3:]), rng.choice((0, 0, 1, PERIOD_MS))
+        return Acquire(KEYS[:1], name, ttl_ms, wait_ms, owner="other", terms=terms)
     match rng.randrange(6):
         case 0:
             return OpenSession(name, ttl_ms, "tenant")
@@ -33,3 +55,18 @@ def draw_operation(rng: random.Random, model: ReferenceModel) -> Operation:
     keys = (rng.choice(KEYS[:2]), key)[: rng.choice((1, 2))]
     wait_ms = rng.choice((0, 0, 0, 1, PERIOD_MS))
     return Acquire(keys, name, ttl_ms, wait_ms, owner=owner, terms=rng.choice(TERMS))
+
+
+def _draw_for_session(rng: random.Random, model: ReferenceModel, name: str) -> Operation:
+    """Return an operation of one of a few sessions that collect holds, checkpoints and waiters, and then end with all of them."""
+    sessions = [each.name for each in model.sessions if each.name.startswith("many")]
+    if len(sessions) < 2 or rng.random() < 0.05:
+        return OpenSession(f"many{name}", rng.choice((1, 3)) * PERIOD_MS, "other")
+    session = rng.choice(sessions[-3:])
+    held = [each for each in model.held() if each.session == session]
+    if len(held) > 2 and rng.random() < 0.3:
+        return CloseSession(session)
+    if held and rng.random() < 0.25:
+        return Checkpoint(session, held[-1].token, name, 1)
+    keys = (rng.choice(KEYS[2:]),) if held and rng.random() < 0.6 else (name, f"{name}/2")
+    return Acquire(keys, session, None, 2 * PERIOD_MS, context="task")

@@ -279,6 +279,19 @@ class Pair:
         expect("the new events", log.read(after, len(model.event_log)), model.events_after(after))
         self.read_up_to = model.revision
 
+    def agree_on_listings(self) -> None:
+        """Check each kind of listing of closed keys, whole and in pages. Repeated calls test the upkeep of the table's index."""
+        machine, model = self.machine, self.model
+        listings = {by: closed_keys(model, by) for by in get_args(ClosedBy)}
+        listings |= {due: due_keys(model, due) for due in get_args(wire.Due)}
+        for by, views in listings.items():
+            listed = machine.closures("", by, None, ALL_KEYS)
+            expect(f"the keys closed by {by}", listed, (views, None))
+            for prefix, after in [it for v in views for it in ((v.key, ""), ("", v.key))]:
+                rest = [it for it in views if it.key.startswith(prefix) and it.key > after]
+                page = rest[:1], rest[0].key if rest[1:] else None
+                expect(f"a page of {by} keys", machine.closures(prefix, by, after, 1), page)
+
     def agree_on_reads(self) -> None:
         """Check that the lock table and the reference model return the same listings, key explanations and statistics.
 
@@ -291,18 +304,7 @@ class Pair:
             expect("the snapshot has kept arguments", b"<kept" in snapshot, False)
         if not keeps_notes(model):
             expect("the snapshot has notes", b"<note" in snapshot, False)
-        for by in get_args(ClosedBy):
-            listed = machine.closures("", by, None, ALL_KEYS)
-            expect(f"the keys closed by {by}", listed, (closed_keys(model, by), None))
-        for due in get_args(wire.Due):
-            listed = machine.closures("", due, None, ALL_KEYS)
-            expect(f"the {due} that are due", listed, (due_keys(model, due), None))
-        done = sorted(each.key for each in model.closures if each.by == "done")
-        for after in ("", *KEYS):
-            rest = [key for key in done if key > after]
-            page, following = machine.closures("", "done", after, 1)
-            expect("a page of done keys", [each.key for each in page], rest[:1])
-            expect("the cursor of that page", following, rest[0] if rest[1:] else None)
+        self.agree_on_listings()
         recorded = (each.key for each in transfer.export_records(model))
         keys = {*KEYS, *recorded, *(key for each in model.held() for key in each.keys)}
         shown = [(key, preview_key(model, key)) for key in sorted(keys)]

@@ -37,19 +37,22 @@ WALKS: Final = 50
 ENTRIES_PER_WALK: Final = 100
 COMPARE_SHARE: Final = 0.2
 """The share of the entries after which the whole state is compared. Outcomes are compared after every entry."""
+READ_SHARE: Final = 0.3
+"""The share of those comparisons that include all reads and a snapshot, while the table is behind with its cleanup."""
 UPGRADE_SHARE: Final = 0.5
 """The share of the walks that begin below the highest format level."""
 INITIAL_LEVELS: Final = (
     1,
     *(ATTEMPTS_LEVEL,) * 3,
     *(STORED_RECORDS_LEVEL,) * 2,
-    DOUBT_DETAILS_LEVEL,
+    *range(DOUBT_DETAILS_LEVEL, HIGHEST_LEVEL),
+    HIGHEST_LEVEL - 1,
 )
 WEIGHTS: Final[dict[Focus, dict[str, int]]] = {
     "attempts": {"life": 20, "general": 2, "favourite": 1, "edge": 1, "limits": 2, "redis": 1},
     "limits": {"life": 6, "general": 8, "favourite": 2, "edge": 3, "limits": 3, "redis": 1},
     "redis": {"life": 4, "general": 4, "favourite": 1, "edge": 1, "limits": 1, "redis": 8},
-    "cleanup": {"crowd": 30, "general": 2, "life": 1, "redis": 1},
+    "cleanup": {"crowd": 30, "general": 3, "life": 4, "redis": 2},
 }
 """For each focus, how often each generator is used on average."""
 TRANSFER_SHARES: Final = (0, 0, 0.03, 0.2)
@@ -107,10 +110,10 @@ def check_walks(focus: Focus, seed: int, walks: int = WALKS) -> list[str]:
     return []
 
 
-def catch_violation(simulate: Callable[[], None]) -> str | None:
+def catch_violation(simulate: Callable[..., None], *arguments: object) -> str | None:
     """Call `simulate`, and return a description of any exception that it raises, with its source location, or else None."""
     try:
-        simulate()
+        simulate(*arguments)
     except Exception as error:  # noqa: BLE001 - any exception from the product is a violation
         where = traceback.extract_tb(error.__traceback__)[-1]
         return f"{error!r} at {where.filename.rsplit('/', 1)[-1]}:{where.lineno}"
@@ -123,6 +126,8 @@ class _Walk:
     def __init__(self, focus: Focus, rng: random.Random) -> None:
         self._rng = rng
         self._limits = (crowds.LIMITS,) if focus == "cleanup" else INITIAL_LIMITS
+        self._levels = (HIGHEST_LEVEL - 1, HIGHEST_LEVEL) if focus == "cleanup" else INITIAL_LEVELS
+        self._theme = rng.choice(crowds.THEMES)
         self._weights = {name: n * rng.choice((1, 2, 4)) for name, n in WEIGHTS[focus].items()}
         self._hot_keys = operations.KEYS[: rng.choice((1, 2, 2, 3))]
         self._tempo = rng.choice((0.1, 0.3, 1.0))
@@ -137,13 +142,14 @@ class _Walk:
     def run(self) -> None:
         rng, term = self._rng, 1
         is_upgrade = rng.random() < UPGRADE_SHARE
-        level = rng.choice(INITIAL_LEVELS) if is_upgrade else HIGHEST_LEVEL
+        level = rng.choice(self._levels) if is_upgrade else HIGHEST_LEVEL
         pair = Pair(rng.choice(self._limits), level)
         pair.may_drop_new_events = True
         for _ in range(ENTRIES_PER_WALK):
             has_result = any(each.by == "done" for each in pair.model.closures)
             has_recovered = any(each.doubt for each in pair.model.requests[-5:])
-            rise_chance = 0.3 if has_result or has_recovered else 0.04
+            migrates = (has_result or has_recovered) and pair.level < DOUBT_DETAILS_LEVEL
+            rise_chance = 0.3 if migrates else 0.03
             if pair.level < HIGHEST_LEVEL and rng.random() < rise_chance:
                 pair.level = rng.randint(pair.level + 1, HIGHEST_LEVEL)
                 if rng.random() < 0.7:  # a rolling upgrade has just restarted the node
@@ -157,9 +163,14 @@ class _Walk:
                 pair.outage_ms += rng.choice((0, 5_000))
             is_rising = pair.level > pair.model.level
             pair.step(sends, self._draw_elapsed_ms(pair, has_result=has_result), term)
-            if is_rising or rng.random() < COMPARE_SHARE:
+            if is_rising or rng.random() < COMPARE_SHARE * (1 + pair.model.is_behind):
                 pair.agree()
+                if pair.model.is_behind and rng.random() < READ_SHARE:
+                    pair.agree_on_reads()
+                    pair.restore()
                 pair.model.drop_finished_requests()
+            if any(each.by == "in_doubt" for each in pair.model.closures) and rng.random() < 0.7:
+                pair.agree_on_listings()
             if rng.random() < 0.15:
                 stores = (pair.build_store, pair.attach_store) * 2
                 rng.choice((*stores, pair.restore_beside_store, pair.restore))()
@@ -170,6 +181,9 @@ class _Walk:
 
     def _draw_elapsed_ms(self, pair: Pair, *, has_result: bool) -> int:
         rng = self._rng
+        checks = [(each.check_at or 0) - pair.model.now for each in pair.model.closures]
+        if max(checks, default=0) > 0 and rng.random() < 0.3:
+            return min(ELAPSED_MS_MAX, *(each for each in checks if each > 0))
         if has_result and rng.random() < self._tempo / 2:
             return ELAPSED_MS_MAX  # results are retained for longer than anything else lasts
         return boundaries.draw_elapsed_ms(rng, pair.model) if rng.random() < self._tempo else 0
@@ -184,7 +198,7 @@ class _Walk:
             return transfers.draw_import(rng, model, self._hot_keys)
         match rng.choices(list(self._weights), list(self._weights.values()))[0]:
             case "crowd":
-                return crowds.draw_operation(rng, model)
+                return crowds.draw_operation(rng, model, self._theme)
             case "life":
                 return life_cycle.draw_next_step(rng, model, rng.choice(self._hot_keys))
             case "favourite":

@@ -67,6 +67,11 @@ class InspectionWorkload:
     def _inspect(self) -> None:
         self.start()
         self._compare_reports()
+        for each in self._cluster.servers:
+            if each.node is not None and each.node.is_damaged and each.node.follows_log:
+                self._cluster.invariants.report_violation(
+                    f"{each.name} serves watches while damaged"
+                )
         server, rng = self._rng.choice(self._cluster.servers), self._rng
         node = server.node
         if server.actor is None or node is None or not node.is_table_readable:

@@ -1,0 +1,54 @@
+"""Tests that the checks of payment walks, batches, backlogs and mixed releases can fail. `test_reach.py` runs them unmodified."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from holdfast.locking.waiter import Waiter
+from holdfast.payments.flow import PaymentCall
+from holdfast_coordinator.node.cleanup_driver import CleanupDriver
+from holdfast_coordinator.node.node import Node
+from holdfast_jepsen.nemesis.generators import draw_scripts
+from holdfast_jepsen.sim.library.batches import run_batch
+from holdfast_jepsen.sim.library.payment_walk import walk_payment
+from holdfast_jepsen.sim.library.store import check_runs
+from holdfast_jepsen.sim.reach import SCENARIOS
+from holdfast_jepsen.sim.run import run
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize(
+    ("simulate", "owner", "method", "symptom"),
+    [
+        (walk_payment, PaymentCall, "_has_whole_history", "instead of"),
+        (run_batch, Waiter, "_may_skip", "a cycle"),
+    ],
+)
+def test_library_simulation_reports_a_condition_that_is_never_true(
+    simulate, owner, method, symptom, monkeypatch
+):
+    monkeypatch.setattr(owner, method, lambda _: False)
+    (violation,) = check_runs(simulate, 0, 100)
+    assert symptom in violation
+
+
+@pytest.mark.parametrize(
+    ("scenario", "scripts", "owner", "method", "symptom"),
+    [
+        ("mixed-releases", ("hung-sync",), Node, "accepts_unstored_commits", "for stored"),
+        ("resumed-leaders", ("mass-expiry",), CleanupDriver, "schedule", "did not clean up"),
+        ("backlogs", (), Node, "_exchange_reports", "still takes the condition"),
+    ],
+)
+def test_scenario_reports_a_node_that_neglects_a_duty(
+    scenario, scripts, owner, method, symptom, monkeypatch
+):
+    monkeypatch.setattr(owner, method, lambda *_: True)
+    faults = partial(draw_scripts, kinds=scripts)
+    options = replace(SCENARIOS[scenario], more_faults=faults, also_check=lambda seed: [])
+    reasons = run(1, run_options=options, fault_seconds=2).reasons
+    assert any(symptom in reason for reason in reasons), reasons
