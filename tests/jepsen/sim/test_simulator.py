@@ -153,7 +153,7 @@ def test_livelock_aborts_simulation(delay: int) -> None:
 def test_replay_command_prints_faults_trace_hash_and_verdict_and_writes_the_trace(
     capsys: pytest.CaptureFixture[str], tmp_path
 ) -> None:
-    assert main(["replay", "11", "--fault-seconds", "6", "--out", str(tmp_path)]) == 0
+    assert main(["replay", "31", "--fault-seconds", "6", "--out", str(tmp_path)]) == 0
     printed = capsys.readouterr().out
     assert "  rolling-restart  for " in printed
     assert printed.endswith("valid\n")

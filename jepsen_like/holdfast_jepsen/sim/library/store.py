@@ -60,7 +60,7 @@ class Link(MemoryTransport):
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Execute a request after `latency` seconds."""
-        keys = frozenset(request.keys or [request.key] if type(request) is ACQUIRE else ())
+        keys = frozenset(request.keys or [str(request.key)] if type(request) is ACQUIRE else ())
         self.in_flight.append(request)
         asyncio.get_running_loop().call_later(LATENCY_SECONDS / 7, self.on_request)
         try:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.cluster import Cluster
     from holdfast_jepsen.sim.options import RunOptions
 
-BATCHES: Final = 120
+BATCHES: Final = 200
 HEAVY_ENTRY_BYTES: Final = 1 << 20
 """The memory that a log entry counts as, so that 128 entries fill a node's backlog."""
 _SLOW_LEADERS: Final = raft.SCENARIOS["slow-leaders"]

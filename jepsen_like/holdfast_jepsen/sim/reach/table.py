@@ -130,8 +130,8 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         "queue",
         (LIMIT_CHANGE, "kill"),
         lambda seed: (
-            walk.check_walks("limits", seed)
-            or walk.check_walks("cleanup", seed, 25)
+            walk.check_walks("cleanup", seed, 60)
+            or walk.check_walks("limits", seed)
             or limit_lift.check_runs(seed)
         ),
     ),

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from holdfast.table.limits.definitions import Quota
 from holdfast.table.operations import (
     Acquire,
+    Cancel,
     Checkpoint,
     CloseSession,
     OpenSession,
@@ -32,8 +33,9 @@ TERMS: Final = (
     Terms("shared", require_clean=True),
     Terms(),
 )
-THEMES: Final = ("quotas", "sessions", "readers")
-"""What the records of a walk mostly fill: small quotas, a few sessions, or one shared key."""
+REQUEST_IDS: Final[tuple[int | str, ...]] = (1, 1, 1, 1, 2, "1")
+THEMES: Final = ("quotas", "sessions", "readers", "refusals")
+"""What the records of a walk mostly fill: small quotas, a few sessions, one shared key, or the memory of refusals."""
 
 
 def draw_operation(rng: random.Random, model: ReferenceModel, theme: str) -> Operation:
@@ -42,6 +44,8 @@ def draw_operation(rng: random.Random, model: ReferenceModel, theme: str) -> Ope
     owner, key = rng.choice(("tenant", "other", "other")), rng.choice(("q/", "")) + name
     if theme == "sessions" and rng.random() < 0.8:
         return _draw_for_session(rng, model, name)
+    if theme == "refusals":
+        return _draw_repeat(rng, model)
     if theme == "readers" and not model.is_behind:
         return Acquire(KEYS[:1], name, ttl_ms, owner="other", terms=TERMS[0])
     if theme == "readers":
@@ -55,6 +59,16 @@ def draw_operation(rng: random.Random, model: ReferenceModel, theme: str) -> Ope
     keys = (rng.choice(KEYS[:2]), key)[: rng.choice((1, 2))]
     wait_ms = rng.choice((0, 0, 0, 1, PERIOD_MS))
     return Acquire(keys, name, ttl_ms, wait_ms, owner=owner, terms=rng.choice(TERMS))
+
+
+def _draw_repeat(rng: random.Random, model: ReferenceModel) -> Operation:
+    """Return one of a few acquires that create their own session, or its cancel, so that most requests are late copies."""
+    number = model.now // PERIOD_MS + rng.randrange(5)
+    session, request_id = f"late{number}", rng.choice(REQUEST_IDS)
+    if rng.random() < 0.25:
+        return Cancel(session, request_id)
+    keys, wait_ms = (KEYS[rng.random() < 0.1],), rng.choice((0, 1, PERIOD_MS, PERIOD_MS))
+    return Acquire(keys, session, PERIOD_MS, wait_ms, request_id, int(request_id == 2) or None)
 
 
 def _draw_for_session(rng: random.Random, model: ReferenceModel, name: str) -> Operation:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import Counter
+from itertools import islice
 from typing import get_args
 
 import msgspec
@@ -43,6 +44,7 @@ from holdfast_jepsen.sim.table.operations import KEYS, OWNERS, SESSIONS, Aimed, 
 
 Sends = list[tuple[str, str, Operation | Aimed]]
 
+STEPS_MAX = 100_000
 ALL_KEYS = 1_000
 """A page size that covers all keys of a walk."""
 
@@ -180,7 +182,9 @@ class Pair:
         wall_ms = 1_700_000_000_000 - self.model.now + self.outage_ms
         entry = Entry(term, elapsed_ms, addressed, wall_ms, self.level)
         expect("the decoded entry", decode_entry(encode_entry(entry)), entry)
-        outcomes = self.machine.apply(entry)
+        outcomes: list[tuple[Origin, TableOutcome]] = []
+        steps = list(islice(self.machine.apply_in_steps(entry, outcomes), STEPS_MAX))
+        expect("the entry ends", len(steps) < STEPS_MAX, True)
         expect("the outcomes after a snapshot", outcomes, self.twin.apply(entry))
         self.model.unverifiable = find_unverifiable_listings(entry, outcomes, self.machine)
         shown, expected = group_outcomes(outcomes), group_outcomes(self.model.apply(entry))
