@@ -345,6 +345,8 @@ def _run_phases(
         backup = restore.take_backup(cluster) if ending.chance(RESTORE_RUN_SHARE) else None
         final_check = FinalCheck(cluster)
         final_check.run(lambda: final_check.has_every_key)
+        if stopped and final_check.has_timed_out:
+            cluster.invariants.report_violation(f"without a minority {final_check.failure_message}")
         for server in stopped:
             server.start()
             if server.is_damaged:
