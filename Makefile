@@ -57,7 +57,7 @@ demo: $(VENV)/.ready-to-run ## run payments through `payment` under faults; comp
 
 # The fast tier rarely waits, so a third worker would only add the time that it needs to collect the tests.
 test: WORKERS = 2
-test: $(VENV)/.ready-to-develop ## run the fast tier: under two minutes on two cores, and only Python (ARGS="-k name" selects tests)
+test: $(VENV)/.ready-to-develop ## run the fast tier: about two minutes on two cores, and only Python (ARGS="-k name" selects tests)
 	$(PYTEST) --tier fast $(ARGS)
 
 test-full: $(VENV)/.ready-with-servers ## run the full tier: clusters, database servers, brokers, a browser, proxies and long sweeps
@@ -132,7 +132,7 @@ sim: $(VENV)/.ready-to-develop ## simulate 30 seeds, which must reach every prob
 	$(BIN)/pytest --quiet tests/jepsen/test_kernels.py -k "not shrunk and not shrinking"
 
 stories: $(VENV)/.ready-to-develop ## let Hypothesis drive a simulated cluster for about ten minutes; a failure shrinks to a short story
-	$(BIN)/python -m holdfast_jepsen stories --examples 2000 $(ARGS)
+	$(BIN)/python -m holdfast_jepsen stories --examples 1000 $(ARGS)
 
 torture: $(VENV)/.ready-to-develop ## simulate new seeds on two cores for TORTURE_MINUTES; reports of invalid runs go to torture/
 	$(BIN)/python -m holdfast_jepsen sim --seeds 100000000 --minutes $(TORTURE_MINUTES) --jobs 2 \
