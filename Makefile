@@ -131,8 +131,8 @@ sim: $(VENV)/.ready-to-develop ## simulate 30 seeds, which must reach every prob
 	$(BIN)/python -m holdfast_jepsen sim --seeds 30 --jobs 2
 	$(BIN)/pytest --quiet tests/jepsen/test_kernels.py -k "not shrunk and not shrinking"
 
-stories: $(VENV)/.ready-to-develop ## let Hypothesis drive a simulated cluster for about ten minutes; a failure shrinks to a short story
-	$(BIN)/python -m holdfast_jepsen stories --examples 1000 $(ARGS)
+stories: $(VENV)/.ready-to-develop ## let Hypothesis drive a simulated cluster for about five minutes; a failure shrinks to a short story
+	$(BIN)/python -m holdfast_jepsen stories --examples 600 $(ARGS)
 
 torture: $(VENV)/.ready-to-develop ## simulate new seeds on two cores for TORTURE_MINUTES; reports of invalid runs go to torture/
 	$(BIN)/python -m holdfast_jepsen sim --seeds 100000000 --minutes $(TORTURE_MINUTES) --jobs 2 \

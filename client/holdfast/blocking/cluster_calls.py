@@ -91,7 +91,7 @@ class BlockingClusterCalls(ABC):
         timeout = check_timeout(timeout)
         thread = self._ensure_loop_thread()
         return BlockingWatch(
-            thread, thread.client.watch(prefix, after=after, restart=restart), timeout, self
+            thread, thread.client.watch(prefix, after=after, restart=restart), timeout, client=self
         )
 
     @share_docstring(ClusterCalls.history_page)

@@ -22,9 +22,9 @@ class BlockingWatch:
     """An iterator of lock events, created by `Client.watch`. Only one thread may read at a time."""
 
     def __init__(
-        self, core: LoopThread, watch: Watch, timeout: float | None, _client: object = None
+        self, core: LoopThread, watch: Watch, timeout: float | None, *, client: object = None
     ) -> None:
-        self._client = _client  # its garbage collection would stop the thread
+        self._client = client  # its garbage collection would stop the thread
         self._thread = core
         self._watch = watch
         self._timeout = timeout
