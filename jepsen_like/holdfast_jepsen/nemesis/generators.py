@@ -63,11 +63,9 @@ def draw_membership_changes(rng: Rng, *, begin: int, end: int, pace: int) -> lis
     """Draw a schedule of member additions and removals between `begin` and `end`, in nanoseconds. `pace` scales the intervals."""
     gap, at = rng.choice(MEMBERSHIP_GAPS_MS) * MILLISECOND * pace, begin
     faults: list[Fault] = []
-    while True:
-        at += int(gap * (0.2 + 1.6 * rng.random()))
-        if at >= end:
-            return faults
+    while (at := at + int(gap * (0.2 + 1.6 * rng.random()))) < end:
         faults.append(Fault(at, rng.choice(MEMBERSHIP_KINDS), 1, rng.bits()))
+    return faults
 
 
 def draw_limit_changes(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -170,7 +171,9 @@ def test_untriggered_failpoint_is_not_replaced_by_a_later_one_and_eventually_exp
 
 def test_full_disk_fault_is_counted_once() -> None:
     told: list[None] = []
-    error = disk_faults.full_disk(lambda: told.append(None))
+    error = disk_faults.DiskFault(
+        disk_faults.WRITES, errno.ENOSPC, once=False, on_fire=lambda: told.append(None)
+    )
     for _ in range(3):
         with pytest.raises(OSError, match="No space"):
             error.before(DiskOperation("write", "a"))

@@ -10,13 +10,16 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable
+    from collections.abc import Callable, Hashable, Iterable
     from typing import Any
 
     from holdfast_jepsen.nemesis.schedule import Fault
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.cluster import Cluster
     from holdfast_jepsen.sim.node.server import Server
+
+    Actions = dict[str, Callable[[Fault, Rng], bool | None]]
+    """The function that injects each kind of fault. It returns whether the fault had an effect, or None if it counts that later."""
 
 
 class FaultContext:
@@ -32,9 +35,8 @@ class FaultContext:
         """The true time at which the fault phase ends and the cluster is healed."""
         self.on_fault: Callable[[], None] = lambda: None
         """Called when a fault begins."""
-        self._overrides: dict[Hashable, dict[int, Any]] = {}
-        """For each overridden setting, the values of the active overrides, by sequence number."""
-        self._override_count = 0
+        self._overrides: dict[Hashable, dict[object, Any]] = {}
+        """For each overridden setting, the values of the active overrides, oldest first."""
 
     def count(self, kind: str) -> None:
         """Record that one fault of this kind has had an effect, unless the fault phase is over."""
@@ -70,18 +72,41 @@ class FaultContext:
             value: The value during the override.
             rest: The value to restore afterwards. If other overrides are still active, the latest of them applies instead.
         """
-        held = self._overrides.setdefault(what, {})
-        self._override_count += 1
-        held[self._override_count] = value
-        put(value)
-        self.after(duration, self._end_override, self._override_count, what, put, rest)
+        held, key = self._overrides.setdefault(what, {}), object()
 
-    def _end_override(
-        self, number: int, what: Hashable, put: Callable[[Any], object], rest: object
-    ) -> None:
-        held = self._overrides[what]
-        del held[number]
-        put(held[max(held)] if held else rest)
+        def end() -> None:
+            del held[key]
+            put(next(reversed(held.values()), rest))
+
+        held[key] = value
+        put(value)
+        self.after(duration, end)
+
+    def add_temporarily(self, duration: int, items: set[Any], item: Hashable) -> None:
+        """Keep `item` in the set `items` for `duration` nanoseconds, or until an overlapping fault ends."""
+        self.override(duration, (id(items), item), lambda act: act(item), items.add, items.discard)
+
+    def block_link(self, link: tuple[str, str], duration: int) -> bool:
+        """Block one direction of a link for `duration` nanoseconds, and return whether it was open before."""
+        network = self.cluster.network
+        is_new = not network.is_blocked(*link)
+
+        def put(is_blocked: bool) -> None:
+            if not is_blocked:
+                network.unblock(*link)
+            elif not network.is_blocked(*link):
+                network.block(*link)
+
+        self.override(duration, ("block", link), put, True, False)
+        return is_new
+
+    def cut_power(self, servers: Iterable[Server], fault: Fault, rng: Rng) -> bool:
+        """Switch off the running nodes among `servers` for the duration of `fault`, and return whether there were any."""
+        hit = [server for server in servers if server.actor is not None]
+        for server in hit:
+            server.lose_power(rng)
+            self.after_fault(fault, server.start)
+        return bool(hit)
 
     def _unless_over(self, action: Callable[..., object], args: tuple[object, ...]) -> None:
         if not self.is_over:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from holdfast_jepsen.nemesis.schedule import Fault
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.sim.nemesis.context import FaultContext
+    from holdfast_jepsen.sim.nemesis.context import Actions, FaultContext
     from holdfast_jepsen.sim.node.server import Server
 
 STORE_READ_ERROR: Final = "store-read-error"
@@ -59,11 +59,7 @@ class DamageFaults:
         self._leading_since: dict[str, int] = {}
         self.may_forget_members: set[str] = set()
         """The nodes whose second copy of the membership was damaged too."""
-
-    @property
-    def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
-        """Return the function that injects each kind of damage."""
-        return {
+        self.actions: Actions = {
             STORE_READ_ERROR: self._fail_read_in_entry,
             HANDLER_READ_ERROR: lambda f, r: self._call_in_node(self._fail_read_now, f, r),
             REPORTED_DAMAGE: lambda f, r: self._call_in_node(self._report_damage, f, r),

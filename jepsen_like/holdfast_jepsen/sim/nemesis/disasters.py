@@ -34,9 +34,8 @@ from holdfast_jepsen.units import MILLISECOND, SECOND
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast_jepsen.nemesis.schedule import Fault
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.sim.nemesis.context import FaultContext
+    from holdfast_jepsen.sim.nemesis.context import Actions, FaultContext
     from holdfast_jepsen.sim.nemesis.damage import DamageFaults
     from holdfast_jepsen.sim.nemesis.scripts import ScriptRunner
     from holdfast_jepsen.sim.node.server import Server
@@ -57,17 +56,12 @@ class Disasters:
     def __init__(self, context: FaultContext, scripts: ScriptRunner, damage: DamageFaults) -> None:
         self._context = context
         self._cluster = cast("ChangingCluster", context.cluster)
-        self._scripts = scripts
         self._mark_damaged = damage.mark_damaged
         self._may_forget_members = damage.may_forget_members
         self._decks: dict[str, list[Any]] = {}
         self._passing = contextlib.ExitStack()
         """The callbacks that undo the temporary faults."""
-
-    @property
-    def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
-        """Return the function that starts the series of disasters."""
-        return {DISASTERS: lambda fault, rng: self._scripts.submit(self._run_series(rng))}
+        self.actions: Actions = {DISASTERS: lambda _, rng: scripts.submit(self._run_series(rng))}
 
     def _deal(self, deck: str, *cards: T) -> T:
         """Draw one of `cards` without replacement for the choice named `deck`. Start again when all cards have been drawn."""
@@ -100,10 +94,8 @@ class Disasters:
     def _lose_all_stores_of_young_cluster(self) -> Script:
         """Damage every node's records while the journals still begin at the first entry, so that the records can be rebuilt."""
         servers = self._cluster.servers
-        compactors, config = (
-            [_engine(each).compactor for each in servers],
-            servers[0].settings.compaction,
-        )
+        compactors = [_engine(each).compactor for each in servers]
+        config = servers[0].settings.compaction
         for compactor in compactors:
             compactor._config = replace(config, keep_entries=1 << 30)
         yield from self._take_snapshots(servers[0])
@@ -226,9 +218,8 @@ class Disasters:
             if server is not laggard:
                 self._deal("other", *severe)(server)
             elif _list_snapshots(server) and self._toss("laggard forgets the members"):
-                self._lose_snapshot(
-                    server
-                )  # it need not lead, so the nodes of its cluster.yml suffice
+                # It need not lead, so the nodes of its cluster.yml suffice.
+                self._lose_snapshot(server)
                 self._spoil(server, _root(server) / members_file.NAME)
                 self._may_forget_members.add(server.name)
                 server.peers = tuple(name for name in self._cluster.names if name != server.name)
@@ -332,11 +323,8 @@ class Disasters:
 
         def restart() -> None:
             parts = _root(server) / snapshots.PARTS_NAME
-            files = (
-                [each for each in parts.iterdir() if any(each.read_bytes())]
-                if parts.is_dir()
-                else []
-            )
+            received = parts.iterdir() if parts.is_dir() else ()
+            files = [each for each in received if any(each.read_bytes())]
             if files and self._toss("damaged part"):
                 self._flip(server, self._rng.choice(files))
                 self._mark_damaged(server, "in a received file")

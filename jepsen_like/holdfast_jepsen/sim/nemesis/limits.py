@@ -16,11 +16,9 @@ from holdfast_jepsen.sim import sizes
 from holdfast_jepsen.units import MILLISECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from holdfast.table.limits.definitions import Limits
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.sim.nemesis.context import FaultContext
+    from holdfast_jepsen.sim.nemesis.context import Actions, FaultContext
     from holdfast_jepsen.sim.node.server import Server
 
 RETRY_MS: Final = 250
@@ -51,13 +49,9 @@ class LimitChanges:
         self._context = context
         self._lowered_until = 0
         self._is_watching = False
+        self.actions: Actions = {LIMIT_CHANGE: self._lower}
 
-    @property
-    def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
-        """Return the function that injects a limit change, keyed by its kind of fault."""
-        return {LIMIT_CHANGE: self._lower}
-
-    def _lower(self, fault: Fault, rng: Rng) -> bool | None:
+    def _lower(self, fault: Fault, rng: Rng) -> None:
         server = self._context.any_server(rng)
         names = rng.sample(tuple(LOW_VALUES), rng.between(1, 5))
         values: dict[str, Any] = {name: rng.choice(LOW_VALUES[name]) for name in names}
@@ -66,16 +60,15 @@ class LimitChanges:
         self._submit(server, replace(server.settings.limits, **values, quotas=quotas), counts=True)
         if not self._is_watching:
             self._is_watching = True
-            self._raise_when_due(rng)
-        return None
+            self._raise_when_due()
 
-    def _raise_when_due(self, rng: Rng) -> None:
+    def _raise_when_due(self) -> None:
         """Periodically ask the leader to raise the limits again, once the fault that lowered them has ended.
 
         This continues after the fault phase, because an unacknowledged request to lower them may still commit.
         """
         world, leader = self._context.cluster.world, self._context.cluster.leader
-        world.after(RETRY_MS * MILLISECOND * world.pace, self._raise_when_due, rng)
+        world.after(RETRY_MS * MILLISECOND * world.pace, self._raise_when_due)
         if leader is not None and (self._context.is_over or world.now >= self._lowered_until):
             initial = leader.settings.limits
             self._submit(leader, replace(initial, done_max=initial.done_max + 1), counts=False)
@@ -89,9 +82,5 @@ class LimitChanges:
             if counts and isinstance(outcome, Applied):
                 self._context.count(LIMIT_CHANGE)
 
-        def begin() -> None:
-            if server.actor is not None:
-                server.actor.create_task(submit())
-
-        if server.actor is not None:
-            server.world.at(server.world.now, begin, actor=server.actor)
+        if (actor := server.actor) is not None:
+            server.world.after(0, lambda: actor.create_task(submit()), actor=actor)

@@ -6,6 +6,7 @@ call reports may hit any disk. Monotonic clocks drift only within the bound that
 
 from __future__ import annotations
 
+import errno
 import functools
 from typing import TYPE_CHECKING
 
@@ -18,12 +19,12 @@ from holdfast_jepsen.sim.nodes import CLOCK_DRIFT_MAX
 from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from holdfast_jepsen.nemesis.schedule import Fault
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.client import SimClient
-    from holdfast_jepsen.sim.nemesis.context import FaultContext
+    from holdfast_jepsen.sim.nemesis.context import Actions, FaultContext
     from holdfast_jepsen.sim.node.server import Server
 
 STROBES = 12
@@ -45,21 +46,14 @@ class MachineFaults:
         self._context = context
         self._cluster = context.cluster
         self._world = context.cluster.world
-        self._damaged_node: str | None = None
-        self._rollbacks = Rollbacks(context, lambda: self._damaged_node is None)
-
-    @property
-    def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
-        """Return a mapping from each kind of machine fault to the function that injects it.
-
-        Each function returns whether the fault had an effect, or None if that is only known and counted later.
-        """
-        return {
+        self._has_lost_disk = False
+        self._rollbacks = Rollbacks(context, lambda: not self._has_lost_disk)
+        self.actions: Actions = {
             "kill-at-point": self._kill_at_point,
             "pause-at-point": self._pause_at_point,
-            "disk-full": lambda f, r: self._disk_error(disk_faults.full_disk, f, r),
-            "write-error": lambda f, r: self._disk_error(disk_faults.failing_write, f, r),
-            "sync-error": lambda f, r: self._disk_error(disk_faults.failing_sync, f, r),
+            "disk-full": lambda f, r: self._disk_error(disk_faults.WRITES, errno.ENOSPC, f, r),
+            "write-error": lambda f, r: self._disk_error(("write",), errno.EIO, f, r),
+            "sync-error": lambda f, r: self._disk_error(disk_faults.SYNCS, errno.EIO, f, r),
             "slow-disk": self._slow_disk,
             "wipe": self._wipe,
             "bit-flip": lambda f, r: self._corrupt_files(f, r, truncate=False),
@@ -67,18 +61,15 @@ class MachineFaults:
             ROLLBACK: self._rollbacks.inject,
             STORE_CRASH: self._crash_in_store,
             STORE_STALL: self._stall_store,
-            "skew": self._skew,
-            "strobe": self._strobe,
-            "skew-client": self._skew_client,
-            "strobe-client": self._strobe_client,
+            "skew": lambda f, r: self._skew_clock(self._running, f, r, 1),
+            "strobe": lambda f, r: self._skew_clock(self._running, f, r, STROBES),
+            "skew-client": lambda f, r: self._skew_clock(self._cluster.clients, f, r, 1),
+            "strobe-client": lambda f, r: self._skew_clock(self._cluster.clients, f, r, STROBES),
             "wall-jump": self._wall_jump,
             "suspend": self._suspend,
             "rolling-restart": self._rolling_restart,
             "upgrade": self._upgrade,
         }
-
-    def _count(self, kind: str) -> Callable[[], None]:
-        return lambda: self._context.count(kind)
 
     # The process.
 
@@ -138,14 +129,12 @@ class MachineFaults:
 
     def _rolling_restart(self, fault: Fault, rng: Rng) -> bool:
         """Restart every node in random order, each a while after the previous one is back."""
-        is_any_up = any(server.actor is not None for server in self._cluster.servers)
-        for place, server in enumerate(
-            rng.sample(self._cluster.servers, len(self._cluster.servers))
-        ):
+        servers = self._cluster.servers
+        for place, server in enumerate(rng.sample(servers, len(servers))):
             at = place * (fault.duration // 2 + SECOND * self._world.pace)
             self._context.after(at, server.kill)
             self._context.after(at + fault.duration // 4, server.start)
-        return is_any_up
+        return bool(self._running)
 
     def _upgrade(self, fault: Fault, rng: Rng) -> bool:
         """Stop a node that runs an old version, and restart it with the current version."""
@@ -159,13 +148,13 @@ class MachineFaults:
 
     # The disk.
 
-    def _disk_error(
-        self, make: Callable[[Callable[[], None]], disk_faults.DiskFault], fault: Fault, rng: Rng
-    ) -> bool | None:
+    def _disk_error(self, calls: tuple[str, ...], code: int, fault: Fault, rng: Rng) -> bool | None:
+        """Fail a node's next disk call among `calls`, or all of them if the disk is full. A failed sync loses its data."""
         server = self._context.any_server(rng)
         if server.actor is None or server.has_step_fault:
             return False
-        error = make(self._count(fault.kind))
+        count = functools.partial(self._context.count, fault.kind)
+        error = disk_faults.DiskFault(calls, code, once=code != errno.ENOSPC, on_fire=count)
         server.set_disk_error(error)
         self._context.after_fault(fault, self._repair_disk, server)
         return None
@@ -203,20 +192,13 @@ class MachineFaults:
         server = rng.choice([each for each in cluster.servers if each is not cluster.leader])
         server.subprocesses.stalled_until = self._world.now + 7 * second // 2
 
-        def cut_off(is_cut: bool, link: tuple[str, str]) -> None:
-            if not is_cut:
-                cluster.network.unblock(*link)
-            elif not cluster.network.is_blocked(*link):
-                cluster.network.block(*link)
-                cluster.network.reset(*link)
-
         def fall_behind() -> None:
             server.take_snapshot()
             for other in cluster.servers:
                 if other is not server:
                     for link in ((server.name, other.name), (other.name, server.name)):
-                        put = functools.partial(cut_off, link=link)
-                        self._context.override(second, ("block", link), put, True, False)
+                        if self._context.block_link(link, second):
+                            cluster.network.reset(*link)
                     self._context.after(second // 4, other.take_snapshot)
 
         self._context.after(second // 2, fall_behind)
@@ -237,20 +219,12 @@ class MachineFaults:
         directory.
         """
         servers = self._cluster.servers
-        server = next((s for s in servers if s.name == self._damaged_node), None) or rng.choice(
-            servers
-        )
-        books = [each.engine.peer_registry for each in servers if each.engine is not None]
-        if len(books) < len(servers) or any(
-            b is None or b.founding or not b.knows_all_voter_directories for b in books
-        ):
+        if self._has_lost_disk or self._rollbacks.has_begun:
             return None
-        if self._damaged_node is not None or self._rollbacks.has_begun:
+        if any(each.needs_repair or not each.is_bootstrapped for each in servers):
             return None
-        if any(each.needs_repair for each in servers):
-            return None
-        self._damaged_node = server.name
-        return server
+        self._has_lost_disk = True
+        return rng.choice(servers)
 
     def _wipe(self, fault: Fault, rng: Rng) -> bool:
         """Kill a node and restart it with an empty disk. The simulated operator then readmits the node to the cluster."""
@@ -279,39 +253,22 @@ class MachineFaults:
 
     # Clocks.
 
-    def _rate(self, rng: Rng) -> float:
-        return rng.choice((1 - CLOCK_DRIFT_MAX, 1 + CLOCK_DRIFT_MAX))
+    @property
+    def _running(self) -> list[Server]:
+        return [each for each in self._cluster.servers if each.actor is not None]
 
-    def _skew(self, fault: Fault, rng: Rng) -> bool:
-        return self._skew_random_node(fault, rng, 1)
-
-    def _strobe(self, fault: Fault, rng: Rng) -> bool:
-        return self._skew_random_node(fault, rng, STROBES)
-
-    def _skew_client(self, fault: Fault, rng: Rng) -> bool:
-        self._skew_clock(rng.choice(self._cluster.clients), fault, rng, 1)
-        return True
-
-    def _strobe_client(self, fault: Fault, rng: Rng) -> bool:
-        self._skew_clock(rng.choice(self._cluster.clients), fault, rng, STROBES)
-        return True
-
-    def _skew_random_node(self, fault: Fault, rng: Rng, count: int) -> bool:
-        """Skew the clock of a random running node, and return False if every node is down."""
-        running = [s for s in self._cluster.servers if s.actor is not None]
-        if not running:
+    def _skew_clock(
+        self, among: Sequence[Server | SimClient], fault: Fault, rng: Rng, count: int
+    ) -> bool:
+        """Set a random clock to the fastest or slowest allowed rate, at random, `count` times during the fault."""
+        if not among:
             return False
-        self._skew_clock(rng.choice(running), fault, rng, count)
-        return True
-
-    def _skew_clock(self, whose: Server | SimClient, fault: Fault, rng: Rng, count: int) -> None:
-        """Set a clock to the fastest or slowest allowed rate, at random, `count` times during the fault."""
-        whose.set_rate(self._rate(rng))
+        set_rate, extremes = rng.choice(among).set_rate, (1 - CLOCK_DRIFT_MAX, 1 + CLOCK_DRIFT_MAX)
+        set_rate(rng.choice(extremes))
         for place in range(1, count):
-            self._context.after(fault.duration * place // count, whose.set_rate, self._rate(rng))
-        self._context.after(
-            fault.duration, whose.set_rate, rng.uniform(1 - CLOCK_DRIFT_MAX, 1 + CLOCK_DRIFT_MAX)
-        )
+            self._context.after(fault.duration * place // count, set_rate, rng.choice(extremes))
+        self._context.after_fault(fault, set_rate, rng.uniform(*extremes))
+        return True
 
     def _wall_jump(self, fault: Fault, rng: Rng) -> bool:
         """Make a node's wall clock jump several times by up to a week in either direction, and then reset it."""

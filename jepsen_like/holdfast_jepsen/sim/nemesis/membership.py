@@ -15,10 +15,8 @@ from holdfast_jepsen.sim.node.message_engine import member_of
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.sim.nemesis.context import FaultContext
+    from holdfast_jepsen.sim.nemesis.context import Actions, FaultContext
     from holdfast_jepsen.sim.nemesis.scripts import Script, ScriptRunner
     from holdfast_jepsen.sim.node.stream_engine import StreamEngine
 
@@ -33,15 +31,10 @@ class MembershipFaults:
 
     def __init__(self, context: FaultContext, runner: ScriptRunner) -> None:
         self._context = context
-        self._runner = runner
-
-    @property
-    def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
-        """Return the functions that add and remove a member, by kind of fault."""
-        return {
+        self.actions: Actions = {
             "add-member": lambda f, r: self._begin(f, r, adds=True),
             "remove-member": lambda f, r: self._begin(f, r, adds=False),
-            JOIN_DURING_WRITE: lambda _, r: self._runner.submit(self._join_during_write(r)),
+            JOIN_DURING_WRITE: lambda _, r: runner.submit(self._join_during_write(r)),
         }
 
     def _begin(self, fault: Fault, rng: Rng, *, adds: bool) -> bool | None:

@@ -26,10 +26,11 @@ from holdfast_jepsen.sim.node import disk_faults
 from holdfast_jepsen.units import MILLISECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Iterable, Sequence
 
     from holdfast_jepsen.nemesis.schedule import Fault
     from holdfast_jepsen.sim.cluster import Cluster
+    from holdfast_jepsen.sim.nemesis.context import Actions
     from holdfast_jepsen.sim.node.server import Server
 
 Link = tuple[str, str]
@@ -48,17 +49,17 @@ class Nemesis(FaultContext):
         self._waiting: dict[str, set[Fault]] = {}
         """The active message faults that have not yet hit a message, by kind."""
         cluster.network.on_fault_hit = self._hit
-        self._actions: dict[str, Callable[[Fault, Rng], bool | None]] = {
+        self._actions: Actions = {
             "kill": lambda f, r: self._kill([self.any_server(r)], f),
-            "kill-leader": lambda f, r: self._kill([self._leader()], f),
+            "kill-leader": lambda f, r: self._kill([self.cluster.leader], f),
             "kill-minority": lambda f, r: self._kill(self._minority(r), f),
             "kill-majority": lambda f, r: self._kill(self._majority(r), f),
             "kill-all": lambda f, r: self._kill(self._all(r), f),
-            "power": lambda f, r: self._power([self.any_server(r)], f, r),
-            "power-all": lambda f, r: self._power(self._all(r), f, r),
+            "power": lambda f, r: self.cut_power([self.any_server(r)], f, r),
+            "power-all": lambda f, r: self.cut_power(self._all(r), f, r),
             "crash-at-step": self._crash_at_step,
             "pause": lambda f, r: self._pause([self.any_server(r)], f),
-            "pause-leader": lambda f, r: self._pause([self._leader()], f),
+            "pause-leader": lambda f, r: self._pause([self.cluster.leader], f),
             "pause-minority": lambda f, r: self._pause(self._minority(r), f),
             "pause-majority": lambda f, r: self._pause(self._majority(r), f),
             "pause-all": lambda f, r: self._pause(self._all(r), f),
@@ -66,10 +67,10 @@ class Nemesis(FaultContext):
             "suspend-client": self._suspend_client,
             "crash-client": self._crash_client,
             "isolate": lambda f, r: self._isolate(self.any_server(r), f),
-            "isolate-leader": lambda f, r: self._isolate(self._leader(), f),
+            "isolate-leader": lambda f, r: self._isolate(self.cluster.leader, f),
             "halves": self._halves,
             "bridge": self._bridge,
-            "one-way": self._one_way,
+            "one-way": lambda f, r: self._block([r.choice(links(cluster.names))], f),
             "ring": self._ring,
             "slow-links": self._slow_links,
             "slow-client": self._slow_client,
@@ -80,8 +81,8 @@ class Nemesis(FaultContext):
             "corrupt": lambda f, r: self._disturb_messages("corruption", (0.002, 0.02), f, r),
             "lost-chunks": self._lost_chunks,
             "swizzle": self._swizzle,
-            "reset": lambda f, r: self._connection(cluster.network.reset, r),
-            "supersede": lambda f, r: self._connection(cluster.network.supersede, r),
+            "reset": lambda f, r: cluster.network.reset(*r.choice(links(cluster.names))),
+            "supersede": lambda f, r: cluster.network.supersede(*r.choice(links(cluster.names))),
         }
         self._actions |= MachineFaults(self).actions | LimitChanges(self).actions
         damage = DamageFaults(self)
@@ -122,9 +123,6 @@ class Nemesis(FaultContext):
 
     # Processes.
 
-    def _leader(self) -> Server | None:
-        return self.cluster.leader
-
     def _minority(self, rng: Rng) -> list[Server]:
         """Choose a random minority of the largest possible size."""
         servers = self.cluster.servers
@@ -157,13 +155,6 @@ class Nemesis(FaultContext):
             self.after_fault(fault, server.start)
         return bool(hit)
 
-    def _power(self, servers: Iterable[Server], fault: Fault, rng: Rng) -> bool:
-        hit = [server for server in servers if server.actor is not None]
-        for server in hit:
-            server.lose_power(rng)
-            self.after_fault(fault, server.start)
-        return bool(hit)
-
     def _crash_at_step(self, fault: Fault, rng: Rng) -> bool | None:
         server = self.any_server(rng)
         if server.actor is None or server.has_step_fault:
@@ -189,12 +180,10 @@ class Nemesis(FaultContext):
 
     def _hand_over(self, _: Fault, __: Rng) -> bool:
         """Ask the leader to transfer the leadership, as an operator would."""
-        server = self._leader()
+        server = self.cluster.leader
         if server is None or server.actor is None:
             return False
-        self.cluster.world.at(
-            self.cluster.world.now, server.transfer_leadership, actor=server.actor
-        )
+        self.cluster.world.after(0, server.transfer_leadership, actor=server.actor)
         return True
 
     # Clients.
@@ -216,42 +205,20 @@ class Nemesis(FaultContext):
 
     def _slow_client(self, fault: Fault, rng: Rng) -> bool:
         slow, name = self.cluster.gateway.slow, rng.choice(self.cluster.clients).name
-
-        def put(delay: int) -> None:
-            slow[name] = delay
-
+        put = functools.partial(slow.__setitem__, name)
         self.override(fault.duration, ("slow-client", name), put, 1 + fault.duration // 4, 0)
         return True
 
     def _cut_client(self, fault: Fault, rng: Rng) -> bool:
-        cut = self.cluster.gateway.cut
         pair = rng.choice(self.cluster.clients).name, self.any_server(rng).name
-
-        def put(is_cut: bool) -> None:
-            (cut.add if is_cut else cut.discard)(pair)
-
-        self.override(fault.duration, ("cut-client", pair), put, True, False)
+        self.add_temporarily(fault.duration, self.cluster.gateway.cut, pair)
         return True
 
     # Links between nodes.
 
     def _block(self, blocked: Iterable[Link], fault: Fault) -> bool:
-        is_new = [self._block_link(link, fault.duration) for link in blocked]
+        is_new = [self.block_link(link, fault.duration) for link in blocked]
         return any(is_new)
-
-    def _block_link(self, link: Link, duration: int) -> bool:
-        """Block one direction of a link for `duration` nanoseconds, and return whether it was open before."""
-        network = self.cluster.network
-        is_new = not network.is_blocked(*link)
-
-        def put(is_blocked: bool) -> None:
-            if not is_blocked:
-                network.unblock(*link)
-            elif not network.is_blocked(*link):
-                network.block(*link)
-
-        self.override(duration, ("block", link), put, True, False)
-        return is_new
 
     def _between(self, one: Sequence[str], other: Sequence[str]) -> list[Link]:
         return [pair for a in one for b in other for pair in ((a, b), (b, a))]
@@ -273,9 +240,6 @@ class Nemesis(FaultContext):
         middle = len(names) // 2
         return self._block(self._between(names[:middle], names[middle + 1 :]), fault)
 
-    def _one_way(self, fault: Fault, rng: Rng) -> bool:
-        return self._block([rng.choice(links(self.cluster.names))], fault)
-
     def _ring(self, fault: Fault, rng: Rng) -> bool:
         """Connect each node only to its two neighbours in a ring.
 
@@ -288,7 +252,7 @@ class Nemesis(FaultContext):
         cut = cut or [(0, 1), (1, 0)]
         return self._block([(names[i], names[j]) for i, j in cut], fault)
 
-    def _slow_links(self, fault: Fault, rng: Rng) -> bool | None:
+    def _slow_links(self, fault: Fault, rng: Rng) -> None:
         """Delay each link with probability one half. The fault counts as fired when a message is delayed."""
         network = self.cluster.network
         for link in links(self.cluster.names):
@@ -296,18 +260,16 @@ class Nemesis(FaultContext):
                 put = functools.partial(network.delay, *link)
                 self.override(fault.duration, ("delay", link), put, 1 + fault.duration // 8, 0)
         self._wait_for_a_hit(fault, fault.duration)
-        return None
 
     def _disturb_messages(
         self, what: str, parts: tuple[float, float], fault: Fault, rng: Rng
-    ) -> bool | None:
+    ) -> None:
         """Duplicate, drop or corrupt (as `what` says) a fraction of the peer messages. The fraction is one of `parts`, at random.
 
         The fault is counted when it first affects a message.
         """
         self._wait_for_a_hit(fault, fault.duration)
         self._put_traffic(what, rng.choice(parts), fault.duration)
-        return None
 
     def _put_traffic(self, what: str, part: float, duration: int) -> None:
         put = functools.partial(setattr, self.cluster.network, what)
@@ -315,12 +277,10 @@ class Nemesis(FaultContext):
 
     def _lost_chunks(self, fault: Fault, rng: Rng) -> bool | None:
         """Keep a follower down until its peers compact their logs, and then drop chunks of the snapshot that it needs."""
-        leader = self._leader()
+        leader = self.cluster.leader
         followers = [s for s in self.cluster.servers if s.actor is not None and s is not leader]
         if leader is None or 2 * len(followers) <= len(self.cluster.servers):
-            return (
-                False  # the other nodes need a quorum to commit entries while the follower is down
-            )
+            return False  # the other nodes need a quorum while the follower is down
         server = rng.choice(followers)
         second = 1_000 * MILLISECOND * self.cluster.world.pace
         away = max(fault.duration // 2, second)
@@ -342,8 +302,5 @@ class Nemesis(FaultContext):
         is_new = not all(self.cluster.network.is_blocked(*link) for link in pairs)
         for place, link in enumerate(rng.sample(pairs, len(pairs))):
             end = fault.duration + place * step
-            self.after(begins[link], self._block_link, link, end - begins[link])
+            self.after(begins[link], self.block_link, link, end - begins[link])
         return is_new
-
-    def _connection(self, action: Callable[[str, str], bool], rng: Rng) -> bool:
-        return action(*rng.choice(links(self.cluster.names)))

@@ -5,7 +5,6 @@ A run with such a fault uses the product's default timeouts and size limits, and
 
 from __future__ import annotations
 
-import functools
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
@@ -15,10 +14,8 @@ from holdfast_jepsen.sim.membership import ChangingCluster
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.sim.nemesis.context import FaultContext
+    from holdfast_jepsen.sim.nemesis.context import Actions, FaultContext
     from holdfast_jepsen.sim.node.server import Server
 
 MOVE_STEP: Final = SECOND
@@ -39,14 +36,7 @@ class Outages:
     def __init__(self, context: FaultContext) -> None:
         self._context = context
         self._cluster = context.cluster
-
-    @property
-    def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
-        """Return a mapping from each kind of outage to the function that injects it.
-
-        Each function returns whether the outage had an effect, or None if that is only known and counted later.
-        """
-        return {
+        self.actions: Actions = {
             "slow-leader-disk": lambda f, r: self._slow(self._leader(), ONE_SLOW_DISK_MS, f, r),
             "slow-follower-disk": lambda f, r: self._slow(
                 self._follower(r), ONE_SLOW_DISK_MS, f, r
@@ -57,7 +47,7 @@ class Outages:
             "dying-leader-disk": lambda f, r: self._wear_out(self._leader(), f, r),
             "dying-disk": lambda f, r: self._wear_out([self._context.any_server(r)], f, r),
             "slowing-disks": self._slow_down_together,
-            "power-leader": self._power_off_leader,
+            "power-leader": lambda f, r: context.cut_power(self._leader(), f, r),
             "cut-leader-clients": self._cut_leader_from_clients,
             MOVE: self._move,
             **dict.fromkeys(PROXY_KINDS, self._count_proxy),
@@ -125,23 +115,11 @@ class Outages:
             server.hang_disk(min(self._cluster.world.now + fault.duration, self._context.ends_at))
         return bool(servers)
 
-    def _power_off_leader(self, fault: Fault, rng: Rng) -> bool:
-        leaders = self._leader()
-        for server in leaders:
-            server.lose_power(rng)
-            self._context.after_fault(fault, server.start)
-        return bool(leaders)
-
     def _cut_leader_from_clients(self, fault: Fault, _: Rng) -> bool:
         """Drop all packets from clients and the proxy to the leader. Its peers still reach it."""
         leaders, unreachable = self._leader(), self._cluster.gateway.unreachable
-
-        def put(name: str, is_cut: bool) -> None:
-            (unreachable.add if is_cut else unreachable.discard)(name)
-
         for server in leaders:
-            cut = functools.partial(put, server.name)
-            self._context.override(fault.duration, ("unreachable", server.name), cut, True, False)
+            self._context.add_temporarily(fault.duration, unreachable, server.name)
         return bool(leaders)
 
     def _count_proxy(self, fault: Fault, _: Rng) -> bool:

@@ -11,12 +11,13 @@ is then seen in the nodes' logs.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from holdfast_coordinator.raft.core.messages import Append
-from holdfast_jepsen.nemesis.schedule import PREMATURE_CHANGE, Fault
+from holdfast_jepsen.nemesis.schedule import PREMATURE_CHANGE
 from holdfast_jepsen.sim.membership import ChangingCluster
 from holdfast_jepsen.sim.nemesis.scripts import fill_log
 from holdfast_jepsen.sim.net.messages import links
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.raft.core.kernel import Kernel
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.sim.nemesis.context import FaultContext
+    from holdfast_jepsen.sim.nemesis.context import Actions, FaultContext
     from holdfast_jepsen.sim.nemesis.scripts import Script, ScriptRunner
     from holdfast_jepsen.sim.node.server import Server
 
@@ -47,12 +48,7 @@ class Steering:
         self._cluster = context.cluster
         self._network = context.cluster.network
         self._cut: set[tuple[str, str]] = set()
-        self._last_deliverable: Callable[[Server], int] = lambda _: 0
-
-    @property
-    def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
-        """Return a mapping from each kind of scripted Raft fault to the function that queues its sequence of faults."""
-        return {
+        self.actions: Actions = {
             "divergent-logs": lambda _, rng: self._submit(self._divergent_logs(rng)),
             "figure-8": lambda _, rng: self._submit(self._figure_8(rng)),
             "truncated-members": lambda _, rng: self._submit(self._truncated_members(rng)),
@@ -213,22 +209,20 @@ class Steering:
             self._network.unblock(*link)
         self._cut = cut
 
-    def _limit_appends(self, last_deliverable: Callable[[Server], int] | None) -> None:
-        """Stop delivering each leader's log entries beyond the index `last_deliverable(leader)`. Pass None to deliver all again."""
-        self._network.rewrite = None if last_deliverable is None else self._trim_appends
-        if last_deliverable is not None:
-            self._last_deliverable = last_deliverable
+    def _limit_appends(self, last: Callable[[Server], int] | None) -> None:
+        """Stop delivering each leader's log entries beyond the index `last(leader)`. Pass None to deliver all again."""
+        self._network.rewrite = last and partial(self._trim_appends, last)
 
-    def _trim_appends(self, sender: str, messages: Sequence[Any]) -> list[Any]:
+    def _trim_appends(
+        self, last: Callable[[Server], int], sender: str, messages: Sequence[Any]
+    ) -> list[Any]:
         """Return `messages` without the log entries beyond the index set by `_limit_appends`, as if those were still in transit."""
         kept = []
         for message in messages:
             if type(message) is not Append:
                 kept.append(message)
                 continue
-            room = (
-                self._last_deliverable(self._cluster.gateway.servers[sender]) - message.prev_index
-            )
+            room = last(self._cluster.gateway.servers[sender]) - message.prev_index
             if room >= 0:
                 kept.append(msgspec.structs.replace(message, entries=message.entries[:room]))
         return kept
@@ -274,14 +268,9 @@ def _members_index(server: Server) -> int:
     return kernel.latest_membership.index if (kernel := _kernel(server)) else 0
 
 
-def _log(server: Server) -> Any:
-    """Return a node's log entries as (command, index, term) tuples, or an empty sequence if the node is down."""
-    return () if server.engine is None else server.engine.journal or ()
-
-
 def _term_at(server: Server, index: int) -> int | None:
     """Return the term of a node's entry, or None if its log does not have that index."""
-    log = _log(server)
+    log: Any = server.engine and server.engine.journal  # of (command, index, term) tuples
     return log[index - log[0][1]][2] if log and log[0][1] <= index <= log[-1][1] else None
 
 

@@ -83,21 +83,6 @@ class CrashAt(DiskFault):
             super().before(step)
 
 
-def full_disk(on_fire: Callable[[], None]) -> DiskFault:
-    """Return a fault that fails every write with ENOSPC until it is removed."""
-    return DiskFault(WRITES, errno.ENOSPC, once=False, on_fire=on_fire)
-
-
-def failing_write(on_fire: Callable[[], None]) -> DiskFault:
-    """Return a fault that fails the next write with EIO."""
-    return DiskFault(("write",), errno.EIO, once=True, on_fire=on_fire)
-
-
-def failing_sync(on_fire: Callable[[], None]) -> DiskFault:
-    """Return a fault that fails the next sync with EIO, which loses the data that it should have persisted."""
-    return DiskFault(SYNCS, errno.EIO, once=True, on_fire=on_fire)
-
-
 def crash_before_operation(step: int, die: Callable[[], None]) -> DiskFault:
     """Return a fault that calls `die` before the `step`-th disk operation from now. `die` must raise `Crashed`."""
     return DiskFault(STEPS, errno.EIO, once=True, on_fire=die, successes_first=step - 1)
