@@ -123,7 +123,7 @@ def simulated_sockets() -> Iterator[None]:
             (problem_responses, "log_internal_error", _end_run_with_error),
         ):
             stack.enter_context(mock.patch.object(owner, name, value))
-        stack.enter_context(_hashing_in_order_of_use())
+        _hash_in_order_of_use(stack)
         yield
 
 
@@ -155,8 +155,7 @@ def _end_run_with_error(error: BaseException | None, **request: str) -> None:
     asyncio.get_running_loop().call_soon(fail)
 
 
-@contextlib.contextmanager
-def _hashing_in_order_of_use() -> Iterator[None]:
+def _hash_in_order_of_use(stack: contextlib.ExitStack) -> None:
     """Make the product's connection objects hash by order of first use, not by address, so that set order is deterministic."""
     serials: dict[int, tuple[int, object]] = {}
 
@@ -170,12 +169,6 @@ def _hashing_in_order_of_use() -> Iterator[None]:
         for each in vars(module).values()
         if type(each) is type and each.__module__ == name
     ]
-    classes = [each for each in classes if each.__hash__ is object.__hash__]
-    for each in classes:
-        each.__hash__ = get_serial
-    try:
-        yield
-    finally:
-        for each in classes:
-            del each.__hash__
-        serials.clear()
+    stack.callback(serials.clear)
+    for each in [each for each in classes if each.__hash__ is object.__hash__]:
+        stack.enter_context(mock.patch.object(each, "__hash__", get_serial))

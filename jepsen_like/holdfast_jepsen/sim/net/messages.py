@@ -128,10 +128,12 @@ class Network:
             return
         self._blocked.discard((sender, receiver))
         self._record_disturbance(_pair(sender, receiver))
-        connection = self._connections.get(_pair(sender, receiver))
-        if connection is not None:
+        self._send_stalled(sender, receiver)
+
+    def _send_stalled(self, sender: str, receiver: str) -> None:
+        if (connection := self._connections.get(_pair(sender, receiver))) is not None:
             for kind, content in connection.stalled.pop(receiver, []):
-                self._deliver_later(connection, sender, receiver, kind, content, 0)
+                self._deliver_later(sender, receiver, kind, content, 0)
 
     def heal(self) -> None:
         """Unblock all links, and end all delays and message faults."""
@@ -147,8 +149,14 @@ class Network:
     def is_healthy_since(self, one: str, other: str, instant: int) -> bool:
         """Return whether two nodes have stayed on the same connection since time `instant`, with no network fault between them."""
         pair = _pair(one, other)
-        is_open = not (pair in self._blocked or (pair[1], pair[0]) in self._blocked)
-        return pair in self._connections and is_open and self._disturbed.get(pair, 0) <= instant
+        is_calm = self._is_open(pair) and self._disturbed.get(pair, 0) <= instant
+        return is_calm and self._has_one_connection(pair)
+
+    def _has_one_connection(self, pair: tuple[str, str]) -> bool:
+        return pair in self._connections
+
+    def _is_open(self, pair: tuple[str, str]) -> bool:
+        return pair not in self._blocked and pair[::-1] not in self._blocked
 
     def is_cut_since(self, one: str, other: str, instant: int) -> bool:
         """Return whether both directions between two nodes have been blocked since `instant`."""
@@ -176,8 +184,7 @@ class Network:
         connection = self._connections.pop(pair, None)
         if connection is None:
             return False
-        for name in pair:
-            self._notify_disconnected(name, pair, connection.epoch)
+        self._notify_disconnected(pair, connection.epoch)
         self._redial(pair)
         return True
 
@@ -198,15 +205,12 @@ class Network:
         for pair in sorted(self._connections):
             if name not in pair:
                 continue
-            connection = self._connections[pair]
             if silently:
-                self.world.after(self._silence, self._break, pair, connection.epoch)
-                connection.arrivals.clear()
-                connection.stalled.clear()
+                epoch = self._connections.pop(pair).epoch
+                self.world.after(self._silence, self._break, pair, epoch)
+                self._redial(pair)
             else:
-                self._break(pair, connection.epoch)
-            if self._connections.get(pair) is connection:
-                self._drop_and_redial(pair)
+                self.reset(*pair)
 
     def on_process_stalled(self, name: str, duration: int) -> None:
         """Schedule the timeout of a stalled node's connections, if the stall's `duration` exceeds `SILENCE_TIMEOUT_NS`."""
@@ -244,7 +248,7 @@ class Network:
         if (sender, receiver) in self._blocked:
             connection.stalled.setdefault(receiver, []).append((kind, content))
         else:
-            self._deliver_later(connection, sender, receiver, kind, content, after)
+            self._deliver_later(sender, receiver, kind, content, after)
         return True
 
     def draw_latency(self) -> int:
@@ -254,30 +258,23 @@ class Network:
     # Delivery and connection management.
 
     def _without_chunks(self, content: list[Any]) -> list[Any]:
-        left = [m for m in content if not (_is_chunk(m) and self._rng.chance(self.lost_chunks))]
+        chance, share = self._rng.chance, self.lost_chunks
+        left = [m for m in content if not (isinstance(m, SnapshotChunk) and chance(share))]
         if len(left) < len(content):
             self.on_fault_hit("lost-chunks")
         return left
 
     def _deliver_later(
-        self,
-        connection: _Connection,
-        sender: str,
-        receiver: str,
-        kind: str,
-        content: Any,
-        after: int,
+        self, sender: str, receiver: str, kind: str, content: Any, after: int
     ) -> None:
+        connection = self._connections[_pair(sender, receiver)]
         at = expected = self.world.now + after + self.draw_latency()
         if self._delays and (delay := self._delays.get((sender, receiver), 0)):
             self.on_fault_hit("slow-links")
             at, expected = at + self._rng.below(delay), 0
-        if self.votes_late_by and content and type(content[0]) in ELECTION_MESSAGES:
-            at += (
-                self._rng.below(self.votes_late_by)
-                if self._rng.chance(LATE_VOTE_PROBABILITY)
-                else 0
-            )
+        may_be_late = self.votes_late_by and content and type(content[0]) in ELECTION_MESSAGES
+        if may_be_late and self._rng.chance(LATE_VOTE_PROBABILITY):
+            at += self._rng.below(self.votes_late_by)
         while self.losses and self._rng.chance(self.losses):
             self.on_fault_hit("losses")
             at += RETRANSMISSION_NS * self.world.pace
@@ -293,29 +290,22 @@ class Network:
             at += self.draw_latency()
             put(at, end.on_delivery, sender, epoch, kind, content, actor=end.actor)
 
-    def _notify_disconnected(self, name: str, pair: tuple[str, str], epoch: int) -> None:
-        end = self._ends[name]
-        if end.actor is not None:
-            other = pair[0] if name == pair[1] else pair[1]
-            self.world.after(
-                self.draw_latency(), end.on_disconnected, other, epoch, actor=end.actor
-            )
+    def _notify_disconnected(self, pair: tuple[str, str], epoch: int) -> None:
+        for name, other in (pair, pair[::-1]):
+            if (end := self._ends[name]).actor is not None:
+                latency = self.draw_latency()
+                self.world.after(latency, end.on_disconnected, other, epoch, actor=end.actor)
 
     def _break(self, pair: tuple[str, str], epoch: int) -> None:
         connection = self._connections.get(pair)
         if connection is not None and connection.epoch == epoch:
             self.reset(*pair)
         else:
-            for name in pair:  # An end may have missed the newer connection.
-                self._notify_disconnected(name, pair, epoch)
+            self._notify_disconnected(pair, epoch)  # an end may have missed the newer connection
 
     def _break_if_blocked(self, sender: str, receiver: str, epoch: int) -> None:
         if (sender, receiver) in self._blocked:
             self._break(_pair(sender, receiver), epoch)
-
-    def _drop_and_redial(self, pair: tuple[str, str]) -> None:
-        del self._connections[pair]
-        self._redial(pair)
 
     def _redial(self, pair: tuple[str, str]) -> None:
         delay = self._rng.between(*REDIAL_DELAY_NS) * self.world.pace
@@ -325,9 +315,8 @@ class Network:
         if pair in self._connections:
             return
         ends = [self._ends[name].actor for name in pair]
-        is_open = not (pair in self._blocked or (pair[1], pair[0]) in self._blocked)
         is_up = all(actor is not None and not actor.is_paused for actor in ends)
-        if is_open and is_up and self.handshake(*pair):
+        if self._is_open(pair) and is_up and self.handshake(*pair):
             self._connect(pair)
         else:
             self._redial(pair)
@@ -343,10 +332,6 @@ class Network:
             end = self._ends[name]
             connection.arrivals[name] = at
             self.world.at(at, end.on_connected, other, self._epoch, actor=end.actor)
-
-
-def _is_chunk(message: Any) -> bool:
-    return isinstance(message, SnapshotChunk)
 
 
 def _pair(one: str, other: str) -> tuple[str, str]:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from holdfast_jepsen.sim.net import codec
 from holdfast_jepsen.sim.net.messages import RETRANSMISSION_NS, Network, _pair
+from holdfast_jepsen.sim.net.tcp import ConnectionEnd, finish_connecting
 from holdfast_jepsen.sim.world import Actor, World
 from holdfast_jepsen.units import SECOND
 
@@ -52,16 +53,27 @@ class StreamProcess(Actor):
     async def create_server(self, factory: Factory, host: str, port: int, **_: Any) -> Listener:
         """Listen for connections to `host`, like asyncio's `create_server`. The port is ignored."""
         del port
-        return self.streams.listen(host, Listener(self, factory))
+        listener = self.streams.listeners[host] = Listener(self, factory)
+        return listener
 
     async def create_connection(self, factory: Factory, host: str, port: int) -> Any:
         """Connect to `host` and return the transport and protocol, like asyncio's `create_connection`. The port is ignored.
 
+        On a blocked link the call never returns, so the caller must set a timeout.
+
         Raises:
-            OSError: The connection is refused.
+            ConnectionRefusedError: No process listens on the host.
+            ConnectionResetError: The host closed the connection before this call could return it.
         """
         del port
-        return await self.streams.dial(self, factory, host)
+        answer: asyncio.Future[StreamEnd | None] = self.create_future()
+        self.world.after(self.streams.draw_latency(), self.streams._receive_syn, self, host, answer)
+        if (half := await answer) is None:
+            raise ConnectionRefusedError(f"{host} does not listen")
+        if not half.is_open:  # no protocol was there to be told
+            raise ConnectionResetError(f"{host} has reset the connection")
+        _attach_protocol(factory, half)
+        return half, half.protocol
 
 
 class Listener:
@@ -79,17 +91,13 @@ class Listener:
         """Return immediately, because `close` takes effect at once."""
 
 
-class StreamEnd(asyncio.Transport):
+class StreamEnd(ConnectionEnd):
     """One end of a simulated byte stream between two nodes, as an asyncio transport."""
 
     def __init__(self, network: StreamNetwork, process: StreamProcess, peer: str) -> None:
-        super().__init__()
+        super().__init__(process, peer)
         self.network = network
-        self.process = process
-        self.peer = peer
         self.other: StreamEnd
-        self.protocol: Any = None
-        self.is_open = True
         self.arrives_at = 0
         """The arrival time of the last chunk sent. Later chunks must not overtake it."""
         self.bytes_in_flight = 0
@@ -117,14 +125,6 @@ class StreamEnd(asyncio.Transport):
         """Return the number of bytes in flight that exceed the kernel's send buffer."""
         return max(0, self.bytes_in_flight - SEND_BUFFER_BYTES)
 
-    def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Return the peer's address for `peername`, and `default` for any other name."""
-        return (self.peer, 1) if name == "peername" else default
-
-    def is_closing(self) -> bool:
-        """Return whether this end is closed."""
-        return not self.is_open
-
     def write(self, data: Any) -> None:
         """Send data to the peer, and pause the protocol if the write buffer exceeds its high-water mark."""
         if not self.is_open or not data:
@@ -149,13 +149,6 @@ class StreamEnd(asyncio.Transport):
     close = abort
 
     # Network events.
-
-    def report_loss(self, error: OSError | None) -> None:
-        """Mark this end as closed, and call the protocol's `connection_lost` at most once."""
-        self.is_open = False
-        protocol, self.protocol = self.protocol, None
-        if protocol is not None:
-            protocol.connection_lost(error)
 
     def receive(self, data: bytes | None) -> None:
         """Deliver received bytes to the protocol, or the end of the stream if `data` is None."""
@@ -190,38 +183,12 @@ class StreamNetwork(Network):
         """Attach a machine to the network. Its process opens its own connections."""
         self._ends[end.name] = end
 
-    def listen(self, host: str, listener: Listener) -> Listener:
-        """Register and return the listener of a host, which has only one port."""
-        self.listeners[host] = listener
-        return listener
-
-    async def dial(self, process: StreamProcess, factory: Factory, host: str) -> Any:
-        """Connect to `host`, and return the transport and protocol.
-
-        On a blocked link the call never returns, so the caller must set a timeout.
-
-        Raises:
-            ConnectionRefusedError: No process listens on the host.
-            ConnectionResetError: The host closed the connection before this call could return it.
-        """
-        answer: asyncio.Future[StreamEnd | None] = process.create_future()
-        self.world.after(self.draw_latency(), self._receive_syn, process, host, answer)
-        accepted = await answer
-        if accepted is None:
-            raise ConnectionRefusedError(f"{host} does not listen")
-        if not accepted.other.is_open:  # no protocol was there to be told
-            raise ConnectionResetError(f"{host} has reset the connection")
-        protocol = accepted.other.protocol = factory()
-        protocol.connection_made(accepted.other)
-        return accepted.other, protocol
-
     def _receive_syn(
         self, process: StreamProcess, host: str, answer: asyncio.Future[StreamEnd | None]
     ) -> None:
-        pair = process.name, host
         if process.is_dead or answer.done():
             return
-        if pair in self._blocked or pair[::-1] in self._blocked or host not in self._ends:
+        if not self._is_open((process.name, host)) or host not in self._ends:
             self.world.after(
                 RETRANSMISSION_NS * self.world.pace, self._receive_syn, process, host, answer
             )
@@ -230,18 +197,16 @@ class StreamNetwork(Network):
         accepted = None
         if listener is not None and not listener.process.is_dead:
             accepted = self._create_stream(process, listener)
-        self.world.after(self.draw_latency(), _finish_dialing, answer, accepted, actor=process)
+        self.world.after(self.draw_latency(), finish_connecting, answer, accepted, actor=process)
 
     def _create_stream(self, dialer: StreamProcess, listener: Listener) -> StreamEnd:
-        near, far = (
-            StreamEnd(self, dialer, listener.process.name),
-            StreamEnd(self, listener.process, dialer.name),
-        )
+        near = StreamEnd(self, dialer, listener.process.name)
+        far = StreamEnd(self, listener.process, dialer.name)
         near.other, far.other = far, near
         self._stream_ends += [near, far]
         self._record_disturbance(near.pair)
-        self.world.at(self.world.now, _accept, listener, far, actor=listener.process)
-        return far
+        self.world.after(0, _attach_protocol, listener.factory, far, actor=listener.process)
+        return near
 
     # Traffic.
 
@@ -310,12 +275,7 @@ class StreamNetwork(Network):
 
     # Faults.
 
-    def unblock(self, sender: str, receiver: str) -> None:
-        """Reopen the direction from `sender` to `receiver`, and deliver its stalled data in order."""
-        if (sender, receiver) not in self._blocked:
-            return
-        self._blocked.discard((sender, receiver))
-        self._record_disturbance(_pair(sender, receiver))
+    def _send_stalled(self, sender: str, receiver: str) -> None:
         for half in [each for each in self._stream_ends if each.process.name == sender]:
             if half.peer == receiver:
                 stalled, half.stalled = half.stalled, []
@@ -325,6 +285,9 @@ class StreamNetwork(Network):
     def _ends_between(self, one: str, other: str) -> list[StreamEnd]:
         pair = _pair(one, other)
         return [each for each in self._stream_ends if each.pair == pair]
+
+    def _has_one_connection(self, pair: tuple[str, str]) -> bool:
+        return len(self._ends_between(*pair)) == 2
 
     def reset(self, one: str, other: str) -> bool:
         """Reset every connection between two nodes at both ends, and return whether there was one."""
@@ -362,24 +325,7 @@ class StreamNetwork(Network):
             for half in [each for each in self._stream_ends if each.process.name == name]:
                 self._record_disturbance(half.pair, self.world.now + duration)
 
-    def is_healthy_since(self, one: str, other: str, instant: int) -> bool:
-        """Return whether two nodes have exactly one connection, and no fault has affected their link since time `instant`."""
-        pair = _pair(one, other)
-        is_open = not (pair in self._blocked or pair[::-1] in self._blocked)
-        return (
-            is_open
-            and self._disturbed.get(pair, 0) <= instant
-            and len(self._ends_between(*pair)) == 2
-        )
 
-
-def _accept(listener: Listener, half: StreamEnd) -> None:
-    half.protocol = listener.factory()
+def _attach_protocol(factory: Factory, half: StreamEnd) -> None:
+    half.protocol = factory()
     half.protocol.connection_made(half)
-
-
-def _finish_dialing(answer: asyncio.Future[StreamEnd | None], accepted: StreamEnd | None) -> None:
-    if not answer.done():
-        answer.set_result(accepted)
-    elif accepted is not None:
-        accepted.other.abort()  # The dialer has given up.

@@ -44,18 +44,36 @@ class Listener:
             self.on_accepted(self.backlog.popleft())
 
 
-class Socket(asyncio.Transport):
+class ConnectionEnd(asyncio.Transport):
+    """One end of a simulated connection, which `process` has to the host `peer`."""
+
+    def __init__(self, process: Actor, peer: str) -> None:
+        super().__init__({"peername": (peer, 1)})
+        self.process = process
+        self.peer = peer
+        self.protocol: Any = None
+        self.is_open = True
+
+    def is_closing(self) -> bool:
+        """Return whether this end is closing or closed."""
+        return not self.is_open
+
+    def report_loss(self, error: OSError | None) -> None:
+        """Mark this end as closed, and call the protocol's `connection_lost` at most once."""
+        self.is_open = False
+        protocol, self.protocol = self.protocol, None
+        if protocol is not None:
+            protocol.connection_lost(error)
+
+
+class Socket(ConnectionEnd):
     """One end of a simulated TCP connection, as an asyncio transport whose send buffer never fills."""
 
     def __init__(self, network: TcpNetwork, process: Actor, peer: str) -> None:
-        super().__init__()
-        self.process = process
-        self.peer = peer
+        super().__init__(process, peer)
         self.other: Socket
         self._network = network
         self._world = network.world
-        self._protocol: Any = None
-        self._is_closing = False
         self._is_shut_down = False
         """Whether the kernel has forgotten the connection."""
         self._is_reading = True
@@ -68,7 +86,7 @@ class Socket(asyncio.Transport):
 
     def attach(self, protocol: asyncio.BaseProtocol) -> None:
         """Start delivering the connection's events to a protocol."""
-        self._protocol = protocol
+        self.protocol = protocol
         protocol.connection_made(self)
         self.resume_reading()
 
@@ -76,29 +94,21 @@ class Socket(asyncio.Transport):
 
     def write(self, data: Any) -> None:
         """Send data to the peer, unless the socket is closing."""
-        if data and not self._is_closing:
+        if data and self.is_open:
             self._send(bytes(data))
 
     def close(self) -> None:
         """Send the end of the stream, and schedule the protocol's `connection_lost`."""
-        if not self._is_closing:
-            self._is_closing = True
+        if self.is_open:
+            self.is_open = False
             self._send(END_OF_STREAM)
-            self.process.call_soon(self._report_loss, None)
+            self.process.call_soon(self.report_loss, None)
 
     abort = close
-
-    def is_closing(self) -> bool:
-        """Return whether the socket is closing or closed."""
-        return self._is_closing
 
     def get_write_buffer_size(self) -> int:
         """Return 0, because the send buffer never fills."""
         return 0
-
-    def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Return the peer's address for `peername`, and `default` for any other name."""
-        return (self.peer, 1) if name == "peername" else default
 
     def pause_reading(self) -> None:
         """Stop delivering received data to the protocol."""
@@ -177,22 +187,16 @@ class Socket(asyncio.Transport):
     # The process.
 
     def _deliver(self) -> None:
-        if self._protocol is None:
+        if self.protocol is None:
             return
-        while self._received and self._is_reading and not self._is_closing:
+        while self._received and self._is_reading and self.is_open:
             event = self._received.popleft()
             if isinstance(event, OSError):
-                self._report_loss(event)
+                self.report_loss(event)
             elif event != END_OF_STREAM:
-                self._protocol.data_received(event)
-            elif not self._protocol.eof_received():
+                self.protocol.data_received(event)
+            elif not self.protocol.eof_received():
                 self.close()
-
-    def _report_loss(self, error: OSError | None) -> None:
-        self._is_closing = True
-        protocol, self._protocol = self._protocol, None
-        if protocol is not None:
-            protocol.connection_lost(error)
 
 
 class TcpNetwork:
@@ -269,10 +273,11 @@ class TcpNetwork:
             (listener.intercept or listener.backlog.append)(far)
             self.world.at(self.world.now, listener.accept_all, actor=listener.process)
         latency = self.draw_latency_to(process.name)
-        self.world.after(latency, _finish_connecting, connected, near, actor=process)
+        self.world.after(latency, finish_connecting, connected, near, actor=process)
 
 
-def _finish_connecting(connected: asyncio.Future[Socket | None], socket: Socket | None) -> None:
+def finish_connecting(connected: asyncio.Future[Any], socket: ConnectionEnd | None) -> None:
+    """Give the dialer its socket, or None for a refusal. Close the socket if the dialer has given up."""
     if not connected.done():
         connected.set_result(socket)
     elif socket is not None:
