@@ -7,6 +7,7 @@ node's behaviour. It observes one node; the checker compares the nodes with each
 from __future__ import annotations
 
 import math
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from holdfast.table.event_log import EventRecord, compute_block_hash
@@ -38,6 +39,9 @@ on the first node that reaches a hashed index, because the other nodes must have
 class ObservedHost:
     """A `raft.ports.Host` and `RepairableHost` that forwards to a node and reports each applied entry to the invariant checker."""
 
+    wants_snapshot = property(attrgetter("_node.wants_snapshot"))
+    has_waiting_callers = property(attrgetter("_node.has_waiting_callers"))
+
     def __init__(self, invariants: RaftInvariants, server: Machine, node: Node) -> None:
         self._invariants = invariants
         self._server = server
@@ -63,19 +67,9 @@ class ObservedHost:
         self.on_attachment_damaged = node.on_attachment_damaged
         self.wait_between_entries = node.wait_between_entries
 
-    @property
-    def wants_snapshot(self) -> bool:
-        """Whether the node wants a snapshot before it is due."""
-        return self._node.wants_snapshot
-
     def capture(self) -> tuple[bytes, object]:
         """Return the node's state with all its records, because its disk has no subdirectories for a record store."""
         return self._node.machine.snapshot(), None
-
-    @property
-    def has_waiting_callers(self) -> bool:
-        """Whether a caller at the node waits for a log entry."""
-        return self._node.has_waiting_callers
 
     def apply(self, index: int, term: int, payload: bytes) -> Collection[str] | PartlyAppliedMarker:
         """Apply a committed entry to the node, and check that it is not applied twice.
@@ -194,19 +188,12 @@ class ObservedStoreHost(ObservedHost):
     Each time the node switches to the database of a newer snapshot, this wrapper checks that the records are consistent.
     """
 
+    unstored_percent = property(attrgetter("_node.unstored_percent"))
+    unstored_bytes = property(attrgetter("_node.unstored_bytes"))
+
     def capture(self) -> tuple[bytes, object]:
         """Return the node's state and the update of its record store."""
         return self._node.capture()
-
-    @property
-    def unstored_percent(self) -> int:
-        """Return how near the node's changed records are to making a snapshot due."""
-        return self._node.unstored_percent
-
-    @property
-    def unstored_bytes(self) -> int:
-        """Return the bytes of memory used by the node's records and events that are not yet in its record store."""
-        return self._node.unstored_bytes
 
     def use_attachments(self, directory: Path) -> None:
         """Switch the node to the snapshot's record database in `directory`, and schedule a consistency check of the records.

@@ -35,6 +35,9 @@ class ObservedJournal(Journal):
         self._rewrite_vote, files._rewrite_vote = files._rewrite_vote, self._rewrite_checked_vote
         self._check_durable(0)
 
+    def _report(self, what: str) -> None:
+        self._invariants.report_violation(f"{self._server.name} {what}")
+
     def add(self, command: bytes, idx: int, term: int) -> None:
         """Append an entry to the log, and report it to the invariant checker. An injected crash may come before or after."""
         self._server.pass_crash_point("before append")
@@ -58,15 +61,9 @@ class ObservedJournal(Journal):
     def clear(self) -> None:
         """Discard the log. Report a violation if it holds the newest snapshot's last entry, because Raft must then keep it."""
         store = None if self._server.engine is None else self._server.engine.store
-        if (
-            len(self)
-            and store
-            and (newest := store.newest)
-            and has_entry(self, newest.index, newest.term)
-        ):
-            self._invariants.report_violation(
-                f"{self._server.name} discards a log that continues the snapshot of entry {newest.index}"
-            )
+        newest = store.newest if store else None
+        if len(self) and newest and has_entry(self, newest.index, newest.term):
+            self._report(f"discards a log that continues the snapshot of entry {newest.index}")
         super().clear()
 
     def deleteEntriesTo(self, entryTo: int) -> None:
@@ -78,9 +75,7 @@ class ObservedJournal(Journal):
         """Start a write, and report a violation if the journal then has no write for a changed term or vote."""
         super().start_write(in_place=in_place)
         if self.write_in_flight is None and (self._term, self._vote) != self.files.vote:
-            self._invariants.report_violation(
-                f"{self._server.name} has synced without writing its vote in term {self._term}"
-            )
+            self._report(f"has synced without writing its vote in term {self._term}")
 
     def finish_write(self, *, waits: bool = False) -> JournalWrite | None:
         """Count a write that has ended, and report a violation if it counts for an entry that it has not stored."""
@@ -90,9 +85,7 @@ class ObservedJournal(Journal):
                 self, index, self._stored_terms[index]
             )
             if not is_stored:
-                self._invariants.report_violation(
-                    f"{self._server.name} takes entry {index} for durable, and has written another"
-                )
+                self._report(f"takes entry {index} for durable, and has written another")
         return write
 
     def _rewrite_checked_vote(self) -> None:
@@ -100,7 +93,7 @@ class ObservedJournal(Journal):
         stored = VoteFile(self.files._files.open(VOTE_FILE), self.files._directory_id)
         stored._load(VOTE_FILE)
         if (stored.term, stored.voted_for) != self.files.vote:
-            self._invariants.report_violation(f"{self._server.name} has rewritten another vote")
+            self._report("has rewritten another vote")
 
     def _write_checked(self, change: JournalChange) -> None:
         server, files = self._server, self.files
@@ -124,8 +117,8 @@ class ObservedJournal(Journal):
         _, safe_names = self._directory_entries
         newest = max(map(parse_snapshot_index, safe_names))
         if first > max(1, newest) and not self._server.has_store_damage:
-            self._invariants.report_violation(
-                f"{self._server.name} writes a log from entry {first}, and no durable snapshot reaches that far"
+            self._report(
+                f"writes a log from entry {first}, and no durable snapshot reaches that far"
             )
 
     def _check_durable(self, begin: int) -> None:

@@ -8,6 +8,7 @@ node draws a random id. The harness therefore knows a lock's owner even if the r
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 from holdfast.table.redis.redis_keys import SESSION_PREFIX
@@ -29,14 +30,6 @@ REQUEST_PREFIX: bytes = b"*"
 """The first byte of a Redis request, which distinguishes it from JSON and from stream frames."""
 SET_VALUE_INDEX = 2
 """The position of the value in a SET command, the only command that creates a session."""
-
-
-class _NoMetrics:
-    def now(self) -> float:
-        return 0.0
-
-    def observe_acquire(self, outcome: str, seconds: float) -> None:
-        pass
 
 
 def session_of(value: str) -> str:
@@ -78,7 +71,8 @@ def create_services(
     node: Node, new_session: Callable[[], str], unix_ms: int = 0
 ) -> SharedRequestServices:
     """Create the services that the Redis connections of a node share, without metrics or rate limits."""
-    metrics, no_rates = cast("Any", _NoMetrics()), cast("Any", None)
+    metrics: Any = SimpleNamespace(now=lambda: 0.0, observe_acquire=lambda outcome, seconds: None)
+    no_rates: Any = None
     services = SharedRequestServices(
         node, metrics, no_rates, DatabaseMode(node, None), new_session, lambda: unix_ms
     )

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 from functools import partial
 from operator import attrgetter
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 from unittest import mock
 
@@ -34,7 +35,7 @@ from holdfast_jepsen.sim.node.simulated_writer import SimulatedWriter
 from holdfast_jepsen.sim.node.stores import read_whole_state
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from holdfast_coordinator.raft.core.messages import Message
     from holdfast_coordinator.raft.membership.configuration import Member
@@ -88,37 +89,17 @@ class StreamEngine(Engine):
             self._transport_rng.bits().to_bytes(8, "little") for _ in range(size // 8 + 1)
         )[:size]
 
-    # The components that the simulator inspects.
+    # The components that the simulator inspects, as `interfaces.Engine` describes them.
 
     term = property(attrgetter("status.term"))
     last_index = property(attrgetter("status.last_index"))
     commit_index = property(attrgetter("status.commit_index"))
     applied_index = property(attrgetter("status.applied_index"))
-
-    @property
-    def kernel(self) -> Any:
-        """Return the product's Raft state machine (elections and replication), or None before the engine has started."""
-        return self._resources.kernel
-
-    @property
-    def journal(self) -> Any:
-        """Return the on-disk Raft log, or None before the engine has started."""
-        return self._resources.journal
-
-    @property
-    def store(self) -> Any:
-        """Return the snapshot store, or None before the engine has started."""
-        return self._resources.snapshots
-
-    @property
-    def compactor(self) -> Any:
-        """Return the compactor, or None if the node takes no snapshots."""
-        return self._resources.compactor
-
-    @property
-    def peer_registry(self) -> Any:
-        """Return the node's record of which data directory id each peer has, or None before the engine has started."""
-        return self._resources.registry
+    kernel = property(attrgetter("_resources.kernel"))
+    journal = property(attrgetter("_resources.journal"))
+    store = property(attrgetter("_resources.snapshots"))
+    compactor = property(attrgetter("_resources.compactor"))
+    peer_registry = property(attrgetter("_resources.registry"))
 
     # Startup, failure and instrumentation.
 
@@ -131,33 +112,29 @@ class StreamEngine(Engine):
         if self.server.settings.store is None:
             self._resources.scrubber = None  # see `sim.node.scrub`
         network = cast("Any", self._resources.network)
-        network.receiver = _CheckingReceiver(network.receiver, self.server)
+        self._receive_messages = network.receiver.on_messages
+        network.receiver.on_messages = self._receive_checked_messages
         self._send_messages = network.send_messages
         network.send_messages = self._send_checked_messages
 
-    @contextlib.contextmanager
-    def _patch_resources(self) -> Iterator[None]:
+    def _patch_resources(self) -> contextlib.AbstractContextManager[object]:
         server = self.server
-
-        class Directories:
-            open = partial(DataDirectory.open, disk=server.file_system, new_id=server.new_id)
-
+        open_directory = partial(DataDirectory.open, disk=server.file_system, new_id=server.new_id)
         journal = partial(
             ObservedJournal,
             server=server,
             segment_bytes=SEGMENT_BYTES,
             reserve_bytes=RESERVE_BYTES,
         )
-        with mock.patch.multiple(
+        return mock.patch.multiple(
             resources,
-            DataDirectory=Directories,
+            DataDirectory=SimpleNamespace(open=open_directory),
             Journal=journal,
             WriterThread=partial(SimulatedWriter, server=server),
             RollbackGuard=partial(ObservedGuard, server=server),
             Compactor=InlineCompactor,
             Kernel=server.settings.kernel_class,
-        ):
-            yield
+        )
 
     async def _close(self) -> None:
         """Close the engine's resources, unless the process has died and so cannot close anything."""
@@ -192,6 +169,19 @@ class StreamEngine(Engine):
             self._send_messages(peer, messages)
             server.pass_crash_point("after send")
 
+    def _receive_checked_messages(self, peer: str, messages: Sequence[Message]) -> None:
+        """Check that the received Raft messages are the next ones that the peer sent, and pass them to the Raft engine."""
+        server = self.server
+        if (half := self.stream_to(peer)) is not None:
+            sent = half.other.messages_in_flight
+            if list(messages) != [sent.popleft() for _ in messages if sent]:
+                server.invariants.report_violation(
+                    f"{server.name} hears {messages} from {peer}, which has said something else"
+                )
+        server.witness.on_messages(peer, messages)
+        self._receive_messages(peer, messages)
+        server.invariants.after_event(server)
+
     def begin_snapshot(self) -> None:
         """Start a snapshot of the applied state and compact the log, if compaction is enabled."""
         self._start_admin_request(self.admin.take_snapshot)
@@ -207,10 +197,8 @@ class StreamEngine(Engine):
         for message in messages:
             if type(message) is not Append or not message.entries or not self.is_leader:
                 continue
-            last, known = (
-                message.prev_index + len(message.entries),
-                self.status.match_index.get(peer, 0),
-            )
+            last = message.prev_index + len(message.entries)
+            known = self.status.match_index.get(peer, 0)
             if last <= known:
                 self.server.invariants.report_violation(
                     f"{self.node} sends entry {last} to {peer}, which has acknowledged {known}"
@@ -264,29 +252,3 @@ class StreamEngine(Engine):
             reader.close()  # whoever downloads a backup verifies it
             return None
         return reader.info.index, read_whole_state(reader, self.server.settings.limits)
-
-
-class _CheckingReceiver:
-    """A wrapper of the transport's receiver that checks the invariants after each batch of Raft messages."""
-
-    def __init__(self, inner: Any, server: Server) -> None:
-        self._inner = inner
-        self._server = server
-        self.on_connected = inner.on_connected
-        self.on_disconnected = inner.on_disconnected
-        self.on_payloads = inner.on_payloads
-        self.on_send_buffer_full = inner.on_send_buffer_full
-        self.on_send_buffer_drained = inner.on_send_buffer_drained
-
-    def on_messages(self, peer: str, messages: Sequence[Message]) -> None:
-        """Check that the received Raft messages are the next ones that the peer sent, and pass them to the Raft engine."""
-        half = cast("StreamEngine", self._server.engine).stream_to(peer)
-        if half is not None:
-            sent = half.other.messages_in_flight
-            if list(messages) != [sent.popleft() for _ in messages if sent]:
-                self._server.invariants.report_violation(
-                    f"{self._server.name} hears {messages} from {peer}, which has said something else"
-                )
-        self._server.witness.on_messages(peer, messages)
-        self._inner.on_messages(peer, messages)
-        self._server.invariants.after_event(self._server)
