@@ -29,7 +29,7 @@ from holdfast_jepsen.sim.net.gateway import CONNECTION_REFUSED
 from holdfast_jepsen.sim.net.http_stack import ClientProcess
 from holdfast_jepsen.sim.node import redis_adapter
 from holdfast_jepsen.sim.node.http_adapter import CALL_ID, encode_plain_request
-from holdfast_jepsen.sim.world import Actor
+from holdfast_jepsen.sim.world import Actor, resolve
 from holdfast_jepsen.units import SECOND
 from holdfast_jepsen.workload.catalog import PLAIN_HTTP
 from holdfast_jepsen.workload.client import Client
@@ -54,6 +54,8 @@ STREAM_CLIENT_SHARE = 0.75
 """The share of the clients on simulated sockets that use the stream. The others use plain HTTP."""
 PROBE = b""
 """A request that a node refuses at once, without a log entry."""
+_TIMED_OUT = object()
+"""The result that marks a request's future as timed out."""
 REQUEST_DURATION_FIELDS = ("ttl_ms", "wait_ms", "retain_ms", "delay_ms")
 RESPONSE_DURATION_FIELDS = ("ttl_ms", "remaining_ms", "retry_after_ms", "doubt_first_age_ms")
 
@@ -105,27 +107,21 @@ class SimTransport:
             for name, value in request_fields(request).items()
         }
         entry = None if self.is_plain else stream_frames.encode_request(type(request)(**body))
-        if entry is not None:
-            entry.call = CALL_ID
         sent_at = self._clock.now()
-        packed = (
-            encode_plain_request(type(request), body)
-            if entry is None
-            else msgspec.msgpack.encode([entry])
-        )
-        raw = await self.send_bytes(endpoint, packed, seconds, is_frame=entry is not None)
         if entry is None:
+            packed = encode_plain_request(type(request), body)
+            raw = await self.send_bytes(endpoint, packed, seconds, is_frame=False)
             status, fields = msgspec.json.decode(raw)
-        else:
-            [response_entry] = stream_frames.decode_frame(raw)
-            decoded = stream_frames.decode_outcome(response_entry, request, sent_at, endpoint)
-            if not isinstance(decoded, Response):
-                raise AssertionError(f"{endpoint} sent an unreadable entry: {response_entry}")
-            translated = self._scale_durations(decoded.body)
-            return Response(translated, self.report_send_time(sent_at), endpoint, decoded.code)
-        return response_from_http(
-            status, self._scale_durations(fields), self.report_send_time(sent_at), endpoint
-        )
+            scaled = self._scale_durations(fields)
+            return response_from_http(status, scaled, self.report_send_time(sent_at), endpoint)
+        entry.call = CALL_ID
+        packed = msgspec.msgpack.encode([entry])
+        raw = await self.send_bytes(endpoint, packed, seconds, is_frame=True)
+        [answer] = stream_frames.decode_frame(raw)
+        decoded = stream_frames.decode_outcome(answer, request, sent_at, endpoint)
+        assert isinstance(decoded, Response), f"{endpoint} sent an unreadable entry: {answer}"
+        scaled = self._scale_durations(decoded.body)
+        return Response(scaled, self.report_send_time(sent_at), endpoint, decoded.code)
 
     async def probe(self, endpoint: str, *, seconds: float) -> bool:
         """Return whether the node responds to an empty request within `seconds`."""
@@ -163,17 +159,16 @@ class SimTransport:
         actor, gateway = self._actor, self._gateway
         future: asyncio.Future[Any] = actor.create_future()
         call = gateway.send_request(actor, endpoint, request, future, is_frame=is_frame)
-        timer = actor.call_later(seconds * self._pace, _time_out, future)
+        timer = actor.call_later(seconds * self._pace, resolve, future, _TIMED_OUT)
         try:
-            raw = await future
+            if (raw := await future) is _TIMED_OUT:
+                raise NoResponse(f"{endpoint} did not answer within {seconds:.3g} s")
         except BaseException:
-            self._abandon_call(call, is_frame=is_frame)
+            if self._hangs_up or not is_frame:
+                gateway.disconnect(actor.name, call)
             raise
         finally:
             timer.cancel()
-        if raw is _TIMED_OUT:
-            self._abandon_call(call, is_frame=is_frame)
-            raise NoResponse(f"{endpoint} did not answer within {seconds:.3g} s")
         gateway.forget_request(actor.name, call)
         if raw is CONNECTION_REFUSED:
             raise NotSent(f"{endpoint} cannot be reached")
@@ -181,10 +176,6 @@ class SimTransport:
             raise NoResponse(f"the connection to {endpoint} broke")
         response: bytes = raw
         return response
-
-    def _abandon_call(self, call: int, *, is_frame: bool) -> None:
-        if self._hangs_up or not is_frame:
-            self._gateway.disconnect(self._actor.name, call)
 
     def _scale_durations(self, body: Mapping[str, Any]) -> dict[str, Any]:
         """Scale a response's durations to the library's clock, rounding down so that no remaining lease grows."""
@@ -330,15 +321,3 @@ class SimClient(Client):
         future: asyncio.Future[Any] = self.actor.create_future()
         self._gateway.call_external_service(self.actor, decide, future)
         return await future
-
-
-class _TimedOut:
-    """The result that marks a request's future as timed out."""
-
-
-_TIMED_OUT = _TimedOut()
-
-
-def _time_out(future: asyncio.Future[Any]) -> None:
-    if not future.done():
-        future.set_result(_TIMED_OUT)

@@ -59,6 +59,12 @@ def cancel(entry: Entry) -> None:
     entry[CALLBACK], entry[ARGUMENTS] = None, ()
 
 
+def resolve(future: asyncio.Future[Any], result: object) -> None:
+    """Set the result of `future`, unless it has one or its caller was cancelled."""
+    if not future.done():
+        future.set_result(result)
+
+
 class Handle(Entry):
     """A scheduled event that also has the `cancel` and `cancelled` methods of an `asyncio.Handle`."""
 
@@ -221,8 +227,8 @@ class Actor(_EventLoop):
         self.is_paused = False
         self._clock = clock
         self._rate = rate
-        self._pauses = 0
-        self._paused_until = 0
+        self.pause_ends_at = 0
+        """The true time at which the latest pause ends, which is in the future while the actor is paused."""
         self._spent_until = 0
         world.actors.append(self)
 
@@ -235,23 +241,16 @@ class Actor(_EventLoop):
     def pause(self, duration: int) -> None:
         """Pause this actor for `duration` nanoseconds. Events that fall due meanwhile run afterwards, in order."""
         until = self.world.now + duration
-        if self.is_dead or until <= self._paused_until:
+        if self.is_dead or until <= self.pause_ends_at:
             return
         self.is_paused = True
-        self._paused_until = until
-        self._pauses += 1
-        self.world.at(until, self._resume, self._pauses)
-
-    @property
-    def pause_ends_at(self) -> int:
-        """Return the true time at which this actor's latest pause ends, which is in the future while it is paused."""
-        return self._paused_until
+        self.pause_ends_at = until
+        self.world.at(until, self._resume, until)
 
     @property
     def present(self) -> int:
         """Return the simulation time as this actor's code sees it: `World.now`, or later after a simulated blocking call."""
-        now, spent_until = self.world.now, self._spent_until
-        return max(spent_until, now)
+        return max(self._spent_until, self.world.now)
 
     def spend(self, duration: int) -> int:
         """Block this actor for `duration` nanoseconds in the middle of an event, as an fsync does, and return the end time."""
@@ -294,8 +293,8 @@ class Actor(_EventLoop):
             if coro in tasks:
                 tasks[coro].cancel()
 
-    def _resume(self, pause: int) -> None:
-        if pause != self._pauses or self.is_dead:
+    def _resume(self, until: int) -> None:
+        if until != self.pause_ends_at or self.is_dead:
             return
         self.is_paused = False
         if not self.held:
@@ -325,9 +324,7 @@ class Actor(_EventLoop):
     ) -> Handle:
         """Schedule `callback(*args)` after `delay` seconds on this actor's clock. `context` is ignored."""
         del context
-        nanoseconds = int(delay * SECOND / self._rate) + 1
-        if nanoseconds < 0:
-            nanoseconds = 0
+        nanoseconds = max(0, int(delay * SECOND / self._rate) + 1)
         return self.call_when(self.present + nanoseconds, callback, args)
 
     def call_when(self, when: int, callback: Callable[..., Any], args: tuple[Any, ...]) -> Handle:
@@ -395,8 +392,6 @@ class Actor(_EventLoop):
         if isinstance(error, BaseException):
             raise error
         raise RuntimeError(str(context.get("message")))
-
-    def _timer_handle_cancelled(self, handle: Any) -> None: ...
 
 
 def _close(coro: Coroutine[Any, Any, Any], context: contextvars.Context) -> None:

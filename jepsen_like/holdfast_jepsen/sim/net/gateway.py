@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from holdfast_jepsen.sim.world import resolve
+
 if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable
@@ -71,21 +73,16 @@ class Gateway:
         def receive(response: bytes | str | None) -> None:
             size = len(response) if isinstance(response, bytes) else response
             self.world.note(f"{client.name} gets {size} for {call}")
-            if not future.done():
-                future.set_result(response)
+            resolve(future, response)
 
         def arrive() -> None:
             if pair in self.cut:
                 self.disturbed_at[client.name] = self.world.now
-                return
-            if server.actor is None:
+            elif (process := server.actor) is None:
                 answer(CONNECTION_REFUSED)
             else:
                 # A stalled process handles the request when it resumes.
-                process = server.actor
-                self.world.at(
-                    self.world.now, server.serve, call, request, answer, is_frame, actor=process
-                )
+                self.world.after(0, server.serve, call, request, answer, is_frame, actor=process)
 
         self.world.after(self._network.draw_latency(), arrive)
         return call
@@ -111,11 +108,8 @@ class Gateway:
         """
 
         def arrive() -> None:
-            self.world.after(self._draw_external_latency(client), receive, decide(), actor=client)
-
-        def receive(decided: Any) -> None:
-            if not future.done():  # A caller that lost its lock was cancelled.
-                future.set_result(decided)
+            latency = self._draw_external_latency(client)
+            self.world.after(latency, resolve, future, decide(), actor=client)
 
         self.world.after(self._draw_external_latency(client), arrive)
 
@@ -126,17 +120,9 @@ class Gateway:
     def disconnect(self, client: str, call: int) -> None:
         """Close the connection on which a client sent request `call`, and notify the node unless a partition separates the two."""
         server = self._open[client].pop(call, None)
-        if (
-            server is not None
-            and (client, server.name) not in self.cut
-            and server.actor is not None
-        ):
-            self.world.after(
-                self._network.draw_latency(),
-                server.on_client_disconnected,
-                call,
-                actor=server.actor,
-            )
+        if server and server.actor and (client, server.name) not in self.cut:
+            latency = self._network.draw_latency()
+            self.world.after(latency, server.on_client_disconnected, call, actor=server.actor)
 
     def disconnect_all(self, client: str) -> None:
         """Close all connections of a client, as its operating system does when the process dies."""
