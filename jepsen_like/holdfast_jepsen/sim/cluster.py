@@ -57,7 +57,6 @@ class Cluster(Nodes):
         self.completed_by_crashed_clients = 0
         """The number of operations completed by clients that have since crashed."""
         self._client_class = client_class
-        self._seed = seed
         self._client_rates = Rng(seed, "client rates")
         self._clients_made = 0
         self.payments = (

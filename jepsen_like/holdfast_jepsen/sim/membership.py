@@ -9,6 +9,7 @@ added. A removed node is either stopped or left running. Requests come at any ti
 from __future__ import annotations
 
 import contextlib
+from functools import partial
 from itertools import combinations
 from typing import TYPE_CHECKING, Any, cast
 
@@ -21,7 +22,6 @@ from holdfast_jepsen.sim.cluster import Cluster
 from holdfast_jepsen.sim.node.message_engine import member_of
 from holdfast_jepsen.sim.node.server import Server
 from holdfast_jepsen.sim.node.stream_engine import StreamEngine
-from holdfast_jepsen.sim.nodes import CLOCK_DRIFT_MAX
 from holdfast_jepsen.units import MILLISECOND
 
 if TYPE_CHECKING:
@@ -50,15 +50,11 @@ class ChangingCluster(Cluster):
         super().__init__(world, seed, **options)
         self._rng = Rng(seed, "operator")
         self.voters_min = VOTERS_MIN
-        self._founders = self.names
-        self._is_wired = options["settings"].engine_class is StreamEngine
         self.liveness = MembershipLivenessChecker(self)
         self.invariants.on_deposed = self.liveness.on_deposed
         rates = Rng(seed, "spare rates")
-        self.spares = [
-            self._create_spare(f"n{number}", options["settings"], Rng(seed, f"n{number}"), rates)
-            for number in range(len(self.names) + 1, len(self.names) + SPARES + 1)
-        ]
+        first = len(self.names) + 1
+        self.spares = [self._create_spare(f"n{first + each}", rates) for each in range(SPARES)]
         self.changed_at = -(1 << 62)
         """The time at which the operator last saw a membership change committed."""
         self.on_changed: Callable[[], None] = lambda: None
@@ -68,21 +64,11 @@ class ChangingCluster(Cluster):
         self._latest_request: tuple[Actor, asyncio.Task[None]] | None = None
         """The operator's latest request: the process that handles it, and its task."""
 
-    def _create_spare(self, name: str, settings: Any, rng: Rng, rates: Rng) -> Server:
-        server = Server(
-            name,
-            (*self._founders, name),
-            world=self.world,
-            network=self.network,
-            invariants=self.invariants,
-            settings=settings,
-            rng=rng,
-            rate=rates.uniform(1 - CLOCK_DRIFT_MAX, 1 + CLOCK_DRIFT_MAX),
-        )
+    def _create_spare(self, name: str, rates: Rng) -> Server:
+        server = self._create_server(name, (*self.names, name), rates)
         server.is_newcomer = True
         self._connect_to_clients(server)
         self.invariants.add_node(name)
-        self.invariants.servers[name] = server
         self.gateway.servers[name] = server
         return server
 
@@ -114,11 +100,9 @@ class ChangingCluster(Cluster):
         if self._change is not None or leader is None or leader.level < HIGHEST_LEVEL:
             return False
         voters = self.invariants.configurations.voters
-        return (
-            len(voters) < VOTERS_MAX and bool(self.spares)
-            if adds
-            else len(voters) > self.voters_min
-        )
+        if adds:
+            return len(voters) < VOTERS_MAX and bool(self.spares)
+        return len(voters) > self.voters_min
 
     def begin_change(self, server: Server, *, adds: bool) -> None:
         """Start to add the spare `server` to the cluster, or to remove the member `server` from it."""
@@ -148,7 +132,7 @@ class ChangingCluster(Cluster):
             self._finish_change(server, adds=adds)
             return
         leader = self.leader
-        if self._is_wired:
+        if self._settings.engine_class is StreamEngine:
             self._request_at_random_node(server, adds=adds)
         elif leader is not None and leader.actor is not None:
             self.world.at(self.world.now, self._request_at_leader, leader, actor=leader.actor)
@@ -177,15 +161,14 @@ class ChangingCluster(Cluster):
             return
         server, adds = self._change
         kernel = leader.engine.kernel
+        change = partial(kernel.change_members, adds=adds, member=member_of(server.name))
         if server is leader and not adds:
             with contextlib.suppress(AdminRefused):  # a leader must refuse its own removal
-                leader.try_call(
-                    lambda: kernel.change_members(adds=False, member=member_of(server.name))
-                )
+                leader.try_call(change)
             leader.transfer_leadership()
             return
         try:
-            leader.try_call(lambda: kernel.change_members(adds=adds, member=member_of(server.name)))
+            leader.try_call(change)
             self._request_concurrent_removal(leader, kernel)
         except AdminRefused as refused:
             self.world.note(f"{leader.name} refuses: {refused}")

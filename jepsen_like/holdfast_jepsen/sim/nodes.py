@@ -48,21 +48,9 @@ class Nodes:
         new_network = settings.engine_class.network_class
         self.network = new_network(world, Rng(seed, "network"), carry=carry)
         rates = Rng(seed, "rates")
-        self.servers = [
-            Server(
-                name,
-                self.names,
-                world=world,
-                network=self.network,
-                invariants=self.invariants,
-                settings=settings,
-                rng=Rng(seed, name),
-                rate=rates.uniform(1 - CLOCK_DRIFT_MAX, 1 + CLOCK_DRIFT_MAX),
-            )
-            for name in self.names
-        ]
+        self._seed, self._settings = seed, settings
+        self.servers = [self._create_server(name, self.names, rates) for name in self.names]
         for server in self.servers:
-            self.invariants.servers[server.name] = server
             self.network.add(server)
         self.network.handshake = self._perform_handshake
         self.gateway = Gateway(world, self.network, self.servers, Rng(seed, "gateway"))
@@ -76,6 +64,19 @@ class Nodes:
         """The number of backups that were taken and restored successfully."""
         self.clients: list[SimClient] = []
         self._is_admitting = False
+
+    def _create_server(self, name: str, names: tuple[str, ...], rates: Rng) -> Server:
+        server = self.invariants.servers[name] = Server(
+            name,
+            names,
+            world=self.world,
+            network=self.network,
+            invariants=self.invariants,
+            settings=self._settings,
+            rng=Rng(self._seed, name),
+            rate=rates.uniform(1 - CLOCK_DRIFT_MAX, 1 + CLOCK_DRIFT_MAX),
+        )
+        return server
 
     @property
     def are_most_endpoints_members(self) -> bool:
@@ -96,14 +97,11 @@ class Nodes:
     def _perform_handshake(self, one: str, other: str) -> bool:
         """Perform the peer handshake between two nodes, and return whether both accept it."""
         by_name = self.gateway.servers
-        books = [
-            engine.peer_registry
-            for engine in (by_name[one].engine, by_name[other].engine)
-            if engine
-        ]
-        if len(books) < 2 or books[0] is None or books[1] is None:
+        near, far = by_name[one], by_name[other]
+        first = near.engine.peer_registry if near.engine else None
+        second = far.engine.peer_registry if far.engine else None
+        if first is None or second is None:
             return False
-        first, second = books[0], books[1]
         dialer, dialed = sorted((one, other))
         kernel = by_name[dialer].engine.kernel  # type: ignore[union-attr]
         if kernel is not None and dialed not in kernel.allowed_peers:
@@ -112,9 +110,8 @@ class Nodes:
         by_first, by_second = first.check_peer(other, theirs), second.check_peer(one, ours)
         if by_first.code != ACCEPTED or by_second.code != ACCEPTED:
             return False
-        return by_name[one].try_call(first.on_peer_accepted, other, theirs, by_second) and by_name[
-            other
-        ].try_call(second.on_peer_accepted, one, ours, by_first)
+        is_stored = near.try_call(first.on_peer_accepted, other, theirs, by_second)
+        return is_stored and far.try_call(second.on_peer_accepted, one, ours, by_first)
 
     def begin_with_old_versions(self, rng: Rng) -> None:
         """Make one or more nodes run an old version, which supports format levels up to the lowest, 7, or the second highest."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 from holdfast.sessions import lease
 from holdfast.table import machine
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from types import ModuleType
 
-    from holdfast_jepsen.rng import Rng
 
 STRETCH = 20
 PACES = (1, *7 * (STRETCH,))
@@ -65,27 +65,15 @@ NOT_STRETCHED: tuple[tuple[ModuleType, tuple[str, ...]], ...] = ((lease, ("MARGI
 """The client library's constants that are divided by the pace, so that they keep their true length on its slower clock."""
 
 
-def draw(rng: Rng) -> int:
-    """Choose a random pace for a simulated run: the factor by which its timeouts, intervals and latencies are multiplied."""
-    return rng.choice(PACES)
-
-
 @contextlib.contextmanager
 def scale_periods(pace: int) -> Iterator[None]:
     """Multiply the product's timeout and interval constants by `pace` for the duration of the context."""
     changed = [(each, pace) for each in PERIODS] + [(each, 1 / pace) for each in NOT_STRETCHED]
-    before = [
-        (owner, name, getattr(owner, name), factor)
-        for (owner, names), factor in changed
-        for name in names
-    ]
-    for owner, name, value, factor in before:
-        setattr(owner, name, _scale_period(value, factor))
-    try:
+    with contextlib.ExitStack() as stack:
+        for (owner, names), factor in changed:
+            scaled = {name: _scale_period(getattr(owner, name), factor) for name in names}
+            stack.enter_context(mock.patch.multiple(owner, **scaled))
         yield
-    finally:
-        for owner, name, value, _ in before:
-            setattr(owner, name, value)
 
 
 def _scale_period(period: Any, factor: float) -> Any:

@@ -51,12 +51,7 @@ def take_backup(cluster: Cluster) -> Path | None:
     """
     for server in cluster.servers:
         node, engine = server.node, server.engine
-        if (
-            node is not None
-            and engine is not None
-            and node.is_table_readable
-            and not server.needs_repair
-        ):
+        if node and engine and node.is_table_readable and not server.needs_repair:
             files = engine.store
             if files is not None and files.newest is not None and files.attached_bytes:
                 return stores.download_backup(files.open_reader(files.newest))
@@ -217,24 +212,10 @@ def _verify_event_log(event_log: EventLog) -> tuple[verifying.Verified, str]:
     """Export and verify an event log. Return the result, and the hash that its last block will have if nothing is appended."""
     lines = b"".join(export_event_log(event_log, CLUSTER, 0, across_gaps=True)).splitlines()
     found = _verify_across_gaps(lines)
-    opened = [
-        verifying._read_hashed_fields(reader, revision)
-        for reader, revision in _open_records(lines, found)
-    ]
-    head = (
-        verifying._block_hash(found.head, found.last_revision + 1 - found.uncovered, opened)
-        if opened
-        else found.head
-    )
-    return found, head
-
-
-def _open_records(
-    lines: list[bytes], found: verifying.Verified
-) -> list[tuple[verifying._ExportReader, int]]:
     first = found.last_revision + 1 - found.uncovered
     reader = verifying._ExportReader(lines[len(lines) - 1 - found.uncovered :])
-    return [(reader, first + number) for number in range(found.uncovered)]
+    opened = [verifying._read_hashed_fields(reader, first + n) for n in range(found.uncovered)]
+    return found, verifying._block_hash(found.head, first, opened) if opened else found.head
 
 
 def _check_continuity(

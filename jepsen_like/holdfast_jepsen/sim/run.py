@@ -197,9 +197,7 @@ def run_many(
 
     `run_options` is called for each run, in the process that performs it.
     """
-    one = functools.partial(
-        run_without_history, run_options=run_options, fault_seconds=fault_seconds
-    )
+    one = functools.partial(_run_without_history, run_options, fault_seconds)
     if jobs == 1:
         yield from map(one, seeds)
         return
@@ -207,11 +205,8 @@ def run_many(
         yield from pool.imap(one, seeds)
 
 
-def run_without_history(
-    seed: int,
-    *,
-    run_options: Callable[[], RunOptions] = RunOptions,
-    fault_seconds: float = FAULT_SECONDS,
+def _run_without_history(
+    run_options: Callable[[], RunOptions], fault_seconds: float, seed: int
 ) -> RunResult:
     """Run one seed, measure its CPU time, and drop the large history, so that the result is cheap to keep or pickle."""
     began = time.process_time()
@@ -223,7 +218,7 @@ def run_without_history(
 
 def _run(seed: int, run_options: RunOptions, keep_trace: bool, faults: int) -> RunResult:
     is_outage = run_options.is_outage_run(seed)
-    pace = 1 if is_outage else run_options.pace or paces.draw(Rng(seed, "pace"))
+    pace = 1 if is_outage else run_options.pace or Rng(seed, "pace").choice(paces.PACES)
     faults *= OUTAGE_STRETCH if is_outage else pace * run_options.fault_stretch
     with contextlib.ExitStack() as stack:
         stack.enter_context(simulated_stores())
@@ -244,12 +239,10 @@ def _build_cluster(
     """Build the random cluster of a seed. Return it with the node settings as drawn, before `run_options` changed them."""
     rng = Rng(seed, "run")
     pace = world.pace
-    mix = (
-        workloads.make(run_options.workload, rng)
-        if run_options.workload
-        else workloads.draw(rng, Rng(seed, "ledgers"))
-    )
-    if not run_options.workload:
+    if run_options.workload:
+        mix = workloads.make(run_options.workload, rng)
+    else:
+        mix = workloads.draw(rng, Rng(seed, "ledgers"))
         mix = workloads.with_rare_options(mix, Rng(seed, "rare"))
     size = 5 if rng.chance(0.15) else 3
     settings = NodeSettings.at_pace(
@@ -271,6 +264,7 @@ def _build_cluster(
         settings = NodeSettings(engine_class=StreamEngine)
         mix = replace(mix, clients=OUTAGE_CLIENTS, crowd=0)
     varied = run_options.settings(settings)
+    is_corrected = varied.engine_class in CORRECTED_ENGINES
     cluster_class = ChangingCluster if planned & set(NEEDS_CHANGES) else Cluster
     cluster = cluster_class(
         world,
@@ -280,19 +274,13 @@ def _build_cluster(
         mix=run_options.parameters(mix, Rng(seed, "parameters")).at_pace(pace),
         carry=codec.round_trip if rng.chance(0.25) else None,
         client_class=run_options.client_class,
-        on_sockets=pace == 1 and varied.engine_class in CORRECTED_ENGINES,
+        on_sockets=pace == 1 and is_corrected,
         proxy=next((PROXIES[kind] for kind in schedule.PROXY_KINDS if kind in planned), None),
     )
-    model_checked_share = (
-        1.0
-        if run_options.model_checked_share and schedule.LIMIT_CHANGE in planned
-        else run_options.model_checked_share
-    )
-    if (
-        varied.engine_class in CORRECTED_ENGINES
-        and not is_outage
-        and Rng(seed, "referee").chance(model_checked_share)
-    ):
+    share = run_options.model_checked_share
+    if share and schedule.LIMIT_CHANGE in planned:
+        share = 1.0
+    if is_corrected and not is_outage and Rng(seed, "referee").chance(share):
         cluster.invariants.model_checker = sizes.create_model_checker(varied.limits, pace)
     if isinstance(cluster, ChangingCluster) and planned & set(schedule.DISK_LOSS_KINDS):
         cluster.voters_min = 3
@@ -490,22 +478,17 @@ def _start_background_workloads(cluster: Cluster, seed: int, *, may_force: bool 
 def _draw_schedule(
     seed: int, run_options: RunOptions, *, begin: int, end: int, pace: int
 ) -> list[schedule.Fault]:
-    plan = schedule.draw(
-        Rng(seed, "faults"), begin=begin, end=end, kinds=run_options.kinds, pace=pace
-    )
-    if not run_options.kinds and Rng(seed, "changing").chance(run_options.membership_share):
-        plan += generators.draw_membership_changes(
-            Rng(seed, "changes"), begin=begin, end=end, pace=pace
-        )
-    if not run_options.kinds and Rng(seed, "steering").chance(run_options.steered_share):
-        plan = generators.draw_steered(Rng(seed, "scripts"), begin=begin, end=end, pace=pace)
-    if not run_options.kinds and Rng(seed, "limiting").chance(run_options.limit_change_share):
-        plan += generators.draw_limit_changes(Rng(seed, "limits"), begin=begin, end=end, pace=pace)
+    kinds, span = run_options.kinds, {"begin": begin, "end": end, "pace": pace}
+    plan = schedule.draw(Rng(seed, "faults"), kinds=kinds, **span)
+    if not kinds and Rng(seed, "changing").chance(run_options.membership_share):
+        plan += generators.draw_membership_changes(Rng(seed, "changes"), **span)
+    if not kinds and Rng(seed, "steering").chance(run_options.steered_share):
+        plan = generators.draw_steered(Rng(seed, "scripts"), **span)
+    if not kinds and Rng(seed, "limiting").chance(run_options.limit_change_share):
+        plan += generators.draw_limit_changes(Rng(seed, "limits"), **span)
     if run_options.is_outage_run(seed):
-        plan = generators.draw_outages(
-            Rng(seed, "outages"), begin=begin, end=end, kinds=run_options.kinds
-        )
-    plan += run_options.more_faults(Rng(seed, "more faults"), begin=begin, end=end, pace=pace)
+        plan = generators.draw_outages(Rng(seed, "outages"), begin=begin, end=end, kinds=kinds)
+    plan += run_options.more_faults(Rng(seed, "more faults"), **span)
     if run_options.plan is not None:
         plan = [replace(f, at=f.at * pace, duration=f.duration * pace) for f in run_options.plan]
     if run_options.only is not None:
@@ -568,17 +551,10 @@ def _slow_phases(phases: list[int]) -> list[str]:
 @contextlib.contextmanager
 def silence_logs() -> Iterator[None]:
     """Silence the logs of nodes and clients, which would otherwise dominate a run's output and CPU time."""
-    before = structlog.get_config()
-    loggers = [
-        logging.getLogger(name) for name in ("holdfast_coordinator", "holdfast", "pysyncobj")
-    ]
-    levels = [logger.level for logger in loggers]
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
-    for logger in loggers:
-        logger.setLevel(logging.CRITICAL + 1)
-    try:
+    with contextlib.ExitStack() as stack:
+        stack.callback(structlog.configure, **structlog.get_config())
+        structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
+        for logger in map(logging.getLogger, ("holdfast_coordinator", "holdfast", "pysyncobj")):
+            stack.callback(logger.setLevel, logger.level)
+            logger.setLevel(logging.CRITICAL + 1)
         yield
-    finally:
-        structlog.configure(**before)
-        for logger, level in zip(loggers, levels, strict=True):
-            logger.setLevel(level)
