@@ -326,3 +326,14 @@ def test_key_that_is_set_again_and_again_with_one_deadline_does_not_grow_the_exp
     assert len(table.machine.state.deadlines.heap) <= STALE_ITEMS_SLACK + 2
     table.pass_time(1_000)
     assert table.machine.counts().expired_total == 1
+
+
+def test_key_without_a_holder_is_listed_while_its_waiters_await_the_cleanup(monkeypatch):
+    monkeypatch.setattr(cleanup, "WAITED_KEYS_MAX", 0)
+    table = fill()
+    table.apply(OpenSession("waiter", 1_000))
+    table.apply(*(Acquire((KEYS[0],), each, wait_ms=5_000) for each in ("waiter", "live")))
+    table.pass_time(1_000)
+    view = table.machine.lock(KEYS[0])
+    assert (view.holders, view.waiters[-1].session) == ((), "live")
+    assert table.machine.locks("", None, 100) == ([view], None)

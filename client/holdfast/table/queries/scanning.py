@@ -207,9 +207,9 @@ class KeyPageScan:
 def _unheld_keys_with_waiters(state: State) -> Iterable[str]:
     """Return the keys that have waiters but no holder, which the event log does not reveal.
 
-    Such keys exist only while a multi-key request waits or a key is delayed.
+    Such keys exist only while a multi-key request waits, a key is delayed, or the waiter of an ended session awaits its cleanup.
     """
-    if not state.tally.waiters_of_several and not state.tally.closed["delay"]:
+    if not (state.tally.waiters_of_several or state.tally.closed["delay"] or state.is_behind):
         return ()
     occupants = state.occupants
     return [key for key in state.queues if isinstance(occupants.get(key), Closure | None)]
