@@ -235,6 +235,7 @@ class ReferenceModel(Table):
         session = self.session_of(request)
         if session.implicit:
             self.sessions.remove(session)
+            self.forget_requests(session.name)
 
     def is_retry(self, op: Operation) -> bool:
         """Return whether an operation is a retry: it opens a session that already exists, or repeats a remembered acquire."""
