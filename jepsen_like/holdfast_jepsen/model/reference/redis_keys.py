@@ -134,8 +134,8 @@ def _write(table: Table, write: RedisWrite, owner: str) -> None:
 def migrate(table: Table) -> None:
     """Convert the locks that Redis clients took before log format version 6 from holds with a session to Redis keys."""
     for request in table.held():
-        if request.session.startswith(SESSION_PREFIX):
-            session = table.session_of(request)
+        session = table.session_of(request)
+        if session.implicit and session.name.startswith(SESSION_PREFIX):
             table.sessions.remove(session)
             table.requests.remove(request)
             lease = ModelRedisKey(session.deadline, 0, session.ttl)
