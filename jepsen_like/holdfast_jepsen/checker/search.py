@@ -8,6 +8,7 @@ does. Both rely on `LockModel.step` and know nothing about locks.
 from __future__ import annotations
 
 from bisect import insort
+from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
@@ -41,15 +42,10 @@ class _RemainingClaims:
     def __init__(self, model: LockModel) -> None:
         self.claims = sorted(model.claims, key=lambda claim: claim.called)
         self.count = len(self.claims)
-        self.shown: dict[int, int] = {}
+        self.shown = Counter(token for claim in self.claims for token in claim.observed_tokens)
         """For each token, the number of remaining claims that observe it as a holder."""
-        for claim in self.claims:
-            for token in claim.observed_tokens:
-                self.shown[token] = self.shown.get(token, 0) + 1
         self._by_return = sorted(range(self.count), key=lambda number: self.claims[number].returned)
-        self._ranks = [0] * self.count
-        for rank, number in enumerate(self._by_return):
-            self._ranks[number] = rank
+        self._ranks = {number: rank for rank, number in enumerate(self._by_return)}
         self._is_placed = bytearray(self.count)
         self._first = 0
 
@@ -66,11 +62,16 @@ class _RemainingClaims:
             self.shown[token] += 1
         self._first = min(self._first, self._ranks[number])
 
-    def frontier(self) -> int:
-        """Return the earliest return time of the operations not yet linearized. The next linearization point cannot be later."""
+    def first_to_return(self) -> Claim:
+        """Return the remaining operation that returned first. The next linearization point cannot be later than its return."""
         while self._is_placed[self._by_return[self._first]]:
             self._first += 1
-        return self.claims[self._by_return[self._first]].returned
+        return self.claims[self._by_return[self._first]]
+
+    def find_candidate(self, start: int, frontier: int) -> int | None:
+        """Return the first remaining operation from position `start` on, unless it was called after the time `frontier`."""
+        number = self._is_placed.find(0, start)
+        return number if number >= 0 and self.claims[number].called <= frontier else None
 
 
 def search_greedily(model: LockModel, orders: Sequence[Sequence[Operation]] = ()) -> SearchResult:
@@ -90,7 +91,7 @@ def search_greedily(model: LockModel, orders: Sequence[Sequence[Operation]] = ()
     """The (return time, number) of each claim that has been called but is not yet linearized."""
     state, called, steps = model.initial_state, 0, 0
     while rest.count:
-        frontier = rest.frontier()
+        frontier = rest.first_to_return().returned
         while called < len(claims) and claims[called].called <= frontier:
             insort(open_now, (claims[called].returned, called))
             called += 1
@@ -153,93 +154,40 @@ def _add_placed(placed: Placed, number: int) -> Placed:
     return before + more, others >> more
 
 
-class _Event:
-    """A call or return event in the doubly linked list of operations that are not yet linearized."""
-
-    __slots__ = ("at", "before", "call", "next", "number", "partner")
-
-    def __init__(self, at: int, number: int, partner: _Event | None = None) -> None:
-        self.at = at
-        self.number = number
-        self.partner = partner
-        """The matching return event if this is a call, otherwise None."""
-        self.call = partner is not None
-        self.before: _Event | None = None
-        self.next: _Event | None = None
-
-
 def search(model: LockModel, steps_max: int) -> SearchResult:
     """Search exhaustively for a linearization of the model's operations. Give up with `unknown` after `steps_max` steps."""
     rest = _RemainingClaims(model)
     claims = rest.claims
-    head = _link_events(claims)
     state, steps = model.initial_state, 0
     placed: Placed = (0, 0)
     seen: set[tuple[Placed, State]] = set()
-    stack: list[tuple[_Event, State, Placed, bool]] = []
-    best, stuck = rest.count + 1, 0
-    entry = head.next
+    stack: list[tuple[int, State, Placed, bool]] = []
+    best, stuck, start = rest.count + 1, None, 0
     while rest.count:
         steps += 1
         if steps > steps_max:
             return SearchResult("unknown", steps)
-        if entry is not None and entry.call:
-            after = model.step(state, claims[entry.number], rest.frontier(), rest.shown)
-            with_it = placed if after is None else _add_placed(placed, entry.number)
+        due = rest.first_to_return()
+        if (number := rest.find_candidate(start, due.returned)) is not None:
+            after = model.step(state, claims[number], due.returned, rest.shown)
+            with_it = placed if after is None else _add_placed(placed, number)
             if after is None or (with_it, after) in seen:
-                entry = entry.next
+                start = number + 1
                 continue
             seen.add((with_it, after))
             # A claim that leaves the state unchanged is forced: placing it early rules out no order.
-            stack.append((entry, state, placed, after == state))
-            state, placed = after, with_it
-            rest.place(entry.number)
-            _lift(entry)
-            entry = head.next
+            stack.append((number, state, placed, after == state))
+            state, placed, start = after, with_it, with_it[0]
+            rest.place(number)
             continue
-        # The return of an unplaced claim was reached: backtrack to the last unforced placement.
-        if entry is not None and rest.count < best:
-            best, stuck = rest.count, entry.number
+        # No claim fits before `due` returns: backtrack to the last unforced placement.
+        if rest.count < best:
+            best, stuck = rest.count, due
         is_forced = True
         while is_forced:
             if not stack:
-                return SearchResult("illegal", steps, stuck=claims[stuck])
-            entry, state, placed, is_forced = stack.pop()
-            rest.take_back(entry.number)
-            _unlift(entry)
-        assert entry is not None
-        entry = entry.next
-    return SearchResult("ok", steps, tuple(claims[entry.number] for entry, *_ in stack))
-
-
-def _link_events(claims: list[Claim]) -> _Event:
-    """Build a doubly linked list of the operations' call and return events in time order, and return its sentinel head."""
-    entries = []
-    for number, claim in enumerate(claims):
-        partner = _Event(claim.returned, number)
-        entries += [_Event(claim.called, number, partner), partner]
-    # Calls sort before returns of the same instant, which makes the two operations concurrent.
-    entries.sort(key=lambda entry: (entry.at, not entry.call, entry.number))
-    head = before = _Event(-1, -1)
-    for entry in entries:
-        before.next, entry.before = entry, before
-        before = entry
-    return head
-
-
-def _lift(call: _Event) -> None:
-    for each in (call, call.partner):
-        assert each is not None
-        assert each.before is not None
-        each.before.next = each.next
-        if each.next is not None:
-            each.next.before = each.before
-
-
-def _unlift(call: _Event) -> None:
-    for each in (call.partner, call):
-        assert each is not None
-        assert each.before is not None
-        each.before.next = each
-        if each.next is not None:
-            each.next.before = each
+                return SearchResult("illegal", steps, stuck=stuck)
+            number, state, placed, is_forced = stack.pop()
+            rest.take_back(number)
+            start = number + 1
+    return SearchResult("ok", steps, tuple(claims[number] for number, *_ in stack))
