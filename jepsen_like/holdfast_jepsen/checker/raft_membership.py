@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from holdfast_coordinator.raft.core.message_filter import term_at
 from holdfast_coordinator.raft.core.messages import ENTRY_MEMBERS, decode_members_entry
 
 if TYPE_CHECKING:
@@ -51,7 +52,7 @@ class MembershipChecker:
         """Return the voters of the latest configuration in a node's log, whether or not it is committed."""
         if not self.entries:
             return self.founders
-        last = journal[len(journal) - 1][1:]
+        last = journal[-1][1:]
         self._voters_at[last] = voters = self._find_latest_voters(journal)
         return voters
 
@@ -78,7 +79,6 @@ class MembershipChecker:
         leader: str,
         journal: Any,
         *,
-        commit_term: int,
         commit_index: int,
         term: int,
         log_matches_up_to: Callable[[str, int], bool],
@@ -87,16 +87,14 @@ class MembershipChecker:
         """Check the membership change that `leader` has just appended as the last entry of `journal`, and report violations."""
         command, index, _ = journal[-1]
         after = decode_members_entry(index, command)
-        rest = _LogWithoutLastEntry(journal)
+        rest = journal[:-1]
         before = self.voters_in_log(rest)
         what = f"{leader} changes the members in entry {index} of term {term}"
         if len(before ^ after.voters) > 1:
             self._violated(f"{what}, from {sorted(before)} to {sorted(after.voters)} at once")
-        if commit_term != term:
+        if term_at(journal, commit_index) != term:
             self._violated(f"{what}, and has committed nothing in this term")
-        pending = [
-            i for command, i, _ in rest.entries_after(commit_index) if command[:1] == ENTRY_MEMBERS
-        ]
+        pending = [i for command, i, _ in rest if i > commit_index and command[:1] == ENTRY_MEMBERS]
         if pending:
             self._violated(f"{what}, and entry {pending[0]} before it is not committed")
         if leader not in after.voters:
@@ -107,20 +105,3 @@ class MembershipChecker:
                 self._violated(f"{what}, and {name} gets a vote before it has caught up")
         if 2 * sum(map(is_down, after.voters)) >= len(after.voters) and before - after.voters:
             self._violated(f"{what}, and no majority of {sorted(after.voters)} is there")
-
-
-class _LogWithoutLastEntry:
-    """A read-only view of a Raft log without its last entry."""
-
-    def __init__(self, journal: Any) -> None:
-        self._journal = journal
-
-    def __len__(self) -> int:
-        return len(self._journal) - 1
-
-    def __getitem__(self, position: int) -> Any:
-        return self._journal[position]
-
-    def entries_after(self, index: int) -> list[Any]:
-        """Return the log entries whose index is greater than `index`."""
-        return [self[position] for position in range(len(self)) if self[position][1] > index]

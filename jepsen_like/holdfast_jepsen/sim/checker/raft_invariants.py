@@ -41,7 +41,9 @@ if TYPE_CHECKING:
 
     from holdfast.table.operations import Origin
     from holdfast.table.outcomes import TableOutcome
+    from holdfast_coordinator.raft.core.kernel import Kernel
     from holdfast_coordinator.raft.membership.configuration import Configuration
+    from holdfast_coordinator.raft.storage.journal import Journal
     from holdfast_jepsen.checker.reference_model import ReferenceModelChecker
     from holdfast_jepsen.sim.node.interfaces import Engine, Machine
 
@@ -245,21 +247,22 @@ class RaftInvariants:
             return
         kernel = engine.kernel
         if kernel.is_leader and kernel.term == term:
-            commit = kernel.commit_index
             self.configurations.on_proposal(
                 name,
                 engine.journal,
-                commit_term=shield.term_at(engine.journal, commit),
-                commit_index=commit,
+                commit_index=kernel.commit_index,
                 term=term,
-                log_matches_up_to=lambda name, index: self._has_durable_index(name, index, term),
+                log_matches_up_to=self._has_durable_index,
                 is_down=self._is_down,
             )
 
-    def _has_durable_index(self, name: str, index: int, term: int) -> bool:
-        """Return whether a node's durable log or snapshot reaches `index`, whatever the term of that entry."""
+    def _find_durable_log(self, name: str, first: int) -> _DurableLog:
         engine = self.servers[name].engine
-        log = _read_durable_log(engine, index) if engine else self._nodes[name].durable
+        return self._nodes[name].durable if engine is None else _read_durable_log(engine, first)
+
+    def _has_durable_index(self, name: str, index: int) -> bool:
+        """Return whether a node's durable log or snapshot reaches `index`, whatever the term of that entry."""
+        log = self._find_durable_log(name, index)
         return index <= log.snapshot or index < log.first + len(log.terms)
 
     def _is_down(self, name: str) -> bool:
@@ -308,16 +311,13 @@ class RaftInvariants:
                 )
             if kind is Ack:
                 if message.success:
-                    self._on_ack(server, message)
+                    self._on_ack(server, engine.journal, message)
             elif kind is Append:
                 self._on_leader(server.name, message.term)
             else:
                 self._on_vote(server.name, message.term, peer if kind is Vote else server.name)
 
-    def _on_ack(self, server: Machine, ack: Ack) -> None:
-        assert server.engine is not None
-        journal = server.engine.journal
-        assert journal is not None
+    def _on_ack(self, server: Machine, journal: Journal, ack: Ack) -> None:
         index = ack.next_index - 1
         if index > journal.durable_index:
             self.report_violation(
@@ -359,6 +359,8 @@ class RaftInvariants:
             self.on_deposed(server, known.led_since)
         if not leads and term == known.term and commit == known.commit and applied == known.applied:
             return
+        journal = engine.journal
+        assert journal is not None
         if term < known.term or commit < known.commit or applied < known.applied:
             self.report_violation(
                 f"{server.name} went back from term, commit, applied "
@@ -371,23 +373,22 @@ class RaftInvariants:
             # A leader that resumes its term keeps its match indexes, and its voters may have changed since the election.
             if known.counts_in != term:
                 known.counts_in, known.matches, known.counted, known.replaced = term, {}, {}, set()
-                self._check_election_quorum(server, term)
+                self._check_election_quorum(server.name, journal, term)
             else:
                 self.resumptions[term] += 1
-            self._check_leader_completeness(server)
+            self._check_leader_completeness(server.name, kernel, journal)
             self.on_elected(server)
         if leads:
             counted, by = raft.match_index, kernel._replica.configuration
             if known.counted != counted or known.counted_by is not by:
                 known.counted, known.counted_by = dict(counted), by
-                self._check_match_indexes(server, known)
+                self._check_match_indexes(server.name, kernel, journal)
         if commit > known.commit:
-            self._on_commit(server, known.commit + 1, commit)
+            self._on_commit(server.name, journal, known.commit + 1, commit)
         known.term, known.commit, known.applied = term, commit, applied
 
-    def _check_election_quorum(self, server: Machine, term: int) -> None:
-        assert server.engine is not None
-        name, voters = server.name, self.configurations.voters_in_log(server.engine.journal)
+    def _check_election_quorum(self, name: str, journal: Journal, term: int) -> None:
+        voters = self.configurations.voters_in_log(journal)
         votes = sum(
             name in (self.votes.get((each, term)), self.lost_votes.get((each, term)))
             for each in voters
@@ -395,13 +396,9 @@ class RaftInvariants:
         if 2 * votes <= len(voters):
             self.report_violation(f"{name} leads term {term} with {votes} votes of {len(voters)}")
 
-    def _check_match_indexes(self, server: Machine, known: _NodeRecord) -> None:
+    def _check_match_indexes(self, name: str, kernel: Kernel, journal: Journal) -> None:
         """Check that a leader's match indexes never decrease, and cover only its own entries that the peers have on disk."""
-        assert server.engine is not None
-        kernel, journal = server.engine.kernel, server.engine.journal
-        assert kernel is not None
-        assert journal is not None
-        matches, term = kernel.match_index, kernel.term
+        known, matches, term = self._nodes[name], kernel.match_index, kernel.term
         for removed in known.matches.keys() - matches.keys():
             del known.matches[removed]
         for peer, index in matches.items():
@@ -409,9 +406,7 @@ class RaftInvariants:
             if index == before or peer in known.replaced:
                 continue
             if index < before:
-                self.report_violation(
-                    f"{server.name} counts less of {peer} than before in term {term}"
-                )
+                self.report_violation(f"{name} counts less of {peer} than before in term {term}")
             known.matches[peer] = index
             other = self.servers[peer].engine
             if other is None or other.kernel is None or other.journal is None:
@@ -422,14 +417,10 @@ class RaftInvariants:
             durable = log.durable_index
             if durable < index or log[index - others_first][2] != journal[index - first][2]:
                 self.report_violation(
-                    f"{server.name} counts entry {index} of {peer} in term {term}, whose disk has {durable}"
+                    f"{name} counts entry {index} of {peer} in term {term}, whose disk has {durable}"
                 )
 
-    def _check_leader_completeness(self, server: Machine) -> None:
-        assert server.engine is not None
-        journal, kernel = server.engine.journal, server.engine.kernel
-        assert journal is not None
-        assert kernel is not None
+    def _check_leader_completeness(self, name: str, kernel: Kernel, journal: Journal) -> None:
         index = self.highest_committed
         if index < max(journal[0][1], 1):
             return
@@ -438,13 +429,10 @@ class RaftInvariants:
             return  # a leader of an older term, which has no followers left
         if kernel.last_index < index or shield.term_at(journal, index) != expected:
             self.report_violation(
-                f"{server.name} leads term {kernel.term} without committed entry {index}"
+                f"{name} leads term {kernel.term} without committed entry {index}"
             )
 
-    def _on_commit(self, server: Machine, first: int, last: int) -> None:
-        assert server.engine is not None
-        journal = server.engine.journal
-        assert journal is not None
+    def _on_commit(self, name: str, journal: Journal, first: int, last: int) -> None:
         begin = journal[0][1]
         for index in range(max(first, begin), last + 1):
             command, _, term = journal[index - begin]
@@ -455,15 +443,12 @@ class RaftInvariants:
                     self.configurations.on_commit(index, command)
             elif known != term:
                 self.report_violation(
-                    f"{server.name} committed entry {index} of term {term}; it was of term {known}"
+                    f"{name} committed entry {index} of term {term}; it was of term {known}"
                 )
         if last > max(self.highest_committed, FIRST_INDEX):
             self.highest_committed = last
-            self._check_durable_majority(
-                last,
-                shield.term_at(journal, last),
-                self._nodes[server.name].voters or self.configurations.voters_in_log(journal),
-            )
+            voters = self._nodes[name].voters or self.configurations.voters_in_log(journal)
+            self._check_durable_majority(last, shield.term_at(journal, last), voters)
 
     def _check_durable_majority(
         self, index: int, term: int, voters: frozenset[str] = frozenset()
@@ -475,12 +460,8 @@ class RaftInvariants:
         """
         count, voters = 0, voters or self.configurations.voters
         for name in sorted(voters):
-            other, known = self.servers[name], self._nodes[name]
-            count += (
-                known.durable.has(index, term)
-                if other.engine is None
-                else _is_on_disk(other.engine, index, term)
-            ) or known.lost.has(index, term)
+            log, lost = self._find_durable_log(name, index), self._nodes[name].lost
+            count += log.has(index, term) or lost.has(index, term)
         if 2 * count <= len(voters):
             self.report_violation(
                 f"entry {index} of term {term} was committed with {count} copies on disk"
@@ -530,20 +511,6 @@ class RaftInvariants:
             self.report_violation(f"token {token} was granted after {self.last_token}")
         self.last_token = token
         self.tokens[token] = session, keys
-
-
-def _is_on_disk(engine: Engine, index: int, term: int) -> bool:
-    """Return whether this entry, or a snapshot that covers it, would survive a power loss."""
-    journal = engine.journal
-    if not journal:
-        return False
-    newest = None if engine.store is None else engine.store.newest
-    if newest is not None and index <= newest.index:
-        return True
-    place = index - journal[0][1]
-    return (
-        index <= journal.durable_index and 0 <= place < len(journal) and journal[place][2] == term
-    )
 
 
 def _read_durable_log(engine: Engine, first: int) -> _DurableLog:
