@@ -16,10 +16,10 @@ from holdfast_jepsen.model.reference.machine import ReferenceModel
 from holdfast_jepsen.model.reference.wait_graph import is_valid_cycle
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
 
     from holdfast.table.limits.definitions import Limits
-    from holdfast.table.machine import LockTableStatistics, Machine
+    from holdfast.table.machine import Machine
     from holdfast.table.operations import Entry, Origin
     from holdfast.table.outcomes import TableOutcome
 
@@ -118,17 +118,19 @@ class ReferenceModelChecker:
     def _compare_state(self, index: int, table: Machine, number: int) -> Iterator[str]:
         """Yield a message for each counter, limit or view in which the lock table differs from the reference model."""
         model, counted = self._model, views.compute_statistics(self._model)
+        counts = table.counts()
+        generations = [(key, *each) for key, each in table.state.generations.items()]
         for what, shown, expected in (
             ("the last token", table.last_token, model.token),
             ("the time", table.cluster_time_ms, model.now),
             ("whether time matters", table.has_deadlines, model.has_deadlines()),
             ("the last revision", table.event_log.last_revision, len(model.event_log)),
-            ("the numbers", _select_counts(table.counts(), counted), counted),
+            ("the numbers", {name: getattr(counts, name) for name in counted}, counted),
             ("the limits", table.limits, model.limits),
             ("the revision of the limits", table.limits_revision, model.limits_revision),
             ("the usage", table.usage(), table.usage() | views.usage(model)),
             ("the event log", *self._read_new_events(table)),
-            ("the generations", _list_generations(table), model.generations),
+            ("the generations", generations, model.generations),
             *self._sample_key_views(table, number),
         ):
             if shown != expected:
@@ -152,11 +154,3 @@ class ReferenceModelChecker:
             if any(each.key == key for each in [*model.closures, *model.doubts_in_recovery()]):
                 listed = next(each for each in views.closed_keys(model) if each.key == key)
                 yield f"the listing of {key}", table.closure(key), listed
-
-
-def _list_generations(table: Machine) -> list[tuple[str, int, int]]:
-    return [(key, *each) for key, each in table.state.generations.items()]
-
-
-def _select_counts(counts: LockTableStatistics, names: Iterable[str]) -> dict[str, int]:
-    return {name: getattr(counts, name) for name in names}

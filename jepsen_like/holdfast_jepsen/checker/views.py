@@ -95,11 +95,7 @@ def check_explanation(state: State, key: str) -> Iterator[str]:
     for waiter, blockers in zip(
         state.queues.get(key, {}).values(), explanation.blockers, strict=False
     ):
-        ways = {(key, hold.token) for key in waiter.keys for hold in _holds_on_key(state, key)}
+        ways = {(k, hold.token) for hold in all_holds(state) for k in hold.keys if k in waiter.keys}
         shown_ways = {(each.key, each.token) for each in blockers}
         if waiter.terms.mode == "exclusive" and shown_ways != ways:
             yield f"{waiter.session} waits for {sorted(ways)}, and {sorted(shown_ways)} is shown"
-
-
-def _holds_on_key(state: State, key: str) -> Iterator[Hold]:
-    return (hold for hold in all_holds(state) if key in hold.keys)

@@ -66,14 +66,17 @@ def check(
         if each.result != "ok":
             continue
         is_due = each.returned is not None and each.returned < caught_up.at
-        if each.kind == "acquire" and each.token > highest:
-            last = granted[highest].revision if granted else 0
-            if is_due and _has_all_after(last, caught_up.revision, revisions):
-                what = f"token {each.token} was granted, and watchers were not told"
-                found.append(Violation(what, each.returned))
-        elif each.kind == "acquire":
+        if each.kind == "acquire":
             event = granted.get(each.token)
-            if event is None and not _grant_may_be_missing(each.token, tokens, granted, revisions):
+            place = bisect_left(tokens, each.token)
+            # The event belongs between the grants of the next lower and the next higher token.
+            before = granted[tokens[place - 1]].revision if place else 0
+            if each.token > highest:
+                is_expected = is_due and _has_all_after(before, caught_up.revision, revisions)
+            else:
+                after = granted[tokens[place]].revision
+                is_expected = (has_gaps or place > 0) and _has_all_after(before, after, revisions)
+            if event is None and is_expected:
                 what = f"token {each.token} was granted, and watchers were not told"
                 found.append(Violation(what, each.returned))
             elif event is not None and event.keys != each.keys:
@@ -104,20 +107,6 @@ def _has_all_after(first: int, last: int, revisions: Sequence[int] | None) -> bo
         revisions is None
         or bisect_right(revisions, last) - bisect_right(revisions, first) == last - first
     )
-
-
-def _grant_may_be_missing(
-    token: int,
-    tokens: Sequence[int],
-    granted: Mapping[int, EventRecord],
-    revisions: Sequence[int] | None,
-) -> bool:
-    """Return whether watchers may have missed the grant event of `token`, because revisions are missing where it would belong."""
-    place = bisect_left(tokens, token)
-    if place == 0:
-        return revisions is None or not _has_all_after(0, granted[tokens[0]].revision, revisions)
-    before, behind = granted[tokens[place - 1]], granted[tokens[place]]
-    return not _has_all_after(before.revision, behind.revision, revisions)
 
 
 class _GrantsByCallTime:

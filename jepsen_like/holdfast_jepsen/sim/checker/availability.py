@@ -310,20 +310,15 @@ class AvailabilityChecker:
         healthy = {
             name for quorum, at in quorums.items() if at <= self._world.now for name in quorum
         }
+        own = probe.client.name
+        routed_at = [at for at, name, node in proxy.routes if name == own and node not in healthy]
         has_faulty_tunnel = any(
-            at >= since and client == probe.client.name and node not in healthy
-            for (client, node), at in proxy.tunnel_uses.items()
+            at >= since and name == own and node not in healthy
+            for (name, node), at in proxy.tunnel_uses.items()
         )
-        has_faulty_tunnel |= probe.client.uses_stream and any(
-            since - HANDSHAKE_WITHIN <= at < since
-            and client == probe.client.name
-            and node not in healthy
-            for at, client, node in proxy.routes
-        )
-        return MISROUTED_FREE * has_faulty_tunnel + sum(
-            at >= since and client == probe.client.name and node not in healthy
-            for at, client, node in proxy.routes
-        )
+        if probe.client.uses_stream:
+            has_faulty_tunnel |= any(since - HANDSHAKE_WITHIN <= at < since for at in routed_at)
+        return MISROUTED_FREE * has_faulty_tunnel + sum(at >= since for at in routed_at)
 
 
 def _raise(error: AvailabilityViolation) -> None:

@@ -38,8 +38,8 @@ class LeakedHoldChecker:
     cluster: Nodes
     majority: Callable[[int], list[Server]]
     """Returns the nodes that have been healthy and connected for a given period, or an empty list if they are no majority."""
-    gone: dict[str, tuple[Server, int, int]] = field(default_factory=dict)
-    """For each session whose caller disconnected before the response: the node, its process lifetime number, and the time."""
+    gone: dict[str, tuple[Server, int]] = field(default_factory=dict)
+    """For each session whose caller disconnected before the response: the node and its process lifetime number."""
     seen: dict[int, tuple[int, int, int | None]] = field(default_factory=dict)
     """For the token of each leaked hold: when it was first seen, its renewals since then, and its lease deadline."""
 
@@ -49,7 +49,7 @@ class LeakedHoldChecker:
 
     def record_disconnect(self, server: Server, session: str) -> None:
         """Record that the caller of an acquire in `session` disconnected from `server` before the response."""
-        self.gone[session] = server, server.start_count, self.cluster.world.now
+        self.gone[session] = server, server.start_count
 
     def _poll(self) -> None:
         self.start()
@@ -77,12 +77,7 @@ class LeakedHoldChecker:
         self.seen = leaked
 
     def _is_orphan(self, hold: Hold, majority: list[Server]) -> bool:
-        disconnect = self.gone.get(hold.session)
-        return (
-            disconnect is not None
-            and disconnect[0] in majority
-            and disconnect[0].start_count == disconnect[1]
-        )
+        return any(self.gone.get(hold.session) == (each, each.start_count) for each in majority)
 
     def _is_abandoned(self, hold: Hold, clients: dict[str, SimClient]) -> bool:
         client = clients.get(hold.owner or "")

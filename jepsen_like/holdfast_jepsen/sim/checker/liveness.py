@@ -76,9 +76,7 @@ class LivenessChecker:
             self._pending.clear()
             return
         kernels = {each.name: each.engine.kernel for each in majority if each.engine is not None}
-        leaders = [
-            name for name, kernel in kernels.items() if kernel and kernel.has_own_term_commit
-        ]
+        leaders = {name: it for name, it in kernels.items() if it and it.has_own_term_commit}
         if not leaders and any(
             each.transfer_requested_at > since for each in self._cluster.servers
         ):
@@ -89,12 +87,13 @@ class LivenessChecker:
                 f"{names} are a majority, and well, and have had no leader that serves for {PROGRESS_TIMEOUT / SECOND:.0f} s"
             )
             return
-        leader = max(leaders, key=lambda name: kernels[name].term)  # type: ignore[union-attr]
-        self._check_commit_progress(leader, kernels[leader])
+        leader = max(leaders, key=lambda name: leaders[name].term)
+        self._check_commit_progress(
+            leader, leaders[leader].last_index, leaders[leader].commit_index
+        )
 
-    def _check_commit_progress(self, leader: str, kernel: object) -> None:
+    def _check_commit_progress(self, leader: str, last: int, commit: int) -> None:
         """Check that the leader commits the entries in its log within `PROGRESS_TIMEOUT`."""
-        last, commit = kernel.last_index, kernel.commit_index  # type: ignore[attr-defined]
         now = self._cluster.world.now
         waits_for, since = self._pending.setdefault(leader, (last, now))
         if commit >= waits_for:

@@ -112,7 +112,7 @@ class OverloadChecker(ClientRequestChecker):
         overdue_before = now - QUEUED_TIMEOUTS_MAX * self._timeout
         unsent = sum(each < overdue_before for each in self._unsent.values())
         # A call with a place or a seat has left the queue, and has its own timeout to open a session.
-        if self._running_at < overdue_before and unsent > CAPACITY.places + self._count_seated():
+        if self._running_at < overdue_before and unsent > CAPACITY.places + self._admission.seated:
             self._report(
                 f"{unsent} calls are still unsent after {now - self._running_at:.1f} s of an outage"
             )
@@ -123,18 +123,15 @@ class OverloadChecker(ClientRequestChecker):
         cleanups = sum(len(each._cleaning) for each in library._core.sessions._open)
         if not 0 <= admission.capacity.places - admission.places.free <= cleanups:
             self._report(f"an idle client has {admission.places.free} free places")
-        if admission.lines or admission.held_back or self._count_seated():
+        if admission.lines or admission.held_back or admission.seated:
             self._report(
-                f"an idle client has {self._count_seated()} seats taken, and lines {[*admission.lines]}"
+                f"an idle client has {admission.seated} seats taken, and lines {[*admission.lines]}"
             )
 
     @property
     def _admission(self) -> Admission:
         # Not `_requester`: the checker also runs on the loops of other processes, and the client would serve those too.
         return self._libraries[0]._core.requester.admission
-
-    def _count_seated(self) -> int:
-        return self._admission.seated
 
     def _check_turn(self, request: Any) -> None:
         if (context := self._find_context(request)) not in self._calls:
@@ -160,9 +157,8 @@ class OverloadChecker(ClientRequestChecker):
 
     def _check_capacity(self, requests: list[Any]) -> None:
         waiting: list[Any] = [each for each in requests if type(each) is ACQUIRE and each.wait_ms]
-        seated = min(
-            self._count_seated(), sum(CAPACITY[:3]) + 1
-        )  # with the turns, and one next seat
+        seats_max = sum(CAPACITY[:3]) + 1  # with the turns, and one next seat
+        seated = min(self._admission.seated, seats_max)
         if len(requests) > CAPACITY.places + seated or len(waiting) > seated:
             self._report(
                 f"{len(requests)} requests are in flight, and {len(waiting)} wait in {seated} seats"
