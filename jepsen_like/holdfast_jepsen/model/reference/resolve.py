@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from holdfast.table.event_log import EventRecord
 from holdfast.table.operations import Resolve, ResolveDone, ResolveWithNewIdempotencyKey
 from holdfast.table.outcomes import Resolved
 from holdfast.wire import NOTE_BYTES_MAX
@@ -153,19 +152,6 @@ def _log(
 ) -> None:
     """Log a `resolved` event. From format level 8 on, the event's `mode` holds the key's result before and after the resolution."""
     has_results = table.level >= doubts.LEVEL and results != (None, None)
-    revision = table.revision + 1
-    table.event_log.append(
-        EventRecord(
-            revision,
-            "resolved",
-            table.now,
-            table.wall,
-            op.token,
-            (op.key,),
-            context=context,
-            mode=json.dumps(results, ensure_ascii=False) if has_results else None,
-            ended=ended,
-            operator=op.operator,
-            reason=op.reason,
-        )
-    )
+    mode = json.dumps(results, ensure_ascii=False) if has_results else None
+    said = {"operator": op.operator, "reason": op.reason, "context": context}
+    table.log_key_event("resolved", op.token, op.key, mode=mode, ended=ended, **said)

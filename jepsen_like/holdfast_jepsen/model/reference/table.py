@@ -489,6 +489,11 @@ class Table:
         revision = self.revision + 1
         self.event_log.append(EventRecord(revision, kind, self.now, self.wall, *what, **more))
 
+    def log_key_event(self, kind: Any, token: int, key: str, **more: Any) -> None:
+        """Append an event about the record of a key to the event log."""
+        when = (self.now, self.wall)
+        self.event_log.append(EventRecord(self.revision + 1, kind, *when, token, (key,), **more))
+
     # --- ending -------------------------------------------------------------------------------------------------------
 
     def end(
@@ -571,10 +576,7 @@ class Table:
     def delete_done_record(self, closure: ModelClosure) -> None:
         """Delete the stored result of a completed key after its retention time has passed, and log a `forgotten` event."""
         self.lapsed.remove(closure)
-        revision, when = self.revision + 1, (self.now, self.wall)
-        self.event_log.append(
-            EventRecord(revision, "forgotten", *when, closure.token, (closure.key,))
-        )
+        self.log_key_event("forgotten", closure.token, closure.key)
 
     def delete_lapsed_record(self, key: str) -> None:
         """Delete the stored result of `key` if it has expired but is not yet deleted. Call this before a request uses the key."""

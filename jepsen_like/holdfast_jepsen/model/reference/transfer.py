@@ -12,7 +12,6 @@ import msgspec
 
 from holdfast.portable import ImportOutcome, PortableDoubt, PortableRecord
 from holdfast.table.entities import VerificationPeriod
-from holdfast.table.event_log import EventRecord
 from holdfast.table.outcomes import Imported
 from holdfast_jepsen.model.reference import attempts, doubts, periods
 from holdfast_jepsen.model.reference.records import ModelClosure, ModelHoldEnd, refused
@@ -225,8 +224,7 @@ def _accept(table: Table, record: PortableRecord, operator: str) -> ImportOutcom
         return "unchanged"
     context = "imported" if record.result is None else "done"
     token = table.token if closure is None else closure.token
-    head = (table.revision + 1, "resolved", table.now, table.wall, token, (key,))
-    table.event_log.append(
-        EventRecord(*head, context=context, operator=operator, reason="imported")  # type: ignore[arg-type]
+    table.log_key_event(
+        "resolved", token, key, context=context, operator=operator, reason="imported"
     )
     return "added" if ours is None else "updated"
