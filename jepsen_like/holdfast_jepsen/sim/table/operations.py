@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import random
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -237,13 +238,17 @@ NOTED_MARKS: Final[tuple[tuple[wire.AttemptMark, int], ...]] = (
 )
 
 
-def as_attempt(acquire: Acquire, pick: int) -> Acquire:
+def as_attempt(
+    acquire: Acquire, pick: int, extend: Callable[..., Attempt] | None = None
+) -> Acquire:
     """Return `acquire` as the `once` API would send it, with a digest of the call's arguments and a recovery flag.
 
-    The random number `pick` selects these fields. A few of its values deliberately give an invalid request.
+    The random number `pick` selects these fields. A few of its values deliberately give an invalid request. `extend` adds
+    the fields of later format levels.
     """
     key = acquire.keys[-1 if pick % 19 == 18 else 0]
     attempt = Attempt(key, DIGESTS[pick % len(DIGESTS)], recover=pick % 7 < 5)
+    attempt = attempt if extend is None else extend(attempt, random.Random(pick))
     terms = acquire.terms if pick % 23 == 22 else DEFAULT_TERMS
     return replace(acquire, terms=replace(terms, attempt=attempt))
 
@@ -257,10 +262,7 @@ def extend_attempt(attempt: Attempt, rng: random.Random) -> Attempt:
 
 def as_extended_attempt(acquire: Acquire, pick: int) -> Acquire:
     """Return `acquire` like `as_attempt`, with the fields of format level 8."""
-    terms = as_attempt(acquire, pick).terms
-    assert terms.attempt is not None
-    attempt = extend_attempt(terms.attempt, random.Random(pick))
-    return replace(acquire, terms=replace(terms, attempt=attempt))
+    return as_attempt(acquire, pick, extend_attempt)
 
 
 def convert_to_payment(attempt: Attempt, rng: random.Random) -> Attempt:
@@ -274,24 +276,12 @@ def convert_to_payment(attempt: Attempt, rng: random.Random) -> Attempt:
 
 def as_payment(acquire: Acquire, pick: int) -> Acquire:
     """Return `acquire` as a `payment` handler would send it. The random number `pick` selects the fields of the attempt."""
-    terms = as_attempt(acquire, pick).terms
-    assert terms.attempt is not None
-    attempt = convert_to_payment(terms.attempt, random.Random(pick))
-    return replace(acquire, terms=replace(terms, attempt=attempt))
+    return as_attempt(acquire, pick, convert_to_payment)
 
 
 def draw_note(rng: random.Random, session: str, token: int) -> MarkWithNote:
     """Draw a `MarkWithNote` operation for the hold with `token`. A few of the drawn operations are deliberately invalid."""
     return MarkWithNote(session, token, *rng.choice(NOTED_MARKS), rng.choice(NOTES))
-
-
-def _attempt_at(key: str, pick: int) -> Acquire:
-    keys = tuple(dict.fromkeys((key, (key, *KEYS)[pick % 5])))
-    return as_attempt(Acquire(keys, SESSIONS[pick % 3], None, pick % 4 * 300, 100 + pick), pick)
-
-
-def _mark_done(key: str, token: int, pick: int) -> ResolveDone:
-    return ResolveDone(key, token, "found it", "olga", VALUES[pick % 4], RETAINED[pick % 2])
 
 
 def _set_limits(model: ReferenceModel, pick: int) -> SetLimits:
@@ -330,21 +320,11 @@ def aim(model: ReferenceModel, aimed: Aimed) -> Operation:
         if not model.closures:
             return Barrier()
         closure = model.closures[pick % len(model.closures)]
-        if act == "attempt closed":
-            return _attempt_at(closure.key, pick)
-        if act == "look up closed":
-            return as_extended_attempt(_attempt_at(closure.key, pick), pick)
-        if act == "pay closed":
-            return as_payment(_attempt_at(closure.key, pick), pick)
-        if act == "renew closed":
-            return ResolveWithNewIdempotencyKey(closure.key, closure.token, "it bounced", "olga")
-        if act == "mark closed done":
-            return _mark_done(closure.key, closure.token, pick)
         if act == "ask closed":
             delays = [each for each in model.closures if each.by == "delay"]
             closure = delays[0] if delays else closure
             return Acquire((closure.key,), SESSIONS[pick % 3], wait_ms=(0, 0, 900)[pick % 3])
-        return Resolve(closure.key, closure.token, "looked into it", "olga")
+        return _aimed_at_key(closure.key, closure.token, act, pick)
     wanted = _wanted(model, act)
     return _aimed_at(wanted[pick % len(wanted)], act, pick) if wanted else Barrier()
 
@@ -414,8 +394,6 @@ def _aimed_at(request: ModelRequest, act: str, pick: int) -> Operation:
             return ForceRelease(key, token, "hung", "olga")
         case "force all":
             return ForceRelease(key, None, "hung", "olga")
-        case "resolve ended":
-            return Resolve(key, token, "looked into it", "olga")
         case "release with outcome":
             return ReleaseWithOutcome(session, token, OUTCOMES[pick % 5])
         case "fail with checkpoint":
@@ -425,31 +403,36 @@ def _aimed_at(request: ModelRequest, act: str, pick: int) -> Operation:
                 pick % 7
             ]
             return CompleteKeys(session, token, VALUES[pick % 4], RETAINED[pick % 2], keys)
-        case "attempt held":
-            return _attempt_at(key, pick)
-        case "look up held":
-            return as_extended_attempt(_attempt_at(key, pick), pick)
         case "mark":
             return MarkAttempt(session, token, *MARKS[pick % len(MARKS)])
-        case "pay held":
-            return as_payment(_attempt_at(key, pick), pick)
         case "note":
             return draw_note(random.Random(pick), session, token)
         case "release with error":
             return ReleaseWithError(session, token, OUTCOMES[pick % 5], ERRORS[pick % len(ERRORS)])
         case "decline":
             return Complete(session, token, DECLINES[pick % len(DECLINES)], RETAINED[pick % 2])
-        case "renew ended":
-            return ResolveWithNewIdempotencyKey(key, token, "it bounced", "olga")
         case "replace":
             return ReplaceHold(session, token, f"next{pick}", 300)
-        case "mark ended done":
-            return _mark_done(key, token, pick)
         case "resolve recovered" if request.doubt is not None:
-            if pick % 3:
-                return Resolve(key, request.doubt.token, "looked into it", "olga")
-            return _mark_done(key, request.doubt.token, pick)
-    return Release(session, token)
+            token, act = request.doubt.token, "resolve" if pick % 3 else "mark ended done"
+        case "release" | "release ended" | "release forced":
+            return Release(session, token)
+    return _aimed_at_key(key, token, act, pick)
+
+
+def _aimed_at_key(key: str, token: int, act: str, pick: int) -> Operation:
+    """Return an operator's request about the hold `token` of `key`, or a new attempt on that key."""
+    match act:
+        case "resolve" | "resolve ended":
+            return Resolve(key, token, "looked into it", "olga")
+        case "renew closed" | "renew ended":
+            return ResolveWithNewIdempotencyKey(key, token, "it bounced", "olga")
+        case "mark closed done" | "mark ended done":
+            return ResolveDone(key, token, "found it", "olga", VALUES[pick % 4], RETAINED[pick % 2])
+    extensions = {"attempt": None, "look up": extend_attempt, "pay": convert_to_payment}
+    keys = tuple(dict.fromkeys((key, (key, *KEYS)[pick % 5])))
+    acquire = Acquire(keys, SESSIONS[pick % 3], None, pick % 4 * 300, 100 + pick)
+    return as_attempt(acquire, pick, extensions[act.removesuffix(" held").removesuffix(" closed")])
 
 
 def walk_operation(rng: random.Random) -> Operation | Aimed:
