@@ -197,7 +197,7 @@ def test_read_missing_committed_entries_is_violation(applied: int) -> None:
     )
     reader = Reader("r1", seen, Rng(1))
     with pytest.raises(StopIteration):
-        reader._read_after_barrier(server, reader._read_holders, "k").send(None)
+        reader._read_after_barrier(server, "holders", "k").send(None)
     assert [each.kind for each in seen.history.operations] == ["read"]
     assert len(seen.invariants.violations) == 7 - applied
 

@@ -38,6 +38,8 @@ PAUSE_MS: Final = (100, 900)
 RECONCILED_SHARE: Final = 0.5
 """The share of the orders in doubt that the operator resolves. The others stay listed."""
 
+Request = ForceRelease | Resolve | ResolveIfUnchanged
+
 
 class Operator:
     """A simulated operator who polls random nodes, and unblocks keys that are blocked because their holder did not finish cleanly.
@@ -120,7 +122,7 @@ class Operator:
         assert server.node is not None
         is_guarded = server.node.machine.level >= GUARDED_RESOLVE_LEVEL
         operation = ResolveIfUnchanged(request, seen.note or "") if is_guarded else request
-        self._schedule_request(server, operation, None)
+        self._send(server, operation, None)
 
     def _force(self, server: Server, hold: Hold) -> None:
         now = self._cluster.world.now
@@ -130,28 +132,16 @@ class Operator:
         seen = ObservedHolder(hold.token, session, is_shared, hold.terms.limit or 0)
         asked = Operation(NAME, "force", hold.keys, session, now, token=hold.token, holders=(seen,))
         self._cluster.history.operations.append(asked)
-        self._schedule_request(
-            server, ForceRelease(hold.keys[0], hold.token, "it hangs", NAME), asked
-        )
+        self._send(server, ForceRelease(hold.keys[0], hold.token, "it hangs", NAME), asked)
 
-    def _schedule_request(
-        self,
-        server: Server,
-        operation: ForceRelease | Resolve | ResolveIfUnchanged,
-        asked: Operation | None,
-    ) -> None:
+    def _send(self, server: Server, operation: Request, asked: Operation | None) -> None:
         def begin() -> None:
             if server.actor is not None and server.node is not None:
                 server.actor.create_task(self._submit(server, operation, asked))
 
         self._cluster.world.at(self._cluster.world.now, begin, actor=server.actor)
 
-    async def _submit(
-        self,
-        server: Server,
-        operation: ForceRelease | Resolve | ResolveIfUnchanged,
-        asked: Operation | None,
-    ) -> None:
+    async def _submit(self, server: Server, operation: Request, asked: Operation | None) -> None:
         assert server.node is not None
         outcome: Any = await server.node.submit(operation)
         if asked is None:

@@ -10,6 +10,8 @@ import random
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
+from msgspec.structs import replace
+
 from holdfast.table.operations import (
     DEFAULT_TERMS,
     Acquire,
@@ -143,9 +145,7 @@ class RandomOperationsWorkload:
                 self._operation() for _ in range(self._rng.between(1, BATCH_OPERATIONS_MAX))
             ]
             operations.insert(0, self._open_or_renew(self._rng.choice(tuple(self._sessions))))
-            self._cluster.world.at(
-                self._cluster.world.now, self._submit_batch, server, operations, actor=server.actor
-            )
+            self._cluster.world.after(0, self._submit_batch, server, operations, actor=server.actor)
 
     def _submit_batch(self, server: Server, operations: list[Operation]) -> None:
         for each in operations:
@@ -233,10 +233,10 @@ class RandomOperationsWorkload:
         number = rng.choice((None, rng.below(40), rng.choice("xyz")))
         keys = tuple(rng.sample(KEYS, rng.choice((1, 1, 1, 2, 3))))
         if rng.chance(ATTEMPT_SHARE):
-            attempt = self._attempt(keys[0])
-            terms = Terms(attempt=attempt)
+            terms = Terms(attempt=self._attempt(keys[0]))
         else:
-            terms = self._scale_delay(rng.choice(TERMS))
+            terms = rng.choice(TERMS)
+            terms = replace(terms, delay_ms=terms.delay_ms * self._pace)
         asked = Acquire(
             keys,
             session,
@@ -262,27 +262,13 @@ class RandomOperationsWorkload:
         may_reopen = is_payment and rng.chance(0.7)
         return Attempt(*head, rng.choice(ARGUMENTS), *flags, is_payment, may_reopen)
 
-    def _scale_delay(self, terms: Terms) -> Terms:
-        if not terms.delay_ms:
-            return terms
-        return Terms(terms.mode, terms.limit, terms.on_unclean, terms.delay_ms * self._pace)
-
     def _retry_or_cancel(self, asked: Acquire) -> Operation:
         """Return a cancellation of the earlier acquire `asked`, or a retry of it with a new wait time and sometimes other keys."""
         if self._rng.chance(0.3):
             return Cancel(asked.session, cast("Any", asked.request_id))
         keys = asked.keys if self._rng.chance(0.8) else KEYS[:1]
-        return Acquire(
-            keys,
-            asked.session,
-            asked.ttl_ms,
-            self._rng.choice((0, 250, 900)) * self._pace,
-            asked.request_id,
-            None,
-            asked.owner,
-            asked.context,
-            asked.terms,
-        )
+        wait_ms = self._rng.choice((0, 250, 900)) * self._pace
+        return replace(asked, keys=keys, wait_ms=wait_ms, settled=None)
 
     def _draw_session_operation(self, session: str) -> Operation:
         match self._rng.below(6):

@@ -10,7 +10,7 @@ is the most likely source of a stale read.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import asdict
 
@@ -20,6 +20,7 @@ from holdfast.table.invariants import check_invariants
 from holdfast.table.machine import Machine
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_jepsen.history.history import Operation
+from holdfast_jepsen.sim.client import SimClient
 from holdfast_jepsen.units import MILLISECOND
 from holdfast_jepsen.workload.recorder import describe_holder
 
@@ -75,23 +76,20 @@ class Reader:
     def _schedule_read(self, server: Server) -> None:
         rng = self._rng
         if server.actor is not None and server.http_adapter is not None:
-            read = self._read_holders
+            what = "holders"
             if rng.chance(HISTORY_READ_SHARE):
-                read = self._read_history
+                what = "history"
             elif server.settings.compact_after and rng.chance(BACKUP_SHARE):
-                read = self._back_up
+                what = "backup"
             key = rng.choice(self._cluster.mix.keys)
-            self._cluster.world.at(
-                self._cluster.world.now, self._begin, server, read, key, actor=server.actor
-            )
+            self._cluster.world.after(0, self._begin, server, what, key, actor=server.actor)
 
-    def _begin(self, server: Server, read: Any, key: str) -> None:
+    def _begin(self, server: Server, what: str, key: str) -> None:
         if server.actor is not None and server.engine is not None and not server.engine.failure:
-            server.actor.create_task(self._read_after_barrier(server, read, key)).add_done_callback(
-                _raise_task_error
-            )
+            task = server.actor.create_task(self._read_after_barrier(server, what, key))
+            task.add_done_callback(SimClient.raise_task_error)
 
-    async def _read_after_barrier(self, server: Server, read: Any, key: str) -> None:
+    async def _read_after_barrier(self, server: Server, what: str, key: str) -> None:
         watch, node, front = self._cluster.invariants, server.node, server.http_adapter
         assert node is not None
         assert front is not None
@@ -105,13 +103,15 @@ class Reader:
             watch.report_violation(
                 f"{server.name} answers a read with entry {node.engine.status.applied_index}, and {committed} was committed before"
             )
-        await read(server, machine, key, called, watched_revision)
+        if what == "holders":
+            self._read_holders(server, machine, key, called)
+        elif what == "history":
+            self._read_history(server, machine, key, watched_revision)
+        else:
+            await self._back_up(server)
 
-    async def _read_holders(
-        self, server: Server, machine: Machine, key: str, called: int, watched_revision: int
-    ) -> None:
+    def _read_holders(self, server: Server, machine: Machine, key: str, called: int) -> None:
         """Read the holders of a key, and record the read in the history."""
-        del watched_revision
         assert server.node is not None
         state = views.build_lock_state_view(machine.lock(key), server.node.session_ref, HOLDERS_MAX)
         holders = tuple(
@@ -122,17 +122,14 @@ class Reader:
             Operation(self.name, "read", (key,), "", called, now, "ok", holders=holders)
         )
 
-    async def _read_history(
-        self, server: Server, machine: Machine, key: str, called: int, watched_revision: int
-    ) -> None:
-        """Check that a key's events include all that watchers received up to `watched_revision`, unless no longer retained."""
-        del called
+    def _read_history(self, server: Server, machine: Machine, key: str, watched: int) -> None:
+        """Check that a key's events include all that watchers received up to revision `watched`, unless no longer retained."""
         event_log, events = machine.event_log, self._cluster.watch_events
         found = {each.revision: each for each in event_log.events_of_key(key, 0)}
         wrong = [
             revision
             for revision, record in events.items()
-            if event_log.first_revision <= revision <= watched_revision
+            if event_log.first_revision <= revision <= watched
             and key in record.keys
             and found.get(revision) != record
         ]
@@ -141,11 +138,8 @@ class Reader:
                 f"{server.name} leaves {min(wrong)} out of the history of {key}, or tells another"
             )
 
-    async def _back_up(
-        self, server: Server, machine: Machine, key: str, called: int, watched_revision: int
-    ) -> None:
+    async def _back_up(self, server: Server) -> None:
         """Take a backup, and check that it can be restored and contains every entry that the node had applied."""
-        del machine, key, called, watched_revision
         engine = server.engine
         assert engine is not None
         wanted = engine.applied_index
@@ -161,8 +155,3 @@ class Reader:
             self._cluster.invariants.report_violation(
                 f"a backup of {server.name} ends with entry {index}, and {wanted} was applied"
             )
-
-
-def _raise_task_error(task: Any) -> None:
-    if not task.cancelled() and (error := task.exception()) is not None:
-        raise error

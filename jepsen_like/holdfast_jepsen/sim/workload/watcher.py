@@ -36,8 +36,9 @@ class Watcher:
         self._events = events
 
     def start(self) -> None:
-        """Start polling for events at random intervals."""
-        self._cluster.world.after(self._pause(), self._poll)
+        """Schedule the next poll after a random pause. Each poll schedules another."""
+        world = self._cluster.world
+        world.after(self._rng.between(20, 400) * MILLISECOND * world.pace, self._poll)
 
     def catch_up(self) -> None:
         """Read all events that any node has now."""
@@ -45,12 +46,9 @@ class Watcher:
             while self._read(server):
                 pass
 
-    def _pause(self) -> int:
-        return self._rng.between(20, 400) * MILLISECOND * self._cluster.world.pace
-
     def _poll(self) -> None:
         self._read(self._rng.choice(self._cluster.servers))
-        self._cluster.world.after(self._pause(), self._poll)
+        self.start()
 
     def _read(self, server: Server) -> bool:
         """Read the next events from `server`, and return whether it had any."""
