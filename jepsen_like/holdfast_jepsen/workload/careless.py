@@ -33,13 +33,8 @@ async def run_round(client: Client, library: AsyncClient) -> None:
 
 
 async def _hold(client: Client, library: AsyncClient) -> None:
-    mix, rng = client.mix, client.rng
-
-    async def body(hold: Hold) -> None:
-        del hold
-        await asyncio.sleep(rng.between(*mix.work_ms) / 1000)
-
-    await client.hold(library, (rng.choice(mix.keys),), body, wait_ms=rng.choice(mix.waits_ms))
+    key, wait_ms = client.rng.choice(client.mix.keys), client.rng.choice(client.mix.waits_ms)
+    await client.hold(library, (key,), client.work, wait_ms=wait_ms)
 
 
 async def _abandon_wait(client: Client, library: AsyncClient) -> None:
@@ -52,10 +47,9 @@ async def _abandon_wait(client: Client, library: AsyncClient) -> None:
 async def _close_session_while_waiting(client: Client, library: AsyncClient) -> None:
     """Close a session while one of its tasks waits for a lock."""
     del library
-    mix, rng = client.mix, client.rng
-    own = client.connect(rng.between(*mix.ttl_ms))
+    own = client.connect(client.rng.between(*client.mix.ttl_ms))
     waiting = asyncio.create_task(_hold(client, own))
-    await asyncio.sleep(rng.between(*mix.work_ms) / 1000)
+    await client.work()
     await own.aclose()
     await waiting
 

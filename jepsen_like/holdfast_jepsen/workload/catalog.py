@@ -233,7 +233,7 @@ async def _run_default_round(client: Client, library: AsyncClient) -> None:
     reports = mix.options and odds.chance(PROGRESS_PROBABILITY)
 
     async def body(hold: Hold) -> None:
-        await asyncio.sleep(rng.between(*mix.work_ms) / 1000)
+        await client.work()
         while reports and odds.chance(0.7):
             hold.progress()
             await asyncio.sleep(odds.between(ttl_ms // 4, ttl_ms // 2) / 1000)
@@ -281,7 +281,7 @@ async def _hold_with_implicit_session(client: Client, library: AsyncClient) -> N
     mix, rng = client.mix, client.rng
 
     async def body(hold: Hold) -> None:
-        await asyncio.sleep(rng.between(*mix.work_ms) / 1000)
+        await client.work()
         if hold.release is not None and not rng.chance(mix.forget):
             await hold.release()
 

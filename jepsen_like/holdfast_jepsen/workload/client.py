@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import math
 from collections.abc import Awaitable, Callable, Iterator
@@ -248,6 +249,10 @@ class Client:
         _assert_hold_forgotten(library, token)
         return is_begun
 
+    async def work(self, _hold: Hold | None = None) -> None:
+        """Spend a random time on work. This is also the simplest `body` of a lock."""
+        await asyncio.sleep(self.rng.between(*self.mix.work_ms) / MS_PER_SECOND)
+
     async def acquire_every_key(self, missing: list[str], ttl_ms: int) -> None:
         """Acquire and release each key in `missing`, to show that no lock is stuck at the end of a test.
 
@@ -476,25 +481,21 @@ class Client:
         The request creates its own session, which is never renewed. It has no request id, so it cannot be retried. The lock expires
         unless `body` releases it.
         """
-        pace = self.mix.pace
-        asked: dict[str, Any] = {
-            "key": key,
-            "session": self.new_session_id(),
-            "ttl_ms": ttl_ms // pace,
-            "wait_ms": wait_ms // pace,
-            "mode": terms.mode,
-            "owner": self.name,
-        }
-        if terms.limit is not None:
-            asked["limit"] = terms.limit
-        note = asked["context"] = self._new_context()
+        pace, session, note = self.mix.pace, self.new_session_id(), self._new_context()
+        request = recorder.ACQUIRE(
+            key=key,
+            session=session,
+            ttl_ms=ttl_ms // pace,
+            wait_ms=wait_ms // pace,
+            mode=terms.mode,
+            limit=terms.limit,
+            owner=self.name,
+            context=note,
+        )
         seconds = self.mix.timeout_ns / SECOND / pace + self._seconds(wait_ms)
+        endpoint = self.rng.choice(self.endpoints)
         try:
-            answer = await self._recorder.send_once(
-                self.rng.choice(self.endpoints),
-                recorder.ACQUIRE(**asked),
-                seconds=seconds,
-            )
+            answer = await self._recorder.send_once(endpoint, request, seconds=seconds)
         except NotSent:
             return self._mark_refused(note)
         except NoResponse:
@@ -504,16 +505,15 @@ class Client:
         [granted] = self._recorder.operations_by_context.pop(note)
         # The lease began at the grant, and not before the request was sent.
         self._history.leases.append(Lease(granted.session, granted.called, granted.ttl_ns))
-        ends_at = safe_lease_deadline(answer.sent_at, asked["ttl_ms"] / MS_PER_SECOND)
+        ends_at = safe_lease_deadline(answer.sent_at, ttl_ms // pace / MS_PER_SECOND)
         self._begin_belief(granted, lambda: ends_at)
 
         async def release() -> None:
             self.end_belief(granted.token)
-            fields = {"session": asked["session"], "token": granted.token}
             give_up_at = self._clock.now() + library._settings.timeout
             with contextlib.suppress(Unreachable, UnknownOutcome):
                 await library._requester.send_and_retry(
-                    recorder.RELEASE(**fields), give_up_at=give_up_at
+                    recorder.RELEASE(granted.token, session), give_up_at=give_up_at
                 )
 
         await body(Hold(granted.token, lambda: self._clock.now() < ends_at, release=release))

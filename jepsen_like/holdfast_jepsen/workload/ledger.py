@@ -12,8 +12,9 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
+from holdfast.fencing import Stale
 from holdfast_jepsen.history.payments import Answer, Write
 from holdfast_jepsen.units import MILLISECOND
 
@@ -32,6 +33,7 @@ DUPLICATE_PROBABILITY: Final = 0.6
 LOST_RESPONSE_PROBABILITY: Final = 0.03
 """The probability that the response to a commit is lost."""
 CAPTURE_ATTEMPTS_MAX: Final = 3
+T = TypeVar("T")
 
 
 class LedgerStore(Protocol):
@@ -61,8 +63,6 @@ class FencedLedger:
 
     def raise_floor(self, key: str, fence: int) -> Answer:
         """Make `fence` the lowest fencing token that may write to `key`. Return `stale` if a higher one is already required."""
-        from holdfast.fencing import Stale
-
         try:
             self._ledger.raise_floor(key, fence)
         except Stale:
@@ -75,7 +75,6 @@ class FencedLedger:
 
     def capture(self, key: str, payment: str, fence: int) -> Answer:
         """Book a payment with the fencing token `fence`. Return `ok`, `stale` (token too low) or `duplicate` (already booked)."""
-        from holdfast.fencing import Stale
         from holdfast_ledger import Duplicate
 
         try:
@@ -189,7 +188,7 @@ class LedgerClient(Protocol):
     def true_time(self) -> int:
         """Return the harness's reference time in nanoseconds, which timestamps the recorded ledger writes."""
 
-    async def call_external_service(self, decide: Callable[[], Any]) -> Any:
+    async def call_external_service(self, decide: Callable[[], T]) -> T:
         """Run `decide` when the request reaches the ledger, and return its result after the network delay."""
 
 
@@ -208,15 +207,11 @@ class LedgerServices:
         def decide() -> Answer:
             return self._write(client, key, "", fence, self.ledger.raise_floor(key, fence))
 
-        answer: Answer = await client.call_external_service(decide)
-        return answer
+        return await client.call_external_service(decide)
 
     async def is_captured(self, client: LedgerClient, payment: str) -> bool:
         """Ask the ledger over the network whether a payment has been captured."""
-        captured: bool = await client.call_external_service(
-            lambda: self.ledger.is_captured(payment)
-        )
-        return captured
+        return await client.call_external_service(lambda: self.ledger.is_captured(payment))
 
     async def capture(self, client: LedgerClient, message: Message, fence: int) -> Answer:
         """Capture a message's payment over the network, and repeat the same request if the response is lost."""

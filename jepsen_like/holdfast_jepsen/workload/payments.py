@@ -10,27 +10,18 @@ any check, so only the fencing token can stop a late write.
 
 from __future__ import annotations
 
-import asyncio
 from typing import TYPE_CHECKING, cast
 
 if TYPE_CHECKING:
     from holdfast.client import AsyncClient
     from holdfast_jepsen.workload.client import Client, Hold
-    from holdfast_jepsen.workload.ledger import LedgerServices, Message
+    from holdfast_jepsen.workload.ledger import LedgerServices
 
 
 async def process_message(client: Client, library: AsyncClient) -> None:
-    """Take one message from the queue, collect its payment, and acknowledge it if that succeeded."""
+    """Take one message from the queue, capture its payment under its customer's lock, and acknowledge it if that succeeded."""
     shop = cast("LedgerServices", client.ledger_services)
     message = shop.messages.take(client.true_time)
-    if await _collect(client, library, shop, message):
-        shop.messages.acknowledge(message)
-
-
-async def _collect(
-    client: Client, library: AsyncClient, shop: LedgerServices, message: Message
-) -> bool:
-    """Capture a payment under its customer's lock, and return whether the message can be acknowledged."""
     mix, rng = client.mix, client.rng
     is_done = False
 
@@ -43,9 +34,9 @@ async def _collect(
             return
         is_done = await shop.is_captured(client, message.payment)
         if not is_done and hold.is_believed_held():
-            work_ms = rng.between(*mix.work_ms)
-            await asyncio.sleep(work_ms / 1000)  # The provider call, with no lease check after it.
+            await client.work()  # The provider call, with no lease check after it.
             is_done = await shop.capture(client, message, hold.token) != "stale"
 
     await client.hold(library, (message.key,), body, wait_ms=rng.choice(mix.waits_ms))
-    return is_done
+    if is_done:
+        shop.messages.acknowledge(message)

@@ -26,6 +26,7 @@ from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast.wire import Code
 from holdfast_jepsen.history import Lease, ObservedHolder, Operation
 from holdfast_jepsen.history.violations import Violation
+from holdfast_jepsen.units import MILLISECOND
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -38,7 +39,6 @@ OPEN, RENEW, CLOSE = bodies.OpenSessionBody, RenewBody, CloseSessionBody
 ACQUIRE, CANCEL = bodies.AcquireBody, bodies.CancelBody
 RELEASE, COMPLETE, MARK = bodies.ReleaseBody, bodies.CompleteBody, bodies.MarkBody
 
-NANOSECONDS_PER_MS = 1_000_000
 DONE_CODES = frozenset({Code.ALREADY_DONE, Code.DECLINED})
 REMEMBERED_REJECTIONS = DONE_CODES | {Code.HELD, Code.WAIT_TIMEOUT}
 """The rejections of an acquire that the cluster remembers by request id, and that therefore cover all of its tries.
@@ -205,40 +205,33 @@ class Recorder:
         operation = Operation(
             self._process, "end", (), self._ref(str(body.get("session"))), self._now()
         )
-        match call:
-            case _ if call is ACQUIRE:
-                operation.kind = "acquire"
-                operation.keys = (body["key"],) if "key" in body else tuple(body["keys"])
-                operation.request = body.get("request_id", 0)
-                operation.ttl_ns = body.get("ttl_ms", 0) * self._millisecond_ns
-                operation.shared = body.get("mode") == "shared"
-                operation.limit = body.get("limit") or 0
-                operation.on_unclean = body.get("on_unclean", "grant")
-                operation.delay_ms = (
-                    body.get("delay_ms", 0) * self._millisecond_ns // NANOSECONDS_PER_MS
-                )
-                operation.require_clean = body.get("require_clean", False)
-                operation.reopens = body.get("attempt", {}).get("reopen", False)
-                note = str(body.get("context", "")).partition(" ")[0]
-                self.operations_by_context.setdefault(note, []).append(operation)
-            case _ if call in (RELEASE, COMPLETE):
-                operation.kind = "release" if call is RELEASE else "complete"
-                operation.token = body["token"]
-                operation.keys = self._keys.get(operation.token, ())
-                if call is COMPLETE:
-                    closed = (
-                        operation.keys[:1] if operation.token in self._attempts else operation.keys
-                    )
-                    closed = body.get("keys", closed)
-                    operation.freed = tuple(key for key in operation.keys if key not in closed)
-                operation.ttl_ns = body.get("retain_ms", 0) * self._millisecond_ns
-            case _ if call is CANCEL:
-                operation.kind = "cancel"
-                operation.request = body["request_id"]
-            case _ if call is CLOSE:
-                pass
-            case _:
-                return operation
+        if call is ACQUIRE:
+            operation.kind = "acquire"
+            operation.keys = (body["key"],) if "key" in body else tuple(body["keys"])
+            operation.request = body.get("request_id", 0)
+            operation.ttl_ns = body.get("ttl_ms", 0) * self._millisecond_ns
+            operation.shared = body.get("mode") == "shared"
+            operation.limit = body.get("limit") or 0
+            operation.on_unclean = body.get("on_unclean", "grant")
+            operation.delay_ms = body.get("delay_ms", 0) * self._millisecond_ns // MILLISECOND
+            operation.require_clean = body.get("require_clean", False)
+            operation.reopens = body.get("attempt", {}).get("reopen", False)
+            note = str(body.get("context", "")).partition(" ")[0]
+            self.operations_by_context.setdefault(note, []).append(operation)
+        elif call in (RELEASE, COMPLETE):
+            operation.kind = "release" if call is RELEASE else "complete"
+            operation.token = body["token"]
+            operation.keys = self._keys.get(operation.token, ())
+            if call is COMPLETE:
+                closed = operation.keys[:1] if operation.token in self._attempts else operation.keys
+                closed = body.get("keys", closed)
+                operation.freed = tuple(key for key in operation.keys if key not in closed)
+            operation.ttl_ns = body.get("retain_ms", 0) * self._millisecond_ns
+        elif call is CANCEL:
+            operation.kind = "cancel"
+            operation.request = body["request_id"]
+        elif call is not CLOSE:
+            return operation
         self._history.operations.append(operation)
         return operation
 

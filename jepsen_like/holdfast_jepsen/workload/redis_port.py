@@ -22,7 +22,7 @@ from holdfast_jepsen.workload import redis_transactions
 if TYPE_CHECKING:
     from holdfast.client import AsyncClient
     from holdfast_jepsen.history.history import Kind, Result
-    from holdfast_jepsen.workload.client import Client, Hold
+    from holdfast_jepsen.workload.client import Client
 
 REDIS_PORT: Final = "redis-port"
 """The name of this workload."""
@@ -65,12 +65,7 @@ async def run_round(client: Client, library: AsyncClient) -> None:
     for _ in range(rng.below(TRANSACTIONS_PER_ROUND_MAX + 1)):
         await _run_transaction(client)
     if rng.chance(LIBRARY_PROBABILITY):
-
-        async def body(hold: Hold) -> None:
-            del hold
-            await asyncio.sleep(rng.between(*mix.work_ms) / 1000)
-
-        await client.hold(library, (key,), body, wait_ms=rng.choice(mix.waits_ms))
+        await client.hold(library, (key,), client.work, wait_ms=rng.choice(mix.waits_ms))
     elif rng.chance(READ_PROBABILITY):
         await _read_holder(client, key)
     else:
@@ -170,10 +165,10 @@ class _Lock:
         if granted is None:
             return
         client._begin_belief(granted, lambda: self._ends_at)
-        await asyncio.sleep(rng.between(*mix.work_ms) / 1000)
+        await client.work()
         if rng.chance(EXTEND_PROBABILITY):
             await self._extend()
-            await asyncio.sleep(rng.between(*mix.work_ms) / 1000)
+            await client.work()
         if rng.chance(mix.overstay):
             await asyncio.sleep(2 * self._ttl_ms / 1000)
         client.end_belief(self._token)
@@ -200,10 +195,8 @@ class _Lock:
             return None
         self._ends_at = self._deadline(sent_at)
         self._token = await self._read_fence()
-        if (
-            not self._token
-        ):  # The lock ended before its token was read, so the outcome stays unknown.
-            return None
+        if not self._token:
+            return None  # The lock ended before its token was read, so the outcome stays unknown.
         made.token = self._token
         _record_result(client, made, "ok")
         self._record_lease(made.called)
