@@ -333,7 +333,12 @@ def _run_phases(
         backup = restore.take_backup(cluster) if ending.chance(RESTORE_RUN_SHARE) else None
         final_check = FinalCheck(cluster)
         final_check.run(lambda: final_check.has_every_key)
-        if stopped and final_check.has_timed_out:
+        # A node whose disk was replaced at the heal does not count, so the others may lack a quorum.
+        if (
+            stopped
+            and final_check.has_timed_out
+            and cluster.liveness.find_healthy_majority(SETTLE_TIME)
+        ):
             cluster.invariants.report_violation(f"without a minority {final_check.failure_message}")
         for server in stopped:
             server.start()

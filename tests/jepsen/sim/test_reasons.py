@@ -98,7 +98,10 @@ def test_run_that_stops_at_a_violation_gives_no_further_reason(raises):
 def test_final_check_that_uses_up_its_time_is_a_violation(monkeypatch):
     monkeypatch.setattr(verdict, "FINAL_CHECK_TIMEOUT", 0)
     result = run(1, run_options=SHORT, fault_seconds=0.1)
-    assert result.reasons == ["after the heal not every key could be had: k0"]
+    assert result.reasons == [
+        "without a minority not every key could be had: k0",
+        "after the heal not every key could be had: k0",
+    ]
 
 
 @pytest.mark.slow
