@@ -75,7 +75,7 @@ class EventSource:
         self.has_responded: bool = has_responded
         self._lasting_failures = 0  # consecutive failures that a retry would not fix
         self._draw = draw
-        self._client = client
+        self.client = client
         self._policy = retry.RetryPolicy()
 
     def record_failure(self, error: NotSent | NoResponse) -> errors.Unreachable:
@@ -179,7 +179,7 @@ class Watch:
 
         Iteration yields the events already received, and then ends.
         """
-        self._is_closed = True
+        self._is_closed, self._source.client = True, None
         if self._forks == forks.count_forks():
             self._close_feed()
 

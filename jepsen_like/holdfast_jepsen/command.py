@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 EXAMPLES: Final = """\
 examples:
-  holdfast-jepsen stories --mutant hopeful-renewals
+  holdfast-jepsen stories --seed 0 --mutant hopeful-renewals
   holdfast-jepsen sim --seeds 1000 --jobs 2
   holdfast-jepsen replay 2003 --out out/
   holdfast-jepsen replay 5 --mutant grants-twice --shrink --out out/

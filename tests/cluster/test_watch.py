@@ -170,6 +170,8 @@ def test_iterator_keeps_its_blocking_client_alive(endpoints_with_a_result, name)
     with find_client():
         next(items)
         items.close()
+    gc.collect()
+    assert find_client() is None
 
 
 @pytest.mark.parametrize("name", ITERATORS)
@@ -185,3 +187,5 @@ async def test_iterator_keeps_its_asynchronous_client_alive(endpoints_with_a_res
             items.close()
         else:
             await items.aclose()
+    gc.collect()
+    assert find_client() is None

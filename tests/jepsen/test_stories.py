@@ -34,9 +34,8 @@ def tell_of_a_stalled_worker():
     state.acquire("ann", "a")
     state.acquire("bob", "a", wait=5)
     state.pause("ann", 2)
-    state.write("ann")
+    state.write()
     state.wait(1.5)
-    state.write("bob")
     state.pay("eve", order=1)
     state.wait(1)
     seen = state.cluster.world.trace_hash, state.cluster.gateway.ledger_services.writes
@@ -58,7 +57,7 @@ def test_generated_stories_break_no_guarantee(capsys):
         ("votes-forgotten", "crash", "after a start, knows of None"),
         ("first-send-unchecked", "pay", "without a lookup"),
         ("latest-first", "", "an earlier request is answered"),
-        ("half-granted", "", "Acquire"),
+        ("hopeful-renewals", "acquire", "were both trusted"),
     ],
 )
 def test_mutant_shrinks_to_a_short_test_that_passes_without_it(capsys, mutant, rule, violation):
@@ -85,7 +84,7 @@ def test_story_in_the_readme_fails_only_with_its_mutant():
 def test_story_repeats_exactly_and_the_ledger_refuses_its_late_write():
     trace_hash, writes = tell_of_a_stalled_worker()
     assert tell_of_a_stalled_worker() == (trace_hash, writes)
-    assert [each.answer for each in writes] == ["ok", "stale"]
+    assert [each.answer for each in writes] == ["ok", "ok", "stale"]
 
 
 async def hang(*_, **__):
@@ -123,3 +122,15 @@ def test_finished_story_leaves_no_open_session_that_could_warn_in_a_later_test()
     before = find_open_sessions()
     tell_of_a_stalled_worker()
     assert find_open_sessions() <= before
+
+
+def test_search_finds_a_ledger_that_ignores_fences(monkeypatch):
+    monkeypatch.setattr(ledger, "FencedLedger", ledger.UnfencedLedger)
+    assert "the ledger took fence" in str(search.find_failure(30, 0, None, print).error)
+
+
+def test_fault_with_an_unknown_target_is_refused():
+    state = Story()
+    state.start(nodes=3, seed=0)
+    with pytest.raises(ValueError, match="'n1' is unknown"):
+        state.crash("n1")

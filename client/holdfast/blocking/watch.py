@@ -63,6 +63,7 @@ class BlockingWatch:
         """Stop the watch and free its connection."""
         if self._thread.is_in_this_process and not self._thread.is_stopped:
             self._thread.run_coroutine(self._close())
+        self._client = None
 
     async def _close(self) -> None:
         self._watch.close()

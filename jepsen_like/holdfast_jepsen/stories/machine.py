@@ -55,7 +55,11 @@ MIX: Final = WorkloadParameters(
 """The keys are also the customers of the payments, so locks and payments contend."""
 WORKER_NAMES: Final = ("ann", "bob", "eve")
 WORKERS: Final = st.sampled_from(WORKER_NAMES)
-TARGETS: Final = st.sampled_from((*2 * ("leader", "follower", *WORKER_NAMES), "all nodes"))
+NODE_ROLES: Final = ("leader", "follower", "all nodes")
+TARGETS: Final = st.sampled_from(
+    (*3 * ("holder",), "leader", "follower", *NODE_ROLES, *WORKER_NAMES)
+)
+"""What a fault may hit, with repeats as weights. "holder" is the first worker that holds a lock."""
 FAULTS_MAX: Final = 2
 """The number of faults at one time in a generated story. With more, most stories would happen on a cluster without a quorum."""
 OUTAGE_SECONDS: Final = 7
@@ -152,21 +156,25 @@ class Story(RuleBasedStateMachine):
         self._find_worker(worker).acquire(tuple(keys.split()), mode, wait * 1000)
         self._advance()
 
-    @rule(worker=WORKERS)
+    @precondition(lambda self: any(each.hold_count for each in self._workers.values()))
+    @rule(worker=st.sampled_from(("holder", "holder", *WORKER_NAMES)))
     @_stop_on_failure
     def release(self, worker: str) -> None:
         """Let a worker release its locks."""
-        if (process := self._workers.get(worker)) and "lock" in process.open_calls:
-            process.release()
-            self._advance()
+        for process in self._find_workers(worker):
+            if "lock" in process.open_calls:
+                process.release()
+                self._advance()
 
-    @rule(worker=WORKERS)
+    @precondition(lambda self: any(each.fences for each in self._workers.values()))
+    @rule()
     @_stop_on_failure
-    def write(self, worker: str) -> None:
-        """Let a worker write to the ledger with its last fences, even if it has lost or released their locks."""
-        if (process := self._workers.get(worker)) and process.fences:
-            process.write(self._ledger)
-            self._advance()
+    def write(self) -> None:
+        """Let every worker write to the ledger with its last fences, even if it has lost or released their locks."""
+        for process in self._workers.values():
+            if process.fences:
+                process.write()
+                self._advance()
 
     @rule(worker=WORKERS)
     @_stop_on_failure
@@ -191,24 +199,22 @@ class Story(RuleBasedStateMachine):
 
     def _has_room_for_a_fault(self) -> bool:
         paused = sum(each.is_paused and not each.is_dead for each in self._world.actors)
-        return self._unhealed + paused < FAULTS_MAX
+        return bool(self._workers) and self._unhealed + paused < FAULTS_MAX
 
     @precondition(_has_room_for_a_fault)
     @rule(who=TARGETS, drop=st.sampled_from(("all", "incoming", "outgoing")))
     @_stop_on_failure
     def partition(self, who: str, drop: str = "all") -> None:
-        """Cut nodes or a worker off from the (other) nodes until `heal`. Between nodes, `drop` may select one direction."""
+        """Cut nodes or a worker's process off from the other nodes until `heal`. Between nodes, `drop` may select one direction."""
         cluster = self.cluster
         self._unhealed += 1
-        if who in WORKER_NAMES:
-            client = self._find_worker(who).client
-            cluster.gateway.cut.update((client.name, node) for node in cluster.names)
+        for worker in self._find_workers(who):
+            cluster.gateway.cut.update((worker.client.name, node) for node in cluster.names)
         for server in self._find_servers(who):
             for peer in (name for name in cluster.names if name != server.name):
-                if drop != "incoming":
-                    cluster.network.block(server.name, peer)
-                if drop != "outgoing":
-                    cluster.network.block(peer, server.name)
+                out, back = (server.name, peer), (peer, server.name)
+                for link in {"all": (out, back), "incoming": (back,), "outgoing": (out,)}[drop]:
+                    cluster.network.block(*link)
         self._advance()
 
     @precondition(_has_room_for_a_fault)
@@ -216,8 +222,9 @@ class Story(RuleBasedStateMachine):
     @_stop_on_failure
     def crash(self, who: str, power_cut: bool = False) -> None:
         """Kill nodes until `heal`, or a worker until its next step. A power cut also loses some of a node's unsynced writes."""
-        if worker := self._workers.pop(who, None):
+        for worker in self._find_workers(who):
             worker.client.crash()
+        self._workers = {name: it for name, it in self._workers.items() if not it.client.is_dead}
         for server in self._find_servers(who):
             self._unhealed += 1
             if power_cut:
@@ -231,12 +238,13 @@ class Story(RuleBasedStateMachine):
     @_stop_on_failure
     def pause(self, who: str, seconds: float) -> None:
         """Freeze nodes or a worker for `seconds`, while the story goes on."""
-        if who in WORKER_NAMES:
-            self._find_worker(who).client.actor.pause(int(seconds * SECOND))
+        for worker in self._find_workers(who):
+            worker.client.actor.pause(int(seconds * SECOND))
         for server in self._find_servers(who):
             server.pause(int(seconds * SECOND))
         self._advance()
 
+    @precondition(lambda self: self._unhealed > 0)
     @rule()
     @_stop_on_failure
     def heal(self) -> None:
@@ -246,6 +254,7 @@ class Story(RuleBasedStateMachine):
             self._unhealed = 0
             self._advance()
 
+    @precondition(lambda self: bool(self._workers))
     @rule(seconds=SECONDS)
     @_stop_on_failure
     def wait(self, seconds: float) -> None:
@@ -323,10 +332,21 @@ class Story(RuleBasedStateMachine):
         return violations + doubts
 
     def _find_worker(self, name: str) -> StoryWorker:
+        if name not in WORKER_NAMES:
+            raise ValueError(
+                f"{name!r} is unknown; workers are {WORKER_NAMES}, and nodes {NODE_ROLES}"
+            )
         if name not in self._workers:
             self._worker_starts += 1
-            self._workers[name] = StoryWorker(self.cluster, f"{name}{self._worker_starts}")
+            self._workers[name] = StoryWorker(
+                self.cluster, self._ledger, f"{name}{self._worker_starts}"
+            )
         return self._workers[name]
+
+    def _find_workers(self, who: str) -> list[StoryWorker]:
+        if who == "holder":
+            return [each for each in self._workers.values() if each.hold_count][:1]
+        return [] if who in NODE_ROLES else [self._find_worker(who)]
 
     def _find_servers(self, who: str) -> list[Server]:
         """Return the running nodes that `who` names now. A worker's name selects none."""

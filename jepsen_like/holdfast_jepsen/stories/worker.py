@@ -29,26 +29,33 @@ RETRY_PAUSE_SECONDS: Final = 0.1
 class StoryWorker:
     """One simulated process with the product's client library, whose requests are recorded in the cluster's history."""
 
-    def __init__(self, cluster: Cluster, name: str) -> None:
+    def __init__(self, cluster: Cluster, services: ledger.LedgerServices, name: str) -> None:
         self.client = cluster.new_client(name=name)
         cluster.clients.append(self.client)
         self.open_calls: list[str] = []
         """The names of the calls that have not returned."""
         self.events: list[tuple[int, str, int]] | None = None
         """The revision, kind and token of each event that the worker's watch has received, or None without a watch."""
+        self.hold_count = 0
         self._cluster = cluster
+        self._ledger = services
         self._library = self.client.connect(cluster.mix.ttl_ms[0])
         self._released = asyncio.Event()
         self.fences: dict[str, int] = {}
 
     def acquire(self, keys: tuple[str, ...], mode: Any, wait_ms: int) -> None:
-        """Request a lock, and keep it until the next `release` or until it is lost."""
+        """Request a lock, show its fence to the ledger, and keep the lock until the next `release` or until it is lost."""
         released, terms = self._released, Terms(mode=mode)
 
         async def keep(hold: Hold) -> None:
-            if mode == "exclusive":
-                self.fences |= dict.fromkeys(keys, hold.token)
-            await released.wait()
+            self.hold_count += 1
+            try:
+                for key in keys if mode == "exclusive" else ():
+                    self.fences[key] = hold.token
+                    await self._ledger.raise_floor(self.client, key, hold.token)
+                await released.wait()
+            finally:
+                self.hold_count -= 1
 
         client, library = self.client, self._library
         self._start("lock", lambda: client.hold(library, keys, keep, wait_ms=wait_ms, terms=terms))
@@ -58,13 +65,13 @@ class StoryWorker:
         self._released.set()
         self._released = asyncio.Event()
 
-    def write(self, services: ledger.LedgerServices) -> None:
+    def write(self) -> None:
         """Book a new payment under the last fence of each key, without asking whether its lock is still held."""
 
         async def capture() -> None:
             for key, fence in list(self.fences.items()):
                 payment = f"{self.client.name}-{key}-{self.client.true_time}"
-                await services.capture(self.client, ledger.Message(payment, key), fence)
+                await self._ledger.capture(self.client, ledger.Message(payment, key), fence)
 
         self._start("write", capture)
 
