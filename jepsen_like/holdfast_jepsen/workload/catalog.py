@@ -202,6 +202,9 @@ async def _run_sessions(client: Client) -> None:
         tasks = [_run_rounds(client, library, do) for _ in range(2 if rng.chance(mix.pairs) else 1)]
         await asyncio.gather(*tasks)
         await library.aclose()
+        admission = library._core.requester.admission
+        if taken := admission.capacity.places - admission.places.free:
+            client.report(f"a closed client has not given back {taken} places of its admission")
 
 
 async def _run_rounds(client: Client, library: AsyncClient, do: RoundFunction) -> None:

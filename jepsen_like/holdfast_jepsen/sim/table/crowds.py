@@ -14,6 +14,7 @@ from holdfast.table.operations import (
     OpenSession,
     RedisTransaction,
     RedisWrite,
+    RenewSession,
     Terms,
 )
 from holdfast_jepsen.sim.table.operations import KEYS, WIDE
@@ -73,6 +74,8 @@ def _draw_repeat(rng: random.Random, model: ReferenceModel) -> Operation:
 
 def _draw_for_session(rng: random.Random, model: ReferenceModel, name: str) -> Operation:
     """Return an operation of one of a few sessions that collect holds, checkpoints and waiters, and then end with all of them."""
+    if model.is_behind and model.endings and rng.random() < 0.3:
+        return RenewSession(model.endings[-1].session)  # it may be partly cleaned up
     sessions = [each.name for each in model.sessions if each.name.startswith("many")]
     if len(sessions) < 2 or rng.random() < 0.05:
         return OpenSession(f"many{name}", rng.choice((1, 3)) * PERIOD_MS, "other")
