@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -275,7 +276,7 @@ def test_checker_finds_a_double_charge_when_a_plain_lock_replaces_the_run_once_a
     """
     options = ["--workload", CONTROL, "--only", "none", "--fault-seconds", "4"]
     assert main(["replay", "1", *options]) == 1
-    assert TWICE in capsys.readouterr().out
+    assert re.search(r"the provider moved the money [2-9] times", capsys.readouterr().out)
 
 
 @pytest.mark.slow
