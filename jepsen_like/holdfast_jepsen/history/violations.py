@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 _VALUES: Final = re.compile(r"\[[^][]*]|\{[^{}]*}|(?<!\w)\([^()]*\)|\(\w+=[^()]*\)")
 """A list, dictionary, tuple or the fields of a record, with none of its own sort inside. An exception's text does not match."""
 _NAMES: Final = re.compile(r"(\w+\.py:\d+)|[\w-]*[\d/][\w./-]*")
-"""A line of source code (group 1), or else a number or the name of a node, client, session or key."""
+"""Matches the numbers and names in a violation's message. Group 1 is a source location, which `kind_of` keeps."""
 
 
 class Violation(str):

@@ -1,4 +1,4 @@
-"""The code that decides, which mutation testing and branch coverage cover, and the severity of a bug in each.
+"""The source files that mutation testing covers, and the severity of a bug in each.
 
 Severity 0 can lose or duplicate a grant, 1 can prevent a grant, and 2 affects only reporting or input validation.
 """

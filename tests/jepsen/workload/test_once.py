@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -268,15 +267,15 @@ def test_a_seed_replays_with_the_same_worker_faults() -> None:
 
 @pytest.mark.slow
 def test_checker_finds_a_double_charge_when_a_plain_lock_replaces_the_run_once_api(
-    capsys: pytest.CaptureFixture[str],
+    tmp_path,
 ) -> None:
     """The simulator must detect a double charge by workers that use a plain lock instead of the `once` decorator.
 
     They charge twice despite fencing tokens and idempotency keys, even if no fault is injected into the cluster.
     """
     options = ["--workload", CONTROL, "--only", "none", "--fault-seconds", "4"]
-    assert main(["replay", "1", *options]) == 1
-    assert re.search(r"the provider moved the money [2-9] times", capsys.readouterr().out)
+    assert main(["replay", "1", *options, "--out", str(tmp_path)]) == 1
+    assert TWICE in (tmp_path / "report.html").read_text()
 
 
 @pytest.mark.slow

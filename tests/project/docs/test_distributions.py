@@ -76,7 +76,10 @@ def test_jepsen_package_depends_on_exactly_the_current_holdfast_version() -> Non
     """
     project = tomllib.loads((ROOT / "jepsen_like" / "pyproject.toml").read_text())["project"]
     assert project["version"] == holdfast.__version__
-    assert f"{DISTRIBUTION}[server,ledger]=={holdfast.__version__}" in project["dependencies"]
+    assert project["dependencies"] == [
+        f"{DISTRIBUTION}[server,ledger]=={holdfast.__version__}",
+        "hypothesis>=6.120",
+    ]
 
 
 def test_jepsen_command_prints_an_install_hint_when_the_jepsen_package_is_missing() -> None:

@@ -59,7 +59,7 @@ class Workers(contextlib.AsyncExitStack):
     def start_go(self, name, endpoints, *flags):
         command = [self._program, f"-endpoints={endpoints}", f"-ttl={TTL_SECONDS}s", *flags]
         with (self._folder / name).open("w") as log:
-            process = subprocess.Popen(command, cwd=self._folder, stdout=log, stderr=log)  # noqa: S603
+            process = subprocess.Popen(command, cwd=self._folder, stdout=log, stderr=log)  # noqa: S603 - our own workers
         self.callback(process.wait)
         self.callback(process.kill)
         return process

@@ -115,7 +115,7 @@ def passes(*tests: str, mutant: str = "") -> bool:
     Raises:
         RuntimeError: A test is broken, for example because it fails with an unexpected exception instead of an assertion.
     """
-    done = subprocess.run(  # noqa: S603
+    done = subprocess.run(  # noqa: S603 - our own tests
         [sys.executable, "-m", "pytest", "-xq", "-p", "no:cacheprovider", "-p", PLUGIN, *tests],
         cwd=ROOT,
         env={**os.environ, MUTANT_VARIABLE: mutant},

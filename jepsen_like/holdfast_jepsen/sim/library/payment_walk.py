@@ -110,7 +110,7 @@ class _Shop:
         return self._store.node.query_table(lambda table: table.lock(KEY).closed)
 
     def report(self, *_: object) -> None:
-        """Stand in for the handler's `StuckLog`, which would omit repeats."""
+        """Record that the handler has logged a stuck payment. Unlike the real `StuckLog`, this also records repeats."""
         self._effects.is_logged = True
 
     async def perform(self, visit: Visit) -> Effects:
