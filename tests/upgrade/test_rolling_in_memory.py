@@ -17,7 +17,7 @@ from holdfast_jepsen.checker import linearizability, ordering
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.client import SimClient
 from holdfast_jepsen.sim.cluster import Cluster
-from holdfast_jepsen.sim.node.message_engine import MessageEngine
+from holdfast_jepsen.sim.node.engine import MessageEngine
 from holdfast_jepsen.sim.node.server import NodeSettings
 from holdfast_jepsen.sim.world import World
 from holdfast_jepsen.units import MILLISECOND, SECOND

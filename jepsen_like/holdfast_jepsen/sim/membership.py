@@ -19,7 +19,7 @@ from holdfast_coordinator.raft.membership.configuration import is_majority
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.checker.liveness import STABLE_PERIOD, LivenessChecker
 from holdfast_jepsen.sim.cluster import Cluster
-from holdfast_jepsen.sim.node.message_engine import member_of
+from holdfast_jepsen.sim.node.engine import member_of
 from holdfast_jepsen.sim.node.server import Server
 from holdfast_jepsen.sim.node.stream_engine import StreamEngine
 from holdfast_jepsen.units import MILLISECOND
@@ -110,7 +110,7 @@ class ChangingCluster(Cluster):
         if adds:
             self.spares.remove(server)
             if not server.start_count:
-                self.network.add(server)
+                self.network.add(server.name)
             if server.start_count and not self._rng.chance(KEPT_DISK_SHARE):
                 server.kill()
                 self.replace_disk(server)

@@ -51,7 +51,7 @@ class Nodes:
         self._seed, self._settings = seed, settings
         self.servers = [self._create_server(name, self.names, rates) for name in self.names]
         for server in self.servers:
-            self.network.add(server)
+            self.network.add(server.name)
         self.network.handshake = self._perform_handshake
         self.gateway = Gateway(world, self.network, self.servers, Rng(seed, "gateway"))
         self.gateway.ledger_services = ledger.create_ledger_services(
@@ -144,8 +144,8 @@ class Nodes:
         if leader is not None and leader.actor is not None and leader.engine is not None:
             engine = leader.engine
             refused = {} if engine.peer_registry is None else engine.peer_registry.refused
-            for name, directory in sorted(refused.items()):
-                engine.admit(name, directory)
+            for name in sorted(refused):
+                engine.admit(name)
         self.world.after(SECOND * self.world.pace, self._admit_refused_nodes)
 
     def _check_admitted_vote(self, server: Server) -> None:

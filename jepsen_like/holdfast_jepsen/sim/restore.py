@@ -28,7 +28,8 @@ from holdfast_jepsen.doubles.memory_disk import MemoryDisk
 from holdfast_jepsen.doubles.memory_paths import TreeDisk
 from holdfast_jepsen.sim.cluster import Cluster
 from holdfast_jepsen.sim.node import stores
-from holdfast_jepsen.sim.node.message_engine import DATA_DIR, RESERVE_BYTES, SEGMENT_BYTES
+from holdfast_jepsen.sim.node.engine import RESERVE_BYTES, SEGMENT_BYTES
+from holdfast_jepsen.sim.node.server import DATA_DIR
 from holdfast_jepsen.sim.node.stores import CLUSTER
 from holdfast_jepsen.units import SECOND
 

@@ -39,7 +39,7 @@ from holdfast_jepsen.sim.nemesis.disasters import DISASTERS
 from holdfast_jepsen.sim.nemesis.nemesis import Nemesis
 from holdfast_jepsen.sim.net import codec, http_stack
 from holdfast_jepsen.sim.net.proxy import PROXIES
-from holdfast_jepsen.sim.node.message_engine import MessageEngine
+from holdfast_jepsen.sim.node.engine import MessageEngine
 from holdfast_jepsen.sim.node.scrub import simulated_scrub
 from holdfast_jepsen.sim.node.server import NodeSettings
 from holdfast_jepsen.sim.node.stores import simulated_stores

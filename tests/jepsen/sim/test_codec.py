@@ -11,7 +11,9 @@ from holdfast_jepsen.sim.net import codec
 APPEND = Append(3, 1, 7, 2, 99, ((3, ENTRY_APPLICATION + b"an entry" * 20),))
 
 
-@pytest.mark.parametrize(("kind", "content"), [("raft", [Vote(3), APPEND]), ("application", b"x")])
+@pytest.mark.parametrize(
+    ("kind", "content"), [("raft", [Vote(3), APPEND]), ("application", [b"x"])]
+)
 def test_corrupted_frame_is_rejected_and_intact_frame_is_accepted(
     kind: str, content: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,7 +17,7 @@ from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
 from holdfast_jepsen.nemesis.schedule import DYING_DISKS
 from holdfast_jepsen.sim import reach
 from holdfast_jepsen.sim.nemesis.founding import Founding, check_foundings
-from holdfast_jepsen.sim.node import stream_engine
+from holdfast_jepsen.sim.node import engine
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import run
 from holdfast_jepsen.sim.world import World
@@ -58,7 +58,7 @@ def test_founding_reports_a_second_grant_if_each_node_founds_its_own_cluster():
         config = EngineConfig(**fields)
         return replace(config, members={config.node: config.members[config.node]})
 
-    with mock.patch.object(stream_engine, "EngineConfig", configure_alone):
+    with mock.patch.object(engine, "EngineConfig", configure_alone):
         assert "granted the lock that" in find_founding_violations()
 
 

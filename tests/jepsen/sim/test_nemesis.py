@@ -6,6 +6,7 @@ import errno
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -14,7 +15,7 @@ from holdfast_jepsen.nemesis import schedule
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.nemesis.nemesis import Nemesis
-from holdfast_jepsen.sim.net.messages import Network
+from holdfast_jepsen.sim.net.messages import MessageTransport, Network
 from holdfast_jepsen.sim.node import disk_faults
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import RunResult, run
@@ -48,12 +49,6 @@ class Machine:
     def set_rate(self, rate: float) -> None:
         self.rate = rate
 
-    def on_connected(self, peer: str, epoch: int) -> None: ...
-
-    def on_disconnected(self, peer: str, epoch: int) -> None: ...
-
-    def on_delivery(self, peer: str, epoch: int, kind: str, content: Any) -> None: ...
-
 
 def nemesis_of(*faults: Fault, connects: bool = False) -> tuple[Nemesis, Any]:
     """Return a fault injector and a fake cluster of three running servers, which connect to each other if `connects`."""
@@ -62,7 +57,8 @@ def nemesis_of(*faults: Fault, connects: bool = False) -> tuple[Nemesis, Any]:
     network.handshake = lambda one, other: connects
     servers = [Machine(name, world) for name in NAMES]
     for server in servers:
-        network.add(server)
+        network.add(server.name)
+        network.transports[server.name] = MessageTransport(network, server.actor, mock.Mock())
     cluster = SimpleNamespace(
         world=world,
         network=network,

@@ -17,7 +17,7 @@ from holdfast_jepsen.live.dropped_tables import ALL_TABLES, DROP_TABLES, RECORDS
 from holdfast_jepsen.live.payments import LiveProcess, serve_backend
 from holdfast_jepsen.live.worker import live_workload_parameters
 from holdfast_jepsen.rng import Rng
-from holdfast_jepsen.sim.node.message_engine import MessageEngine
+from holdfast_jepsen.sim.node.engine import MessageEngine
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import run
 from holdfast_jepsen.workload.once import ONCE, PAYMENT, UNVERIFIED

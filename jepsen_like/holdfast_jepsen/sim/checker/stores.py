@@ -19,7 +19,7 @@ from holdfast.table.event_log import EventQuery
 from holdfast_coordinator.raft.snapshot import snapshots
 from holdfast_jepsen.sim import restore
 from holdfast_jepsen.sim.node import stores
-from holdfast_jepsen.sim.node.message_engine import DATA_DIR
+from holdfast_jepsen.sim.node.server import DATA_DIR
 from holdfast_jepsen.units import MILLISECOND
 
 if TYPE_CHECKING:

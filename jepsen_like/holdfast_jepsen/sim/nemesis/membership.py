@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, cast
 from holdfast_jepsen.nemesis.schedule import JOIN_DURING_WRITE, Fault
 from holdfast_jepsen.sim.membership import ChangingCluster
 from holdfast_jepsen.sim.nemesis.scripts import Step
-from holdfast_jepsen.sim.node.message_engine import member_of
+from holdfast_jepsen.sim.node.engine import member_of
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:

@@ -29,19 +29,19 @@ def round_trip(message: Any) -> Any:
 
 
 def round_trip_corrupted(kind: str, content: Any, rng: Rng) -> Any | None:
-    """Frame, corrupt and decode Raft messages or an application payload. Return None if the receiver rejects the frame."""
+    """Frame, corrupt and decode Raft messages or application payloads. Return None if the receiver rejects the frame."""
     if kind == "raft":
         packed = [msgpack.packb(messages.encode(message)) for message in content]
         body = frames.pack_body(frames.KIND_RAFT, packed)
     else:
-        body = frames.pack_body(frames.KIND_APPLICATION, [msgpack.packb(content)])
+        body = frames.pack_body(frames.KIND_APPLICATION, list(map(msgpack.packb, content)))
     frame = frames.pack_frame(KEY, 0, body)[frames.LENGTH_PREFIX.size :]
     try:
         opened = frames.verify_frame(KEY, 0, corrupt_frame(frame, rng))
         _, items = frames.decode_body(opened, ENTRY_BYTES_MAX)
     except frames.ConnectionRejected:
         return None
-    return items if kind == "raft" else b"".join(items)
+    return items
 
 
 def corrupt_frame(frame: bytes, rng: Rng) -> bytes:

@@ -12,7 +12,8 @@ The network inspects a message's type only for faults that target one type. All 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol
+from functools import partialmethod
+from typing import TYPE_CHECKING, Any
 
 from holdfast_coordinator.raft.core.messages import (
     PreVote,
@@ -21,6 +22,7 @@ from holdfast_coordinator.raft.core.messages import (
     Vote,
     VoteRequest,
 )
+from holdfast_coordinator.raft.transport.peer_connection import NetworkListener, TransportStats
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.net import codec
 from holdfast_jepsen.sim.world import Actor, World
@@ -39,20 +41,69 @@ LATE_VOTE_PROBABILITY = 0.3
 ELECTION_MESSAGES = frozenset((PreVoteRequest, PreVote, VoteRequest, Vote))
 
 
-class Endpoint(Protocol):
-    """A machine as the network sees it. An `epoch` is the serial number of a connection."""
+class MessageTransport:
+    """A substitute for one process's `PeerNetwork`. An `epoch` is the serial number of a connection."""
 
-    name: str
-    actor: Actor | None
+    stats = TransportStats()
+
+    def __init__(self, network: Network, process: Actor, receiver: NetworkListener) -> None:
+        self.process, self.receiver, self._network = process, receiver, network
+        self._epochs: dict[str, int] = {}
+
+    # The interface of `PeerNetwork`.
+
+    async def start(self) -> None:
+        """Let the network connect this process to its peers."""
+        self._network.transports[self.process.name] = self
+
+    @property
+    def connected_peers(self) -> frozenset[str]:
+        """Return the names of the peers with an open connection."""
+        return frozenset(self._epochs)
+
+    def send_messages(self, peer: str, content: Sequence[Any], kind: str = "raft") -> None:
+        """Send messages once the process no longer blocks."""
+        late = max(0, self.process.present - self._network.world.now)
+        self._network.send(self.process.name, peer, kind, list(content), after=late)
+
+    send_application_messages = partialmethod(send_messages, kind="application")
+
+    def unsent_bytes(self, _peer: str) -> int:
+        """Return 0, because there is no send buffer."""
+        return 0
+
+    def disconnect(self, peer: str) -> None:
+        """Break the connection to a peer."""
+        self._network.reset(self.process.name, peer)
+
+    def close_connections(self) -> None:
+        """Stop sending and receiving."""
+        self._epochs.clear()
+
+    def set_members(self, _addresses: Any) -> None:
+        """Do nothing, because `Network.handshake` decides which nodes connect."""
+
+    # Network events.
 
     def on_connected(self, peer: str, epoch: int) -> None:
-        """Handle a new connection to a peer."""
+        """Use a new connection to a peer, unless a newer one exists."""
+        self._network.world.note(f"{self.process.name} connected {peer} {epoch}")
+        if epoch >= self._epochs.get(peer, 0):
+            self._epochs[peer] = epoch
+            self.receiver.on_connected(peer)
 
     def on_disconnected(self, peer: str, epoch: int) -> None:
-        """Handle the end of a connection to a peer."""
+        """Report the end of the current connection to a peer."""
+        if self._epochs.get(peer) == epoch:
+            del self._epochs[peer]
+            self.receiver.on_disconnected(peer)
 
-    def on_delivery(self, peer: str, epoch: int, kind: str, content: Any) -> None:
-        """Handle Raft messages or an application payload from a peer, as `kind` indicates."""
+    def on_delivery(self, peer: str, epoch: int, kind: str, content: list[Any]) -> None:
+        """Pass on what a peer has sent on its current connection."""
+        self._network.world.note(f"{self.process.name} {peer} {kind} {len(content)}")
+        if self._epochs.get(peer) == epoch:
+            receiver = self.receiver
+            (receiver.on_payloads if kind == "application" else receiver.on_messages)(peer, content)
 
 
 @dataclass(slots=True)
@@ -78,7 +129,9 @@ class Network:
         """The probability that Raft messages arrive twice. TCP never duplicates, but the kernel must tolerate it."""
         self._rng = rng
         self._carry = carry
-        self._ends: dict[str, Endpoint] = {}
+        self._machines: set[str] = set()
+        self.transports: dict[str, MessageTransport] = {}
+        """The transport of each machine's latest process."""
         self._connections: dict[tuple[str, str], _Connection] = {}
         self._blocked: set[tuple[str, str]] = set()
         self._delays: dict[tuple[str, str], int] = {}
@@ -103,11 +156,11 @@ class Network:
         self._blocked_since: dict[tuple[str, str], int] = {}
         """The time at which each direction was last blocked."""
 
-    def add(self, end: Endpoint) -> None:
+    def add(self, name: str) -> None:
         """Attach a machine to the network, and start connecting it to all others."""
-        for other in sorted(self._ends):
-            self._redial(_pair(end.name, other))
-        self._ends[end.name] = end
+        for other in sorted(self._machines):
+            self._redial(_pair(name, other))
+        self._machines.add(name)
 
     # Faults.
 
@@ -224,7 +277,7 @@ class Network:
     # Traffic.
 
     def send(self, sender: str, receiver: str, kind: str, content: Any, *, after: int = 0) -> bool:
-        """Send Raft messages or a payload, `after` nanoseconds from now. Return False if the nodes are not connected."""
+        """Send Raft messages or payloads, `after` nanoseconds from now. Return False if the nodes are not connected."""
         pair = (sender, receiver) if sender < receiver else (receiver, sender)
         connection = self._connections.get(pair)
         if connection is None:
@@ -283,18 +336,17 @@ class Network:
         if at < (earliest := connection.arrivals.get(receiver, 0)):
             at = earliest  # waiting behind an earlier message is no fault of the link
         connection.arrivals[receiver] = at
-        end, epoch, put = self._ends[receiver], connection.epoch, self.world.at
-        put(at, end.on_delivery, sender, epoch, kind, content, actor=end.actor)
+        end, epoch, put = self.transports[receiver], connection.epoch, self.world.at
+        put(at, end.on_delivery, sender, epoch, kind, content, actor=end.process)
         if self.duplicates and kind == "raft" and self._rng.chance(self.duplicates):
             self.on_fault_hit("duplicates")
             at += self.draw_latency()
-            put(at, end.on_delivery, sender, epoch, kind, content, actor=end.actor)
+            put(at, end.on_delivery, sender, epoch, kind, content, actor=end.process)
 
     def _notify_disconnected(self, pair: tuple[str, str], epoch: int) -> None:
         for name, other in (pair, pair[::-1]):
-            if (end := self._ends[name]).actor is not None:
-                latency = self.draw_latency()
-                self.world.after(latency, end.on_disconnected, other, epoch, actor=end.actor)
+            end, latency = self.transports[name], self.draw_latency()
+            self.world.after(latency, end.on_disconnected, other, epoch, actor=end.process)
 
     def _break(self, pair: tuple[str, str], epoch: int) -> None:
         connection = self._connections.get(pair)
@@ -314,8 +366,7 @@ class Network:
     def _dial(self, pair: tuple[str, str]) -> None:
         if pair in self._connections:
             return
-        ends = [self._ends[name].actor for name in pair]
-        is_up = all(actor is not None and not actor.is_paused for actor in ends)
+        is_up = all(end and not end.process.is_paused for end in map(self.transports.get, pair))
         if self._is_open(pair) and is_up and self.handshake(*pair):
             self._connect(pair)
         else:
@@ -329,9 +380,9 @@ class Network:
         at = self.world.now
         for name, other in (pair, (pair[1], pair[0])):
             at += 2 * self.draw_latency()
-            end = self._ends[name]
+            end = self.transports[name]
             connection.arrivals[name] = at
-            self.world.at(at, end.on_connected, other, self._epoch, actor=end.actor)
+            self.world.at(at, end.on_connected, other, self._epoch, actor=end.process)
 
 
 def _pair(one: str, other: str) -> tuple[str, str]:

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.sim.net.messages import Endpoint
 
     Factory = Callable[[], asyncio.BaseProtocol]
 
@@ -39,7 +38,7 @@ SEND_BUFFER_BYTES: Final = 2_000
 
 
 class StreamProcess(Actor):
-    """The event loop of a node process that uses simulated streams. Set `streams` before it listens or connects."""
+    """The event loop of a node process. Set `streams` before it listens or connects."""
 
     streams: StreamNetwork
 
@@ -179,16 +178,16 @@ class StreamNetwork(Network):
         self.listeners: dict[str, Listener] = {}
         self._stream_ends: list[StreamEnd] = []
 
-    def add(self, end: Endpoint) -> None:
+    def add(self, name: str) -> None:
         """Attach a machine to the network. Its process opens its own connections."""
-        self._ends[end.name] = end
+        self._machines.add(name)
 
     def _receive_syn(
         self, process: StreamProcess, host: str, answer: asyncio.Future[StreamEnd | None]
     ) -> None:
         if process.is_dead or answer.done():
             return
-        if not self._is_open((process.name, host)) or host not in self._ends:
+        if not self._is_open((process.name, host)) or host not in self._machines:
             self.world.after(
                 RETRANSMISSION_NS * self.world.pace, self._receive_syn, process, host, answer
             )

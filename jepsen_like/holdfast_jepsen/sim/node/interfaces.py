@@ -1,7 +1,6 @@
 """Protocols that keep the simulated machine, its engine, its HTTP port and the invariant checker free of import cycles.
 
-An engine depends on its `Server`. The server and the checker depend only on `Engine`, which `MessageEngine`, `StreamEngine` and
-`StockEngine` implement.
+An engine depends on its `Server`. The server and the checker depend only on `Engine`, which `SimulatedEngine` implements.
 """
 
 from __future__ import annotations
@@ -22,8 +21,6 @@ if TYPE_CHECKING:
 class Engine(Protocol):
     """What the simulator needs from a node's Raft engine, in addition to the node's own `raft.ports.EnginePort`."""
 
-    process_class: ClassVar[type[Actor]]
-    """The event loop class on which the engine runs."""
     network_class: ClassVar[type[Network]]
     """The network class that connects engines of this kind."""
     failure: EngineFailure | None
@@ -67,14 +64,14 @@ class Engine(Protocol):
     def transfer_leadership(self) -> None:
         """Transfer leadership to another node, if this node is the leader."""
 
-    def admit(self, name: str, directory: str) -> None:
+    def admit(self, name: str) -> None:
         """Admit node `name` with its new data directory, as an operator does after a disk replacement."""
 
     def begin_snapshot(self) -> None:
         """Start a snapshot of the applied state and compact the log, if compaction is enabled."""
 
-    async def backup(self, wanted: int) -> tuple[int, bytes] | None:
-        """Return the last index and the payload of a snapshot that covers log index `wanted`, or None if there is none."""
+    async def backup(self) -> tuple[int, bytes] | None:
+        """Return the last index and the payload of a backup snapshot, or None if the engine refuses the backup."""
 
 
 class ListeningPort(Protocol):

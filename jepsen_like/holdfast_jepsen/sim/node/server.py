@@ -29,6 +29,7 @@ from holdfast_coordinator.raft.storage.disk import TEMPORARY_SUFFIX
 from holdfast_jepsen.doubles.memory_disk import DiskOperation, MemoryDisk
 from holdfast_jepsen.doubles.memory_paths import TreeDisk
 from holdfast_jepsen.sim.net.addresses import url_of
+from holdfast_jepsen.sim.net.streams import StreamNetwork, StreamProcess
 from holdfast_jepsen.sim.node import disk_faults, redis_adapter
 from holdfast_jepsen.sim.node.http_adapter import CLOSED_KEYS_PATH, HttpAdapter, encode_problem
 from holdfast_jepsen.sim.node.observed_host import ObservedHost, ObservedStoreHost
@@ -379,8 +380,9 @@ class Server:
         self.start_count += 1
         self._update_disk_hook()
         world = self.world
-        new_process = self.settings.engine_class.process_class
-        actor = new_process(world, self.name, clock=self.clock_ns, rate=self.rate)
+        actor = StreamProcess(world, self.name, clock=self.clock_ns, rate=self.rate)
+        if isinstance(self.network, StreamNetwork):
+            actor.streams = self.network
         actor.on_crash = self._on_crash
         self.actor = actor
         self.disturbed_at = world.now
@@ -653,28 +655,6 @@ class Server:
         for _, hang_up, _ in calls.values():
             hang_up(None)
         return True
-
-    # The `Endpoint` protocol, used only by engines without their own transport (`MessageEngine`).
-
-    def on_connected(self, peer: str, epoch: int) -> None:
-        """Tell the engine that connection number `epoch` to a peer is established."""
-        engine: Any = self.engine
-        if engine is not None:
-            self.world.note(f"{self.name} connected {peer} {epoch}")
-            engine.on_connected(peer, epoch)
-
-    def on_disconnected(self, peer: str, epoch: int) -> None:
-        """Tell the engine that connection number `epoch` to a peer has closed."""
-        engine: Any = self.engine
-        if engine is not None:
-            engine.on_disconnected(peer, epoch)
-
-    def on_delivery(self, peer: str, epoch: int, kind: str, content: Any) -> None:
-        """Pass the engine what a peer sent on connection number `epoch`."""
-        engine: Any = self.engine
-        if engine is not None:
-            self.world.note(f"{self.name} {peer} {kind} {len(content)}")
-            engine.on_delivery(peer, epoch, kind, content)
 
     # Clients.
 

@@ -20,9 +20,11 @@ history and the equality of its replicas' states are checked.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, cast
 from unittest import mock
 
 from pysyncobj import SyncObj, SyncObjConf, journal, replicated, syncobj
@@ -37,19 +39,19 @@ from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.peers import HandshakeVerdict, PeerRegistry
 from holdfast_coordinator.raft.storage.disk import TEMPORARY_SUFFIX, read_file
 from holdfast_jepsen.sim.node import disk_faults
-from holdfast_jepsen.sim.node.message_engine import DATA_DIR, MessageEngine
+from holdfast_jepsen.sim.node.engine import MessageEngine
+from holdfast_jepsen.sim.node.server import DATA_DIR, NodeSettings, Server
 from holdfast_jepsen.sim.options import RunOptions
-from holdfast_jepsen.sim.world import cancel
+from holdfast_jepsen.sim.world import Entry, cancel
 from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from holdfast_coordinator.raft.ports import Host
+    from holdfast_coordinator.raft.ports import Host, RaftStatus
     from holdfast_coordinator.raft.storage.disk import Directory
     from holdfast_jepsen.doubles.memory_disk import Effect
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.sim.node.server import NodeSettings, Server
 
 MESSAGE_KIND: Final = "pysyncobj"
 """The network message kind of pysyncobj. The network duplicates and re-encodes only the product's kind, `raft`."""
@@ -65,6 +67,9 @@ class StockEngine(MessageEngine):
     def __init__(self, server: Server, host: Host) -> None:
         super().__init__(server, host)
         self._replica: Replica | None = None
+        self._wire = SimulatedTransport(server)
+        self._is_scheduled = False
+        self._timer: Entry | None = None
         self._published: tuple[str | None, int] | None = None
         self._writeback_at = server.world.now + WRITEBACK_INTERVAL_NS
         places = {name: place for place, name in enumerate(sorted((server.name, *server.peers)))}
@@ -81,30 +86,24 @@ class StockEngine(MessageEngine):
         return self._replica is not None and self.failure is None and self._replica._isLeader()
 
     @property
-    def term(self) -> int:
-        """Return the node's current Raft term."""
-        return 0 if self._replica is None else self._replica.raftCurrentTerm
-
-    @property
-    def last_index(self) -> int:
-        """Return the index of the last log entry."""
-        return 0 if self._replica is None else self._replica._SyncObj__raftLog[-1][1]
-
-    @property
-    def commit_index(self) -> int:
-        """Return the node's commit index."""
-        return 0 if self._replica is None else self._replica.raftCommitIndex
-
-    @property
-    def applied_index(self) -> int:
-        """Return the index of the last applied log entry."""
-        return 0 if self._replica is None else self._replica.raftLastApplied
+    def status(self) -> RaftStatus:
+        """Return pysyncobj's term and log indexes."""
+        status = SimpleNamespace(**vars(super().status))
+        if (replica := self._replica) is not None:
+            status.term = replica.raftCurrentTerm
+            status.last_index = replica._SyncObj__raftLog[-1][1]
+            status.commit_index = replica.raftCommitIndex
+            status.applied_index = replica.raftLastApplied
+        return status
 
     async def start(self) -> None:
         """Start pysyncobj on the journal that is on the disk."""
         server = self.server
         files = server.disk.open_directory(DATA_DIR)
-        self.peer_registry = PermissivePeerRegistry(
+        self.failed = asyncio.get_running_loop().create_future()
+        self._resources.network = transport = cast("Any", self._create_transport(None, self))
+        await transport.start()
+        self._resources.registry = PermissivePeerRegistry(
             files, node=server.name, directory="", members=self._nodes
         )
         self._bind_library_globals()
@@ -114,7 +113,7 @@ class StockEngine(MessageEngine):
                 self._nodes[server.name],
                 [self._nodes[name] for name in sorted(server.peers)],
                 conf=build_configuration(server.settings, SimulatedPath(files, "journal")),
-                transport=SimulatedTransport(server),
+                transport=self._wire,
             )
         except Exception as error:  # noqa: BLE001 - the journal may be unreadable (D9)
             self.fail(error)
@@ -127,34 +126,27 @@ class StockEngine(MessageEngine):
 
     # Network events.
 
-    def on_connected(self, peer: str, epoch: int) -> None:
-        """Use the new connection with serial number `epoch` for this peer, unless a newer one exists."""
-        if self._replica is None or self.failure is not None or epoch < self.epochs.get(peer, 0):
-            return
-        self.epochs[peer] = epoch
-        self._call_library(self._replica.wire._onNodeConnected, self._nodes[peer])
+    def on_connected(self, peer: str) -> None:
+        """Report a new connection to pysyncobj and to the node."""
+        self._notify_library(self._wire._onNodeConnected, peer)
         self._call_library(self._host.on_peer_connected, peer)
-        self.request_round()
 
-    def on_disconnected(self, peer: str, epoch: int) -> None:
-        """Mark a peer as disconnected, if `epoch` is the serial number of its current connection."""
-        if self._replica is not None and self.epochs.get(peer) == epoch:
-            del self.epochs[peer]
-            self._call_library(self._replica.wire._onNodeDisconnected, self._nodes[peer])
+    def on_disconnected(self, peer: str) -> None:
+        """Report a closed connection to pysyncobj."""
+        self._notify_library(self._wire._onNodeDisconnected, peer)
+
+    def on_messages(self, peer: str, messages: list[Any]) -> None:
+        """Pass a peer's one Raft message to pysyncobj."""
+        self._notify_library(self._wire._onMessageReceived, peer, *messages)
+
+    def on_payloads(self, peer: str, payloads: list[bytes]) -> None:
+        """Pass a peer's one application payload to the node."""
+        self._call_library(self._host.on_message, peer, *payloads)
+
+    def _notify_library(self, handler: Any, peer: str, *args: Any) -> None:
+        if self.failure is None:
+            self._call_library(handler, self._nodes[peer], *args)
             self.request_round()
-
-    def on_delivery(self, peer: str, epoch: int, kind: str, content: Any) -> None:
-        """Pass a peer's Raft message to pysyncobj, or its application payload to the node.
-
-        The delivery is dropped if `epoch` is not the serial number of the peer's current connection.
-        """
-        if self._replica is None or self.failure is not None or self.epochs.get(peer) != epoch:
-            return
-        if kind == MESSAGE_KIND:
-            self._call_library(self._replica.wire._onMessageReceived, self._nodes[peer], *content)
-            self.request_round()
-        else:
-            self._call_library(self._host.on_message, peer, content)
 
     # Calls between pysyncobj and the node.
 
@@ -164,7 +156,7 @@ class StockEngine(MessageEngine):
         Return None if the node has nothing to propose, is not the leader, or has too many uncommitted entries.
         """
         self._publish_leader_change()
-        uncommitted = self.last_index - self.commit_index
+        uncommitted = self.status.last_index - self.status.commit_index
         if not self.is_leader or uncommitted >= self.server.settings.uncommitted_max:
             return None
         return self._host.next_entry_payload(self.term)
@@ -173,7 +165,13 @@ class StockEngine(MessageEngine):
         """Apply the next committed entry to the node."""
         self._host.apply(self.applied_index + 1, term, payload)
 
-    def _run_round(self) -> None:
+    def request_round(self) -> None:
+        """Schedule a tick of pysyncobj, unless one is already scheduled."""
+        if not self._is_scheduled and self.server.actor is not None:
+            self._is_scheduled = True
+            self.server.world.after(0, self._tick, actor=self.server.actor)
+
+    def _tick(self) -> None:
         self._is_scheduled = False
         if self._replica is None or self.failure is not None:
             return
@@ -224,12 +222,9 @@ class StockEngine(MessageEngine):
 class Replica(SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
     """A pysyncobj application as a user would write it: a class with one replicated method."""
 
-    def __init__(
-        self, engine: StockEngine, *args: Any, transport: SimulatedTransport, **options: Any
-    ) -> None:
+    def __init__(self, engine: StockEngine, *args: Any, **options: Any) -> None:
         self._engine = engine
-        self.wire = transport
-        super().__init__(*args, transport=transport, **options)
+        super().__init__(*args, **options)
 
     @replicated  # type: ignore[untyped-decorator]
     def apply(self, term: int, payload: bytes) -> None:

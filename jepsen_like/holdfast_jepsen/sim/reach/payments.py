@@ -14,7 +14,7 @@ from holdfast.wire import MS_PER_SECOND
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.sim.library.payment_walk import walk_payment
 from holdfast_jepsen.sim.library.store import check_runs
-from holdfast_jepsen.sim.node.message_engine import MessageEngine
+from holdfast_jepsen.sim.node.engine import MessageEngine
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.probes import Probe
 from holdfast_jepsen.units import MILLISECOND, SECOND

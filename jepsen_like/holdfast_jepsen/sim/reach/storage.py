@@ -26,7 +26,7 @@ from holdfast_jepsen.nemesis import schedule
 from holdfast_jepsen.sim.checker.stores import StoreChecker
 from holdfast_jepsen.sim.nemesis.damage import STORE_READ_ERROR
 from holdfast_jepsen.sim.nemesis.machines import STORE_CRASH, STORE_STALL
-from holdfast_jepsen.sim.node.message_engine import MessageEngine
+from holdfast_jepsen.sim.node.engine import MessageEngine
 from holdfast_jepsen.sim.node.stores import StoreSettings
 from holdfast_jepsen.sim.node.stream_engine import StreamEngine
 from holdfast_jepsen.sim.options import RunOptions

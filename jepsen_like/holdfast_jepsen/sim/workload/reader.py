@@ -143,7 +143,7 @@ class Reader:
         engine = server.engine
         assert engine is not None
         wanted = engine.applied_index
-        found = await engine.backup(wanted)
+        found = await engine.backup()
         if found is None:
             return
         index, payload = found
