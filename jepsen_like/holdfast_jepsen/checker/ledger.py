@@ -6,7 +6,7 @@ Taking the writes in the order in which the ledger decided them, it checks that:
 * each payment is booked at most once, and its message is removed from the work queue only if the payment was booked;
 * each accepted fencing token was granted on that key to the client that presented it.
 
-The ledger itself checks that its accounts balance (`Books.close`).
+The ledger itself checks that its accounts balance (`FencedLedger.close`).
 """
 
 from __future__ import annotations
@@ -30,54 +30,23 @@ def check(history: History, writes: Sequence[Write], settled: Collection[str]) -
         writes: All writes, in the order in which the ledger accepted or rejected them.
         settled: The payments whose message was removed from the work queue as processed.
     """
-    accepted = [each for each in writes if each.answer == "ok"]
-    return [
-        *_check_fence_order(accepted),
-        *_check_captured_once(accepted, settled),
-        *_check_fences_granted(history, accepted),
-    ]
-
-
-def _check_fence_order(accepted: Sequence[Write]) -> list[str]:
+    granted = {(each.process, key, each.token) for each in history.grants() for key in each.keys}
     highest: dict[str, int] = {}
+    captures: dict[str, list[Write]] = {}
     found: list[str] = []
-    for each in accepted:
-        if each.fence < highest.get(each.key, 0):
-            what = f"{each.key}: the ledger took fence {each.fence} of {each.process} after {highest[each.key]}"
-            found.append(Violation(what, each.at))
-        highest[each.key] = max(highest.get(each.key, 0), each.fence)
-    return found
-
-
-def _check_captured_once(accepted: Sequence[Write], settled: Collection[str]) -> list[str]:
-    by_payment: dict[str, list[Write]] = {}
-    for each in accepted:
-        if each.payment:
-            by_payment.setdefault(each.payment, []).append(each)
-    found: list[str] = [
-        Violation(
-            f"payment {payment} was captured {len(each)} times: under tokens {', '.join(str(w.fence) for w in each)}",
-            each[1].at,
-        )
-        for payment, each in by_payment.items()
-        if len(each) > 1
-    ]
-    lost = sorted(set(settled) - set(by_payment))
+    for write in (each for each in writes if each.answer == "ok"):
+        taken = f"{write.key}: the ledger took fence {write.fence} of {write.process}"
+        highest[write.key] = max(highest.get(write.key, 0), write.fence)
+        if write.fence < highest[write.key]:
+            found.append(Violation(f"{taken} after {highest[write.key]}", write.at))
+        if (write.process, write.key, write.fence) not in granted:
+            found.append(Violation(f"{taken}, which was not granted it", write.at))
+        if write.payment:
+            captures.setdefault(write.payment, []).append(write)
+    for payment, repeats in captures.items():
+        if len(repeats) > 1:
+            tokens = ", ".join(str(each.fence) for each in repeats)
+            what = f"payment {payment} was captured {len(repeats)} times: under tokens {tokens}"
+            found.append(Violation(what, repeats[1].at))
+    lost = sorted(set(settled) - set(captures))
     return found + [f"payment {each} was settled and never captured" for each in lost]
-
-
-def _check_fences_granted(history: History, accepted: Sequence[Write]) -> list[str]:
-    granted = {
-        (each.process, key, each.token)
-        for each in history.operations
-        if each.kind == "acquire" and each.result == "ok"
-        for key in each.keys
-    }
-    return [
-        Violation(
-            f"{each.key}: the ledger took fence {each.fence} of {each.process}, which was not granted it",
-            each.at,
-        )
-        for each in accepted
-        if (each.process, each.key, each.fence) not in granted
-    ]

@@ -10,13 +10,12 @@ from typing import TYPE_CHECKING
 
 from holdfast_jepsen.history.violations import Violation
 from holdfast_jepsen.model.expiry import ExpiryBounds
+from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from holdfast_jepsen.history import Belief, History, Operation
-
-SECOND = 1_000_000_000
 
 
 def check_token_order(history: History) -> list[str]:
@@ -24,11 +23,7 @@ def check_token_order(history: History) -> list[str]:
 
     The order applies across all keys.
     """
-    grants = [
-        each
-        for each in history.operations
-        if each.kind == "acquire" and each.result == "ok" and each.returned is not None
-    ]
+    grants = [each for each in history.grants() if each.returned is not None]
     by_call = sorted(grants, key=lambda grant: grant.called)
     by_return = sorted(grants, key=lambda grant: grant.returned or 0)
     found: list[str] = []
@@ -51,8 +46,7 @@ def check_queue_order(history: History) -> list[str]:
     """
     found: list[str] = []
     latest: dict[str, Operation] = {}  # by key, the grant so far with the latest call
-    grants = [each for each in history.operations if each.kind == "acquire" and each.result == "ok"]
-    for grant in sorted(grants, key=lambda each: each.token):
+    for grant in sorted(history.grants(), key=lambda each: each.token):
         for key in grant.keys:
             before = latest.get(key)
             if before is not None and grant.queued is not None and before.called > grant.queued:

@@ -61,7 +61,7 @@ def check(
                 found.append(f"{revision}: token {record.token} ended a second time")
             ended[record.token] = record
     tokens = sorted(granted)
-    later = _GrantsByCallTime(history, granted)
+    watched = [each for each in history.grants() if each.token in granted]
     for each in history.operations:
         if each.result != "ok":
             continue
@@ -87,9 +87,9 @@ def check(
             continue
         event = ended.get(each.token)
         if event is None:
-            behind = later.grant_after(each.returned)
-            if behind is None and is_due:
-                behind = caught_up.revision
+            # The event precedes every grant that was requested after this operation returned.
+            later = (granted[it.token].revision for it in watched if it.called > each.returned)
+            behind = min(later, default=caught_up.revision if is_due else None)
             if behind is not None and _has_all_after(
                 granted[each.token].revision, behind, revisions
             ):
@@ -107,26 +107,3 @@ def _has_all_after(first: int, last: int, revisions: Sequence[int] | None) -> bo
         revisions is None
         or bisect_right(revisions, last) - bisect_right(revisions, first) == last - first
     )
-
-
-class _GrantsByCallTime:
-    """An index of the grant events' revisions by the time at which each acquire was sent.
-
-    It helps to find missing release events: a release must have a lower revision than every grant requested after it returned.
-    """
-
-    def __init__(self, history: History, granted: Mapping[int, EventRecord]) -> None:
-        asked = sorted(
-            (each.called, granted[each.token].revision)
-            for each in history.operations
-            if each.kind == "acquire" and each.result == "ok" and each.token in granted
-        )
-        self._called = [called for called, _ in asked]
-        self._first: list[int] = [revision for _, revision in asked]
-        for place in range(len(asked) - 2, -1, -1):
-            self._first[place] = min(self._first[place], self._first[place + 1])
-
-    def grant_after(self, returned: int) -> int | None:
-        """Return the lowest event revision of the grants requested after the time `returned`, or None if there are none."""
-        place = bisect_left(self._called, returned + 1)
-        return self._first[place] if place < len(self._first) else None

@@ -1,23 +1,6 @@
 """The history of a run: each client request, its response, and their times."""
 
-from holdfast_jepsen.history.history import (
-    Belief,
-    History,
-    Kind,
-    Lease,
-    ObservedHolder,
-    Operation,
-    Result,
-)
+from holdfast_jepsen.history.history import Belief, History, Lease, ObservedHolder, Operation
 from holdfast_jepsen.history.violations import Violation
 
-__all__ = [
-    "Belief",
-    "History",
-    "Kind",
-    "Lease",
-    "ObservedHolder",
-    "Operation",
-    "Result",
-    "Violation",
-]
+__all__ = ["Belief", "History", "Lease", "ObservedHolder", "Operation", "Violation"]

@@ -138,9 +138,12 @@ class History:
 
         `since` maps the token of a grant to the time at which the Raft log first showed its request as queued.
         """
-        for operation in self.operations:
-            if operation.kind == "acquire" and operation.result == "ok":
-                operation.queued = since.get(operation.token)
+        for grant in self.grants():
+            grant.queued = since.get(grant.token)
+
+    def grants(self) -> list[Operation]:
+        """Return the acquires whose grant has reached the client."""
+        return [each for each in self.operations if each.kind == "acquire" and each.result == "ok"]
 
     def answer_times(self) -> list[int]:
         """Return the time of the response to each operation that got a definite one."""
