@@ -14,6 +14,7 @@ from holdfast_jepsen.checker import linearizability, ordering
 from holdfast_jepsen.history import History, Lease, ObservedHolder, Operation
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.workload.catalog import make
+from holdfast_jepsen.workload.recorded_transport import RecordedTransport
 from holdfast_jepsen.workload.recorder import ACQUIRE, CANCEL, CLOSE, OPEN, RELEASE, RENEW, Recorder
 
 SESSION = "c1-0123456789abcdef"
@@ -43,23 +44,21 @@ async def recorded(
 ) -> Operation:
     """Send one request once for each scripted response, and return the single operation that is recorded."""
     history, script = History(), Script(*told)
-    recorder = made(history, script)
+    transport = made(history, script)
     for _ in told:
-        await attempt(recorder, call, body)
+        await attempt(transport, call, body)
     [operation] = history.operations
     return operation
 
 
-def made(history: History, script: Script) -> Recorder:
-    return Recorder(
-        script, history, "c1", now=lambda: script.now, ref=lambda session: f"ref of {session}",
-        millisecond_ns=MILLISECOND,
-    )  # fmt: skip
+def made(history: History, script: Script) -> RecordedTransport:
+    recorder = Recorder(history, "c1", lambda: script.now, "ref of {}".format, MILLISECOND)
+    return RecordedTransport(script, recorder, is_shared=True)
 
 
-async def attempt(recorder: Recorder, call: type, body: dict[str, Any]) -> None:
+async def attempt(transport: RecordedTransport, call: type, body: dict[str, Any]) -> None:
     with contextlib.suppress(NotSent, NoResponse):
-        await recorder.send_once("n1", call(**body), seconds=9.0)
+        await transport.send_once("n1", call(**body), seconds=9.0)
 
 
 ACQUIRING = {"session": SESSION, "request_id": 3, "key": "k", "wait_ms": 0}
@@ -82,9 +81,9 @@ async def test_excessive_retries_are_reported_only_if_the_retries_received_respo
     A stalled client can miss the first response, and may then legitimately try many nodes that are down.
     """
     history = History()
-    recorder = made(history, Script(HELD, *[later] * 6))
+    transport = made(history, Script(HELD, *[later] * 6))
     for _ in range(7):
-        await attempt(recorder, ACQUIRE, ACQUIRING)
+        await attempt(transport, ACQUIRE, ACQUIRING)
     assert len(history.client_violations) == reports
 
 
@@ -148,10 +147,10 @@ async def test_lease_is_recorded_from_send_time_with_server_reported_duration() 
         History(),
         Script((201, {"remaining_ms": 700}), SILENCE, (200, {"remaining_ms": 1_000})),
     )
-    recorder = made(history, script)
-    await attempt(recorder, OPEN, {"session": SESSION, "ttl_ms": 1_000})
-    await attempt(recorder, RENEW, {"session": SESSION})
-    await attempt(recorder, RENEW, {"session": SESSION})
+    transport = made(history, script)
+    await attempt(transport, OPEN, {"session": SESSION, "ttl_ms": 1_000})
+    await attempt(transport, RENEW, {"session": SESSION})
+    await attempt(transport, RENEW, {"session": SESSION})
     session = f"ref of {SESSION}"
     assert history.leases == [
         Lease(session, 0, 700 * MILLISECOND), Lease(session, 2 * SECOND, 1_000 * MILLISECOND),
@@ -164,8 +163,8 @@ async def test_refused_renewal_is_recorded_as_the_end_of_any_session_but_a_heart
     session: str, kinds: list[str]
 ) -> None:
     history = History()
-    recorder = made(history, Script((404, {"code": "no_such_session", "detail": ""})))
-    await attempt(recorder, RENEW, {"session": session})
+    transport = made(history, Script((404, {"code": "no_such_session", "detail": ""})))
+    await attempt(transport, RENEW, {"session": session})
     assert [each.kind for each in history.operations] == kinds
 
 
@@ -175,9 +174,9 @@ async def test_killed_client_sends_and_records_nothing() -> None:
     A real process that is killed would not release its locks.
     """
     history, script = History(), Script()
-    recorder = made(history, script)
-    recorder.is_dead = True
-    await attempt(recorder, RELEASE, RELEASING)
+    transport = made(history, script)
+    transport._recorder.is_dead = True
+    await attempt(transport, RELEASE, RELEASING)
     assert (history.operations, script.now) == ([], 0)
 
 
@@ -258,9 +257,9 @@ async def test_premature_session_expiry_is_detected() -> None:
         History(),
         Script((201, {"remaining_ms": 60_000}), (410, {"code": "session_expired"})),
     )
-    recorder = made(history, script)
-    await attempt(recorder, OPEN, {"session": SESSION, "ttl_ms": 60_000})
-    await attempt(recorder, RENEW, {"session": SESSION})
+    transport = made(history, script)
+    await attempt(transport, OPEN, {"session": SESSION, "ttl_ms": 60_000})
+    await attempt(transport, RENEW, {"session": SESSION})
     [found] = ordering.check_session_lifetimes(history)
     assert "was told that its session was over, 57.400 s early" in found
     history.operations.append(Operation("c1", "end", (), f"ref of {SESSION}", SECOND))

@@ -33,7 +33,7 @@ from holdfast_jepsen.sim.world import Actor, resolve
 from holdfast_jepsen.units import SECOND
 from holdfast_jepsen.workload.catalog import PLAIN_HTTP
 from holdfast_jepsen.workload.client import Client
-from holdfast_jepsen.workload.recorded_transport import record_transport
+from holdfast_jepsen.workload.recorded_transport import RecordedTransport
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
@@ -236,15 +236,15 @@ class SimClient(Client):
 
     def check_requests(self, report: Callable[[str], None], checker_class: type[C]) -> C:
         """Create and return a checker of this client's requests, which calls `report` with each violation."""
-        checker = checker_class(self._clock.now, self._ran_since, self.timeout, report)
-        self._recorder.checker = checker
+        checker = checker_class(self.clock.now, self._ran_since, self.timeout, report)
+        self.recorder.checker = checker
         return checker
 
     def _transport_for_library(self) -> Transport:
         if self._tcp is None:
             return super()._transport_for_library()
         transport = create_transport(*self._build_defaults())
-        return record_transport(transport, self._recorder, is_shared=False)
+        return RecordedTransport(transport, self.recorder, is_shared=False)
 
     def connect_unrecorded(self) -> AsyncClient:
         """Return a library client on simulated sockets, with default settings, for reads and watches that the history omits."""
@@ -253,7 +253,7 @@ class SimClient(Client):
 
     def _build_defaults(self) -> tuple[Settings, Ports]:
         settings = Settings(endpoints=self.endpoints, owner=self.name, stream=self.uses_stream)
-        return settings, Ports(clock=self._clock, draw=self._library_rng.random)
+        return settings, Ports(clock=self.clock, draw=self._library_rng.random)
 
     def clock_ns(self) -> int:
         """Return the reading of this process's clock, in nanoseconds."""
@@ -274,7 +274,7 @@ class SimClient(Client):
         )
 
     def _ran_since(self, instant: float) -> bool:
-        ago = (self._clock.now() - instant) * self.mix.pace * SECOND / self.rate
+        ago = (self.clock.now() - instant) * self.mix.pace * SECOND / self.rate
         return self.actor.pause_ends_at <= self._world.now - ago
 
     def start(self, work: Callable[[Any], Coroutine[Any, Any, None]]) -> None:
@@ -311,10 +311,6 @@ class SimClient(Client):
             )
         raw = await self._transport.send_bytes(endpoint, request, seconds, is_frame=False)
         return redis_adapter.decode_replies(raw)
-
-    def redis_session_ref(self, value: str) -> str:
-        """Return the session identifier that the test history uses for a Redis-style lock whose key was set to `value`."""
-        return self._ref(redis_adapter.session_of(value))
 
     async def call_external_service(self, decide: Callable[[], Any]) -> Any:
         """Call `decide` on a simulated external service, such as the payment provider, and return its result."""

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from holdfast.client import AsyncClient
-    from holdfast_jepsen.workload.client import Client, Hold
+    from holdfast_jepsen.workload.client import Client
 
 CARELESS: Final = "careless"
 """The name of this workload."""
@@ -61,16 +61,14 @@ async def disconnect_during_acquire(client: Client, library: AsyncClient) -> Non
     """
     mix, rng = client.mix, client.rng
     held = asyncio.Event()
+    key, ttl_ms, wait_ms = rng.choice(mix.keys), ABANDONED_TTL_MS * mix.pace, mix.work_ms[1]
 
-    async def body(hold: Hold) -> None:
-        held.set()
-        assert hold.release is not None
-        await hold.release()
+    async def acquire() -> None:
+        if release := await client.acquire_with_implicit_session(library, key, ttl_ms, wait_ms):
+            held.set()
+            await release()
 
-    key, ttl_ms = rng.choice(mix.keys), ABANDONED_TTL_MS * mix.pace
-    acquiring = asyncio.create_task(
-        client.hold_with_implicit_session(library, key, body, ttl_ms=ttl_ms, wait_ms=mix.work_ms[1])
-    )
+    acquiring = asyncio.create_task(acquire())
     # Half of the disconnects aim at the few milliseconds in which the acquire is decided.
     longest_ms = rng.choice((DECISION_TIME_MS * mix.pace, mix.work_ms[1]))
     await asyncio.sleep(longest_ms * rng.random() / 1000)
@@ -84,11 +82,7 @@ async def _release_too_late(client: Client, library: AsyncClient) -> None:
     """Release a lock after its lease has expired, when another client may hold it."""
     mix, rng = client.mix, client.rng
     ttl_ms = rng.between(*mix.ttl_ms)
-
-    async def body(hold: Hold) -> None:
-        await asyncio.sleep(LATE_RELEASE_TTLS * ttl_ms / 1000)
-        assert hold.release is not None
-        await hold.release()
-
     key, wait_ms = rng.choice(mix.keys), rng.choice(mix.waits_ms)
-    await client.hold_with_implicit_session(library, key, body, ttl_ms=ttl_ms, wait_ms=wait_ms)
+    if release := await client.acquire_with_implicit_session(library, key, ttl_ms, wait_ms):
+        await asyncio.sleep(LATE_RELEASE_TTLS * ttl_ms / 1000)
+        await release()

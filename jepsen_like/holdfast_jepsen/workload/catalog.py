@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from holdfast.table.operations import DEFAULT_TERMS, Terms
 from holdfast_jepsen.units import MILLISECOND
 from holdfast_jepsen.workload import ledger, once, payments
 from holdfast_jepsen.workload.careless import CARELESS, disconnect_during_acquire
 from holdfast_jepsen.workload.careless import run_round as careless_round
+from holdfast_jepsen.workload.client_guarantees import check_reentrancy
 from holdfast_jepsen.workload.parameters import WorkloadParameters
 from holdfast_jepsen.workload.redis_port import REDIS_PORT
 from holdfast_jepsen.workload.redis_port import run_round as redis_round
@@ -26,17 +27,8 @@ if TYPE_CHECKING:
     RoundFunction = Callable[[Client, AsyncClient], Awaitable[None]]
     """A function that runs one round of a client task."""
 
-BASIC_WORKLOADS = (
-    "hot-key",
-    "many-keys",
-    "queue",
-    "short-leases",
-    "several-keys",
-    "implicit",
-    "readers",
-    "semaphore",
-    "done",
-)
+PLAIN_LOCK_WORKLOADS = ("hot-key", "many-keys", "queue", "short-leases", "several-keys")
+BASIC_WORKLOADS = (*PLAIN_LOCK_WORKLOADS, "implicit", "readers", "semaphore", "done")
 
 LEDGER_KEYS = {ledger.FENCED: 3, ledger.UNFENCED: 3}
 """The number of customer keys in each ledger workload, small enough that workers contend."""
@@ -47,17 +39,9 @@ LIVE_WORKLOADS = (*BASIC_WORKLOADS, *RARE_WORKLOADS, REDIS_PORT, *LEDGER_KEYS, *
 PLAIN_HTTP = "plain-http"
 """The workload of `sim.workload.plain_http`. It runs only in the simulator, because its checker reads the log."""
 WORKLOADS = (*LIVE_WORKLOADS, PLAIN_HTTP)
-STORE_WORKLOADS = (
-    "hot-key",
-    "many-keys",
-    "queue",
-    "short-leases",
-    "several-keys",
-    *LEDGER_KEYS,
-    *once.NAMES,
-)
+STORE_WORKLOADS = (*PLAIN_LOCK_WORKLOADS, *LEDGER_KEYS, *once.NAMES)
 """The workloads that also run on stores other than a cluster."""
-LEDGER_TTL_MS = dict.fromkeys((*LEDGER_KEYS, *once.NAMES), (400, 1200))
+LEDGER_TTL_MS = (400, 1200)
 LEDGER_WORK_MS = (60, 400)
 """The provider's latency range. With short leases, it makes stalls hit the provider call and outlast the lease."""
 
@@ -102,6 +86,25 @@ PLAIN_HTTP_SHARE = 0.15
 STORM_SESSIONS = 15
 """The extra sessions per process in a renewal storm: about seventy in total, each renewed every second or two."""
 
+QUEUE_WAITS_MS, MIXED_WAITS_MS = (300, 1000, 2000), (0, 500, 1500)
+VARIATIONS: dict[str, dict[str, Any]] = {
+    "hot-key": {"keys": 1},
+    "many-keys": {"keys": 8},
+    "queue": {"keys": 1, "ttl_ms": (700, 3000), "waits_ms": QUEUE_WAITS_MS},
+    "short-leases": {"ttl_ms": (300, 1200)},
+    "several-keys": {"keys": 3, "waits_ms": MIXED_WAITS_MS, "several": 0.6, "shared": 0.7},
+    "implicit": {"implicit": 0.5},
+    "readers": {"shared": 0.7},
+    "done": {"keys": 4, "complete": 0.4},
+    RENEW_STORM: {"ttl_ms": (300, 2000), "crowd": STORM_SESSIONS},
+    CARELESS: {"keys": 1, "ttl_ms": (300, 1200), "waits_ms": QUEUE_WAITS_MS},
+    PLAIN_HTTP: {"waits_ms": MIXED_WAITS_MS, "several": 0.15, "implicit": 0.5, "complete": 0.05},
+    **{name: {"keys": count, "ttl_ms": LEDGER_TTL_MS} for name, count in LEDGER_KEYS.items()},
+    **{it: {"keys": 4, "ttl_ms": LEDGER_TTL_MS, "waits_ms": MIXED_WAITS_MS} for it in once.NAMES},
+}
+"""The fixed parameters in which each workload differs from `USUAL`. `keys` is the number of keys."""
+USUAL = {"keys": 2, "ttl_ms": (800, 4000), "waits_ms": (0, 0, 0, 500), "implicit": 0.05}
+
 
 def draw(rng: Rng, ledgers: Rng) -> WorkloadParameters:
     """Choose a random workload, and return its parameters.
@@ -133,43 +136,17 @@ def make(name: str, rng: Rng) -> WorkloadParameters:
     """
     if name not in WORKLOADS:
         raise ValueError(f"no workload {name!r}; there are {', '.join(WORKLOADS)}")
-    count = {
-        "hot-key": 1,
-        "many-keys": 8,
-        "queue": 1,
-        "several-keys": 3,
-        "done": 4,
-        CARELESS: 1,
-        **LEDGER_KEYS,
-        **dict.fromkeys(once.NAMES, 4),
-    }.get(name, 2)
-    keys = tuple(f"k{number}" for number in range(count))
-    ttl = {
-        "short-leases": (300, 1200),
-        "queue": (700, 3000),
-        RENEW_STORM: (300, 2000),
-        CARELESS: (300, 1200),
-        **LEDGER_TTL_MS,
-    }.get(name, (800, 4000))
+    fixed: dict[str, Any] = USUAL | VARIATIONS.get(name, {})
+    fixed["keys"] = tuple(f"k{number}" for number in range(fixed["keys"]))
     pace = 1 if name in (PLAIN_HTTP, *once.NAMES) else rng.choice((1, 3, 10))
-    queue = dict.fromkeys(("queue", CARELESS), (300, 1000, 2000))
-    mixed = dict.fromkeys(("several-keys", PLAIN_HTTP, *once.NAMES), (0, 500, 1500))
-    waits = {**queue, **mixed}.get(name, (0, 0, 0, 500))
     return WorkloadParameters(
         name,
         clients=rng.between(3, 6),
-        keys=keys,
-        ttl_ms=ttl,
-        waits_ms=waits,
-        several={"several-keys": 0.6, PLAIN_HTTP: 0.15}.get(name, 0.0),
-        implicit=0.5 if name in ("implicit", PLAIN_HTTP) else 0.05,
-        shared=0.7 if name in ("readers", "several-keys") else 0.0,
         limit=rng.choice((1, 2, 3)) if name == "semaphore" else 0,
-        complete={"done": 0.4, PLAIN_HTTP: 0.05}.get(name, 0.0),
-        crowd=STORM_SESSIONS if name == RENEW_STORM else 0,
         think_ms=(5 * pace, 150 * pace),
         work_ms=LEDGER_WORK_MS if name in LEDGER_KEYS else (5 * pace, 120 * pace),
         timeout_ns=rng.choice((300, 1000, 2500)) * MILLISECOND,
+        **fixed,
     )
 
 
@@ -183,13 +160,8 @@ async def run_workload(client: Client) -> None:
 async def _hold_forever(client: Client, ttl_ms: int, key: str) -> None:
     """Hold an uncontended lock in a separate session forever, and reacquire it after each loss."""
     library = client.connect(ttl_ms)
-
-    async def body(hold: Hold) -> None:
-        del hold
-        await asyncio.Event().wait()
-
     while True:
-        await client.hold(library, (key,), body, wait_ms=0)
+        await client.hold(library, (key,), lambda _: asyncio.Future(), wait_ms=0)
         await asyncio.sleep(client.mix.think_ms[1] / 1000)
 
 
@@ -238,16 +210,16 @@ async def _run_default_round(client: Client, library: AsyncClient) -> None:
     async def body(hold: Hold) -> None:
         await client.work()
         while reports and odds.chance(0.7):
-            hold.progress()
+            hold.guarantees.report_progress(hold.grant)
             await asyncio.sleep(odds.between(ttl_ms // 4, ttl_ms // 2) / 1000)
-        if mix.options and hold.reenter is not None and odds.chance(REENTRY_PROBABILITY):
-            await hold.reenter()
-        if hold.checkpoint is not None and terms.mode == "exclusive":
+        if mix.options and odds.chance(REENTRY_PROBABILITY):
+            await check_reentrancy(library, hold.grant, client.clock, client.report)
+        if terms.mode == "exclusive":
             while rng.chance(mix.checkpoints):
                 await hold.checkpoint()
         if rng.chance(mix.overstay):
             await asyncio.sleep(2 * ttl_ms / 1000)
-        if terms.mode == "exclusive" and hold.complete is not None and rng.chance(mix.complete):
+        if terms.mode == "exclusive" and rng.chance(mix.complete):
             await hold.complete(rng.between(*mix.retain_ms))
 
     await client.hold(
@@ -282,20 +254,12 @@ def _draw_strict_terms(client: Client, terms: Terms) -> Terms:
 async def _hold_with_implicit_session(client: Client, library: AsyncClient) -> None:
     """Hold a random lock under a session that the acquire request itself creates, and that is never renewed."""
     mix, rng = client.mix, client.rng
-
-    async def body(hold: Hold) -> None:
+    key, ttl_ms, wait_ms = rng.choice(mix.keys), rng.between(*mix.ttl_ms), rng.choice(mix.waits_ms)
+    terms = _draw_terms(client)
+    if release := await client.acquire_with_implicit_session(library, key, ttl_ms, wait_ms, terms):
         await client.work()
-        if hold.release is not None and not rng.chance(mix.forget):
-            await hold.release()
-
-    await client.hold_with_implicit_session(
-        library,
-        rng.choice(mix.keys),
-        body,
-        ttl_ms=rng.between(*mix.ttl_ms),
-        wait_ms=rng.choice(mix.waits_ms),
-        terms=_draw_terms(client),
-    )
+        if not rng.chance(mix.forget):
+            await release()
 
 
 ROUNDS: dict[str, RoundFunction] = {

@@ -12,8 +12,8 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, cast
+from dataclasses import KW_ONLY, dataclass
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from holdfast.client import AsyncClient, Ports, Settings
 from holdfast.connection.failures import BUSY_CODES
@@ -21,27 +21,27 @@ from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import HoldfastError, LockLost, UnknownOutcome, Unreachable
 from holdfast.sessions.lease import safe_lease_deadline
 from holdfast.table.operations import DEFAULT_TERMS, Terms
+from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast.wire import MS_PER_SECOND
 from holdfast_jepsen.history import Belief, History, Lease
 from holdfast_jepsen.history.violations import Violation
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import MILLISECOND, SECOND
 from holdfast_jepsen.workload import recorder
-from holdfast_jepsen.workload.client_guarantees import GuaranteeChecker, check_reentrancy
-from holdfast_jepsen.workload.recorded_transport import record_transport
+from holdfast_jepsen.workload.client_guarantees import GuaranteeChecker
+from holdfast_jepsen.workload.recorded_transport import RecordedTransport
 from holdfast_jepsen.workload.recorder import Recorder
 
 if TYPE_CHECKING:
     from holdfast.async_grant import AsyncGrant
-    from holdfast.connection.transport import Response, Transport
+    from holdfast.connection.transport import Transport
     from holdfast.grant import Grant
-    from holdfast.protocol.requests import Request
     from holdfast.runtime.clock import Clock
     from holdfast_jepsen.history import Operation
     from holdfast_jepsen.workload.ledger import LedgerServices
     from holdfast_jepsen.workload.parameters import WorkloadParameters
-    from holdfast_jepsen.workload.recorder import TryOutcome
 
+T = TypeVar("T")
 
 FINAL_CHECK_WAIT_SECONDS, FINAL_CHECK_PAUSE_SECONDS = 2.0, 0.05
 """The final check's wait for each key and its pause after an error, on the library's clock."""
@@ -49,23 +49,30 @@ FINAL_CHECK_WAIT_SECONDS, FINAL_CHECK_PAUSE_SECONDS = 2.0, 0.05
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """A held lock as a workload's critical section sees it: the fencing token, and callbacks that act on the lock."""
+    """A lock that `client` holds through the library, as a workload's critical section sees it."""
 
-    token: int
-    is_believed_held: Callable[[], bool]
-    """Returns whether the process still believes that it holds the lock."""
-    complete: Callable[[int], Awaitable[None]] | None = None
-    """Ends the hold with a done record that is retained for the given number of milliseconds."""
-    release: Callable[[], Awaitable[None]] | None = None
-    """Releases the lock. It is set only if leaving the critical section does not release it."""
-    checkpoint: Callable[[], Awaitable[None]] | None = None
-    """Stores the next checkpoint of the work."""
-    progress: Callable[[], None] = lambda: None
-    """Reports progress, which restarts the `progress_within` timeout."""
-    reenter: Callable[[], Awaitable[None]] | None = None
-    """Acquires the held lock again, as a nested function would, and checks the library's reentrancy rules."""
+    client: Client
+    grant: AsyncGrant
+    guarantees: GuaranteeChecker
+
+    @property
+    def token(self) -> int:
+        """Return the fencing token."""
+        return self.grant.token
+
+    async def complete(self, retain_ms: int) -> None:
+        """End an exclusive hold with a done record."""
+        self.client.end_belief(self.token)
+        await self.grant.complete(f"done by {self.token}", retain=self.client._seconds(retain_ms))
+
+    async def checkpoint(self) -> None:
+        """Store the next checkpoint of the work under an exclusive hold."""
+        number, stored = self.grant._hold.checkpoint_number + 1, self.client.history.checkpoints
+        await self.grant.checkpoint(str(number))
+        stored[self.token] = max(number, stored.get(self.token, 0))
 
 
+@dataclass(eq=False, repr=False)
 class Client:
     """The base class of a workload process, which uses the client library and records its operations in a history.
 
@@ -76,71 +83,60 @@ class Client:
     rate = 1.0
     """The speed of the process's clock relative to true time."""
 
-    def __init__(
-        self,
-        name: str,
-        *,
-        mix: WorkloadParameters,
-        rng: Rng,
-        history: History,
-        endpoints: tuple[str, ...],
-        clock: Clock,
-        transport: Transport,
-        now: Callable[[], int],
-        ref: Callable[[str], str],
-        ledger_services: LedgerServices | None = None,
-        before_sending: Callable[[], None] = lambda: None,
-    ) -> None:
-        self.name = name
-        self.mix = mix
-        self.rng = rng
-        self.ledger_services = ledger_services
-        """The ledger and message queue shared by the workers, in a ledger workload."""
-        self._library_rng = Rng(rng.bits(), name)
+    name: str
+    _: KW_ONLY
+    mix: WorkloadParameters
+    rng: Rng
+    history: History
+    endpoints: tuple[str, ...]
+    clock: Clock
+    transport: Transport
+    now: Callable[[], int]
+    ref: Callable[[str], str]
+    ledger_services: LedgerServices | None = None
+    """The ledger and message queue shared by the workers, in a ledger workload."""
+    before_sending: Callable[[], None] = lambda: None
+
+    def __post_init__(self) -> None:
+        self._library_rng = Rng(self.rng.bits(), self.name)
         self.options_rng = Rng(self._library_rng.bits(), "odds")
         """A separate random stream for rarely used lock options."""
-        self._history = history
-        self.endpoints = endpoints
-        self._clock = clock
-        self._shared_transport = transport
-        self._now = now
-        self._ref = ref
         self._context_count = 0
         self._finished_contexts: set[str] = set()
         """The contexts of the lock calls that have finished or were abandoned."""
         self._beliefs: list[tuple[Belief, Callable[[], float]]] = []
         """The current beliefs, each with a function that returns its deadline on `clock`."""
-        self._recorder = Recorder(
-            transport,
-            history,
-            name,
-            now=now,
-            ref=ref,
-            millisecond_ns=MILLISECOND * mix.pace,
-            before_sending=before_sending,
+        self.recorder = Recorder(
+            self.history,
+            self.name,
+            self.now,
+            self.ref,
+            MILLISECOND * self.mix.pace,
+            self.before_sending,
         )
+        self._recorded_transport = RecordedTransport(self.transport, self.recorder, is_shared=True)
 
     @property
     def completed_count(self) -> int:
         """Return the number of operations that got a definite response."""
-        return self._recorder.completed_count
+        return self.recorder.completed_count
 
     @property
     def is_dead(self) -> bool:
         """Return whether the process has been killed."""
-        return self._recorder.is_dead
+        return self.recorder.is_dead
 
     @property
     def true_time(self) -> int:
         """Return the harness's reference time in nanoseconds. It is only for the history, and must not affect the client."""
-        return self._now()
+        return self.now()
 
     @property
     def timeout(self) -> float:
         """Return the `timeout` setting for each `AsyncClient` that this workload process creates, in seconds on its own clock."""
         return self.mix.attempts * self.mix.timeout_ns / SECOND / self.mix.pace
 
-    async def call_external_service(self, decide: Callable[[], Any]) -> Any:
+    async def call_external_service(self, decide: Callable[[], T]) -> T:
         """Call a service outside the cluster: run its handler `decide` when the request arrives there, and return the result."""
         raise NotImplementedError
 
@@ -157,7 +153,7 @@ class Client:
 
     def redis_session_ref(self, value: str) -> str:
         """Return the hashed session id by which the history identifies the Redis client that locked a key with `value`."""
-        raise NotImplementedError
+        return self.ref(SESSION_PREFIX + value)
 
     def connect(self, ttl_ms: int) -> AsyncClient:
         """Return a new library client whose sessions have a TTL of `ttl_ms`."""
@@ -169,19 +165,19 @@ class Client:
                 timeout=self.timeout,
             ),
             Ports(
-                clock=self._clock,
+                clock=self.clock,
                 draw=self._library_rng.random,
                 new_session_id=self.new_session_id,
                 transport=self._transport_for_library(),
             ),
         )
-        if self._recorder.checker is not None:
-            self._recorder.checker.add_library(library)
+        if self.recorder.checker is not None:
+            self.recorder.checker.add_library(library)
         return library
 
     def _transport_for_library(self) -> Transport:
         """Return a recording transport for a new `AsyncClient`. By default, all of them wrap one shared underlying transport."""
-        return record_transport(self._shared_transport, self._recorder, is_shared=True)
+        return self._recorded_transport
 
     def new_session_id(self) -> str:
         """Return a new random session id, which begins with the name of the process."""
@@ -210,10 +206,10 @@ class Client:
         """
         note = self._new_context()
         bounds = {"max_hold": max_hold_ms, "progress_within": progress_ms}
-        limits = {name: self._seconds(ms) for name, ms in bounds.items() if ms is not None}
-        guarantees = GuaranteeChecker(
-            self._clock, self.report, self._ran_since, **cast("Any", limits)
-        )
+        limits: dict[str, Any] = {
+            name: self._seconds(ms) for name, ms in bounds.items() if ms is not None
+        }
+        guarantees = GuaranteeChecker(self.clock, self.report, self._ran_since, **limits)
         lock = library.lock(
             keys[0] if len(keys) == 1 else keys,
             context=note,
@@ -221,7 +217,7 @@ class Client:
             on_at_risk=guarantees.record_warning,
             mode=cast("Any", terms.mode),  # The type of the grant does not matter here.
             limit=terms.limit,
-            **cast("Any", limits),
+            **limits,
             **self._unclean_end_options(terms),
         )
         is_begun, token = False, 0
@@ -233,7 +229,7 @@ class Client:
                     self._begin_grant_belief(grant, note)
                     self._check_previous_checkpoint(grant)
                     try:
-                        await body(self._build_hold(library, grant, guarantees))
+                        await body(Hold(self, cast("AsyncGrant", grant), guarantees))
                     finally:
                         self.end_belief(grant.token)
         except Unreachable:
@@ -245,7 +241,7 @@ class Client:
             pass  # The history already records the rejection or unknown outcome.
         finally:
             self._finished_contexts.add(note)
-            self._recorder.operations_by_context.pop(note, None)
+            self.recorder.operations_by_context.pop(note, None)
         _assert_hold_forgotten(library, token)
         return is_begun
 
@@ -267,12 +263,8 @@ class Client:
                 ):
                     missing.remove(key)
             except HoldfastError:
-                await self._clock.sleep_until(self._clock.now() + FINAL_CHECK_PAUSE_SECONDS)
+                await self.clock.sleep_until(self.clock.now() + FINAL_CHECK_PAUSE_SECONDS)
         await library.aclose()
-
-    def observe_requests(self, observer: Callable[[type, str], None]) -> None:
-        """Call `observer(request_type, phase)` at each request and response of the library."""
-        self._recorder.observer = observer
 
     @contextlib.contextmanager
     def lock_context(self, *, is_one_call: bool = True) -> Iterator[str]:
@@ -287,21 +279,21 @@ class Client:
                 yield note
         finally:
             self._finished_contexts.add(note)
-            self._recorder.operations_by_context.pop(note, None)
+            self.recorder.operations_by_context.pop(note, None)
 
     @contextlib.contextmanager
     def _checking_outcome(self, context: str) -> Iterator[None]:
         error = None
-        if self._recorder.checker is not None:
-            self._recorder.checker.begin_lock_call(context)
+        if self.recorder.checker is not None:
+            self.recorder.checker.begin_lock_call(context)
         try:
             yield
         except BaseException as raised:
             error = raised
             raise
         finally:
-            if self._recorder.checker is not None and not self._recorder.is_dead:
-                self._recorder.checker.end_lock_call(context, error)
+            if self.recorder.checker is not None and not self.recorder.is_dead:
+                self.recorder.checker.end_lock_call(context, error)
 
     def is_context_finished(self, context: str | None) -> bool:
         """Return whether the lock call that was labelled with `context` has finished or was abandoned."""
@@ -318,27 +310,6 @@ class Client:
         """
         del instant
         return False
-
-    def _build_hold(self, library: AsyncClient, grant: Grant, guarantees: GuaranteeChecker) -> Hold:
-        async def complete(retain_ms: int) -> None:
-            self.end_belief(grant.token)
-            exclusive = cast("AsyncGrant", grant)
-            await exclusive.complete(f"done by {grant.token}", retain=self._seconds(retain_ms))
-
-        async def checkpoint() -> None:
-            exclusive, notes = cast("AsyncGrant", grant), self._history.checkpoints
-            number = grant._hold.checkpoint_number + 1
-            await exclusive.checkpoint(str(number))
-            notes[grant.token] = max(number, notes.get(grant.token, 0))
-
-        return Hold(
-            grant.token,
-            lambda: grant.remaining() > 0.0,
-            complete,
-            checkpoint=checkpoint,
-            progress=lambda: guarantees.report_progress(grant),
-            reenter=lambda: check_reentrancy(library, grant, self._clock, self.report),
-        )
 
     def _unclean_end_options(self, terms: Terms) -> dict[str, Any]:
         """Return the non-default `lock` arguments that say what happens if a holder loses the lock without releasing it.
@@ -361,7 +332,7 @@ class Client:
         last, found = grant.previous, grant.previous_checkpoint
         if last is None or len(grant.keys) > 1:
             return
-        stored = self._history.checkpoints.get(last.token, 0)
+        stored = self.history.checkpoints.get(last.token, 0)
         is_clean = last.ended in ("released", "completed") and not last.failed
         may_be_reader = self.mix.shared or self.mix.limit
         is_own = found is not None and found.token == last.token and int(found.value) >= stored
@@ -378,13 +349,13 @@ class Client:
 
     def _mark_refused(self, note: str) -> None:
         """Mark the pending operations of the lock call labelled `note` as refused, because none of them took effect."""
-        for operation in self._recorder.operations_by_context.get(note, ()):
+        for operation in self.recorder.operations_by_context.get(note, ()):
             if operation.result == "pending":
-                operation.result, operation.returned = "refused", self._now()
+                operation.result, operation.returned = "refused", self.now()
 
     def _begin_grant_belief(self, grant: Grant, note: str) -> None:
         [granted] = (
-            each for each in self._recorder.operations_by_context[note] if each.token == grant.token
+            each for each in self.recorder.operations_by_context[note] if each.token == grant.token
         )
 
         def ends_at() -> float:
@@ -394,33 +365,33 @@ class Client:
         self._begin_belief(granted, ends_at)
 
     def _begin_belief(self, granted: Operation, ends_at: Callable[[], float]) -> None:
-        begun, ended = self._now(), self._true_time_of(ends_at())
+        begun, ended = self.now(), self._true_time_of(ends_at())
         if ended > begun:
             for key in granted.keys:
                 belief = Belief(
                     granted.session, key, granted.token, begun, ended, not granted.shared
                 )
                 self._beliefs.append((belief, ends_at))
-                self._history.beliefs.append(belief)
+                self.history.beliefs.append(belief)
 
     def end_belief(self, token: int) -> None:
         """Record that the client no longer assumes that it holds the lock with `token`, which is lost or about to be released."""
         self.update_beliefs()
         for belief, _ in self._beliefs:
             if belief.token == token:
-                belief.ended = min(belief.ended, self._now())
+                belief.ended = min(belief.ended, self.now())
         self._beliefs = [each for each in self._beliefs if each[0].token != token]
 
     def update_beliefs(self) -> None:
         """Update the recorded time until which the client assumes that it holds each lock, because renewals extend the leases."""
-        now = self._now()
+        now = self.now()
         for belief, ends_at in self._beliefs:
             belief.ended = self._true_time_of(ends_at())
         self._beliefs = [each for each in self._beliefs if each[0].ended > now]
 
     def record_death(self) -> None:
         """Record that the client process has died: it no longer assumes that it holds any lock, and sends no further requests."""
-        self._recorder.is_dead = True
+        self.recorder.is_dead = True
         for token in {belief.token for belief, _ in self._beliefs}:
             self.end_belief(token)
 
@@ -429,23 +400,10 @@ class Client:
 
         The clock is assumed to keep its current rate.
         """
-        left = (instant - self._clock.now()) * self.mix.pace
-        return self._now() + int(left * SECOND / self.rate)
+        left = (instant - self.clock.now()) * self.mix.pace
+        return self.now() + int(left * SECOND / self.rate)
 
     # For workloads that send their own requests instead of using the library.
-
-    @property
-    def clock(self) -> Clock:
-        """Return the process's own clock."""
-        return self._clock
-
-    def record_try(self, endpoint: str, request: Request) -> Callable[[TryOutcome], None]:
-        """Record that a request is being sent, and return the callback that records its response or error."""
-        return self._recorder.begin_try(endpoint, request)
-
-    async def send_unrecorded(self, endpoint: str, request: Request, seconds: float) -> Response:
-        """Send one request to one node, and return the response or raise `NotSent` or `NoResponse`."""
-        return await self._shared_transport.send_once(endpoint, request, seconds=seconds)
 
     def begin_belief(self, token: int, ends_at: Callable[[], float]) -> None:
         """Record that the process relies on the grant with `token` until `ends_at()` on its clock, or until `end_belief`."""
@@ -454,32 +412,29 @@ class Client:
     def record_implicit_lease(self, token: int) -> None:
         """Record the lease that the grant with `token` has begun, no earlier than its request was first sent."""
         granted = self._find_grant(token)
-        self._history.leases.append(Lease(granted.session, granted.called, granted.ttl_ns))
+        self.history.leases.append(Lease(granted.session, granted.called, granted.ttl_ns))
 
     def report(self, violation: str) -> None:
         """Record a violation that the process has noticed itself."""
-        self._history.client_violations.append(Violation(violation, self._now()))
+        self.history.client_violations.append(Violation(violation, self.now()))
 
     def _find_grant(self, token: int) -> Operation:
-        newest_first = reversed(self._history.operations)
+        newest_first = reversed(self.history.operations)
         return next(it for it in newest_first if it.kind == "acquire" and it.token == token)
 
     # Raw requests that the library never sends: an implicit session, without a request id.
 
-    async def hold_with_implicit_session(
+    async def acquire_with_implicit_session(
         self,
         library: AsyncClient,
         key: str,
-        body: Callable[[Hold], Awaitable[None]],
-        *,
         ttl_ms: int,
         wait_ms: int,
         terms: Terms = DEFAULT_TERMS,
-    ) -> None:
-        """Acquire a lock with one raw request, as a curl command would, and run `body` if it is granted.
+    ) -> Callable[[], Awaitable[None]] | None:
+        """Acquire a lock with one raw request, as a curl command would. If it is granted, return the function that releases it.
 
-        The request creates its own session, which is never renewed. It has no request id, so it cannot be retried. The lock expires
-        unless `body` releases it.
+        The request creates its own session, which is never renewed. It has no request id, so it cannot be retried.
         """
         pace, session, note = self.mix.pace, self.new_session_id(), self._new_context()
         request = recorder.ACQUIRE(
@@ -495,28 +450,31 @@ class Client:
         seconds = self.mix.timeout_ns / SECOND / pace + self._seconds(wait_ms)
         endpoint = self.rng.choice(self.endpoints)
         try:
-            answer = await self._recorder.send_once(endpoint, request, seconds=seconds)
+            answer = await self._recorded_transport.send_once(endpoint, request, seconds=seconds)
         except NotSent:
-            return self._mark_refused(note)
+            self._mark_refused(note)
+            return None
         except NoResponse:
             return None
         if answer.code is not None:
-            return self._mark_refused(note) if answer.body.get("code") in BUSY_CODES else None
-        [granted] = self._recorder.operations_by_context.pop(note)
+            if answer.body.get("code") in BUSY_CODES:
+                self._mark_refused(note)
+            return None
+        [granted] = self.recorder.operations_by_context.pop(note)
         # The lease began at the grant, and not before the request was sent.
-        self._history.leases.append(Lease(granted.session, granted.called, granted.ttl_ns))
+        self.history.leases.append(Lease(granted.session, granted.called, granted.ttl_ns))
         ends_at = safe_lease_deadline(answer.sent_at, ttl_ms // pace / MS_PER_SECOND)
         self._begin_belief(granted, lambda: ends_at)
 
         async def release() -> None:
             self.end_belief(granted.token)
-            give_up_at = self._clock.now() + library._settings.timeout
+            give_up_at = self.clock.now() + library._settings.timeout
             with contextlib.suppress(Unreachable, UnknownOutcome):
                 await library._requester.send_and_retry(
                     recorder.RELEASE(granted.token, session), give_up_at=give_up_at
                 )
 
-        await body(Hold(granted.token, lambda: self._clock.now() < ends_at, release=release))
+        return release
 
 
 def _assert_hold_forgotten(library: AsyncClient, token: int) -> None:

@@ -28,12 +28,12 @@ async def process_message(client: Client, library: AsyncClient) -> None:
     async def body(hold: Hold) -> None:
         nonlocal is_done
         if (
-            not hold.is_believed_held()
+            hold.grant.remaining() <= 0.0
             or await shop.raise_floor(client, message.key, hold.token) != "ok"
         ):
             return
         is_done = await shop.is_captured(client, message.payment)
-        if not is_done and hold.is_believed_held():
+        if not is_done and hold.grant.remaining() > 0.0:
             await client.work()  # The provider call, with no lease check after it.
             is_done = await shop.capture(client, message, hold.token) != "stale"
 

@@ -2,28 +2,30 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import asdict
 
-from holdfast.connection.transport import (
-    FailedTry,
-    HedgingTransport,
-    LeaderAwareTransport,
-    PushTransport,
-)
+from holdfast.connection.transport import FailedTry, NotSent
 from holdfast.protocol.stream_entries import ENTRY_TYPES, Entry
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Callable
 
-    from holdfast.connection.endpoints import Endpoints
     from holdfast.connection.stream.pending_call import PendingCall
     from holdfast.connection.stream.stream_connection import StreamConnection
     from holdfast.connection.transport import Response, Transport
     from holdfast.protocol.requests import Request
     from holdfast_jepsen.workload.recorder import Recorder
+
+OPTIONAL_METHODS: Final = (
+    "subscribe_session",
+    "unsubscribe_session",
+    "track_leader",
+    "probe",
+    "distrust_connection",
+)
+"""The methods for pushes, leader tracking and hedging. The library uses those that a transport has. They are not recorded."""
 
 
 class RecordedTransport:
@@ -33,6 +35,9 @@ class RecordedTransport:
         self._inner = inner
         self._recorder = recorder
         self._is_shared = is_shared
+        for name in OPTIONAL_METHODS:  # since Python 3.12, protocol checks ignore `__getattr__`
+            if hasattr(inner, name):
+                setattr(self, name, getattr(inner, name))
 
     @property
     def connections(self) -> dict[str, _RecordedStream]:
@@ -42,47 +47,21 @@ class RecordedTransport:
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Send a request to `endpoint` without retrying, and record it and its outcome in the history."""
-        return await self._recorder.send_through(self._inner, endpoint, request, seconds)
-
-    def subscribe_session(
-        self, session: str, callback: Callable[[tuple[int, ...] | None], None]
-    ) -> None:
-        """Register a callback for the server's notifications about a session, if the wrapped transport supports them."""
-        if isinstance(self._inner, PushTransport):
-            self._inner.subscribe_session(session, callback)
-
-    def unsubscribe_session(self, session: str) -> None:
-        """Remove the callback for the server's notifications about a session."""
-        if isinstance(self._inner, PushTransport):
-            self._inner.unsubscribe_session(session)
-
-    def track_leader(self, endpoints: Endpoints) -> None:
-        """Let the wrapped transport point `endpoints` at the Raft leader, if it supports leader tracking."""
-        if isinstance(self._inner, LeaderAwareTransport):
-            self._inner.track_leader(endpoints)
+        if self._recorder.is_dead:
+            raise NotSent("the process is gone")
+        finish = self._recorder.begin_try(endpoint, request)
+        try:
+            answer = await self._inner.send_once(endpoint, request, seconds=seconds)
+        except BaseException as error:
+            finish(error)
+            raise
+        finish(answer)
+        return answer
 
     async def aclose(self) -> None:
         """Close the transport's connections, unless other clients share them."""
         if not self._is_shared:
             await self._inner.aclose()
-
-
-class _RecordedHedgingTransport(RecordedTransport):
-    """A `RecordedTransport` for a transport that supports hedged requests. Its endpoint health checks are not recorded."""
-
-    async def probe(self, endpoint: str, *, seconds: float) -> bool:
-        return await cast("HedgingTransport", self._inner).probe(endpoint, seconds=seconds)
-
-    def distrust_connection(self, endpoint: str, since: float) -> None:
-        cast("HedgingTransport", self._inner).distrust_connection(endpoint, since)
-
-
-def record_transport(inner: Transport, recorder: Recorder, *, is_shared: bool) -> RecordedTransport:
-    """Return a wrapper of `inner` that records its requests, and that supports hedged requests only if `inner` does."""
-    hedges = isinstance(inner, HedgingTransport)
-    return (_RecordedHedgingTransport if hedges else RecordedTransport)(
-        inner, recorder, is_shared=is_shared
-    )
 
 
 class _RecordedStream:

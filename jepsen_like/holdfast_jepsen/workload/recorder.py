@@ -1,4 +1,4 @@
-"""Records a client's requests and responses as a history, by wrapping the client library's transport.
+"""Records a client's requests and responses as a history. `recorded_transport` passes it those of the client library.
 
 * The recorder only observes. The library decides when and where to retry, and what to report to the application.
 * A request and its retries (which have the same request id or token) form one operation, which ends at the first response that
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from holdfast import wire
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from holdfast.client import AsyncClient
-    from holdfast.connection.transport import Transport
     from holdfast_jepsen.history import History
 
 OPEN, RENEW, CLOSE = bodies.OpenSessionBody, RenewBody, CloseSessionBody
@@ -88,77 +87,40 @@ def session_refs(cluster_key: bytes) -> Callable[[str], str]:
     return lambda session: hashlib.blake2b(session.encode(), key=key, digest_size=8).hexdigest()
 
 
+@dataclass(eq=False)
 class Recorder:
-    """Records the requests of one client process, and their outcomes, in a history.
+    """Records the requests of the client process named `process`, and their outcomes, in `history`."""
 
-    Args:
-        inner: The transport that `send_once` uses.
-        history: The history to append to.
-        process: The name of the client process.
-        now: Returns the harness's reference time in nanoseconds.
-        ref: Hashes a session id into the form that the API shows.
-        millisecond_ns: The nanoseconds of reference time in one millisecond on the client library's clock.
-        before_sending: Called after a request is recorded and before it is sent, so that the history can be saved in case
-            the process dies.
-    """
-
-    def __init__(
-        self,
-        inner: Transport,
-        history: History,
-        process: str,
-        *,
-        now: Callable[[], int],
-        ref: Callable[[str], str],
-        millisecond_ns: int,
-        before_sending: Callable[[], None] = lambda: None,
-    ) -> None:
-        self.is_dead = False
-        """Whether the process has died. No request is sent afterwards, even by its cleanup code."""
-        self.completed_count = 0
-        """The number of operations that got a definite response."""
-        self.operations_by_context: dict[str, list[Operation]] = {}
-        """The acquire operations that the library sent for each lock call, keyed by the first word of its `context`."""
-        self.observer: Callable[[type, str], None] = lambda call, phase: None
-        """Called with the request type and `request` before each try, and with `response` after its response."""
-        self.checker: TryChecker | None = None
-        self._inner = inner
-        self._history = history
-        self._process = process
-        self._now = now
-        self._ref = ref
-        self._millisecond_ns = millisecond_ns
-        self._before_sending = before_sending
-        self._records: dict[tuple[object, ...], _Record] = {}
-        self._keys: dict[int, tuple[str, ...]] = {}
-        """The keys of each granted token."""
-        self._attempts: set[int] = set()
-        """The tokens of `once` attempts, whose completion closes only their first key."""
-
-    async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
-        """Send a request through the recorder's own transport without retrying, and record it and its outcome."""
-        return await self.send_through(self._inner, endpoint, request, seconds)
-
-    async def send_through(
-        self, transport: Transport, endpoint: str, request: Request, seconds: float
-    ) -> Response:
-        """Send a request through `transport` without retrying, and record it and its outcome."""
-        if self.is_dead:
-            raise NotSent("the process is gone")
-        finish = self.begin_try(endpoint, request)
-        try:
-            answer = await transport.send_once(endpoint, request, seconds=seconds)
-        except BaseException as error:
-            finish(error)
-            raise
-        finish(answer)
-        return answer
+    history: History
+    process: str
+    now: Callable[[], int]
+    """Returns the harness's reference time in nanoseconds."""
+    ref: Callable[[str], str]
+    """Hashes a session id into the form that the API shows."""
+    millisecond_ns: int
+    """The nanoseconds of reference time in one millisecond on the client library's clock."""
+    before_sending: Callable[[], None] = lambda: None
+    """Called after a request is recorded and before it is sent, so that the history can be saved in case the process dies."""
+    is_dead: bool = False
+    """Whether the process has died. No request is sent afterwards, even by its cleanup code."""
+    completed_count: int = 0
+    """The number of operations that got a definite response."""
+    operations_by_context: dict[str, list[Operation]] = field(default_factory=dict)
+    """The acquire operations that the library sent for each lock call, keyed by the first word of its `context`."""
+    observer: Callable[[type, str], None] = lambda call, phase: None
+    """Called with the request type and `request` before each try, and with `response` after its response."""
+    checker: TryChecker | None = None
+    _records: dict[tuple[object, ...], _Record] = field(default_factory=dict)
+    _keys: dict[int, tuple[str, ...]] = field(default_factory=dict)
+    """The keys of each granted token."""
+    _attempts: set[int] = field(default_factory=set)
+    """The tokens of `once` attempts, whose completion closes only their first key."""
 
     def begin_try(self, endpoint: str, request: Request) -> Callable[[TryOutcome], None]:
         """Record that a request is being sent to `endpoint`, and return the callback that records its response or error."""
-        record, sent = self._record_of(request), self._now()
+        record, sent = self._record_of(request), self.now()
         was_answered = record.operation.returned is not None
-        self._before_sending()
+        self.before_sending()
         self.observer(type(request), "request")
         record.in_flight += 1
         check = None if self.checker is None else self.checker.begin_try(endpoint, request)
@@ -184,8 +146,8 @@ class Recorder:
         operation = record.operation
         record.redundant_retries += operation.kind in ONE_SHOT_KINDS
         if record.redundant_retries == REDUNDANT_RETRIES_MAX:
-            what = f"{self._process} keeps retrying {operation.kind} {operation.token} after its response"
-            self._history.client_violations.append(Violation(what, self._now()))
+            what = f"{self.process} keeps retrying {operation.kind} {operation.token} after its response"
+            self.history.client_violations.append(Violation(what, self.now()))
 
     def _record_of(self, request: Request) -> _Record:
         body: Mapping[str, Any] = request_fields(request)
@@ -203,17 +165,17 @@ class Recorder:
     def _create_operation(self, call: type, body: Mapping[str, Any]) -> Operation:
         """Create the operation for a new request, and add it to the history unless it is a session opening, renewal or read."""
         operation = Operation(
-            self._process, "end", (), self._ref(str(body.get("session"))), self._now()
+            self.process, "end", (), self.ref(str(body.get("session"))), self.now()
         )
         if call is ACQUIRE:
             operation.kind = "acquire"
             operation.keys = (body["key"],) if "key" in body else tuple(body["keys"])
             operation.request = body.get("request_id", 0)
-            operation.ttl_ns = body.get("ttl_ms", 0) * self._millisecond_ns
+            operation.ttl_ns = body.get("ttl_ms", 0) * self.millisecond_ns
             operation.shared = body.get("mode") == "shared"
             operation.limit = body.get("limit") or 0
             operation.on_unclean = body.get("on_unclean", "grant")
-            operation.delay_ms = body.get("delay_ms", 0) * self._millisecond_ns // MILLISECOND
+            operation.delay_ms = body.get("delay_ms", 0) * self.millisecond_ns // MILLISECOND
             operation.require_clean = body.get("require_clean", False)
             operation.reopens = body.get("attempt", {}).get("reopen", False)
             note = str(body.get("context", "")).partition(" ")[0]
@@ -226,13 +188,13 @@ class Recorder:
                 closed = operation.keys[:1] if operation.token in self._attempts else operation.keys
                 closed = body.get("keys", closed)
                 operation.freed = tuple(key for key in operation.keys if key not in closed)
-            operation.ttl_ns = body.get("retain_ms", 0) * self._millisecond_ns
+            operation.ttl_ns = body.get("retain_ms", 0) * self.millisecond_ns
         elif call is CANCEL:
             operation.kind = "cancel"
             operation.request = body["request_id"]
         elif call is not CLOSE:
             return operation
-        self._history.operations.append(operation)
+        self.history.operations.append(operation)
         return operation
 
     # Responses.
@@ -257,7 +219,7 @@ class Recorder:
             if operation.token and answer.body.get("token", operation.token) != operation.token:
                 raise AssertionError(f"request {operation.request} was granted two tokens")
             return
-        operation.returned = self._now()
+        operation.returned = self.now()
         self.completed_count += 1
         if answer.code is None:
             self._record_success(operation, answer.body)
@@ -271,13 +233,13 @@ class Recorder:
             body = request_fields(request)
             # The session may have existed already, so only its reported remaining time is guaranteed.
             lease_ms = min(answer.body["remaining_ms"], body.get("ttl_ms", wire.TTL_MS_MAX))
-            lease = Lease(self._ref(body["session"]), sent, lease_ms * self._millisecond_ns)
-            self._history.leases.append(lease)
+            lease = Lease(self.ref(body["session"]), sent, lease_ms * self.millisecond_ns)
+            self.history.leases.append(lease)
             self.completed_count += 1
 
     def _record_session_gone(self, session: str, sent: int) -> None:
-        told = Operation(self._process, "told over", (), session, sent, self._now(), "not_held")
-        self._history.operations.append(told)
+        told = Operation(self.process, "told over", (), session, sent, self.now(), "not_held")
+        self.history.operations.append(told)
 
     def _record_success(self, operation: Operation, body: Mapping[str, Any]) -> None:
         operation.result = "ok"
@@ -305,7 +267,7 @@ class Recorder:
             operation.result = "held"
             if len(operation.keys) == 1:
                 operation.holders = tuple(
-                    describe_holder(each, self._ref) for each in body.get("holders") or ()
+                    describe_holder(each, self.ref) for each in body.get("holders") or ()
                 )
         elif code in DONE_CODES and body.get("closed"):
             # The response describes only one key, so it is ambiguous for several.

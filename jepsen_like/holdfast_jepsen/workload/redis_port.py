@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.connection.transport import NoResponse, NotSent
@@ -101,7 +102,7 @@ async def _send_commands(client: Client, requests: list[redis_transactions.Reque
 
 async def _run_transaction(client: Client) -> None:
     """Run a random Lua script or MULTI/EXEC transaction, and keep it in the history unless it definitely had no effect."""
-    history = client._history
+    history = client.history
     history.transactions_begun += 1
     made, form = redis_transactions.draw(
         client.rng, history.transactions_begun, only_listing=not history.has_atomic_redis_port
@@ -136,14 +137,14 @@ async def _read_holder(client: Client, key: str) -> None:
     made = Operation(client.name, "read", (key,), "", called)
     if value is not None:
         made.holders = (ObservedHolder(fence, client.redis_session_ref(value.decode())),)
-    client._history.operations.append(made)
+    client.history.operations.append(made)
     _record_result(client, made, "ok")
 
 
 def _record_result(client: Client, made: Operation, result: Result) -> None:
     """Record the definite result of an operation."""
     made.result, made.returned = result, client.true_time
-    client._recorder.completed_count += 1
+    client.recorder.completed_count += 1
 
 
 class _Lock:
@@ -178,7 +179,7 @@ class _Lock:
     async def _acquire(self) -> Operation | None:
         client = self._client
         made = self._record_operation("acquire")
-        sent_at = client._clock.now()
+        sent_at = client.clock.now()
         try:
             reply = await _send_command(
                 client, "SET", self._key, self._value, "NX", "PX", self._ttl_ms
@@ -205,7 +206,7 @@ class _Lock:
     async def _read_fence(self) -> int:
         """Return the lock's fencing token, or 0 if the lock is no longer held."""
         client = self._client
-        while client._clock.now() < self._ends_at:
+        while client.clock.now() < self._ends_at:
             try:
                 return await _send_command(client, "FENCE", self._key, self._value) or 0
             except (NotSent, NoResponse):
@@ -214,16 +215,13 @@ class _Lock:
 
     async def _extend(self) -> None:
         """Extend the lock by a full TTL from now."""
-        client, called, sent_at = self._client, self._client.true_time, self._client._clock.now()
-        try:
-            reply = await _send_command(
+        client, called, sent_at = self._client, self._client.true_time, self._client.clock.now()
+        with contextlib.suppress(NotSent, NoResponse):
+            if await _send_command(
                 client, "EVAL", EXTEND_SCRIPT, 1, self._key, self._value, self._ttl_ms
-            )
-        except (NotSent, NoResponse):
-            return
-        if reply:
-            self._ends_at = self._deadline(sent_at)
-            self._record_lease(called)
+            ):
+                self._ends_at = self._deadline(sent_at)
+                self._record_lease(called)
 
     async def _release(self) -> None:
         client, made = self._client, self._record_operation("release")
@@ -239,11 +237,9 @@ class _Lock:
     async def _release_blindly(self) -> None:
         """Try to release a lock whose SET had an unknown outcome, and record this as a cancellation of the acquire."""
         made = self._record_operation("cancel")
-        try:
+        with contextlib.suppress(NotSent, NoResponse):
             await _send_command(self._client, "EVAL", RELEASE_SCRIPT, 1, self._key, self._value)
-        except (NotSent, NoResponse):
-            return
-        _record_result(self._client, made, "ok")
+            _record_result(self._client, made, "ok")
 
     def _record_operation(self, kind: Kind) -> Operation:
         """Create an operation and add it to the history, before its request is sent."""
@@ -251,12 +247,12 @@ class _Lock:
         keys: tuple[str, ...] = () if kind == "cancel" else (self._key,)
         made = Operation(client.name, kind, keys, self._session, client.true_time)
         made.token = self._token
-        client._history.operations.append(made)
+        client.history.operations.append(made)
         return made
 
     def _record_lease(self, called: int) -> None:
         lease = Lease(self._session, called, self._ttl_ms * MILLISECOND)
-        self._client._history.leases.append(lease)
+        self._client.history.leases.append(lease)
 
     def _deadline(self, sent_at: float) -> float:
         return safe_lease_deadline(sent_at, self._ttl_ms / MS_PER_SECOND / self._client.mix.pace)

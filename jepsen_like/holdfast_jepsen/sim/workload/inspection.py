@@ -45,6 +45,7 @@ INVALID_ACQUIRE_FIELDS: Final[tuple[dict[str, Any], ...]] = (
     {"terms": Terms(delay_ms=1)},
 )
 """Fields of an acquire that docs/guide/http.md forbids."""
+EXPECTED_REFUSALS: Final = (Code.BAD_REQUEST, Code.OVERLOADED, Code.NO_LEADER)
 
 
 class InspectionWorkload:
@@ -53,6 +54,7 @@ class InspectionWorkload:
     def __init__(self, cluster: Cluster, rng: Rng) -> None:
         self._cluster = cluster
         self._rng = rng
+        self._report = cluster.invariants.report_violation
         self._committed: deque[tuple[int, int]] = deque()
         """Samples of (time, highest commit index), taken since all nodes have been healthy."""
 
@@ -69,19 +71,17 @@ class InspectionWorkload:
         self._compare_reports()
         for each in self._cluster.servers:
             if each.node is not None and each.node.is_damaged and each.node.follows_log:
-                self._cluster.invariants.report_violation(
-                    f"{each.name} serves watches while damaged"
-                )
+                self._report(f"{each.name} serves watches while damaged")
         server, rng = self._rng.choice(self._cluster.servers), self._rng
         node = server.node
         if server.actor is None or node is None or not node.is_table_readable:
             return
-        state, violated = node.machine.state, self._cluster.invariants.report_violation
+        state = node.machine.state
         for wrong in (
             *views.check_top_queries(state, rng.choice((1, 3, 100)), rng.choice((1, 2, 1_000))),
             *views.check_explanation(state, rng.choice(self._cluster.mix.keys)),
         ):
-            violated(f"{server.name}: {wrong}")
+            self._report(f"{server.name}: {wrong}")
         self._begin_page(node, None)
         self._send_invalid_acquire(server)
 
@@ -107,7 +107,7 @@ class InspectionWorkload:
     def _end_page(self, node: Node, scan: KeyPageScan, after: str | None) -> None:
         wrong = views.check_page(node.machine.state, scan, after)
         if wrong is not None:
-            self._cluster.invariants.report_violation(f"{node.name}: {wrong}")
+            self._report(f"{node.name}: {wrong}")
         elif scan.following is not None:
             self._begin_page(node, scan.following)
 
@@ -118,11 +118,8 @@ class InspectionWorkload:
 
         The nodes learn of a membership change before the operator does, so during one only the voters are checked, for lag.
         """
-        servers, watch, now = (
-            self._cluster.servers,
-            self._cluster.invariants,
-            self._cluster.world.now,
-        )
+        servers, watch = self._cluster.servers, self._cluster.invariants
+        now = self._cluster.world.now
         healthy = self._cluster.liveness.find_healthy_majority(STABLE_PERIOD)
         if len(healthy) < len(servers):
             self._committed.clear()
@@ -143,11 +140,11 @@ class InspectionWorkload:
             if self._cluster.is_changing and each.name not in watch.configurations.voters:
                 continue
             if each.engine.applied_index < committed:
-                watch.report_violation(
+                self._report(
                     f"{each.name} has applied entry {each.engine.applied_index}, and {committed} was committed long ago"
                 )
             if not (each.node.is_ready or is_transferring):  # nobody leads during a transfer
-                watch.report_violation(f"{each.name} is not ready, although all nodes are healthy")
+                self._report(f"{each.name} is not ready, although all nodes are healthy")
         if self._cluster.is_changing:
             return
         statuses = [each.node.status() for each in servers if each.node is not None]
@@ -160,15 +157,11 @@ class InspectionWorkload:
                 for each in servers
             }
             if states != expected:
-                self._cluster.invariants.report_violation(
-                    f"{status.node} says that nodes are {states}, and all are well"
-                )
+                self._report(f"{status.node} says that nodes are {states}, and all are well")
             if status.leader_changes == 0:
-                watch.report_violation(f"{status.node} knows a leader, and has counted none")
+                self._report(f"{status.node} knows a leader, and has counted none")
             if status.rejected.get("application"):
-                self._cluster.invariants.report_violation(
-                    f"{status.node} could not read what a node forwarded"
-                )
+                self._report(f"{status.node} could not read what a node forwarded")
 
     # Bad requests.
 
@@ -183,14 +176,9 @@ class InspectionWorkload:
         async def ask() -> None:
             assert server.node is not None
             outcome = await server.node.submit(Acquire(**fields))
-            if isinstance(outcome, Refused) and outcome.code in (
-                Code.BAD_REQUEST,
-                Code.OVERLOADED,
-                Code.NO_LEADER,
-            ):
-                return
-            if type(outcome).__name__ != "Unknown":
-                self._cluster.invariants.report_violation(f"{fields} was answered with {outcome}")
+            is_refused = isinstance(outcome, Refused) and outcome.code in EXPECTED_REFUSALS
+            if not is_refused and type(outcome).__name__ != "Unknown":
+                self._report(f"{fields} was answered with {outcome}")
 
         def begin() -> None:
             if server.actor is not None and server.node is not None:

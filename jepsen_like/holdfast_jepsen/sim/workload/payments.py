@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.checker.payments import Audit
@@ -93,54 +94,47 @@ class SimPayments:
         return {key: each.by for key, each in closed.items()}, errors
 
 
+@dataclass(frozen=True, slots=True)
 class SimProcess:
     """The simulator's `worker.Process`: it connects a payment worker to the payment backend, and can kill or pause that worker."""
 
-    def __init__(
-        self,
-        cluster: Nodes,
-        client: SimClient,
-        backend: Backend,
-        replace_client: Callable[[int], None],
-    ) -> None:
-        self._cluster = cluster
-        self._world = cluster.world
-        self._client = client
-        self._backend = backend
-        self._replace_client = replace_client
+    cluster: Nodes
+    client: SimClient
+    backend: Backend
+    replace_client: Callable[[int], None]
 
     async def send(self, request: Request) -> str:
         """Send a request to the simulated payment backend, and return its response."""
-        response: str = await self._client.call_external_service(lambda: self._handle(request))
+        response: str = await self.client.call_external_service(lambda: self._handle(request))
         return response
 
     def count_fault(self, kind: str, step: str) -> None:
         """Count a worker fault that was injected at `step` of a payment, and note it in the trace."""
-        self._world.note(f"{self._client.name} worker fault: {kind} at {step}")
-        self._backend.worker_faults[f"worker-{kind}", step] += 1
+        self.cluster.world.note(f"{self.client.name} worker fault: {kind} at {step}")
+        self.backend.worker_faults[f"worker-{kind}", step] += 1
 
     def terminate(self) -> None:
         """Simulate SIGTERM: cancel every task, as `asyncio.run` does on `SystemExit`, and later replace the process."""
-        actor = self._client.actor
+        actor = self.client.actor
         actor.call_soon(actor.cancel_tasks)
-        self._world.after(TERMINATION_GRACE * self._world.pace, self._replace)
+        self.cluster.world.after(TERMINATION_GRACE * self.cluster.world.pace, self._replace)
 
     def kill(self) -> None:
         """Simulate SIGKILL: crash the worker's process, and start a new one."""
-        self._world.after(0, self._replace)
+        self.cluster.world.after(0, self._replace)
 
     def stall(self, seconds: float) -> None:
         """Pause the worker's process for `seconds` of true time."""
-        self._client.actor.pause(int(seconds * SECOND))
+        self.client.actor.pause(int(seconds * SECOND))
 
     def _handle(self, request: Request) -> str:
-        cluster = self._cluster
+        cluster = self.cluster
         is_upgraded = not any(server.runs_old_version for server in cluster.servers)
-        self._backend.queue.is_reconciled = is_upgraded and cluster.mix.name in RECONCILED
-        response = self._backend.handle(request)
-        self._world.note(f"{self._client.name} {request}: {response}")
+        self.backend.queue.is_reconciled = is_upgraded and cluster.mix.name in RECONCILED
+        response = self.backend.handle(request)
+        self.cluster.world.note(f"{self.client.name} {request}: {response}")
         return response
 
     def _replace(self) -> None:
-        if self._client in self._cluster.clients:
-            self._replace_client(self._cluster.clients.index(self._client))
+        if self.client in self.cluster.clients:
+            self.replace_client(self.cluster.clients.index(self.client))

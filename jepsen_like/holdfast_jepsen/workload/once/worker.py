@@ -141,7 +141,7 @@ class Worker:
         self._reruns = client.rng.chance(0.5)
         self.progressed_at = client.true_time
         """When `finish` last completed a delivery, or a pass of `reconcile`."""
-        client.observe_requests(self._library_step)
+        client.recorder.observer = self._library_step
 
     async def run(self) -> None:
         """Consume messages with one or two tasks, and perhaps reconcile, until the process ends."""

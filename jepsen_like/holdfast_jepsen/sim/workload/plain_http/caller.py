@@ -88,7 +88,7 @@ class Caller:
             while (now := self.clock.now()) < give_up_at:
                 if now >= send_at and outcomes.empty():
                     endpoint = self._choose_endpoint(is_retry=bool(tries))
-                    recordings[len(tries)] = self.client.record_try(endpoint, request)
+                    recordings[len(tries)] = self.client.recorder.begin_try(endpoint, request)
                     tries.append(self.start(send(len(tries), endpoint)))
                     send_at = now + REPEAT_SECONDS if now < repeat_until else give_up_at
                 try:
@@ -133,6 +133,6 @@ class Caller:
             await self._exchange(endpoint, request, seconds)
 
     async def _exchange(self, endpoint: str, request: Request, seconds: float) -> Response:
-        response = await self.client.send_unrecorded(endpoint, request, seconds)
+        response = await self.client.transport.send_once(endpoint, request, seconds=seconds)
         self._checker.record_response(request, response)
         return response
