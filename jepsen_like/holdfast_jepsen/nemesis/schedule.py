@@ -37,7 +37,7 @@ VARIANT_PROBABILITY = 0.25
 SUSPENSION_NS_MIN = 4 * SECOND
 """The minimum length of a machine suspension in nanoseconds, which exceeds the peers' connection timeout and most leases."""
 ROLLBACK = "rollback"
-"""The fault kind that restarts a node on an older copy of its disk, which `sim.nemesis.rollback` injects."""
+"""The fault kind that restarts a node on an older copy of its disk, which `sim.nemesis.disk_losses` injects."""
 DISK_LOSS_KINDS = ("wipe", "bit-flip", "truncate", ROLLBACK)
 """The fault kinds after which a node's disk is replaced. They need three or more voters, so that the others form a majority."""
 MEMBERSHIP_KINDS = ("add-member", "remove-member")
@@ -60,7 +60,7 @@ PROXY_KINDS = ("nginx", "haproxy")
 DYING_DISKS = ("dying-leader-disk", "dying-disk", "slowing-disks")
 """The outages in which syncs slow down gradually: on the leader, on any one node, or on all. No other fault overlaps them."""
 OUTAGE_KINDS = (*OUTAGES, *DYING_DISKS, MOVE, *PROXY_KINDS)
-"""The fault kinds that `sim.nemesis.outages` injects. Selecting any of them gives the run a schedule of long outages."""
+"""The kinds of `sim.nemesis.outages`, and the move of all members. Selecting any of them gives the run a schedule of long outages."""
 STEERED_KINDS = ("divergent-logs", "figure-8", "truncated-members")
 """The fault kinds for the scripted Raft scenarios in `sim.nemesis.steering`."""
 PREMATURE_CHANGE = "premature-change"

@@ -56,6 +56,8 @@ class Cluster(Nodes):
         super().__init__(world, seed, size=size, settings=settings, mix=mix, carry=carry)
         self.completed_by_crashed_clients = 0
         """The number of operations completed by clients that have since crashed."""
+        self.is_healed = False
+        """Whether `heal` has ended the fault phase."""
         self._client_class = client_class
         self._client_rates = Rng(seed, "client rates")
         self._clients_made = 0
@@ -163,6 +165,7 @@ class Cluster(Nodes):
 
     def heal(self, away: Sequence[Server] = ()) -> None:
         """Undo every reversible fault and start all nodes, except that the nodes in `away` are killed and stay down."""
+        self.is_healed = True
         self.network.heal()
         self.gateway.cut.clear()
         self.gateway.slow.clear()

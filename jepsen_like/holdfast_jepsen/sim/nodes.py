@@ -89,6 +89,10 @@ class Nodes:
         leaders = [each for each in self.servers if each.engine and each.engine.is_leader]
         return max(leaders, key=lambda each: each.engine.term, default=None)  # type: ignore[union-attr]
 
+    def find_successor(self, old: Server) -> Server | None:
+        """Return the leader, unless that is still `old`."""
+        return None if (leader := self.leader) is old else leader
+
     @property
     def highest_term(self) -> int:
         """Return the highest Raft term of any running node."""

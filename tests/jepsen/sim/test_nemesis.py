@@ -65,6 +65,7 @@ def nemesis_of(*faults: Fault, connects: bool = False) -> tuple[Nemesis, Any]:
         servers=servers,
         names=NAMES,
         leader=None,
+        is_healed=False,
         completed_operations=0,
     )
     return Nemesis(cluster, faults), cluster  # type: ignore[arg-type]

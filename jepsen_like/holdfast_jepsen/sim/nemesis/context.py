@@ -10,7 +10,7 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterable
+    from collections.abc import Callable, Generator, Hashable, Iterable
     from typing import Any
 
     from holdfast_jepsen.nemesis.schedule import Fault
@@ -18,8 +18,11 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.cluster import Cluster
     from holdfast_jepsen.sim.node.server import Server
 
-    Actions = dict[str, Callable[[Fault, Rng], bool | None]]
-    """The function that injects each kind of fault. It returns whether the fault had an effect, or None if it counts that later."""
+    Actions = dict[str, Callable[[Fault, Rng], bool | Generator[Any, Any, None] | None]]
+    """The function that injects each kind of fault.
+
+    It returns whether the fault had an effect, or None if it counts that later, or a script to queue (`sim.nemesis.scripts`).
+    """
 
 
 class FaultContext:
@@ -30,7 +33,6 @@ class FaultContext:
         self.fired: Counter[str] = Counter()
         self.points: Counter[tuple[str, str]] = Counter()
         """The number of fired faults, by kind of fault and crash point."""
-        self.is_over = False
         self.ends_at = 1 << 62
         """The true time at which the fault phase ends and the cluster is healed."""
         self.on_fault: Callable[[], None] = lambda: None
@@ -40,7 +42,7 @@ class FaultContext:
 
     def count(self, kind: str) -> None:
         """Record that one fault of this kind has had an effect, unless the fault phase is over."""
-        if not self.is_over:
+        if not self.cluster.is_healed:
             self.fired[kind] += 1
 
     def any_server(self, rng: Rng) -> Server:
@@ -108,6 +110,12 @@ class FaultContext:
             self.after_fault(fault, server.start)
         return bool(hit)
 
+    def request_transfer(self, leader: Server | None) -> bool:
+        """Ask `leader` to transfer the leadership, as an operator would, and return whether there is a node to ask."""
+        if leader is not None:
+            self.cluster.world.after(0, leader.transfer_leadership, actor=leader.actor)
+        return leader is not None
+
     def _unless_over(self, action: Callable[..., object], args: tuple[object, ...]) -> None:
-        if not self.is_over:
+        if not self.cluster.is_healed:
             action(*args)

@@ -74,7 +74,7 @@ class DamageFaults:
     def _count_copies(self, server: Server) -> int:
         """Return the number of running voters from which `server` could be repaired, or 0 if it must not be damaged now."""
         cluster, engine = self._cluster, server.engine
-        if engine is None or engine.failure or self._context.is_over:
+        if engine is None or engine.failure or cluster.is_healed:
             return 0
         if server not in cluster.servers or any(each.needs_repair for each in cluster.servers):
             return 0

@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.nemesis.context import Actions, FaultContext
     from holdfast_jepsen.sim.nemesis.damage import DamageFaults
-    from holdfast_jepsen.sim.nemesis.scripts import ScriptRunner
     from holdfast_jepsen.sim.node.server import Server
 
 T = TypeVar("T")
@@ -53,7 +52,7 @@ class Disasters:
     The nodes must run `StreamEngine` and keep record stores.
     """
 
-    def __init__(self, context: FaultContext, scripts: ScriptRunner, damage: DamageFaults) -> None:
+    def __init__(self, context: FaultContext, damage: DamageFaults) -> None:
         self._context = context
         self._cluster = cast("ChangingCluster", context.cluster)
         self._mark_damaged = damage.mark_damaged
@@ -61,7 +60,7 @@ class Disasters:
         self._decks: dict[str, list[Any]] = {}
         self._passing = contextlib.ExitStack()
         """The callbacks that undo the temporary faults."""
-        self.actions: Actions = {DISASTERS: lambda _, rng: scripts.submit(self._run_series(rng))}
+        self.actions: Actions = {DISASTERS: lambda _, rng: self._run_series(rng)}
 
     def _deal(self, deck: str, *cards: T) -> T:
         """Draw one of `cards` without replacement for the choice named `deck`. Start again when all cards have been drawn."""

@@ -8,13 +8,12 @@ Durations are in nanoseconds, and are multiplied by the run's time scale (`sim.p
 
 from __future__ import annotations
 
-import functools
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.table.operations import Acquire
 from holdfast.wire import TTL_MS_MAX
 from holdfast_jepsen.sim.nemesis.scripts import Step, end_many_holds, fill_log, submit_barriers
-from holdfast_jepsen.sim.net.messages import links
 from holdfast_jepsen.sim.workload.random_operations import PREFIX
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
@@ -24,8 +23,8 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.kernel import Kernel
     from holdfast_jepsen.nemesis.schedule import Fault
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.sim.nemesis.context import FaultContext
-    from holdfast_jepsen.sim.nemesis.scripts import Script, ScriptRunner
+    from holdfast_jepsen.sim.nemesis.context import Actions, FaultContext
+    from holdfast_jepsen.sim.nemesis.scripts import Script
     from holdfast_jepsen.sim.node.server import Server
 
     LeaderScript = Callable[[Server, list[Server], Rng], Script]
@@ -56,18 +55,13 @@ MANY_HOLDS: Final = 80
 class LeadershipScripts:
     """Fixed sequences of faults that each disturb the leader, and then check how the cluster reacts."""
 
-    def __init__(self, context: FaultContext, runner: ScriptRunner) -> None:
+    def __init__(self, context: FaultContext) -> None:
         self._context = context
-        self._runner = runner
         self._cluster = context.cluster
         self._world = context.cluster.world
         self._network = context.cluster.network
         self._slowed: set[str] = set()
         """The nodes whose timeouts the running script has lengthened."""
-
-    @property
-    def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
-        """Return a mapping from each kind of leadership fault to the function that queues its sequence of faults."""
         scripts: dict[str, LeaderScript] = {
             "late-acks": self._deliver_acks_late,
             "late-acks-after-election": self._deliver_acks_after_election,
@@ -78,7 +72,7 @@ class LeadershipScripts:
             "early-election": self._disconnect_follower,
             "re-election": self._reelect_leader,
             "slow-leader": self._slow_down_leader,
-            "slow-leader-and-follower": functools.partial(self._slow_down_leader, slow_count=1),
+            "slow-leader-and-follower": partial(self._slow_down_leader, slow_count=1),
             "slow-leader-again": self._slow_down_leader_twice,
             "equally-slow-disks": self._slow_down_all,
             "sync-hiccup": self._slow_down_briefly,
@@ -90,21 +84,18 @@ class LeadershipScripts:
             "swapped-releases": self._swap_releases,
             "mass-expiry": self._end_many_holds,
         }
-        return {kind: functools.partial(self._submit, script) for kind, script in scripts.items()}
+        self.actions: Actions = {kind: partial(self._run, each) for kind, each in scripts.items()}
 
-    def _submit(self, script: LeaderScript, fault: Fault, rng: Rng) -> None:
-        self._runner.submit(self._run(script, fault.kind, rng))
-
-    def _run(self, script: LeaderScript, kind: str, rng: Rng) -> Script:
+    def _run(self, script: LeaderScript, fault: Fault, rng: Rng) -> Script:
         failure = "the healthy cluster did not settle on one leader and the configured timeouts"
         leader = yield Step(self._find_calm_leader, CALM_WITHIN, failure)
         followers = [each for each in self._cluster.servers if each is not leader]
-        self._world.note(f"script {kind} on {leader.name}")
-        self._context.count(kind)
+        self._world.note(f"script {fault.kind} on {leader.name}")
+        self._context.count(fault.kind)
         try:
             yield from script(leader, rng.sample(followers, len(followers)), rng)
         finally:
-            self._unblock_all()
+            self._network.heal()
             for server in self._cluster.servers:
                 server.delay_syncs(0)
                 if server.name in self._slowed:
@@ -127,7 +118,12 @@ class LeadershipScripts:
             f"{leader.name} did not resume term {term} after a quorum's late acknowledgements",
         )
         yield rng.choice((100, 2_200)) * MILLISECOND  # the longer time shows a missing resend
-        yield from self._kill_leader(leader)
+        leader.kill()  # its followers must notice that long before an election timeout
+        yield Step(
+            lambda: all(_kernel(each).leader != leader.name for each in followers),
+            PROMPTLY,
+            f"the followers of {leader.name} started no election after its connections had closed",
+        )
 
     def _deliver_acks_after_election(
         self, leader: Server, followers: list[Server], rng: Rng
@@ -176,7 +172,7 @@ class LeadershipScripts:
         self._context.after(QUORUM_CHECK[0] // 2 * self._world.pace, self._block, outgoing)
         yield from self._silence_followers(leader, followers)
         # Any later, the silent connections would time out and drop the acknowledgements.
-        new: Server = yield Step(lambda: self._find_successor(leader), 1_400 * MILLISECOND)
+        new: Server = yield Step(lambda: self._cluster.find_successor(leader), 1_400 * MILLISECOND)
         return new
 
     def _expect_term(self, server: Server, term: int) -> Step:
@@ -210,13 +206,13 @@ class LeadershipScripts:
         """Transfer leadership while no follower has the whole log. Requests at every node must wait for the new leader."""
         self._block((leader, each) for each in followers)
         yield rng.between(50, 150) * MILLISECOND
-        self._request_transfer(leader)
+        self._context.request_transfer(leader)
         yield rng.between(1, 50) * MILLISECOND
         for follower in followers:
             self._network.unblock(leader.name, follower.name)
         yield from self._expect_barriers(self._cluster.servers, PROMPTLY, succeed=True)
         failure = f"{leader.name} did not transfer its leadership"
-        yield Step(lambda: self._find_successor(leader), PROMPTLY, failure)
+        yield Step(lambda: self._cluster.find_successor(leader), PROMPTLY, failure)
 
     def _transfer_and_return(self, leader: Server, followers: list[Server], _: Rng) -> Script:
         """Transfer leadership away and back while one follower hears nothing, and check that its requests are still answered.
@@ -227,13 +223,13 @@ class LeadershipScripts:
         self._block((each, unaware) for each in (leader, *others))
         calls = submit_barriers([unaware])
         yield 15 * MILLISECOND
-        self._request_transfer(leader)
-        new = yield Step(lambda: self._find_successor(leader), PROMPTLY)
+        self._context.request_transfer(leader)
+        new = yield Step(lambda: self._cluster.find_successor(leader), PROMPTLY)
         calls += submit_barriers([unaware])
         yield from self._return_leadership(new, leader)
         calls += submit_barriers([unaware])
         yield 15 * MILLISECOND
-        self._unblock_all()
+        self._network.heal()
         failure = f"the requests at {unaware.name} got no response after two transfers"
         yield Step(lambda: all(each.done() for each in calls), 2 * PROMPTLY, failure)
 
@@ -244,7 +240,7 @@ class LeadershipScripts:
         self._block((each, new) for each in others[: (len(others) + 1) // 2])
         submit_barriers([new])
         yield 15 * MILLISECOND
-        self._request_transfer(new)
+        self._context.request_transfer(new)
         yield Step(lambda: _kernel(old).has_own_term_commit, PROMPTLY)
 
     def _reelect_leader(self, leader: Server, followers: list[Server], rng: Rng) -> Script:
@@ -255,19 +251,19 @@ class LeadershipScripts:
         term, servers = _kernel(leader).term, self._cluster.servers
         self._block((one, other) for one in servers for other in followers if one is not other)
         yield from fill_log(self._cluster.servers)
-        key, last_index = f"{PREFIX}abandoned-{term}", _last_index(leader)
+        key, last_index = f"{PREFIX}abandoned-{term}", _kernel(leader).last_index
         assert leader.actor is not None
         assert leader.node is not None
         acquire = Acquire((key,), f"abandoned-{term}", TTL_MS_MAX, request_id="only")
         call = leader.actor.create_task(leader.node.submit(acquire))
         yield call.done  # the leader has stepped down, and given up its callers
-        was_only_queued = _last_index(leader) == last_index
+        was_only_queued = _kernel(leader).last_index == last_index
         yield rng.below(100 * MILLISECOND)
         for follower in followers:
             self._network.reset(leader.name, follower.name)
             self._network.unblock(leader.name, follower.name)
         yield lambda: _kernel(leader).has_own_term_commit and _kernel(leader).term > term
-        self._unblock_all()
+        self._network.heal()
         yield lambda: all(_kernel(each).leader for each in servers)
         yield from self._expect_barriers(servers, 2 * PROMPTLY, succeed=True)
         grants = self._cluster.invariants.tokens.values()
@@ -281,21 +277,11 @@ class LeadershipScripts:
         yield from fill_log(self._cluster.servers)
         self._network.reset(leader.name, followers[0].name)
         yield 150 * MILLISECOND
-        self._unblock_all()
+        self._network.heal()
         yield 50 * MILLISECOND
         if any(_kernel(each).term > term for each in followers):
             self._report(f"{leader.name} was deposed by one follower that had lost its connection")
         self._slowed.add(leader.name)
-
-    def _kill_leader(self, leader: Server) -> Script:
-        """Kill a leader, whose followers must notice the closed connections long before an election timeout."""
-        followers = [each for each in self._cluster.servers if each is not leader]
-        leader.kill()
-        yield Step(
-            lambda: all(_kernel(each).leader != leader.name for each in followers),
-            PROMPTLY,
-            f"the followers of {leader.name} started no election after its connections had closed",
-        )
 
     def _expect_barriers(self, servers: list[Server], timeout: int, *, succeed: bool) -> Script:
         calls, names = submit_barriers(servers), ", ".join(each.name for each in servers)
@@ -330,7 +316,7 @@ class LeadershipScripts:
         leader.delay_syncs(0)
         yield self._find_calm_leader_with_any_timeouts
         yield from self._return_leadership(new, leader)
-        self._unblock_all()
+        self._network.heal()
         transfers = _kernel(leader).stats.slow_disk_transfers
         leader.delay_syncs(SLOW_SYNCS_MS[2] * MILLISECOND * self._world.pace)
         yield 2_200 * MILLISECOND
@@ -348,10 +334,8 @@ class LeadershipScripts:
             f"{leader.name} has a slow disk, and did not start a transfer",
         )
         # If an election came first, the script gives up here.
-        has_transferred = _kernel(leader).stats.slow_disk_transfers > 0
-        new: Server = yield Step(
-            lambda: has_transferred and self._find_successor(leader), has_transferred * 2 * SECOND
-        )
+        yield Step(lambda: _kernel(leader).stats.slow_disk_transfers, timeout=0)
+        new: Server = yield Step(lambda: self._cluster.find_successor(leader), 2 * SECOND)
         return new
 
     def _slow_down_all(self, leader: Server, followers: list[Server], rng: Rng) -> Script:
@@ -370,7 +354,7 @@ class LeadershipScripts:
         self._block((each, leader) for each in followers)
         submit_barriers([leader])
         yield 130 * MILLISECOND
-        self._unblock_all()
+        self._network.heal()
         yield 20 * MILLISECOND
         self._delay_syncs(followers, 0)
         self._delay_syncs([leader], SLOW_SYNCS_MS[2])
@@ -406,9 +390,7 @@ class LeadershipScripts:
         self._delay_syncs([leader], rng.choice(SLOW_SYNCS_MS[:2]))
         yield 700 * MILLISECOND
         leader.delay_syncs(0)
-        yield 400 * MILLISECOND
-        if _kernel(leader).stats.slow_disk_transfers:
-            self._report(f"{leader.name} started a transfer after 700 ms of slow syncs")
+        yield from self._expect_no_transfer(leader, 400 * MILLISECOND, "it was slow only briefly")
         failure = f"the timeouts of {leader.name} did not recover with its disk"
         yield Step(lambda: not _kernel(leader).timing.backoff_ms, 3 * SECOND, failure)
 
@@ -437,8 +419,8 @@ class LeadershipScripts:
         yield 15 * MILLISECOND
         for follower in followers:
             self._network.reset(leader.name, follower.name)
-        yield Step(lambda: self._find_successor(leader), OVERTAKEN_WRITE)
-        self._unblock_all()
+        yield Step(lambda: self._cluster.find_successor(leader), OVERTAKEN_WRITE)
+        self._network.heal()
         yield rng.between(OVERTAKEN_WRITE // 2, 2 * OVERTAKEN_WRITE)
         leader.lose_power(rng)
 
@@ -491,22 +473,12 @@ class LeadershipScripts:
         if len(cluster.liveness.find_healthy_majority(CALM_PERIOD)) < len(cluster.servers):
             return None
         is_followed = all(_kernel(each).leader == leader.name for each in cluster.servers)
-        return leader if is_followed and _slowest_match(leader) == _last_index(leader) else None
-
-    def _find_successor(self, old: Server) -> Server | None:
-        leader = self._cluster.leader
-        return None if leader is old else leader
+        slowest_match = min(_kernel(leader).match_index.values(), default=0)
+        return leader if is_followed and slowest_match == _kernel(leader).last_index else None
 
     def _block(self, directions: Iterable[tuple[Server, Server]]) -> None:
         for sender, receiver in directions:
             self._network.block(sender.name, receiver.name)
-
-    def _unblock_all(self) -> None:
-        for link in links(self._cluster.names):
-            self._network.unblock(*link)
-
-    def _request_transfer(self, leader: Server) -> None:
-        self._world.at(self._world.now, leader.transfer_leadership, actor=leader.actor)
 
     def _report(self, violation: str) -> None:
         self._cluster.invariants.report_violation(violation)
@@ -516,11 +488,3 @@ def _kernel(server: Server) -> Kernel:
     assert server.engine is not None, f"{server.name} has stopped during a script"
     assert server.engine.kernel is not None
     return server.engine.kernel
-
-
-def _last_index(server: Server) -> int:
-    return _kernel(server).last_index
-
-
-def _slowest_match(leader: Server) -> int:
-    return min(_kernel(leader).match_index.values(), default=0)

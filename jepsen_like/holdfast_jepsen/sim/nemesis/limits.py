@@ -47,6 +47,7 @@ class LimitChanges:
 
     def __init__(self, context: FaultContext) -> None:
         self._context = context
+        self._cluster = context.cluster
         self._lowered_until = 0
         self._is_watching = False
         self.actions: Actions = {LIMIT_CHANGE: self._lower}
@@ -56,7 +57,7 @@ class LimitChanges:
         names = rng.sample(tuple(LOW_VALUES), rng.between(1, 5))
         values: dict[str, Any] = {name: rng.choice(LOW_VALUES[name]) for name in names}
         quotas = tuple(rng.sample(sizes.QUOTAS, rng.between(0, len(sizes.QUOTAS))))
-        self._lowered_until = self._context.cluster.world.now + fault.duration
+        self._lowered_until = self._cluster.world.now + fault.duration
         self._submit(server, replace(server.settings.limits, **values, quotas=quotas), counts=True)
         if not self._is_watching:
             self._is_watching = True
@@ -67,9 +68,9 @@ class LimitChanges:
 
         This continues after the fault phase, because an unacknowledged request to lower them may still commit.
         """
-        world, leader = self._context.cluster.world, self._context.cluster.leader
+        world, leader = self._cluster.world, self._cluster.leader
         world.after(RETRY_MS * MILLISECOND * world.pace, self._raise_when_due)
-        if leader is not None and (self._context.is_over or world.now >= self._lowered_until):
+        if leader is not None and (self._cluster.is_healed or world.now >= self._lowered_until):
             initial = leader.settings.limits
             self._submit(leader, replace(initial, done_max=initial.done_max + 1), counts=False)
 

@@ -1,18 +1,17 @@
 """Faults of a single machine: disk errors, clock errors, and kills or pauses at exact points in its code.
 
-At most one disk in a run is wiped or corrupted, because losing a second could destroy committed entries. I/O errors that a system
-call reports may hit any disk. Monotonic clocks drift only within the bound that leases tolerate. Wall clocks may show any time.
+I/O errors that a system call reports may hit any disk. Monotonic clocks drift only within the bound that leases tolerate.
+Wall clocks may show any time.
 """
 
 from __future__ import annotations
 
 import errno
-import functools
+from functools import partial
 from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.snapshot.snapshots import ATTACHMENTS_PREFIX
-from holdfast_jepsen.nemesis.schedule import ROLLBACK, SUSPENSION_NS_MIN
-from holdfast_jepsen.sim.nemesis.rollback import Rollbacks
+from holdfast_jepsen.nemesis.schedule import SUSPENSION_NS_MIN
 from holdfast_jepsen.sim.node import disk_faults
 from holdfast_jepsen.sim.node.crash_points import CRASH_POINTS, Trap
 from holdfast_jepsen.sim.nodes import CLOCK_DRIFT_MAX
@@ -46,8 +45,6 @@ class MachineFaults:
         self._context = context
         self._cluster = context.cluster
         self._world = context.cluster.world
-        self._has_lost_disk = False
-        self._rollbacks = Rollbacks(context, lambda: not self._has_lost_disk)
         self.actions: Actions = {
             "kill-at-point": self._kill_at_point,
             "pause-at-point": self._pause_at_point,
@@ -55,10 +52,7 @@ class MachineFaults:
             "write-error": lambda f, r: self._disk_error(("write",), errno.EIO, f, r),
             "sync-error": lambda f, r: self._disk_error(disk_faults.SYNCS, errno.EIO, f, r),
             "slow-disk": self._slow_disk,
-            "wipe": self._wipe,
-            "bit-flip": lambda f, r: self._corrupt_files(f, r, truncate=False),
-            "truncate": lambda f, r: self._corrupt_files(f, r, truncate=True),
-            ROLLBACK: self._rollbacks.inject,
+            "crash-at-step": self._crash_at_step,
             STORE_CRASH: self._crash_in_store,
             STORE_STALL: self._stall_store,
             "skew": lambda f, r: self._skew_clock(self._running, f, r, 1),
@@ -73,27 +67,27 @@ class MachineFaults:
 
     # The process.
 
-    def _kill_at_point(self, fault: Fault, rng: Rng) -> bool | None:
+    def _kill_at_point(self, fault: Fault, rng: Rng) -> None:
         def die(server: Server) -> None:
             self._context.after_fault(fault, server.start)
             server.crash(loses_power=rng.chance(0.5))
 
-        return self._at_point(fault, rng, die)
+        self._at_point(fault, rng, die)
 
-    def _pause_at_point(self, fault: Fault, rng: Rng) -> bool | None:
+    def _pause_at_point(self, fault: Fault, rng: Rng) -> None:
         """Pause a node at an instrumented point in its code, briefly or for longer than an election and most leases."""
 
         def stand_still(server: Server) -> None:
             longer = SUSPENSION_NS_MIN * self._world.pace if rng.chance(LONG_PAUSE_SHARE) else 0
             server.block_for(fault.duration + longer)
 
-        return self._at_point(fault, rng, stand_still)
+        self._at_point(fault, rng, stand_still)
 
-    def _at_point(self, fault: Fault, rng: Rng, happen: Callable[[Server], None]) -> bool | None:
+    def _at_point(self, fault: Fault, rng: Rng, happen: Callable[[Server], None]) -> None:
         """Call `happen` when a random node reaches one of the `CRASH_POINTS` in its code, and count the fault only then."""
         server = self._context.any_server(rng)
         if server.actor is None or server.has_step_fault or server.trap is not None:
-            return False
+            return
         point = rng.choice(CRASH_POINTS)
 
         def spring() -> None:
@@ -105,7 +99,6 @@ class MachineFaults:
         trap = Trap(point, 1 + rng.below(3), spring)
         server.set_trap(trap)
         self._context.after(TRAP_LIFETIME * self._world.pace, self._remove_trap, server, trap)
-        return None
 
     @staticmethod
     def _remove_trap(server: Server, trap: Trap) -> None:
@@ -148,39 +141,38 @@ class MachineFaults:
 
     # The disk.
 
-    def _disk_error(self, calls: tuple[str, ...], code: int, fault: Fault, rng: Rng) -> bool | None:
+    def _disk_error(self, calls: tuple[str, ...], code: int, fault: Fault, rng: Rng) -> None:
         """Fail a node's next disk call among `calls`, or all of them if the disk is full. A failed sync loses its data."""
         server = self._context.any_server(rng)
         if server.actor is None or server.has_step_fault:
-            return False
-        count = functools.partial(self._context.count, fault.kind)
+            return
+        count = partial(self._context.count, fault.kind)
         error = disk_faults.DiskFault(calls, code, once=code != errno.ENOSPC, on_fire=count)
         server.set_disk_error(error)
-        self._context.after_fault(fault, self._repair_disk, server)
-        return None
+        self._context.after_fault(fault, server.clear_disk_errors)
+        self._context.after_fault(fault, server.start)
 
-    @staticmethod
-    def _repair_disk(server: Server) -> None:
+    def _crash(self, server: Server, kind: str, downtime: int, loses_power: bool) -> None:
         server.clear_disk_errors()
-        server.start()
+        self._context.count(kind)
+        self._context.after(downtime, server.start)
+        server.crash(loses_power=loses_power)
 
-    def _crash_in_store(self, fault: Fault, rng: Rng) -> bool | None:
+    def _crash_at_step(self, fault: Fault, rng: Rng) -> None:
+        server = self._context.any_server(rng)
+        if server.actor is not None and not server.has_step_fault:
+            die = partial(self._crash, server, fault.kind, fault.duration, rng.chance(0.6))
+            server.set_disk_error(disk_faults.crash_before_operation(1 + rng.below(8), die))
+
+    def _crash_in_store(self, fault: Fault, rng: Rng) -> None:
         """Crash a node, usually by a power cut, shortly after it starts or finishes writing a new on-disk record database."""
         server = self._context.any_server(rng)
         if any(each.actor is None or each.has_step_fault for each in self._cluster.servers):
-            return False
-
-        def die() -> None:
-            server.clear_disk_errors()
-            self._context.count(fault.kind)
-            self._context.after(min(fault.duration, SECOND * self._world.pace), server.start)
-            server.crash(loses_power=rng.chance(0.8))
-
+            return
         call, steps_max = rng.choice((("create", 60), ("rename", 5), ("rename", 15)))
-        server.set_disk_error(
-            disk_faults.CrashAt(call, ATTACHMENTS_PREFIX, rng.below(steps_max), die)
-        )
-        return None
+        steps, downtime = rng.below(steps_max), min(fault.duration, SECOND * self._world.pace)
+        die = partial(self._crash, server, fault.kind, downtime, rng.chance(0.8))
+        server.set_disk_error(disk_faults.CrashAt(call, ATTACHMENTS_PREFIX, steps, die))
 
     def _stall_store(self, fault: Fault, rng: Rng) -> bool:
         """Make a follower receive a snapshot from the leader while it is still writing an older snapshot of its own.
@@ -206,50 +198,11 @@ class MachineFaults:
 
     def _slow_disk(self, fault: Fault, rng: Rng) -> bool:
         server = self._context.any_server(rng)
-        put = functools.partial(setattr, server, "sync_slowdown")
+        put = partial(setattr, server, "sync_slowdown")
         self._context.override(
             fault.duration, ("slow-disk", server.name), put, rng.choice((5, 30)), 1
         )
         return server.actor is not None
-
-    def _choose_node_to_damage(self, rng: Rng) -> Server | None:
-        """Choose the one node of the run whose disk is wiped or corrupted.
-
-        Return None if one was already chosen, a node is down or needs a repair, or some node does not yet know every voter's data
-        directory.
-        """
-        servers = self._cluster.servers
-        if self._has_lost_disk or self._rollbacks.has_begun:
-            return None
-        if any(each.needs_repair or not each.is_bootstrapped for each in servers):
-            return None
-        self._has_lost_disk = True
-        return rng.choice(servers)
-
-    def _wipe(self, fault: Fault, rng: Rng) -> bool:
-        """Kill a node and restart it with an empty disk. The simulated operator then readmits the node to the cluster."""
-        server = self._choose_node_to_damage(rng)
-        if server is None:
-            return False
-        server.kill()
-        self._cluster.replace_disk(server)
-        self._context.after_fault(fault, server.start)
-        return True
-
-    def _corrupt_files(self, fault: Fault, rng: Rng, *, truncate: bool) -> bool:
-        """Kill a node, corrupt or truncate its files, and restart it. If it refuses to start, replace its disk."""
-        server = self._choose_node_to_damage(rng)
-        if server is None:
-            return False
-        server.kill()
-        what = disk_faults.corrupt_random_file(server.disk, rng, truncate=truncate)
-        server.is_damaged = True
-        self._world.note(f"{server.name} {fault.kind} {what}")
-        self._context.after_fault(fault, server.start)
-        self._context.after(
-            fault.duration + SECOND * self._world.pace, self._cluster.replace_if_refused, server
-        )
-        return bool(what)
 
     # Clocks.
 

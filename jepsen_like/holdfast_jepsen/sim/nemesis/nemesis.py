@@ -7,6 +7,9 @@ that waits for its target counts when it hits, and not at all if it expires firs
 from __future__ import annotations
 
 import functools
+from collections.abc import Generator
+from dataclasses import replace
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from holdfast_jepsen.nemesis.schedule import SUSPENSION_NS_MIN
@@ -14,6 +17,7 @@ from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.nemesis.context import FaultContext
 from holdfast_jepsen.sim.nemesis.damage import DamageFaults
 from holdfast_jepsen.sim.nemesis.disasters import Disasters
+from holdfast_jepsen.sim.nemesis.disk_losses import DiskLosses
 from holdfast_jepsen.sim.nemesis.leadership import LeadershipScripts
 from holdfast_jepsen.sim.nemesis.limits import LimitChanges
 from holdfast_jepsen.sim.nemesis.machines import MachineFaults
@@ -22,8 +26,7 @@ from holdfast_jepsen.sim.nemesis.outages import Outages
 from holdfast_jepsen.sim.nemesis.scripts import ScriptRunner
 from holdfast_jepsen.sim.nemesis.steering import Steering
 from holdfast_jepsen.sim.net.messages import links
-from holdfast_jepsen.sim.node import disk_faults
-from holdfast_jepsen.units import MILLISECOND
+from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -57,7 +60,6 @@ class Nemesis(FaultContext):
             "kill-all": lambda f, r: self._kill(self._all(r), f),
             "power": lambda f, r: self.cut_power([self.any_server(r)], f, r),
             "power-all": lambda f, r: self.cut_power(self._all(r), f, r),
-            "crash-at-step": self._crash_at_step,
             "pause": lambda f, r: self._pause([self.any_server(r)], f),
             "pause-leader": lambda f, r: self._pause([self.cluster.leader], f),
             "pause-minority": lambda f, r: self._pause(self._minority(r), f),
@@ -75,7 +77,7 @@ class Nemesis(FaultContext):
             "slow-links": self._slow_links,
             "slow-client": self._slow_client,
             "cut-client": self._cut_client,
-            "hand-over": self._hand_over,
+            "hand-over": lambda f, r: self.request_transfer(cluster.leader),
             "duplicates": lambda f, r: self._disturb_messages("duplicates", (0.02, 0.3), f, r),
             "losses": lambda f, r: self._disturb_messages("losses", (0.02, 0.3), f, r),
             "corrupt": lambda f, r: self._disturb_messages("corruption", (0.002, 0.02), f, r),
@@ -84,36 +86,37 @@ class Nemesis(FaultContext):
             "reset": lambda f, r: cluster.network.reset(*r.choice(links(cluster.names))),
             "supersede": lambda f, r: cluster.network.supersede(*r.choice(links(cluster.names))),
         }
-        self._actions |= MachineFaults(self).actions | LimitChanges(self).actions
         damage = DamageFaults(self)
-        self._actions |= Outages(self).actions | damage.actions
+        self._actions |= damage.actions | Disasters(self, damage).actions | DiskLosses(self).actions
+        self._actions |= MachineFaults(self).actions | Outages(self).actions
+        self._actions |= MembershipFaults(self).actions | LimitChanges(self).actions
+        self._actions |= Steering(self).actions | LeadershipScripts(self).actions
         self._scripts = ScriptRunner(self)
-        self._actions |= Disasters(self, self._scripts, damage).actions
-        self._actions |= MembershipFaults(self, self._scripts).actions
-        self._actions |= Steering(self, self._scripts).actions
-        self._actions |= LeadershipScripts(self, self._scripts).actions
         for fault in plan:
             cluster.world.at(fault.at, self._inject, fault)
 
     def heal(self, away: Sequence[Server] = ()) -> None:
         """End the fault phase, undo all reversible faults, and start every node except those in `away`."""
-        self.is_over = True
         self._scripts.stop()
         self.cluster.heal(away)
 
     def _inject(self, fault: Fault) -> None:
-        if self.is_over:
+        if self.cluster.is_healed:
             return
         self.cluster.world.note(f"fault {fault.kind}")
         self.on_fault()
-        if self._actions[fault.kind](fault, Rng(fault.draw)):
-            self.fired[fault.kind] += 1
+        result = self._actions[fault.kind](fault, Rng(fault.draw))
+        if isinstance(result, Generator):
+            self.cluster.network.votes_late_by = 0  # late votes stretch each election of a script
+            self._scripts.submit(result)
+        elif result:
+            self.count(fault.kind)
 
-    def _wait_for_a_hit(self, fault: Fault, duration: int) -> None:
-        """Count the network fault `fault` as effective only if it affects a message within the next `duration` nanoseconds."""
+    def _wait_for_a_hit(self, fault: Fault) -> None:
+        """Count the network fault `fault` as effective only if it affects a message within its duration."""
         waiting = self._waiting.setdefault(fault.kind, set())
         waiting.add(fault)
-        self.after(duration, waiting.discard, fault)
+        self.after_fault(fault, waiting.discard, fault)
 
     def _hit(self, kind: str) -> None:
         """Record that a fault of this kind has affected a message, and count all pending faults of the kind as effective."""
@@ -155,21 +158,6 @@ class Nemesis(FaultContext):
             self.after_fault(fault, server.start)
         return bool(hit)
 
-    def _crash_at_step(self, fault: Fault, rng: Rng) -> bool | None:
-        server = self.any_server(rng)
-        if server.actor is None or server.has_step_fault:
-            return False
-        loses_power = rng.chance(0.6)
-
-        def die() -> None:
-            server.clear_disk_errors()
-            self.count(fault.kind)
-            self.after_fault(fault, server.start)
-            server.crash(loses_power=loses_power)
-
-        server.set_disk_error(disk_faults.crash_before_operation(1 + rng.below(8), die))
-        return None
-
     def _pause(self, servers: Iterable[Server | None], fault: Fault) -> bool:
         hit = [
             s for s in servers if s is not None and s.actor is not None and not s.actor.is_paused
@@ -177,14 +165,6 @@ class Nemesis(FaultContext):
         for server in hit:
             server.pause(fault.duration)
         return bool(hit)
-
-    def _hand_over(self, _: Fault, __: Rng) -> bool:
-        """Ask the leader to transfer the leadership, as an operator would."""
-        server = self.cluster.leader
-        if server is None or server.actor is None:
-            return False
-        self.cluster.world.after(0, server.transfer_leadership, actor=server.actor)
-        return True
 
     # Clients.
 
@@ -220,25 +200,23 @@ class Nemesis(FaultContext):
         is_new = [self.block_link(link, fault.duration) for link in blocked]
         return any(is_new)
 
-    def _between(self, one: Sequence[str], other: Sequence[str]) -> list[Link]:
-        return [pair for a in one for b in other for pair in ((a, b), (b, a))]
+    def _separate(self, one: Sequence[str], other: Sequence[str], fault: Fault) -> bool:
+        """Cut the nodes in `one` off from the remaining nodes in `other`, in both directions."""
+        pairs = [(a, b) for a in one for b in other if b not in one]
+        return self._block([link for a, b in pairs for link in ((a, b), (b, a))], fault)
 
     def _isolate(self, server: Server | None, fault: Fault) -> bool:
-        if server is None:
-            return False
-        others = [name for name in self.cluster.names if name != server.name]
-        return self._block(self._between([server.name], others), fault)
+        return server is not None and self._separate([server.name], self.cluster.names, fault)
 
     def _halves(self, fault: Fault, rng: Rng) -> bool:
         names = self.cluster.names
-        side = rng.sample(names, len(names) // 2)
-        return self._block(self._between(side, [n for n in names if n not in side]), fault)
+        return self._separate(rng.sample(names, len(names) // 2), names, fault)
 
     def _bridge(self, fault: Fault, rng: Rng) -> bool:
         """Partition the nodes into two sides that are connected only through one bridge node."""
         names = rng.sample(self.cluster.names, len(self.cluster.names))
         middle = len(names) // 2
-        return self._block(self._between(names[:middle], names[middle + 1 :]), fault)
+        return self._separate(names[:middle], names[middle + 1 :], fault)
 
     def _ring(self, fault: Fault, rng: Rng) -> bool:
         """Connect each node only to its two neighbours in a ring.
@@ -246,11 +224,9 @@ class Nemesis(FaultContext):
         With five nodes, each then reaches a different majority. With three, one link is cut instead.
         """
         names = rng.sample(self.cluster.names, len(self.cluster.names))
-        count = len(names)
-        keep = {(i, (i + d) % count) for i in range(count) for d in (1, count - 1)}
-        cut = [(i, j) for i in range(count) for j in range(count) if i != j and (i, j) not in keep]
-        cut = cut or [(0, 1), (1, 0)]
-        return self._block([(names[i], names[j]) for i, j in cut], fault)
+        neighbours = [set(pair) for pair in pairwise([*names, names[0]])]
+        cut = [link for link in links(names) if set(link) not in neighbours]
+        return self._block(cut or links(names[:2]), fault)
 
     def _slow_links(self, fault: Fault, rng: Rng) -> None:
         """Delay each link with probability one half. The fault counts as fired when a message is delayed."""
@@ -259,7 +235,7 @@ class Nemesis(FaultContext):
             if rng.chance(0.5):
                 put = functools.partial(network.delay, *link)
                 self.override(fault.duration, ("delay", link), put, 1 + fault.duration // 8, 0)
-        self._wait_for_a_hit(fault, fault.duration)
+        self._wait_for_a_hit(fault)
 
     def _disturb_messages(
         self, what: str, parts: tuple[float, float], fault: Fault, rng: Rng
@@ -268,12 +244,9 @@ class Nemesis(FaultContext):
 
         The fault is counted when it first affects a message.
         """
-        self._wait_for_a_hit(fault, fault.duration)
-        self._put_traffic(what, rng.choice(parts), fault.duration)
-
-    def _put_traffic(self, what: str, part: float, duration: int) -> None:
+        self._wait_for_a_hit(fault)
         put = functools.partial(setattr, self.cluster.network, what)
-        self.override(duration, what, put, part, 0.0)
+        self.override(fault.duration, what, put, rng.choice(parts), 0.0)
 
     def _lost_chunks(self, fault: Fault, rng: Rng) -> bool | None:
         """Keep a follower down until its peers compact their logs, and then drop chunks of the snapshot that it needs."""
@@ -282,11 +255,10 @@ class Nemesis(FaultContext):
         if leader is None or 2 * len(followers) <= len(self.cluster.servers):
             return False  # the other nodes need a quorum while the follower is down
         server = rng.choice(followers)
-        second = 1_000 * MILLISECOND * self.cluster.world.pace
+        second = SECOND * self.cluster.world.pace
         away = max(fault.duration // 2, second)
         duration = away + fault.duration // 2 + 2 * second
-        self._wait_for_a_hit(fault, duration)
-        self._put_traffic("lost_chunks", rng.choice((0.3, 0.8)), duration)
+        self._disturb_messages("lost_chunks", (0.3, 0.8), replace(fault, duration=duration), rng)
         server.kill()
         for other in self.cluster.servers:
             self.after(away - second // 4, other.take_snapshot)

@@ -8,17 +8,15 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.nemesis.schedule import MOVE, PROXY_KINDS, Fault
+from holdfast_jepsen.nemesis.schedule import PROXY_KINDS, Fault
 from holdfast_jepsen.sim.checker.availability import SLOW_SYNC_MAX
-from holdfast_jepsen.sim.membership import ChangingCluster
-from holdfast_jepsen.units import MILLISECOND, SECOND
+from holdfast_jepsen.units import MILLISECOND
 
 if TYPE_CHECKING:
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.nemesis.context import Actions, FaultContext
     from holdfast_jepsen.sim.node.server import Server
 
-MOVE_STEP: Final = SECOND
 ONE_SLOW_DISK_MS: Final = (50, 100, 200, 350, 500)
 ALL_SLOW_DISKS_MS: Final = (100, 250, 500, 500)
 """The durations of one fsync to draw from when every node's disk is slow."""
@@ -31,7 +29,7 @@ TERMS_WHILE_SLOWING_MAX: Final = 1
 
 
 class Outages:
-    """Injects long outages: slow or hung disks, a powered-off or unreachable leader, and a move to new machines."""
+    """Injects long outages: slow or hung disks, and a powered-off or unreachable leader."""
 
     def __init__(self, context: FaultContext) -> None:
         self._context = context
@@ -49,7 +47,6 @@ class Outages:
             "slowing-disks": self._slow_down_together,
             "power-leader": lambda f, r: context.cut_power(self._leader(), f, r),
             "cut-leader-clients": self._cut_leader_from_clients,
-            MOVE: self._move,
             **dict.fromkeys(PROXY_KINDS, self._count_proxy),
         }
 
@@ -129,33 +126,3 @@ class Outages:
         """
         del fault
         return self._cluster.proxy is not None and self._cluster.proxy.responses > 0
-
-    def _move(self, fault: Fault, rng: Rng) -> None:
-        """Replace the members one by one with spare machines, and switch each old machine off for good."""
-        cluster = self._cluster
-        assert isinstance(cluster, ChangingCluster)
-        steps = [
-            step
-            for new, old in zip(cluster.spares, cluster.servers, strict=False)
-            for step in ((new, True), (old, False))
-        ]
-
-        def begin_step() -> None:
-            server, adds = steps[0]
-            if cluster.may_change(adds=adds):
-                cluster.on_changed = lambda: self._context.after(0, finish_step)
-                cluster.begin_change(server, adds=adds)
-            else:
-                self._context.after(MOVE_STEP, begin_step)
-
-        def finish_step() -> None:
-            server, was_added = steps.pop(0)
-            if not was_added:
-                server.lose_power(rng)
-                cluster.gateway.unreachable.add(server.name)
-            if steps:
-                self._context.after(MOVE_STEP, begin_step)
-            else:
-                self._context.count(fault.kind)
-
-        begin_step()

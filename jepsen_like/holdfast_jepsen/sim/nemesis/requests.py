@@ -6,7 +6,6 @@ client then sends to other nodes (hedges) may all be refused, as they are by nod
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,10 +13,11 @@ from holdfast.table.operations import Acquire, RenewSession
 from holdfast.table.outcomes import Refused
 from holdfast.wire import Code
 from holdfast_jepsen.sim.checker.client_requests import ClientRequestChecker
+from holdfast_jepsen.sim.nemesis.context import FaultContext
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable
 
     from holdfast.table.operations import Operation
     from holdfast_jepsen.rng import Rng
@@ -64,17 +64,10 @@ class RequestNemesis:
         self._rng = rng
         self._checkers: dict[str, ClientRequestChecker] = {}
         self._hedge_refusals: dict[tuple[str, object], Code | None] = {}
-        self._cuts: Counter[tuple[str, str]] = Counter()
+        self._context = FaultContext(cluster)
         for server in cluster.servers:
             intercept_admission(server, self._admit_or_refuse)
         cluster.gateway.on_new_client = self._add_checker
-        self._is_over = False
-        self._heal_cluster = cluster.heal
-        cluster.heal = self._heal  # type: ignore[method-assign]  # no hook reports the end of the faults
-
-    def _heal(self, away: Sequence[Server] = ()) -> None:
-        self._is_over = True
-        self._heal_cluster(away)
 
     def _add_checker(self, client: SimClient) -> None:
         self._checkers[client.name] = client.check_requests(
@@ -86,7 +79,7 @@ class RequestNemesis:
         client = session.partition("-")[0]
         if client not in self._checkers:
             return None
-        is_active = self._cluster.world.now >= QUIET_NS and not self._is_over
+        is_active = self._cluster.world.now >= QUIET_NS and not self._cluster.is_healed
         code = self._inject(client, node, operation) if is_active else None
         if code is None:
             self._checkers[client].record_admission(node, operation)
@@ -113,7 +106,7 @@ class RequestNemesis:
             case "late response":
                 self._cut(client, [node], duration)
             case "late request":
-                world.after(COMMIT_NS, self._cut, client, [node], duration)
+                self._context.after(COMMIT_NS, self._cut, client, [node], duration)
             case "stuck":
                 self._cut(client, [node], duration if request is None else STUCK_NS)
             case "blackout":
@@ -126,15 +119,8 @@ class RequestNemesis:
         return None
 
     def _cut(self, client: str, nodes: Iterable[str], duration: int) -> None:
-        for node in () if self._is_over else nodes:
-            self._cuts[client, node] += 1
-            self._cluster.gateway.cut.add((client, node))
-            self._cluster.world.after(duration, self._restore, (client, node))
-
-    def _restore(self, link: tuple[str, str]) -> None:
-        self._cuts[link] -= 1
-        if not self._cuts[link]:
-            self._cluster.gateway.cut.discard(link)
+        for node in nodes:
+            self._context.add_temporarily(duration, self._cluster.gateway.cut, (client, node))
 
     def _reset_connections(self, client: str, node: str) -> None:
         cluster = self._cluster

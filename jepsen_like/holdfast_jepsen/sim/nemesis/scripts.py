@@ -56,7 +56,6 @@ class ScriptRunner:
         """Queue the fault-injecting generator `script`, which starts as soon as all earlier ones have ended."""
         self._scripts.append(script)
         if len(self._scripts) == 1:
-            self._context.cluster.network.votes_late_by = 0  # late votes stretch each election
             self._resume(None)
 
     def _resume(self, value: object) -> None:

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.kernel import Kernel
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.nemesis.context import Actions, FaultContext
-    from holdfast_jepsen.sim.nemesis.scripts import Script, ScriptRunner
+    from holdfast_jepsen.sim.nemesis.scripts import Script
     from holdfast_jepsen.sim.node.server import Server
 
 RESTART_SHARE: Final = 0.3
@@ -42,17 +42,16 @@ class Steering:
     They rewrite Raft messages in transit, so the simulated network must carry message objects rather than byte streams.
     """
 
-    def __init__(self, context: FaultContext, runner: ScriptRunner) -> None:
-        self._runner = runner
+    def __init__(self, context: FaultContext) -> None:
         self._context = context
         self._cluster = context.cluster
         self._network = context.cluster.network
         self._cut: set[tuple[str, str]] = set()
         self.actions: Actions = {
-            "divergent-logs": lambda _, rng: self._submit(self._divergent_logs(rng)),
-            "figure-8": lambda _, rng: self._submit(self._figure_8(rng)),
-            "truncated-members": lambda _, rng: self._submit(self._truncated_members(rng)),
-            PREMATURE_CHANGE: lambda _, rng: self._submit(self._premature_change(rng)),
+            "divergent-logs": lambda _, rng: self._run_and_heal(self._divergent_logs(rng)),
+            "figure-8": lambda _, rng: self._run_and_heal(self._figure_8(rng)),
+            "truncated-members": lambda _, rng: self._run_and_heal(self._truncated_members(rng)),
+            PREMATURE_CHANGE: lambda _, rng: self._run_and_heal(self._premature_change(rng)),
         }
 
     # Scripts.
@@ -66,7 +65,7 @@ class Steering:
         yield from fill_log([old])
         self._isolate(old, rng)
         self._limit_appends(_first_index_of_term)
-        new = yield lambda: self._leader_after(old)
+        new = yield lambda: self._cluster.find_successor(old)
         index = _first_index_of_term(new)
         yield lambda: _commit_index(new) >= index
         voters = [old, *self._witnesses(rng, old, new)]
@@ -87,7 +86,7 @@ class Steering:
         first = yield from self._strand_entry()
         self._isolate(first, rng)
         self._limit_appends(lambda leader: _first_index_of_term(leader) - 1)
-        second = yield lambda: self._leader_after(first)
+        second = yield lambda: self._cluster.find_successor(first)
         index, second_term = _first_index_of_term(second), _term(second)
         witnesses = self._witnesses(rng, first, second)
         self._connect_only([first, *witnesses])
@@ -122,7 +121,7 @@ class Steering:
         term = _term(old)
         self._isolate(old, rng)
         self._limit_appends(None)
-        new = yield lambda: self._leader_after(old)
+        new = yield lambda: self._cluster.find_successor(old)
         yield lambda: self._settled_leader() is new
         self._connect_only(cluster.servers)
         yield lambda: old.engine and _term(old) > term and _term_at(old, index) != term
@@ -140,7 +139,7 @@ class Steering:
         old = yield self._settled_leader
         self._limit_appends(lambda leader: _first_index_of_term(leader) - 1)
         self._isolate(old, rng)
-        yield lambda: self._leader_after(old) and cluster.may_change(adds=True)
+        yield lambda: self._cluster.find_successor(old) and cluster.may_change(adds=True)
         cluster.on_changed = lambda: self._context.count(PREMATURE_CHANGE)
         cluster.begin_change(rng.choice(cluster.spares), adds=True)
         yield 100 * MILLISECOND
@@ -179,10 +178,6 @@ class Steering:
         followers = [s for s in self._cluster.servers if s.name in voters and s is not leader]
         indexes = {_commit_index(leader), *(_match_index(leader, each) for each in followers)}
         return leader if indexes == {_last_index(leader)} else None
-
-    def _leader_after(self, old: Server) -> Server | None:
-        leader = self._cluster.leader
-        return None if leader is old else leader
 
     def _witnesses(self, rng: Rng, *rivals: Server) -> list[Server]:
         """Choose just enough other nodes to form a quorum with either of the rival leaders."""
@@ -226,11 +221,6 @@ class Steering:
             if room >= 0:
                 kept.append(msgspec.structs.replace(message, entries=message.entries[:room]))
         return kept
-
-    # Running a script.
-
-    def _submit(self, script: Script) -> None:
-        self._runner.submit(self._run_and_heal(script))
 
     def _run_and_heal(self, script: Script) -> Script:
         try:
