@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import astuple
 from pathlib import Path
 
+import msgspec
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
 from holdfast_jepsen.nemesis.schedule import KINDS, Fault
-from holdfast_jepsen.sim import corpus
 from holdfast_jepsen.sim.corpus import CorpusEntry
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import run
@@ -35,7 +36,7 @@ SCHEDULES = st.lists(FAULTS, max_size=12).map(lambda faults: sorted(faults, key=
 @pytest.mark.slow
 @pytest.mark.parametrize("path", sorted(CORPUS.glob("*.json")), ids=lambda path: path.stem)
 def test_saved_regression_schedules_cause_no_violation(path: Path) -> None:
-    outcome = corpus.read(path).run()
+    outcome = msgspec.json.decode(path.read_bytes(), type=CorpusEntry).run()
     assert outcome.verdict != "invalid", outcome.reasons
 
 
@@ -47,26 +48,22 @@ def test_generated_fault_schedules_cause_no_violation(seed: int, schedule: list[
 
     If one does, its shortest failing form is saved as a regression case.
     """
-    kept = CorpusEntry(seed, SECONDS, plan=tuple(schedule), why="found by Hypothesis")
+    kept = CorpusEntry(seed, SECONDS, plan=tuple(map(astuple, schedule)), why="found by Hypothesis")
     outcome = kept.run()
     if outcome.verdict == "invalid":
-        corpus.write(kept, FOUND)  # the last one that Hypothesis tries is the shortest
+        FOUND.write_bytes(msgspec.json.encode(kept))  # Hypothesis tries the shortest one last
     assert outcome.verdict != "invalid", outcome.reasons
 
 
-def test_saved_fault_schedule_round_trips_and_an_unknown_fault_kind_is_rejected(
-    tmp_path: Path,
-) -> None:
-    path = tmp_path / "kept.json"
+def test_saved_fault_schedule_round_trips_and_an_unknown_fault_kind_is_rejected() -> None:
     for kept in (
-        CorpusEntry(3, 6.0, plan=(Fault(4 * SECOND, "power", SECOND, 7),), why="power"),
+        CorpusEntry(3, 6.0, plan=((4 * SECOND, "power", SECOND, 7),), why="power"),
         CorpusEntry(4, 2.0, kinds=("kill", "pause"), workload="queue", nodes=5, pace=1, why="five"),
     ):
-        corpus.write(kept, path)
-        assert corpus.read(path) == kept
-    path.write_text('{"seed": 1, "fault_seconds": 1.0, "kinds": ["flood"], "why": ""}')
-    with pytest.raises(ValueError, match="flood"):
-        corpus.read(path)
+        assert msgspec.json.decode(msgspec.json.encode(kept), type=CorpusEntry) == kept
+    text = '{"seed": 1, "fault_seconds": 1.0, "kinds": ["flood"], "why": ""}'
+    with pytest.raises(msgspec.ValidationError, match="flood"):
+        msgspec.json.decode(text, type=CorpusEntry)
 
 
 @pytest.mark.slow

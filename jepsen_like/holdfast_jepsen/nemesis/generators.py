@@ -16,6 +16,7 @@ from holdfast_jepsen.nemesis.schedule import (
     STEERED_KINDS,
     Fault,
     draw,
+    draw_times,
 )
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
@@ -61,21 +62,15 @@ SHORT_OUTAGE_GAP_MS: Final = (2_100, 2_500)
 
 def draw_membership_changes(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:
     """Draw a schedule of member additions and removals between `begin` and `end`, in nanoseconds. `pace` scales the intervals."""
-    gap, at = rng.choice(MEMBERSHIP_GAPS_MS) * MILLISECOND * pace, begin
-    faults: list[Fault] = []
-    while (at := at + int(gap * (0.2 + 1.6 * rng.random()))) < end:
-        faults.append(Fault(at, rng.choice(MEMBERSHIP_KINDS), 1, rng.bits()))
-    return faults
+    times = draw_times(rng, begin, end, rng.choice(MEMBERSHIP_GAPS_MS) * MILLISECOND * pace)
+    return [Fault(at, rng.choice(MEMBERSHIP_KINDS), 1, rng.bits()) for at in times]
 
 
 def draw_limit_changes(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:
     """Draw a schedule of lock table limit changes between `begin` and `end`, in nanoseconds. `pace` scales all durations."""
-    gap, at = rng.choice(LIMIT_GAPS_MS) * MILLISECOND * pace, begin
-    faults: list[Fault] = []
-    while (at := at + int(gap * (0.2 + 1.6 * rng.random()))) < end:
-        duration = 1 + rng.below(LOWERED_MS_MAX * MILLISECOND * pace)
-        faults.append(Fault(at, LIMIT_CHANGE, duration, rng.bits()))
-    return faults
+    times = draw_times(rng, begin, end, rng.choice(LIMIT_GAPS_MS) * MILLISECOND * pace)
+    longest = LOWERED_MS_MAX * MILLISECOND * pace
+    return [Fault(at, LIMIT_CHANGE, rng.between(1, longest), rng.bits()) for at in times]
 
 
 def draw_steered(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:

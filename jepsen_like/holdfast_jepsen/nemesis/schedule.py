@@ -12,7 +12,7 @@ from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
+    from collections.abc import Collection, Iterable, Iterator, Mapping
 
 SWARM_KINDS = (
     "kill", "kill-leader", "power", "power-all", "crash-at-step", "pause", "pause-leader",
@@ -60,7 +60,7 @@ PROXY_KINDS = ("nginx", "haproxy")
 DYING_DISKS = ("dying-leader-disk", "dying-disk", "slowing-disks")
 """The outages in which syncs slow down gradually: on the leader, on any one node, or on all. No other fault overlaps them."""
 OUTAGE_KINDS = (*OUTAGES, *DYING_DISKS, MOVE, *PROXY_KINDS)
-"""The kinds of `sim.nemesis.outages`, and the move of all members. Selecting any of them gives the run a schedule of long outages."""
+"""The kinds of `sim.nemesis.outages`, and the move of all members. Selecting one gives the run a schedule of long outages."""
 STEERED_KINDS = ("divergent-logs", "figure-8", "truncated-members")
 """The fault kinds for the scripted Raft scenarios in `sim.nemesis.steering`."""
 PREMATURE_CHANGE = "premature-change"
@@ -162,13 +162,16 @@ def draw(
         if not set(kinds) & set(ALWAYS_FIRING_KINDS):
             kinds += (rng.choice(ALWAYS_FIRING_KINDS),)
     faults: list[Fault] = []
-    at = begin
-    while True:
-        at += int(mean_gap * (0.2 + 1.6 * rng.random()))
-        if at >= end:
-            return [_draw_variant(fault) for fault in faults] if is_swarm else faults
+    for at in draw_times(rng, begin, end, mean_gap):
         longest = rng.choice((50, 400, 1500, 5000)) * MILLISECOND * pace
         faults.append(Fault(at, rng.choice(kinds), 1 + rng.below(longest), rng.bits()))
+    return [_draw_variant(fault) for fault in faults] if is_swarm else faults
+
+
+def draw_times(rng: Rng, at: int, end: int, mean_gap: int) -> Iterator[int]:
+    """Yield random times after `at` and before `end`, which are on average `mean_gap` apart."""
+    while (at := at + int(mean_gap * (0.2 + 1.6 * rng.random()))) < end:
+        yield at
 
 
 def _draw_variant(fault: Fault) -> Fault:

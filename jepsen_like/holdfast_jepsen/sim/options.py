@@ -17,19 +17,6 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.server import NodeSettings
     from holdfast_jepsen.workload.parameters import WorkloadParameters
 
-STEERED_RUN_SHARE = 0.1
-"""The share of the seeds whose faults are the scripts of `sim.nemesis.steering`."""
-MODEL_CHECKED_RUN_SHARE = 0.5
-"""The share of the runs that check every log entry against the reference model, which makes events about 20 % slower."""
-MEMBERSHIP_RUN_SHARE = 0.2
-"""The share of the runs with membership changes."""
-LIMIT_CHANGE_RUN_SHARE = 0.25
-"""The share of the runs in which the limits and quotas change. These runs are also checked against the reference model."""
-OLDER_BACKUP_RUN_SHARE = 0.3
-"""The share of the runs of the `once` workload whose payments continue on a cluster restored from an older backup."""
-OUTAGE_RUN_SHARE = 0.125
-"""The share of the seeds that are outage runs (`sim.nemesis.outages`)."""
-
 
 @dataclass(slots=True)
 class RunOptions:
@@ -55,19 +42,19 @@ class RunOptions:
     """The indexes of the scheduled faults to keep, or None to keep all."""
     plan: tuple[schedule.Fault, ...] | None = None
     """An explicit fault schedule with times at pace 1, or None to draw it from the seed."""
-    membership_share: float = MEMBERSHIP_RUN_SHARE
+    membership_share: float = 0.2
     """The share of the runs with membership changes, unless the faults are given."""
-    limit_change_share: float = LIMIT_CHANGE_RUN_SHARE
-    """The share of the runs with changes of the limits, unless the faults are given."""
-    steered_share: float = STEERED_RUN_SHARE
+    limit_change_share: float = 0.25
+    """The share of the runs with changes of limits and quotas, unless the faults are given. The reference model checks them."""
+    steered_share: float = 0.1
     """The share of the runs with scripted faults (`sim.nemesis.steering`), unless the faults are given."""
     around: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
     """Creates a context manager that encloses the run, for example to patch in a mutant."""
-    model_checked_share: float = MODEL_CHECKED_RUN_SHARE
-    """The share of the runs that are checked against the reference model."""
-    outage_share: float = OUTAGE_RUN_SHARE
+    model_checked_share: float = 0.5
+    """The share of the runs that check every log entry against the reference model, which makes events about 20 % slower."""
+    outage_share: float = 0.125
     """The share of the seeds that are outage runs, unless the faults, the pace or the workload are given."""
-    older_backup_share: float = OLDER_BACKUP_RUN_SHARE
+    older_backup_share: float = 0.3
     """The share of the runs of the `once` workload that restore an older backup. Every run of `once-without-verify` does so."""
     checks_progress: bool | None = None
     """Whether to run the clients of `sim.checker.progress`. With None they run, unless a scenario or a workload is given."""
@@ -80,9 +67,9 @@ class RunOptions:
     """Transforms the workload parameters that were drawn from the seed, before they are scaled to the pace."""
     more_faults: Callable[..., list[schedule.Fault]] = lambda rng, begin, end, pace: []
     """Draws faults that are added to the schedule."""
-    on_start: Callable[[Cluster, Rng], None] = lambda cluster, rng: None
+    on_start: Callable[[Cluster, Rng], object] = lambda cluster, rng: None
     """Starts further workloads or checkers, just before the cluster starts."""
-    on_restore: Callable[[Cluster, Rng], None] = lambda cluster, rng: None
+    on_restore: Callable[[Cluster, Rng], object] = lambda cluster, rng: None
     """Starts further workloads or checkers on a cluster that was restored from an older backup."""
     also_check: Callable[[int], list[str]] = lambda seed: []
     """Runs another simulation of the seed after the cluster's, and returns its violations."""

@@ -7,7 +7,7 @@ stricter: the client's 10 ms margin and the lock table's whole milliseconds. Som
 because pace 20 hides effects of a fixed size, such as a rounding error in each entry or the backoff after a failed snapshot.
 
 The nodes read their periods from module constants, which are patched for the duration of a run. The client library gets a slower
-clock instead (`sim.client`), so only its constants that must not scale are patched.
+clock instead (`sim.client`), so only its margin, which must not scale, is patched.
 """
 
 from __future__ import annotations
@@ -61,17 +61,16 @@ PERIODS: tuple[tuple[ModuleType, tuple[str, ...]], ...] = (
     (scheduler, ("JOURNAL_TIMER_SECONDS",)),
     (admin, ("STEP_DOWN_TIMEOUT_SECONDS", "COMMIT_TIMEOUT_SECONDS", "BACKUP_SYNC_TIMEOUT_SECONDS")),
 )
-NOT_STRETCHED: tuple[tuple[ModuleType, tuple[str, ...]], ...] = ((lease, ("MARGIN_SECONDS",)),)
-"""The client library's constants that are divided by the pace, so that they keep their true length on its slower clock."""
 
 
 @contextlib.contextmanager
 def scale_periods(pace: int) -> Iterator[None]:
     """Multiply the product's timeout and interval constants by `pace` for the duration of the context."""
-    changed = [(each, pace) for each in PERIODS] + [(each, 1 / pace) for each in NOT_STRETCHED]
     with contextlib.ExitStack() as stack:
-        for (owner, names), factor in changed:
-            scaled = {name: _scale_period(getattr(owner, name), factor) for name in names}
+        margin = lease.MARGIN_SECONDS / pace  # keeps its true length on the client's slower clock
+        stack.enter_context(mock.patch.object(lease, "MARGIN_SECONDS", margin))
+        for owner, names in PERIODS:
+            scaled = {name: _scale_period(getattr(owner, name), pace) for name in names}
             stack.enter_context(mock.patch.multiple(owner, **scaled))
         yield
 

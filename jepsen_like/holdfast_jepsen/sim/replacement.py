@@ -13,7 +13,6 @@ import asyncio
 import itertools
 import random
 from collections import Counter
-from contextlib import AsyncExitStack, suppress
 from typing import TYPE_CHECKING, Final
 
 import holdfast
@@ -55,22 +54,43 @@ class _SkippingClock(BootClock):
         await asyncio.sleep(0)
 
 
-class _SwitchedTransport:
-    """A transport that sends each request to one of two lock tables.
+class _Worker:
+    """A payment worker, and the transport of its client, which sends each request to the lock table numbered `target`."""
 
-    The first request to open a session may reach the other table, and get no response.
-    """
-
-    def __init__(self, nodes: list[MemoryNode], *, strays: bool) -> None:
+    def __init__(self, nodes: list[MemoryNode], home: int) -> None:
         self._routes = [MemoryTransport(each, each.clock) for each in nodes]
-        self._strays = strays
-        self.target = 0
+        self.target = self.home = home
+        self.charges: Counter[int] = Counter()
+        self.on_open: Callable[[Request], Awaitable[None]] | None = None
+        """Awaited before the next request to open a session is sent."""
+        self.repeats_opens = False
+        """Whether each request to open a session is applied twice, as a hedged request is."""
+        clock = nodes[home].clock
+        settings = Settings(("a", "b"), ttl=LEASE_SECONDS, known_cluster=KnownCluster(clock=clock))
+        self.client = holdfast.AsyncClient(settings, Ports(clock, lambda: 0.0, transport=self))
+
+    async def is_served(self, order: int) -> bool:
+        async def charge(order: int) -> int:
+            self.charges[order] += 1
+            return order
+
+        try:
+            return await self.client.once("orders/{order}")(charge)(order) == order
+        except holdfast.ClusterReplaced:
+            return False
+
+    async def send_astray(self, request: Request) -> None:
+        """Apply `request` to the other of two tables, and lose the response."""
+        await self._routes[1 - self.target].send_once("a", request, seconds=LEASE_SECONDS)
+        raise NoResponse("the response was lost")
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
-        if self._strays and isinstance(request, OpenSessionBody):
-            self._strays = False
-            await self._routes[1 - self.target].send_once(endpoint, request, seconds=seconds)
-            raise NoResponse("the response was lost")
+        if isinstance(request, OpenSessionBody):
+            on_open, self.on_open = self.on_open, None
+            if on_open is not None:
+                await on_open(request)
+            if self.repeats_opens:
+                await self._routes[self.target].send_once(endpoint, request, seconds=seconds)
         return await self._routes[self.target].send_once(endpoint, request, seconds=seconds)
 
     async def aclose(self) -> None:
@@ -80,90 +100,40 @@ class _SwitchedTransport:
 
 def check_replacements(seed: int) -> list[str]:
     """Simulate replacements and stray clients for `seed`, and return a message for each wrong charge count or refusal."""
-    runs = range(seed * RUNS_PER_SEED, (seed + 1) * RUNS_PER_SEED)
-    strays = [
-        f"{each} (run {run})" for run in runs for each in asyncio.run(_stray(random.Random(run)))
-    ]
     return [
-        f"order {order} was charged {count} times across two clusters (run {run})"
-        for run in runs
-        for order, count in asyncio.run(_deliver(random.Random(run))).items()
-        if count != 1
-    ] + strays
+        f"{failure} (run {run})"
+        for simulate in (_deliver, _stray)
+        for run in range(seed * RUNS_PER_SEED, (seed + 1) * RUNS_PER_SEED)
+        for failure in asyncio.run(simulate(random.Random(run)))
+    ]
 
 
-async def _deliver(rng: random.Random) -> Counter[int]:
+async def _deliver(rng: random.Random) -> list[str]:
     nodes = [MemoryNode(BootClock(), wall_ms=itertools.repeat(each).__next__) for each in (1, 2)]
-    charges = Counter(dict.fromkeys(range(ORDERS + 1), 0))
-
-    async def charge(order: int) -> None:
-        charges[order] += 1
-
-    async with AsyncExitStack() as stack:
-        workers = []
-        for _ in range(2):
-            transport = _SwitchedTransport(nodes, strays=rng.random() < 0.5)
-            settings = Settings(("a", "b"), ttl=LEASE_SECONDS, known_cluster=KnownCluster())
-            client = holdfast.AsyncClient(settings, Ports(draw=lambda: 0.0, transport=transport))
-            await stack.enter_async_context(client)
-            pay = client.once("orders/{order}")(charge)
-            workers.append((transport, pay))
-            for order in range(ORDERS):
-                await pay(order)
+    workers = first, second = _Worker(nodes, 0), _Worker(nodes, 0)
+    async with first.client, second.client:
+        for worker in workers:
+            worker.on_open = worker.send_astray if rng.random() < 0.5 else None
+            if not all([await worker.is_served(order) for order in range(ORDERS)]):
+                return ["a worker was refused by its first cluster"]
         for _ in range(DELIVERIES):
-            transport, pay = rng.choice(workers)
-            transport.target = rng.randrange(2)
-            with suppress(holdfast.ClusterReplaced):
-                await pay(rng.randrange(ORDERS))
-        transport.target = 0
-        with suppress(holdfast.ClusterReplaced):  # a false alarm leaves this order without a charge
-            await pay(ORDERS)
-    return charges
-
-
-class _UnsteadyTransport(_SwitchedTransport):
-    """A transport whose next request to open a session waits for `on_open`, and may be applied twice, as a hedged request is."""
-
-    on_open: Callable[[], Awaitable[object]] | None = None
-    repeats = False
-
-    async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
-        if isinstance(request, OpenSessionBody):
-            on_open, self.on_open = self.on_open, None
-            if on_open is not None:
-                await on_open()
-            if self.repeats:
-                await super().send_once(endpoint, request, seconds=seconds)
-        return await super().send_once(endpoint, request, seconds=seconds)
-
-
-class _Worker:
-    """A client of the table `home`, whose address can be pointed at the other tables."""
-
-    def __init__(self, nodes: list[MemoryNode], home: int) -> None:
-        clock = nodes[home].clock
-        self.transport = _UnsteadyTransport(nodes, strays=False)
-        self.transport.target = self.home = home
-        settings = Settings(("a",), ttl=LEASE_SECONDS, known_cluster=KnownCluster(clock=clock))
-        self.client = holdfast.AsyncClient(
-            settings, Ports(clock, lambda: 0.0, transport=self.transport)
-        )
-
-    async def is_served(self, order: int) -> bool:
-        async def charge(order: int) -> int:
-            return order
-
-        try:
-            return await self.client.once("orders/{order}")(charge)(order) == order
-        except holdfast.ClusterReplaced:
-            return False
+            worker = rng.choice(workers)
+            worker.target = rng.randrange(2)
+            await worker.is_served(rng.randrange(ORDERS))
+        worker.target = 0
+        await worker.is_served(ORDERS)  # a false alarm leaves this order without a charge
+    return [
+        f"order {order} was charged {count} times across two clusters"
+        for order in range(ORDERS + 1)
+        if (count := first.charges[order] + second.charges[order]) != 1
+    ]
 
 
 async def _stray(rng: random.Random) -> list[str]:
     clock, failures = _SkippingClock(), []
     nodes = [MemoryNode(clock, wall_ms=itertools.repeat(each).__next__) for each in (1, 2, 3)]
     resident, stray, fresh = (_Worker(nodes, home) for home in range(3))
-    stray.transport.repeats = rng.random() < 0.5
+    stray.repeats_opens = rng.random() < 0.5
 
     async def pay_at_replacement() -> None:
         clock.seconds += rng.uniform(0, 5)
@@ -176,18 +146,18 @@ async def _stray(rng: random.Random) -> list[str]:
         await stray.is_served(0)
         for order in range(1, DELIVERIES):
             clock.seconds += rng.choice((0, 1, LEASE_SECONDS))  # the longest ends every session
-            stray.transport.target = rng.randrange(2)
-            if await stray.is_served(order) != (stray.transport.target == stray.home):
+            stray.target = rng.randrange(2)
+            if await stray.is_served(order) != (stray.target == stray.home):
                 failures.append(
                     f"the stray's order {order} was served by the wrong cluster, or by none"
                 )
             if not await resident.is_served(order):
                 failures.append(f"a stray client has stopped order {order} of another worker")
-        resident.transport.target = fresh.home
+        resident.target = fresh.home
         if rng.random() < 0.5:
             await pay_at_replacement()
         else:
-            resident.transport.on_open = pay_at_replacement
+            resident.on_open = lambda _: pay_at_replacement()
         if await resident.is_served(1) or await fresh.is_served(1):
             failures.append("a replacement has served an order of the earlier cluster")
     return failures

@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
+from unittest import mock
 
 from holdfast.connection import admission, retry
 from holdfast.protocol.history import history_search
@@ -119,6 +120,7 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((compaction,), "ENTRY_OVERHEAD_BYTES", (SHIPPED,)),
 )
 """For each threshold: the modules that read it, its name, and the values to draw from (minimal, small and shipped)."""
+ALL_SHIPPED: Final = {name: SHIPPED for _, name, _ in SIZES}
 LIMIT_CHOICES: Final[dict[str, tuple[int, ...]]] = {
     "previous_max": (0, 2, SHIPPED),
     "endings_max": (0, 5, SHIPPED),
@@ -143,7 +145,7 @@ QUOTAS: Final = (
 
 def draw(rng: Rng, given: Mapping[str, object]) -> tuple[object, ...]:
     """Choose a random value for each size threshold in `SIZES`, except that values named in `given` take precedence."""
-    if unknown := given.keys() - {name for _, name, _ in SIZES}:
+    if unknown := given.keys() - ALL_SHIPPED.keys():
         raise ValueError(f"there is no threshold {min(unknown)}; add it to SIZES")
     return tuple(given.get(name, rng.choice(choices)) for _, name, choices in SIZES)
 
@@ -166,15 +168,9 @@ def create_model_checker(limits: Limits, pace: int) -> ReferenceModelChecker:
 @contextlib.contextmanager
 def patch_thresholds(sizes: tuple[object, ...]) -> Iterator[None]:
     """Patch the product's thresholds with `sizes`, given in the order of `SIZES`, for the duration of the context."""
-    before = [
-        (owner, name, getattr(owner, name), size)
-        for (owners, name, _), size in zip(SIZES, sizes, strict=True)
-        for owner in owners
-    ]
-    for owner, name, shipped, size in before:
-        setattr(owner, name, shipped if size == SHIPPED else size)
-    try:
+    with contextlib.ExitStack() as stack:
+        for (owners, name, _), size in zip(SIZES, sizes, strict=True):
+            for owner in owners:
+                value = getattr(owner, name) if size == SHIPPED else size
+                stack.enter_context(mock.patch.object(owner, name, value))
         yield
-    finally:
-        for owner, name, shipped, _ in before:
-            setattr(owner, name, shipped)

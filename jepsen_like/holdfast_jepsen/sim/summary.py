@@ -24,6 +24,7 @@ NEVER_FIRED_MIN: Final = 200
 """A kind of fault scheduled this often must have fired. The bound is high, as some faults need a leader or a snapshot to fire."""
 LISTED_FAILURES_MAX: Final = 1000
 """The most runs that the summary lists as not valid. `seeds.txt` lists every run."""
+SITUATIONS: Final = tuple(dict.fromkeys(probe.situation for probe in reach.PROBES))
 VERDICT_SEVERITY: Final = {"valid": 0, "unknown": 1, "invalid": 2}
 
 
@@ -33,7 +34,7 @@ class RunSummary:
 
     verdicts: Counter[str] = field(default_factory=Counter)
     planned: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """The number of scheduled faults, by kind of fault and workload."""
+    """The number of scheduled faults, by kind of fault and workload. The empty workload has the total of each kind."""
     fired: Counter[tuple[str, str]] = field(default_factory=Counter)
     points: Counter[tuple[str, str]] = field(default_factory=Counter)
     """The number of fired faults, by kind of fault and crash point."""
@@ -56,10 +57,9 @@ class RunSummary:
         """Add the result of one run to the counts."""
         self.verdicts[outcome.verdict] += 1
         self.runs[outcome.workload] += 1
-        for fault in outcome.plan:
-            self.planned[fault.kind, outcome.workload] += 1
-        for kind, count in outcome.fired.items():
-            self.fired[kind, outcome.workload] += count
+        for workload in (outcome.workload, ""):
+            self.planned.update((fault.kind, workload) for fault in outcome.plan)
+            self.fired.update((kind, workload) for kind in outcome.fired.elements())
         self.points += outcome.points
         self.situations += outcome.situations
         self.situation_runs.update(outcome.situations.keys())
@@ -80,12 +80,10 @@ class RunSummary:
     @property
     def never_fired(self) -> list[str]:
         """Return the kinds of fault that were scheduled often but never had an effect, either overall or under one workload."""
-        total = {(kind, ""): self._count_kind(self.planned, kind) for kind in self._kinds}
         return [
             f"{kind} under {workload}" if workload else kind
-            for (kind, workload), planned in sorted({**total, **self.planned}.items())
-            if planned >= NEVER_FIRED_MIN
-            and not (self.fired[kind, workload] if workload else self._count_kind(self.fired, kind))
+            for (kind, workload), planned in sorted(self.planned.items())
+            if planned >= NEVER_FIRED_MIN and not self.fired[kind, workload]
         ]
 
     @property
@@ -97,11 +95,7 @@ class RunSummary:
         is_round = self.verdicts.total() >= reach.SEEDS_PER_ROUND
         if not is_round or not self.scenarios >= reach.SCENARIOS.keys():
             return []
-        return [each for each in self._situation_names if not self.situations[each]]
-
-    @property
-    def _situation_names(self) -> list[str]:
-        return list(dict.fromkeys(probe.situation for probe in reach.PROBES))
+        return [each for each in SITUATIONS if not self.situations[each]]
 
     @property
     def verdict(self) -> str:
@@ -138,30 +132,20 @@ class RunSummary:
         )
         return [*found, *self.failures, f"verdict: {self.verdict}"]
 
-    @property
-    def _kinds(self) -> list[str]:
-        return sorted({kind for kind, _ in self.planned})
-
-    @staticmethod
-    def _count_kind(counter: Counter[tuple[str, str]], kind: str) -> int:
-        return sum(count for (each, _), count in counter.items() if each == kind)
-
     def format_tables(self) -> list[str]:
         """Return two tables: how often each kind of fault was scheduled and fired, and how often each situation was met."""
         names = sorted(self.runs)
         heads = "".join(f"{name:>{len(name) + 2}}" for name in names)
         rows = [f"{'fault':17}{'planned':>8}{'fired':>8}{heads}"]
-        for kind in self._kinds:
+        for kind in sorted({kind for kind, _ in self.planned}):
             cells = "".join(f"{self.fired[kind, name]:{len(name) + 2}}" for name in names)
-            planned = self._count_kind(self.planned, kind)
-            fired = self._count_kind(self.fired, kind)
+            planned, fired = self.planned[kind, ""], self.fired[kind, ""]
             rows.append(f"{kind:17}{planned:8}{fired:8}{cells}")
         runs = "".join(f"{self.runs[name]:{len(name) + 2}}" for name in names)
         rows.append(f"{'runs':17}{'':8}{self.runs.total():8}{runs}")
         rows += ["", f"{'times':>8}{'runs':>6}  situation"]
         return rows + [
-            f"{self.situations[each]:8}{self.situation_runs[each]:6}  {each}"
-            for each in self._situation_names
+            f"{self.situations[each]:8}{self.situation_runs[each]:6}  {each}" for each in SITUATIONS
         ]
 
 

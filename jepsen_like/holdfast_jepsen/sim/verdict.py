@@ -110,30 +110,21 @@ class FinalCheck:
     @property
     def has_passed(self) -> bool:
         """Return whether every part of the check has passed. Once true, it stays true."""
-        self._has_passed = self._has_passed or (
-            not self._keys and not self._unrepaired and self._is_at_highest_level
-        )
+        self._has_passed = self._has_passed or not self.failure_message
         return self._has_passed
 
     @property
     def failure_message(self) -> str:
-        """Return a message that says which part of the final check has not passed."""
+        """Return a message that says which part of the final check has not passed, or an empty string if all have."""
         if self._keys:
             return f"not every key could be had: {', '.join(self._keys)}"
-        if self._unrepaired:
-            return f"the store of {', '.join(self._unrepaired)} is still damaged"
-        return "the format level is still not the highest, though every node knows it"
-
-    @property
-    def _unrepaired(self) -> list[str]:
-        voters = self._cluster.invariants.configurations.voters
-        servers = self._cluster.servers
-        return [each.name for each in servers if each.needs_repair and each.name in voters]
-
-    @property
-    def _is_at_highest_level(self) -> bool:
-        leader = self._cluster.leader
-        return leader is not None and leader.level == HIGHEST_LEVEL
+        cluster = self._cluster
+        voters = [s for s in cluster.servers if s.name in cluster.invariants.configurations.voters]
+        if unrepaired := [each.name for each in voters if each.needs_repair]:
+            return f"the store of {', '.join(unrepaired)} is still damaged"
+        if cluster.leader is None or cluster.leader.level != HIGHEST_LEVEL:
+            return "the format level is still not the highest, though every node knows it"
+        return ""
 
     async def _work(self, client: SimClient) -> None:
         await client.acquire_every_key(self._keys, FINAL_CHECK_TTL_MS * client.mix.pace)

@@ -61,6 +61,7 @@ class MembershipFaults:
         self._context.count(MOVE)
 
     def _change(self, server: Server, *, adds: bool) -> Script:
+        """Add or remove `server`, and wait for the commit as long as the fault phase lasts."""
         while not self._cluster.may_change(adds=adds):
             yield MOVE_STEP
         self._cluster.begin_change(server, adds=adds)

@@ -27,32 +27,23 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.probes import Probe
 
 SEEDS_PER_ROUND: Final = 30
-PROBES: Final[tuple[Probe, ...]] = (
-    *raft.PROBES,
-    *storage.PROBES,
-    *repair.PROBES,
-    *table.PROBES,
-    *clients.PROBES,
-    *payments.PROBES,
-    *overload.PROBES,
-    *lifecycle.PROBES,
-    *plain_http.PROBES,
-    *progress.PROBES,
-    *duties.PROBES,
+_AREAS: Final = (
+    table,
+    clients,
+    raft,
+    storage,
+    repair,
+    payments,
+    overload,
+    lifecycle,
+    plain_http,
+    progress,
+    duties,
 )
-SCENARIOS: Final[dict[str, RunOptions]] = (
-    table.SCENARIOS
-    | clients.SCENARIOS
-    | raft.SCENARIOS
-    | storage.SCENARIOS
-    | repair.SCENARIOS
-    | payments.SCENARIOS
-    | overload.SCENARIOS
-    | lifecycle.SCENARIOS
-    | plain_http.SCENARIOS
-    | progress.SCENARIOS
-    | duties.SCENARIOS
-)
+PROBES: Final[tuple[Probe, ...]] = tuple(probe for area in _AREAS for probe in area.PROBES)
+SCENARIOS: Final[dict[str, RunOptions]] = {
+    name: options for area in _AREAS for name, options in area.SCENARIOS.items()
+}
 """Add a new scenario at the end, so that the others keep their seeds."""
 _PLACES: Final = (*range(0, SEEDS_PER_ROUND, 2), *range(SEEDS_PER_ROUND - 1, 0, -2))
 _SCENARIOS_BY_PLACE: Final[dict[int, str]] = dict(zip(_PLACES, SCENARIOS, strict=False))

@@ -56,10 +56,6 @@ CLUSTER_FAULTS: Final = (
 """The faults beside those of `RequestNemesis`. They are few, because a hedge needs a cluster that commits."""
 
 
-def _start_request_faults(cluster: Cluster, rng: Rng) -> None:
-    RequestNemesis(cluster, rng)
-
-
 def _start_request_faults_and_forces(cluster: Cluster, rng: Rng) -> None:
     RequestNemesis(cluster, rng)
     Operator(cluster, rng, forces=1.0).start()
@@ -208,7 +204,7 @@ _HEDGED: Final = RunOptions(
     size=3,
     plan=CLUSTER_FAULTS,
     model_checked_share=0.0,
-    on_start=_start_request_faults,
+    on_start=RequestNemesis,
 )
 SCENARIOS: Final[dict[str, RunOptions]] = {
     "hedged-payments": replace(
@@ -216,7 +212,7 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         workload=ONCE,
         parameters=_payment_parameters,
         older_backup_share=1.0,
-        on_restore=_start_request_faults,
+        on_restore=RequestNemesis,
         also_check=check_replacements,
     ),
     "hedged-locks": replace(

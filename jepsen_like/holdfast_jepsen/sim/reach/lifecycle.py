@@ -16,7 +16,7 @@ from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.pace import STRETCH
 from holdfast_jepsen.sim.probes import Probe
 from holdfast_jepsen.sim.reach import payments
-from holdfast_jepsen.sim.sizes import SHIPPED, SIZES
+from holdfast_jepsen.sim.sizes import ALL_SHIPPED
 from holdfast_jepsen.units import MILLISECOND
 
 THREADED_WRITE_NS: Final = 2 * MILLISECOND * STRETCH  # just too long to run in place
@@ -53,7 +53,7 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         plan=None,
         kinds=("skew",),
         settings=lambda drawn: replace(drawn, engine_class=StreamEngine, sync_ns=THREADED_WRITE_NS, uncommitted_max=1024),
-        thresholds={name: SHIPPED for _, name, _ in SIZES},
+        thresholds=ALL_SHIPPED,
         more_faults=partial(generators.draw_scripts, kinds=(schedule.JOIN_DURING_WRITE,) * 2),
     ),
     "dying-disks": RunOptions(size=3, workload="hot-key", kinds=schedule.DYING_DISKS),

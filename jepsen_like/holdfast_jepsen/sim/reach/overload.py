@@ -15,7 +15,7 @@ from holdfast_jepsen.sim.checker.overload import CAPACITY, WAITERS_PER_KEY
 from holdfast_jepsen.sim.node.server import NodeSettings
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.probes import Probe
-from holdfast_jepsen.sim.sizes import SHIPPED, SIZES
+from holdfast_jepsen.sim.sizes import ALL_SHIPPED
 from holdfast_jepsen.sim.workload.bursts import BurstWorkload
 from holdfast_jepsen.units import MILLISECOND, SECOND
 from holdfast_jepsen.workload.once import PAYMENT
@@ -82,7 +82,7 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         parameters=lambda drawn, rng: replace(drawn, clients=1, attempts=1, timeout_ns=TIMEOUT),
         # No limit of the nodes may refuse or delay a call, because the checker would blame the client.
         settings=lambda drawn: NodeSettings(engine_class=drawn.engine_class),
-        thresholds={name: SHIPPED for _, name, _ in SIZES}
+        thresholds=ALL_SHIPPED
         | {
             "TABLE_CAPACITY": CAPACITY,
             "WAITERS_PER_KEY_MAX": WAITERS_PER_KEY,

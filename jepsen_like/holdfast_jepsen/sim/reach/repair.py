@@ -21,7 +21,7 @@ from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.pace import STRETCH
 from holdfast_jepsen.sim.probes import Probe
 from holdfast_jepsen.sim.reach.storage import STORE_THRESHOLDS, build_store_scenario, in_turn
-from holdfast_jepsen.sim.sizes import SHIPPED, SIZES
+from holdfast_jepsen.sim.sizes import ALL_SHIPPED, SHIPPED
 
 if TYPE_CHECKING:
     from holdfast_jepsen.rng import Rng
@@ -71,9 +71,7 @@ def _build_disasters(skipped_bytes_max: int) -> RunOptions:
         workload="done",
         model_checked_share=0.0,
         parameters=lambda drawn, rng: replace(drawn, clients=1, crowd=0, think_ms=(200, 900)),
-        thresholds={name: SHIPPED for _, name, _ in SIZES}
-        | DISASTER_THRESHOLDS
-        | {"SKIPPED_BYTES_MAX": skipped_bytes_max},
+        thresholds=ALL_SHIPPED | DISASTER_THRESHOLDS | {"SKIPPED_BYTES_MAX": skipped_bytes_max},
         kinds=("wall-jump",),
         more_faults=lambda rng, begin, end, pace: [
             schedule.Fault(begin, DISASTERS, end - begin, rng.bits())

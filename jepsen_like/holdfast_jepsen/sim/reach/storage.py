@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.cluster import Cluster
     from holdfast_jepsen.sim.node.interfaces import Engine
-    from holdfast_jepsen.sim.node.server import NodeSettings
 
 STORE_THRESHOLDS: Final = {
     "SNAPSHOT_CHUNK_BYTES": 3_000,
@@ -61,21 +60,6 @@ STORE_THRESHOLDS: Final = {
     "PROBES_PER_STEP": 2,
     "STEPS_BEFORE_PAUSE": 1,
 }
-
-
-def _use_stores(
-    engine_class: type[Engine] | None, store: StoreSettings
-) -> Callable[[NodeSettings], NodeSettings]:
-    return lambda drawn: replace(
-        drawn,
-        engine_class=engine_class or drawn.engine_class,
-        store=store,
-        compact_after=40,
-        compact_keep=1,
-        uncommitted_max=1024,
-        steps_per_turn=1,
-        limits=replace(drawn.limits, trail_blocks_max=1, trail_bytes_max=4_000, unclean_max=4),
-    )
 
 
 def _start_store_workloads(cluster: Cluster, rng: Rng) -> None:
@@ -103,7 +87,16 @@ def build_store_scenario(
 ) -> RunOptions:
     """Return the options of a run whose nodes keep record stores. Without an `engine_class`, the seed chooses the engine."""
     return RunOptions(
-        settings=_use_stores(engine_class, store),
+        settings=lambda drawn: replace(
+            drawn,
+            engine_class=engine_class or drawn.engine_class,
+            store=store,
+            compact_after=40,
+            compact_keep=1,
+            uncommitted_max=1024,
+            steps_per_turn=1,
+            limits=replace(drawn.limits, trail_blocks_max=1, trail_bytes_max=4_000, unclean_max=4),
+        ),
         size=3,
         pace=STRETCH,
         model_checked_share=1.0,
