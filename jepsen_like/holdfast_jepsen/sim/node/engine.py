@@ -116,6 +116,7 @@ class SimulatedEngine(Engine):
 
     term = property(attrgetter("status.term"))
     last_index = property(attrgetter("status.last_index"))
+    commit_index = property(attrgetter("status.commit_index"))
     applied_index = property(attrgetter("status.applied_index"))
     kernel = property(attrgetter("_resources.kernel"))
     journal = property(attrgetter("_resources.journal"))

@@ -11,7 +11,6 @@ import asyncio
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
-from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast_coordinator.redis.connection import CommandDispatcher
 from holdfast_coordinator.redis.databases import DatabaseMode
 from holdfast_coordinator.redis.handshake import ClientConnectionState
@@ -30,11 +29,6 @@ REQUEST_PREFIX: bytes = b"*"
 """The first byte of a Redis request, which distinguishes it from JSON and from stream frames."""
 SET_VALUE_INDEX = 2
 """The position of the value in a SET command, the only command that creates a session."""
-
-
-def session_of(value: str) -> str:
-    """Return the session id of the lock that a Redis client acquired by setting a key to `value`."""
-    return SESSION_PREFIX + value
 
 
 def encode_command(words: list[bytes]) -> bytes:
