@@ -113,6 +113,7 @@ async def build_wheels(commit: str, steps: Steps, directory: Path) -> str:
             await run_shell(line, source)
         (wheel,) = source.glob("*.whl")
         shutil.copy(wheel, directory)
+    shutil.copy(new / "constraints.txt", directory)
     return next(old.glob("*.whl")).name
 
 

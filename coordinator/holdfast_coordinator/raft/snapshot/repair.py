@@ -58,7 +58,7 @@ WAITING_FOR_COPY: Final = (
     "itself once its own files or a peer's are intact. Keep it running with its data directory, whose journal the cluster needs"
 )
 _MEMBERS_UNKNOWN: Final = (
-    ". The file `members` is unusable too, so this node cannot lead, and reaches only the nodes that its cluster.yml listed "
+    ". The file `members` is unusable too, so this node cannot lead, and may reach only the nodes that its cluster.yml listed "
     "at its start"
 )
 
