@@ -17,7 +17,7 @@ from holdfast_coordinator.raft.core.replica import Replica
 from holdfast_coordinator.raft.core.write_pipeline import WritePipeline
 from holdfast_coordinator.raft.membership.evidence import Evidence
 from holdfast_jepsen.doubles.memory_cluster import MemoryJournal
-from holdfast_jepsen.kernels import liveness, machine, rollbacks
+from holdfast_jepsen.kernels import liveness, machine
 from holdfast_jepsen.kernels.cluster import KernelCluster, Settings
 from holdfast_jepsen.kernels.history import Situation, Violation
 from holdfast_jepsen.kernels.machine import KernelMachine, explore
@@ -53,14 +53,13 @@ def test_healthy_cluster_recovers_from_a_single_fault_in_time_and_resets_its_tim
     liveness.calm_down(cluster)
 
 
-def test_leader_rejects_a_follower_restored_from_an_outdated_copy_of_its_storage():
+def test_rollback_guard_refuses_a_follower_that_is_known_to_have_lost_entries():
     cluster = KernelCluster(Settings())
-    leader = liveness.converge(cluster)
-    follower = next(each for each in cluster.members if each is not leader)
-    copy = follower.node.copy_storage(keeps_page_cache=True)
-    cluster.propose(1)
-    cluster.run_for(liveness.COMMIT_SECONDS)
-    rollbacks.check_leader_refuses_copy(copy, leader.node, cluster.history)
+    leader = liveness.converge(cluster).node
+    follower = next(each.node for each in cluster.members if each.node is not leader)
+    assert not leader.guard.is_refused(follower.name, follower.directory.id)
+    leader.registry.record_lost_entries(follower.name)
+    assert leader.guard.is_refused(follower.name, follower.directory.id)
 
 
 def test_same_settings_and_faults_give_the_same_history():

@@ -8,7 +8,6 @@ Older copies are started outside the cluster and never join it, because a rollba
 
 from __future__ import annotations
 
-from collections import defaultdict
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
@@ -21,7 +20,6 @@ from holdfast_coordinator.raft.core.messages import (
     VoteRequest,
 )
 from holdfast_coordinator.raft.membership.evidence import read_evidence
-from holdfast_coordinator.raft.membership.peers import ACCEPTED
 from holdfast_coordinator.raft.storage.run_history import Position, RunHistory
 from holdfast_jepsen.kernels.history import History, Situation, Violation
 from holdfast_jepsen.kernels.node import Node, Storage
@@ -109,29 +107,3 @@ def check_copy_is_refused(copy: Storage, original: Node, witness: Node, history:
                 f"missed rollback: an older copy of {original.name} passes {introduction}"
             )
     history.situations[Situation.ROLLBACK_DETECTED] += 1
-
-
-def check_leader_refuses_copy(copy: Storage, leader: Node, history: History) -> None:
-    """Start a follower from an outdated `copy` of its data directory, and check that the leader refuses it, also after a restart.
-
-    The follower connects without a handshake, to imitate an older release that has no rollback detection. The check leaves `leader`
-    unusable for its cluster.
-    """
-    follower = Node(copy, history, leader.now, seed=1)
-    name, directory = follower.name, follower.directory.id
-    leader.kernel.on_peer_connected(name)
-    follower.kernel.on_peer_connected(leader.name)
-    sent: dict[str, list[Message]] = defaultdict(list)
-    for sender, receiver in ((leader, follower), (follower, leader)) * 3:
-        sent.clear()
-        sender.now = max(sender.now, receiver.now) + 0.001
-        sender.kernel.tick()
-        sender.kernel.sync_and_send(lambda peer, batch: sent[peer].extend(batch))
-        for message in sent[receiver.name]:
-            receiver.kernel.receive(sender.name, message)
-    if leader.kernel.match_index[name] or name not in leader.kernel.to_disconnect:
-        raise Violation(f"missed rollback: {leader.name} still counts the lost entries of {name}")
-    restarted = Node(leader.copy_storage(keeps_page_cache=False), history, leader.now, seed=2)
-    verdict = restarted.registry.check_peer(name, follower.registry.build_introduction())
-    if verdict.code == ACCEPTED or not restarted.guard.is_refused(name, directory):
-        raise Violation(f"missed rollback: {leader.name} accepts {name} again after a restart")

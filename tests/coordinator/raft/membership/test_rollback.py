@@ -203,6 +203,7 @@ def test_leader_refuses_a_follower_that_lost_entries_it_had_acknowledged() -> No
     cluster.start(follower)
     cluster.run_for(0.5)
     assert cluster.kernel(leader).match_index[follower] == 0
+    assert not cluster.are_connected(leader, follower)
     registry = cluster.places[leader].open_registry(leader, bootstrap=False)
     theirs = cluster.books[follower].build_introduction()
     assert registry.check_peer(follower, theirs).code == DIRECTORY_MISMATCH
