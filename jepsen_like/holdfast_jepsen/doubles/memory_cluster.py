@@ -32,11 +32,10 @@ class MemoryJournal:
     is_failed_or_closed = may_need_several_syncs = False
     unwritten_bytes = 0
 
-    def __init__(self) -> None:
-        self._entries: list[Entry] = []
-        self._vote: tuple[int, str | None] = (0, None)
-        self._commit_index = 1
-        self._durable: State = ([], (0, None), 1)
+    def __init__(self, stored: State = ([], (0, None), 1)) -> None:
+        entries, self._vote, self._commit_index = stored
+        self._entries = list(entries)
+        self._durable = stored
         """What a crash would leave."""
         self._counted: State = self._durable
         """The state after the last finished write."""
@@ -45,14 +44,10 @@ class MemoryJournal:
         self.writer: Writer | None = None
         self.clock: Callable[[], float] = float
         self.sync_count = 0
-        self.sync_observer: Callable[[float], None] | None = None
 
     def copy_after_crash(self) -> MemoryJournal:
         """Return the journal that a restart would find after a power loss now."""
-        after = MemoryJournal()
-        entries, after._vote, after._commit_index = after._durable = after._counted = self._durable
-        after._entries = list(entries)
-        return after
+        return MemoryJournal(self._durable)
 
     @property
     def durable_index(self) -> int:
@@ -94,8 +89,6 @@ class MemoryJournal:
             raise write.error
         self._counted = self._durable
         self.sync_count += 1
-        if self.sync_observer is not None:
-            self.sync_observer(write.seconds)
         return write
 
     def sync(self) -> None:

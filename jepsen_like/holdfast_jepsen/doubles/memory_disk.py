@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 SUBDIRECTORIES = Path("/inodes")
 """The parent of the keys under which the names in subdirectories are kept."""
+EFFECTS_MAX = 6
+"""The number of unsynced changes up to which all their subsets are few enough to try."""
 
 
 class Write(NamedTuple):
@@ -84,11 +86,8 @@ class _FileSystemState:
 
     def apply_change(self, effect: Effect) -> None:
         match effect:
-            case Write():
-                inode, offset, data = effect
-                file = self.bytes.get(inode)
-                if file is None:
-                    file = self.bytes[inode] = bytearray()
+            case Write(inode, offset, data):
+                file = self.bytes.setdefault(inode, bytearray())
                 if len(file) < offset:
                     file.extend(bytes(offset - len(file)))
                 file[offset : offset + len(data)] = data
@@ -129,10 +128,7 @@ class MemoryDisk:
 
     def create_subdirectory(self, parent: Path, name: str) -> None:
         """Create the empty subdirectory `name` in the directory that `parent` identifies."""
-        self.count_operation("create", name)
-        inode = self.new_inode()
-        self.open_directory(_subdirectory_key(inode))
-        self.apply_unsynced_change(Link(parent, name, inode))
+        self.open_directory(_subdirectory_key(self.create_link(parent, name)))
 
     def find_subdirectory(self, parent: Path, name: str) -> Path | None:
         """Return the internal path that identifies the subdirectory `name` of the directory `parent`, or None if there is none."""
@@ -149,18 +145,13 @@ class MemoryDisk:
 
     def is_durable(self, path: Path, name: str, *, ignored: str = "") -> bool:
         """Return whether a file, or a subdirectory with all its contents but `ignored`, would survive a power cut unchanged."""
-        inode, below = self._seen.names[path][name], self.find_subdirectory(path, name)
+        inode = self._seen.names[path][name]
+        below = _subdirectory_key(inode)
+        contents = self._seen.names.get(below, {}).keys() - {ignored}
         return (
             self._safe.names[path].get(name) == inode
             and self._safe.bytes[inode] == self._seen.bytes[inode]
-            and (
-                below is None
-                or all(
-                    self.is_durable(below, each)
-                    for each in self._seen.names[below]
-                    if each != ignored
-                )
-            )
+            and all(self.is_durable(below, each) for each in contents)
         )
 
     # Crashes.
@@ -181,21 +172,19 @@ class MemoryDisk:
         disk._seen = disk._safe.copy()
         return disk
 
-    def possible_power_cut_states(
-        self, *, effects_max: int = 6, stride: int = 1
-    ) -> Iterator[MemoryDisk]:
+    def possible_power_cut_states(self, *, stride: int = 1) -> Iterator[MemoryDisk]:
         """Yield the disk states that a power cut could leave.
 
         There is one state per subset of the unsynced changes. Also, each write is torn at every `stride`-th byte, so that
         only its beginning or only its end survives: once with all other unsynced changes, and once with none.
 
         Raises:
-            ValueError: There are more than `effects_max` unsynced changes.
+            ValueError: There are more than `EFFECTS_MAX` unsynced changes.
         """
         effects = self.unsynced
-        if len(effects) > effects_max:
+        if len(effects) > EFFECTS_MAX:
             raise ValueError(
-                f"cannot enumerate {len(effects)} unsynced changes; the limit is {effects_max}"
+                f"cannot enumerate {len(effects)} unsynced changes; the limit is {EFFECTS_MAX}"
             )
         for chosen in itertools.product((False, True), repeat=len(effects)):
             yield self.copy_after_power_cut(itertools.compress(effects, chosen))
@@ -248,10 +237,13 @@ class MemoryDisk:
         self._seen.apply_change(effect)
         self.unsynced.append(effect)
 
-    def new_inode(self) -> int:
-        """Allocate an unused inode number."""
-        self._inodes += 1
-        return self._inodes
+    def create_link(self, parent: Path, name: str, inode: int | None = None) -> int:
+        """Give `inode`, or else a new inode, a name in the directory that `parent` identifies. Return the inode."""
+        self.count_operation("create", name)
+        if inode is None:  # never reused: a power cut may bring back a replaced file
+            inode = self._inodes = self._inodes + 1
+        self.apply_unsynced_change(Link(parent, name, inode))
+        return inode
 
     def persist_or_drop_changes(
         self, synced: int | Path | None = None, *, is_lost: bool = False
@@ -302,10 +294,7 @@ class MemoryDirectory:
 
     def create(self, name: str) -> MemoryFile:
         """Create an empty file, replacing any file with that name."""
-        self._disk.count_operation("create", name)
-        inode = self._disk.new_inode()  # always new: a power cut may bring back the replaced file
-        self._disk.apply_unsynced_change(Link(self.key, name, inode))
-        return MemoryFile(self._disk, name, inode)
+        return MemoryFile(self._disk, name, self._disk.create_link(self.key, name))
 
     def open(self, name: str) -> MemoryFile:
         """Open an existing file, or raise FileNotFoundError."""

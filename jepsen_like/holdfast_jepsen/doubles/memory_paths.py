@@ -15,7 +15,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-from holdfast_jepsen.doubles.memory_disk import Link, MemoryDirectory, MemoryDisk
+from holdfast_jepsen.doubles.memory_disk import MemoryDirectory, MemoryDisk
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -172,5 +172,4 @@ def copy(old: MemoryPath, new: MemoryPath) -> None:
 def link(old: MemoryPath, new: MemoryPath) -> None:
     """Create a hard link, without syncing its directory."""
     inode = TreeDirectory(old.parent).open(old.name).inode
-    new.disk.count_operation("create", new.name)
-    new.disk.apply_unsynced_change(Link(new.parent.resolve_directory(), new.name, inode))
+    new.disk.create_link(new.parent.resolve_directory(), new.name, inode)

@@ -6,15 +6,21 @@ All state machines share one list of entries. The test chooses the leader, drops
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import NoReturn
 
 from holdfast.protocol.cluster.node_report import BacklogStatus, TimingStatus
 from holdfast_coordinator.raft.errors import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import Member
-from holdfast_coordinator.raft.ports import UNFINISHED, Host, SnapshotPayloadReader, StorageStatus
+from holdfast_coordinator.raft.ports import UNFINISHED, Host, StorageStatus
 
 
 class ScriptedEngine:
     """A fake Raft engine that connects one node's state machine to a `ScriptedLog`, a shared log that the test controls."""
+
+    match_index: Mapping[str, int] = {}
+    rejection_counts: Mapping[str, int] = {}
+    storage_status = StorageStatus()
+    members_index = 0
 
     def __init__(self, log: ScriptedLog, name: str, host: Host) -> None:
         self.log = log
@@ -52,33 +58,13 @@ class ScriptedEngine:
         return self.log.committed
 
     @property
-    def match_index(self) -> Mapping[str, int]:
-        """Return the peers' replication progress, which is always empty in this fake."""
-        return {}
-
-    @property
     def connected_peers(self) -> frozenset[str]:
         """Return the names of all other nodes attached to the shared log."""
         return frozenset(self.log.engines) - {self.name}
 
-    @property
-    def rejection_counts(self) -> Mapping[str, int]:
-        """Return counts of rejected peer messages, which are always empty in this fake."""
-        return {}
-
-    @property
-    def storage_status(self) -> StorageStatus:
-        """Return the journal and snapshot statistics, which are always zero in this fake."""
-        return StorageStatus()
-
     def set_paused_nodes(self, names: frozenset[str]) -> None:
         """Record the paused nodes, which has no effect on the shared log."""
         self.paused_nodes = names
-
-    @property
-    def members_index(self) -> int:
-        """Return the log index of the membership entry, which is always 0 in this fake."""
-        return 0
 
     async def start(self) -> None:
         """Start the fake engine, which has nothing to open."""
@@ -86,31 +72,17 @@ class ScriptedEngine:
     async def stop(self) -> None:
         """Stop the fake engine, which has nothing to close."""
 
-    async def step_down(self) -> str:
-        """Refuse to step down, because the test chooses the leader."""
-        raise AdminRefused("conflict", "a scripted log does not support leadership transfer")
+    async def _refuse_command(self, *_: object) -> NoReturn:
+        """Refuse an operator's command: the test chooses the leader and the members, and there are no disks or snapshots."""
+        raise AdminRefused("conflict", "a scripted log does not support operator commands")
 
-    async def add_member(self, member: Member) -> None:
-        """Refuse to add a member, because the test chooses the members."""
-        raise AdminRefused("conflict", "a scripted log does not support membership changes")
-
-    async def remove_member(self, name: str) -> None:
-        """Refuse to remove a member, because the test chooses the members."""
-        raise AdminRefused("conflict", "a scripted log does not support membership changes")
+    step_down = add_member = remove_member = replace_node = open_backup = _refuse_command
 
     def update_peer_address(
         self, name: str, address: tuple[str, int], http: str = "", epoch: int = 0
     ) -> None:
         """Record a peer's new address for the test to inspect."""
         self.moved[name] = address
-
-    async def open_backup(self) -> tuple[bytes, SnapshotPayloadReader]:
-        """Refuse to make a backup, because the fake log has no snapshots."""
-        raise AdminRefused("conflict", "a scripted log has no snapshots to back up")
-
-    async def replace_node(self, name: str) -> None:
-        """Refuse to replace a node, because the fake log has no data directories."""
-        raise AdminRefused("conflict", f"cannot replace {name}: a scripted log has no disks")
 
     def on_peer_limits(self, peer: str, encoded: bytes | None) -> None:
         """Ignore a peer's initial limits, because all nodes have the same."""

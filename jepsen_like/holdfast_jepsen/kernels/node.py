@@ -11,7 +11,7 @@ import math
 import random
 import zlib
 from collections import deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn, cast
 
@@ -68,10 +68,8 @@ class TimedJournal(MemoryJournal):
 
     def __init__(self, node: Node, history: History) -> None:
         """Open a journal with the contents of the node's disk."""
-        super().__init__()
-        vars(self).update(vars(node.storage.journal.copy_after_crash()))
+        super().__init__(node.storage.journal._durable)
         self.writer, self.clock = self, lambda: node.now
-        self.sync_observer = node.sync_durations.append
         self._node = node
         self._history = history
         self._syncs_at_timer = -1
@@ -133,6 +131,7 @@ class TimedJournal(MemoryJournal):
         """Count and return the write in flight if it has ended, or raise `PowerCut` if it has reached `cut_point`."""
         if (write := super().finish_write(waits=waits)) is not None:
             self.finished_write = write
+            self._node.sync_durations.append(write.seconds)
         return write
 
     def sync(self) -> None:
@@ -338,12 +337,9 @@ class Node:
 
     def copy_storage(self, *, keeps_page_cache: bool) -> Storage:
         """Return a copy of the node's storage as it would be after a process kill (`keeps_page_cache`) or a power cut."""
-        old = self.storage
-        disk = (
-            old.disk.copy_after_process_kill if keeps_page_cache else old.disk.copy_after_power_cut
-        )
-        journal = self.journal.copy_after_crash()
-        return Storage(old.config, old.is_founder, old.sync_seconds, disk(), journal)
+        old = self.storage.disk
+        disk = old.copy_after_process_kill() if keeps_page_cache else old.copy_after_power_cut()
+        return replace(self.storage, disk=disk, journal=self.journal.copy_after_crash())
 
     def take_snapshot(self) -> None:
         """Replace the entries that are applied and stored with a snapshot, as the compactor does."""
