@@ -111,6 +111,10 @@ class Process(DrivenProcess):
         """The node's own clock."""
         return self.node.now
 
+    def leads_after(self, term: int) -> bool:
+        """Return whether this node leads a later term than `term`."""
+        return self.kernel.is_leader and self.kernel.term > term
+
 
 class KernelCluster(RaftDriver[Process]):
     """Raft kernels that run in virtual time, under the faults that the caller injects."""
@@ -234,9 +238,7 @@ class KernelCluster(RaftDriver[Process]):
             for other in self.running.values():
                 if other is not process:
                     self._perform(other, lambda each: each.kernel.postpone_election())
-            if self.run_for(
-                0.1, until=lambda each: each.kernel.is_leader and each.kernel.term > term
-            ):
+            if self.run_for(0.1, until=lambda each: each.leads_after(term)):
                 return self.leader is process
         return False
 

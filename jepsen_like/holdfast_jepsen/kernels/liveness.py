@@ -6,13 +6,13 @@ The time limits assume the default timeouts, and leave room for a few split vote
 from __future__ import annotations
 
 import math
-from functools import partial
+from operator import methodcaller
 from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.kernels.history import Situation, Violation
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from holdfast_jepsen.kernels.cluster import KernelCluster, Process
 
@@ -68,9 +68,8 @@ def calm_down(cluster: KernelCluster) -> None:
     converge(cluster)
     ends = [process.node.journal.write_ends_at for process in cluster.members]
     if hang_ends := [at for at in ends if cluster.now < at < math.inf]:
-        cluster.run_for(
-            max(hang_ends) - cluster.now
-        )  # a node converges without waiting for its write
+        # A node converges without waiting for its write.
+        cluster.run_for(max(hang_ends) - cluster.now)
     for _ in range(int(BACKOFF_EXPIRY_SECONDS)):
         timings = [process.kernel.timing for process in cluster.members]
         if not any(timing.backoff_ms or timing.slow_sync_ms for timing in timings):
@@ -162,8 +161,7 @@ def abandon_transfer(cluster: KernelCluster, leader: Process) -> None:
 def slow_down_leader(cluster: KernelCluster, leader: Process) -> None:
     """Slow down the disks of the largest minority that includes the leader, and check that leadership moves to a fast disk."""
     slow = [leader, *_list_followers(cluster, leader)][: len(cluster.members) // 2]
-    for process in slow:
-        process.node.storage.sync_seconds = 0.08
+    _set_disks(slow, 0.08)
     _check_slow_disk_transfer(cluster, leader, SLOW_DISK_TRANSFER_SECONDS)
     if cluster.leader in slow:
         raise Violation(f"liveness: {leader.name} handed over to a node that is as slow")
@@ -192,8 +190,7 @@ def hang_leader(cluster: KernelCluster, leader: Process) -> None:
 
 def hang_leader_among_slow_disks(cluster: KernelCluster, leader: Process) -> None:
     """Let a write of the leader hang while all disks are slow, and check that one election suffices to replace it."""
-    for process in cluster.members:
-        process.node.storage.sync_seconds = 0.3
+    _set_disks(cluster.members, 0.3)
     cluster.run_for(2.0)
     leader.node.hang_seconds, elections = 10.0, cluster.history.situations[Situation.ELECTION]
     _await_successor(cluster, leader, 5.0, "a hung write")
@@ -211,12 +208,9 @@ def hang_all_once(cluster: KernelCluster, leader: Process) -> None:
 def slow_down_every_leader(cluster: KernelCluster, leader: Process) -> None:
     """Slow down the disk of each new leader in turn, and check that the nodes eventually stop transferring leadership."""
     for _ in range(len(cluster.members) + 1):
-        for process in cluster.members:
-            process.node.storage.sync_seconds = (
-                0.32 if process is leader else cluster.settings.sync_seconds
-            )
-        term = leader.kernel.term
-        successor = cluster.run_for(2.5, until=partial(_leads_after, term))
+        _set_disks(cluster.members, cluster.settings.sync_seconds)
+        leader.node.storage.sync_seconds = 0.32
+        successor = cluster.run_for(2.5, until=methodcaller("leads_after", leader.kernel.term))
         if successor is None:
             return
         leader = successor
@@ -231,8 +225,7 @@ def slow_down_leader_of_distant_followers(cluster: KernelCluster, leader: Proces
 
 def stall_quorum(cluster: KernelCluster, leader: Process) -> None:
     """Slow down all disks but one follower's, and check that no leadership transfer starts, as it would need slow voters."""
-    for process in (leader, *_list_followers(cluster, leader)[1:]):
-        process.node.storage.sync_seconds = 1.0
+    _set_disks((leader, *_list_followers(cluster, leader)[1:]), 1.0)
     cluster.run_for(8.0)
     if any(process.kernel.stats.slow_disk_transfers for process in cluster.members):
         raise Violation("liveness: a leader handed over without a quorum of fast voters")
@@ -246,8 +239,7 @@ def hang_leader_once(cluster: KernelCluster, leader: Process) -> None:
 
 def slow_down_all(cluster: KernelCluster, leader: Process) -> None:
     """Slow down all disks equally, and check that the leader stays, reports its slow disk, and commits in about two sync times."""
-    for process in cluster.members:
-        process.node.storage.sync_seconds = 0.3
+    _set_disks(cluster.members, 0.3)
     _check_leader_stays(cluster, leader, 4.0, "equally slow disks")
     if not 250 < (reported := leader.kernel.timing.slow_sync_ms) < 350:
         raise Violation(f"liveness: {leader.name} reports syncs of {reported} ms, not of 300 ms")
@@ -260,8 +252,7 @@ def stall_followers(cluster: KernelCluster, leader: Process) -> None:
 
     The leader may step down and resume within its term at first, but must soon adapt its timeout and stay the leader.
     """
-    for process in _list_followers(cluster, leader):
-        process.node.storage.sync_seconds = 1.0
+    _set_disks(_list_followers(cluster, leader), 1.0)
     _check_leader_stays(cluster, leader, 2.5, "slow followers")
     if cluster.run_for(2.0, until=lambda _: not leader.kernel.is_leader):
         raise Violation(f"liveness: {leader.name} keeps stepping down for slow followers")
@@ -269,8 +260,7 @@ def stall_followers(cluster: KernelCluster, leader: Process) -> None:
 
 def fail_over_on_slow_disks(cluster: KernelCluster, leader: Process) -> None:
     """Kill the leader, and check that a new one is elected although syncing a vote outlasts the configured election timeout."""
-    for process in cluster.members:
-        process.node.storage.sync_seconds = 0.5
+    _set_disks(cluster.members, 0.5)
     cluster.run_for(2.0)
     cluster.crash(cluster.leader or leader, 60.0, is_kill=True)
     _await_successor(cluster, leader, 60 * 0.5, "a kill on slow disks")
@@ -327,10 +317,6 @@ def _await_commit(cluster: KernelCluster, leader: Process, index: int, seconds: 
     _await(cluster, lambda _: leader.kernel.commit_index >= index, seconds, failure)
 
 
-def _leads_after(term: int, process: Process) -> bool:
-    return process.kernel.is_leader and process.kernel.term > term
-
-
 def _await_successor(cluster: KernelCluster, leader: Process, seconds: float, cause: str) -> None:
     _await(
         cluster,
@@ -354,6 +340,11 @@ def _check_leader_stays(
         raise Violation(f"liveness: {leader.name} was deposed after {cause}")
     if cluster.history.committed.index == index:
         raise Violation(f"liveness: {leader.name} has committed nothing after {cause}")
+
+
+def _set_disks(processes: Iterable[Process], sync_seconds: float) -> None:
+    for process in processes:
+        process.node.storage.sync_seconds = sync_seconds
 
 
 def _list_followers(cluster: KernelCluster, leader: Process) -> list[Process]:

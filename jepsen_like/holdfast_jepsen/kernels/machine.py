@@ -501,7 +501,7 @@ class KernelMachine(RuleBasedStateMachine):
     def _describe_stage(self, stage: str) -> Callable[[Process], bool]:
         if stage == "elected":
             term = max(self.cluster.history.leaders)
-            return lambda each: each.kernel.is_leader and each.kernel.term > term
+            return lambda each: each.leads_after(term)
         if stage == "candidate":
             term = max(self.cluster.history.candidates)
             return lambda each: each.kernel.term > term
@@ -542,8 +542,24 @@ class KernelMachine(RuleBasedStateMachine):
             )
 
 
+def run_batch(
+    create: Callable[[], RuleBasedStateMachine], name: str, examples: int, steps: int, shrinks: bool
+) -> None:
+    """Run a state machine `examples` times for up to `steps` steps, and raise the first failure. `name` is the seed."""
+    options = settings(
+        max_examples=examples,
+        stateful_step_count=steps,
+        database=None,
+        deadline=None,
+        phases=(Phase.generate, Phase.shrink) if shrinks else (Phase.generate,),
+        report_multiple_bugs=False,
+        suppress_health_check=list(HealthCheck),
+    )
+    run_state_machine_as_test(seed(name)(create), settings=options)  # type: ignore[arg-type]  # any factory works
+
+
 def explore(
-    examples: int, *, random_seed: int = 0, steps_max: int = STEPS_MAX, shrinks: bool = True
+    examples: int, *, steps_max: int = STEPS_MAX, shrinks: bool = True
 ) -> Counter[Situation]:
     """Run seeded random fault sequences against a Raft cluster, and return how often each rare state occurred.
 
@@ -552,16 +568,8 @@ def explore(
         EngineFailure: A node's Raft engine has stopped itself with a fatal error.
     """
     situations: Counter[Situation] = Counter()
-    options = settings(
-        max_examples=BATCH_EXAMPLES,
-        stateful_step_count=steps_max,
-        database=None,
-        deadline=None,
-        phases=(Phase.generate, Phase.shrink) if shrinks else (Phase.generate,),
-        report_multiple_bugs=False,
-        suppress_health_check=list(HealthCheck),
-    )
     for number in range(math.ceil(examples / BATCH_EXAMPLES)):
-        create = seed(f"{random_seed}.{number}")(lambda: KernelMachine(situations))
-        run_state_machine_as_test(create, settings=options)  # type: ignore[arg-type]  # any factory works
+        run_batch(
+            lambda: KernelMachine(situations), f"0.{number}", BATCH_EXAMPLES, steps_max, shrinks
+        )
     return situations

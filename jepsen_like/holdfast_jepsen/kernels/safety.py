@@ -73,13 +73,11 @@ class SafetyChecker:
     def after_receive(self, peer: str, directory: str, message: Message) -> None:
         """Record a message that the kernel has just handled, and check its effect."""
         term, kernel = self._vote[0], self._node.kernel
-        if isinstance(message, _WITH_BINDING_TERM):
-            if kernel.term != max(term, message.term):
-                self._fail("term", f"went from term {term} to {kernel.term} after {message}")
-            if message.term > term and not isinstance(message, FROM_LEADER):
-                self._history.situations[Situation.TERM_ADOPTED_WITHOUT_VOTE] += 1
-        elif kernel.term != term and not isinstance(message, VoteRequest):
+        expected = max(term, message.term) if isinstance(message, _WITH_BINDING_TERM) else term
+        if kernel.term != expected and not isinstance(message, VoteRequest):
             self._fail("term", f"went from term {term} to {kernel.term} after {message}")
+        if expected > term and not isinstance(message, FROM_LEADER):
+            self._history.situations[Situation.TERM_ADOPTED_WITHOUT_VOTE] += 1
         match message:
             case Ack():
                 self._after_ack(peer, directory, message)

@@ -70,16 +70,11 @@ class TimingChecker:
 
     def before_connection_change(self, peer: str, *, is_open: bool) -> None:
         """Record that a connection to a peer has closed or replaced an older one."""
-        node, kernel = self._node, self._node.kernel
+        kernel = self._node.kernel
         self._owed = {key: since for key, since in self._owed.items() if key[0] != peer}
         if peer == kernel.leader:
             self._leader_heard_at, self._has_lost_connection = -math.inf, True
-        is_candidate = (
-            kernel.stats.elections
-            and node.journal.getVotedForNodeId() == node.name
-            and kernel.term not in self._history.leaders
-        )
-        if is_open and is_candidate and peer in kernel.latest_membership.voters:
+        if is_open and self._is_candidate and peer in kernel.latest_membership.voters:
             self._owe(peer, VoteRequest)
 
     def before_receive(self, peer: str, message: Message) -> None:
@@ -128,19 +123,11 @@ class TimingChecker:
         log = node.journal.log
         if message.term == self._led_term + 1 and not is_up_to_date(message, log):
             self._deposed_by_stale_log_in = message.term
-        is_rival = node.journal.getVotedForNodeId() == node.name and node.now > self._stood_at
-        if (
-            is_rival
-            and message.term == kernel.term
-            and kernel.term not in self._history.leaders
-            and self._is_free_to_vote(kernel.term)
-        ):
+        is_rival = self._is_candidate and message.term == kernel.term
+        if is_rival and self._is_free_to_vote(kernel.term):
             delay = min(node.now - self._stood_at, 2 * self._longest)
-            is_better = (message.last_term, message.last_index, peer) > (
-                log.term,
-                log.index,
-                node.name,
-            )
+            own_rank = log.term, log.index, node.name
+            is_better = (message.last_term, message.last_index, peer) > own_rank
             if is_better and delay > self._shortest / 4 + SLACK_SECONDS:
                 self._check_next_election(6 * delay, math.inf, f"a slow split vote with {peer}")
 
@@ -173,8 +160,7 @@ class TimingChecker:
 
     def on_send(self, peer: str, message: Message) -> None:
         """Mark a required response as sent, and check that no pre-vote is granted against a live leader or to a stale log."""
-        if self._owed:
-            self._owed.pop((peer, type(message)), None)
+        self._owed.pop((peer, type(message)), None)
         if isinstance(message, PreVote) and (peer, message.term) not in self._pre_votes_allowed:
             self._fail("pre-vote", f"supported {peer} against a live leader or a newer log")
 
@@ -257,6 +243,13 @@ class TimingChecker:
             wait = deadline - node.now
             if not earliest - SLACK_SECONDS <= wait <= latest + SLACK_SECONDS:
                 self._fail("election timeout", f"would stand {wait:.3f} s after {cause}")
+
+    @property
+    def _is_candidate(self) -> bool:
+        """Whether this process has stood in its current term, which nobody has won yet."""
+        node = self._node
+        has_stood = self._stood_at < math.inf and node.journal.getVotedForNodeId() == node.name
+        return has_stood and node.kernel.term not in self._history.leaders
 
     def _has_live_leader(self, candidate: str) -> bool:
         """Return whether this node must refuse `candidate` its vote, because another leader's lease is certainly still valid."""

@@ -13,7 +13,7 @@ import contextlib
 import functools
 import gc
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
@@ -91,6 +91,11 @@ def _stop_on_failure(step: Callable[..., None]) -> Callable[..., None]:
     return run
 
 
+def _story_rule(**strategies: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Declare a Hypothesis rule whose failure ends the simulation."""
+    return lambda step: rule(**strategies)(_stop_on_failure(step))
+
+
 class Story(RuleBasedStateMachine):
     """A simulated cluster with three workers. The same calls always have the same result.
 
@@ -144,21 +149,19 @@ class Story(RuleBasedStateMachine):
         self._is_running = True
         self._run_while(lambda: ["there is no leader"] if cluster.leader is None else [])
 
-    @rule(
+    @_story_rule(
         worker=WORKERS,
         keys=st.sampled_from(("a", "a", "b", "a b")),
         mode=st.sampled_from(("exclusive", "exclusive", "shared")),
         wait=st.sampled_from((0, 5, 5)),
     )
-    @_stop_on_failure
     def acquire(self, worker: str, keys: str, mode: str = "exclusive", wait: int = 0) -> None:
         """Let a worker request a lock on the space-separated keys, and wait for it for up to `wait` seconds."""
         self._find_worker(worker).acquire(tuple(keys.split()), mode, wait * 1000)
         self._advance()
 
     @precondition(lambda self: any(each.hold_count for each in self._workers.values()))
-    @rule(worker=st.sampled_from(("holder", "holder", *WORKER_NAMES)))
-    @_stop_on_failure
+    @_story_rule(worker=st.sampled_from(("holder", "holder", *WORKER_NAMES)))
     def release(self, worker: str) -> None:
         """Let a worker release its locks."""
         for process in self._find_workers(worker):
@@ -167,8 +170,7 @@ class Story(RuleBasedStateMachine):
                 self._advance()
 
     @precondition(lambda self: any(each.fences for each in self._workers.values()))
-    @rule()
-    @_stop_on_failure
+    @_story_rule()
     def write(self) -> None:
         """Let every worker write to the ledger with its last fences, even if it has lost or released their locks."""
         for process in self._workers.values():
@@ -176,8 +178,7 @@ class Story(RuleBasedStateMachine):
                 process.write()
                 self._advance()
 
-    @rule(worker=WORKERS)
-    @_stop_on_failure
+    @_story_rule(worker=WORKERS)
     def watch(self, worker: str) -> None:
         """Let a worker watch all keys. From the first watch on, events and answers are also due during a fault."""
         if (process := self._find_worker(worker)).events is not None:
@@ -188,8 +189,7 @@ class Story(RuleBasedStateMachine):
             self._progress.start()
         self._advance()
 
-    @rule(worker=WORKERS, order=st.integers(1, 2))
-    @_stop_on_failure
+    @_story_rule(worker=WORKERS, order=st.integers(1, 2))
     def pay(self, worker: str, order: int) -> None:
         """Deliver an order to a worker's `payment` handler. A repeated number is a duplicate message."""
         if order not in self._orders:
@@ -202,8 +202,7 @@ class Story(RuleBasedStateMachine):
         return bool(self._workers) and self._unhealed + paused < FAULTS_MAX
 
     @precondition(_has_room_for_a_fault)
-    @rule(who=TARGETS, drop=st.sampled_from(("all", "incoming", "outgoing")))
-    @_stop_on_failure
+    @_story_rule(who=TARGETS, drop=st.sampled_from(("all", "incoming", "outgoing")))
     def partition(self, who: str, drop: str = "all") -> None:
         """Cut nodes or a worker's process off from the other nodes until `heal`. Between nodes, `drop` may select one direction."""
         cluster = self.cluster
@@ -218,8 +217,7 @@ class Story(RuleBasedStateMachine):
         self._advance()
 
     @precondition(_has_room_for_a_fault)
-    @rule(who=TARGETS, power_cut=st.booleans())
-    @_stop_on_failure
+    @_story_rule(who=TARGETS, power_cut=st.booleans())
     def crash(self, who: str, power_cut: bool = False) -> None:
         """Kill nodes until `heal`, or a worker until its next step. A power cut also loses some of a node's unsynced writes."""
         for worker in self._find_workers(who):
@@ -234,8 +232,7 @@ class Story(RuleBasedStateMachine):
         self._advance()
 
     @precondition(_has_room_for_a_fault)
-    @rule(who=TARGETS, seconds=SECONDS)
-    @_stop_on_failure
+    @_story_rule(who=TARGETS, seconds=SECONDS)
     def pause(self, who: str, seconds: float) -> None:
         """Freeze nodes or a worker for `seconds`, while the story goes on."""
         for worker in self._find_workers(who):
@@ -245,8 +242,7 @@ class Story(RuleBasedStateMachine):
         self._advance()
 
     @precondition(lambda self: self._unhealed > 0)
-    @rule()
-    @_stop_on_failure
+    @_story_rule()
     def heal(self) -> None:
         """End all partitions, and restart the crashed nodes."""
         if self._unhealed:
@@ -255,8 +251,7 @@ class Story(RuleBasedStateMachine):
             self._advance()
 
     @precondition(lambda self: bool(self._workers))
-    @rule(seconds=SECONDS)
-    @_stop_on_failure
+    @_story_rule(seconds=SECONDS)
     def wait(self, seconds: float) -> None:
         """Let time pass."""
         self._advance(seconds)

@@ -10,10 +10,8 @@ import functools
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-import hypothesis
-from hypothesis.stateful import run_state_machine_as_test
-
 from holdfast_jepsen.history.violations import kind_of
+from holdfast_jepsen.kernels.machine import BATCH_EXAMPLES, run_batch
 from holdfast_jepsen.sim.shrink import remove_chunks
 from holdfast_jepsen.stories.machine import Story
 
@@ -22,8 +20,6 @@ if TYPE_CHECKING:
 
     from holdfast_jepsen.sim.options import RunOptions
 
-BATCH_EXAMPLES: Final = 10
-"""The number of stories for each seed of Hypothesis. After ten, it mostly varies earlier ones, which reaches fewer states."""
 STEPS_MAX: Final = 30
 
 
@@ -40,24 +36,15 @@ def find_failure(
 ) -> Failure | None:
     """Run `examples` stories, and return the first that fails. `say` receives lines of progress."""
     for done in range(0, examples, BATCH_EXAMPLES):
-        options = hypothesis.settings(
-            max_examples=min(BATCH_EXAMPLES, examples - done),
-            stateful_step_count=STEPS_MAX,
-            database=None,
-            deadline=None,
-            phases=(hypothesis.Phase.generate,),
-            report_multiple_bugs=False,
-            suppress_health_check=list(hypothesis.HealthCheck),
-        )
-        create = hypothesis.seed(f"{seed}.{done}")(lambda: Story(mutant))
+        count = min(BATCH_EXAMPLES, examples - done)
         try:
-            run_state_machine_as_test(create, settings=options)  # type: ignore[arg-type]  # any factory works
+            run_batch(lambda: Story(mutant), f"{seed}.{done}", count, STEPS_MAX, shrinks=False)
         except Exception as error:
             notes = getattr(error, "__notes__", ())
             if lines := tuple(each for each in notes if each.startswith("state")):
                 return Failure(lines, error)
             raise
-        say(f"{done + options.max_examples} of {examples} stories have passed")
+        say(f"{done + count} of {examples} stories have passed")
     return None
 
 
