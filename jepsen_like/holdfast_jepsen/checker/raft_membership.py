@@ -75,17 +75,13 @@ class MembershipChecker:
         self.committed.append(decode_members_entry(index, command))
 
     def on_proposal(
-        self,
-        leader: str,
-        journal: Any,
-        *,
-        commit_index: int,
-        term: int,
-        log_matches_up_to: Callable[[str, int], bool],
-        is_down: Callable[[str], bool],
+        self, leader: str, journal: Any, commit_index: int, stored: dict[str, int], down: set[str]
     ) -> None:
-        """Check the membership change that `leader` has just appended as the last entry of `journal`, and report violations."""
-        command, index, _ = journal[-1]
+        """Check the membership change that `leader` has just appended as the last entry of `journal`, and report violations.
+
+        `stored` has the last index on each node's disk, and `down` the nodes that all peers know to be down.
+        """
+        command, index, term = journal[-1]
         after = decode_members_entry(index, command)
         rest = journal[:-1]
         before = self.voters_in_log(rest)
@@ -101,7 +97,7 @@ class MembershipChecker:
             self._violated(f"{what}, and has no vote in it itself")
         joined = max((i for i, _ in self.entries if i < index), default=0)
         for name in sorted(after.voters - before):
-            if not log_matches_up_to(name, joined):
+            if stored[name] < joined:
                 self._violated(f"{what}, and {name} gets a vote before it has caught up")
-        if 2 * sum(map(is_down, after.voters)) >= len(after.voters) and before - after.voters:
+        if 2 * len(after.voters & down) >= len(after.voters) and before - after.voters:
             self._violated(f"{what}, and no majority of {sorted(after.voters)} is there")

@@ -88,11 +88,11 @@ def disk_with(*terms: int) -> Any:
 def test_durability_check_does_not_count_a_longer_log_with_a_conflicting_entry_as_a_copy() -> None:
     seen = watch()
     seen.servers = {"n1": disk_with(1, 2), "n2": disk_with(1, 1, 3), "n3": disk_with(1)}
-    seen._check_durable_majority(6, 2)
+    seen._check_durable_majority(6, 2, frozenset(NAMES))
     assert seen.violations == ["entry 6 of term 2 was committed with 1 copies on disk"]
     seen = watch()
     seen.servers = {"n1": disk_with(1, 2), "n2": disk_with(1, 2, 3), "n3": disk_with(1)}
-    seen._check_durable_majority(6, 2)
+    seen._check_durable_majority(6, 2, frozenset(NAMES))
     assert seen.violations == []
 
 
@@ -108,10 +108,10 @@ def test_durability_check_counts_copies_on_a_lost_disk_until_the_leader_accepts_
     seen.servers = {"n1": disk_with(1, 2), "n2": disk_with(), "n3": disk_with(1)}
     seen._nodes["n2"].durable = _DurableLog(5, (1, 2))
     seen.on_disk_lost("n2")
-    seen._check_durable_majority(6, 2)
+    seen._check_durable_majority(6, 2, frozenset(NAMES))
     assert seen.violations == []
     seen.on_append("n1", 7, 2, ENTRY_ADMIT + bytes(16) + b"n2", 2)
-    seen._check_durable_majority(6, 2)
+    seen._check_durable_majority(6, 2, frozenset(NAMES))
     assert seen.violations == ["entry 6 of term 2 was committed with 1 copies on disk"]
 
 

@@ -106,7 +106,6 @@ class AvailabilityChecker:
         """When a member or a link last had a fault other than a hung disk."""
         self._slow_failover_at = -NEVER
         """When a fault last kept the cluster from its leader while most disks were slow, or were recovering from that."""
-        self._is_over = False
 
     def start(self, *, ties_clients: bool = False) -> None:
         """Start the periodic checks, and two clients that measure availability: one on the stream protocol, one on plain HTTP.
@@ -127,7 +126,6 @@ class AvailabilityChecker:
 
     def stop(self) -> None:
         """Stop the periodic checks, and kill the clients that measure availability."""
-        self._is_over = True
         while self._probes:
             self._probes.pop().client.crash()
 
@@ -180,7 +178,7 @@ class AvailabilityChecker:
     # The rules.
 
     def _poll(self) -> None:
-        if self._is_over:
+        if not self._probes:
             return
         self._world.after(POLL_INTERVAL, self._poll)
         self._record_conditions()
@@ -218,7 +216,7 @@ class AvailabilityChecker:
             return
         since = self._reaches_quorum_since(probe, healthy=True)
         calm = now - max(since, self._fault_at)
-        if calm > TRANSFER_WITHIN and leader is not None and self._is_slow(leader):
+        if calm > TRANSFER_WITHIN and leader and leader.sync_delay and self._is_working(leader):
             what = f"{leader.name} leads with syncs of {leader.sync_delay // MILLISECOND} ms"
             self._report(what, "healthy", since)
         follows_leader = probe.client.uses_stream and self._cluster.proxy is None
@@ -228,13 +226,9 @@ class AvailabilityChecker:
 
     def _report(self, what: str, quorum: str, since: int) -> None:
         """End the run with a violation."""
-        self._world.after(
-            0,
-            _raise,
-            AvailabilityViolation(
-                f"{what} at {self._world.now / SECOND:.1f} s, with a {quorum} quorum in reach since {since / SECOND:.1f} s"
-            ),
-        )
+        reach = f"with a {quorum} quorum in reach since {since / SECOND:.1f} s"
+        violation = AvailabilityViolation(f"{what} at {self._world.now / SECOND:.1f} s, {reach}")
+        self._world.after(0, _raise, violation)
 
     # The conditions.
 
@@ -271,9 +265,6 @@ class AvailabilityChecker:
             and server.sync_delay <= SLOW_SYNC_MAX
             and server.disk_hung_until <= self._world.now
         )
-
-    def _is_slow(self, server: Server) -> bool:
-        return server.sync_delay > 0 and self._is_working(server)
 
     def _is_reachable(self, node: str) -> bool:
         proxy = self._cluster.proxy

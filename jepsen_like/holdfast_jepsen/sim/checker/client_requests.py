@@ -140,9 +140,7 @@ class ClientRequestChecker:
         """Record that `node` has accepted an operation from the observed client for processing."""
         if (kind := LEASE_REQUESTS.get(type(operation))) is not None:
             self._admitted_at[node, operation.session, kind] = self._now()
-        if kind is ACQUIRE and (
-            call := self._acquires.get(operation.session, {}).get(operation.request_id)
-        ):
+        if kind is ACQUIRE and (call := self._find_acquire(operation)):
             call.arrivals[node] += 1
             self._check_arrivals(call, node)
 
@@ -190,17 +188,25 @@ class ClientRequestChecker:
         if is_abandoned and type(call.request) is ACQUIRE:
             self._abandoned_at[call.request.session, call.request.request_id] = self._now()
 
+    def _find_acquire(self, request: Any) -> _Call | None:
+        return self._acquires.get(request.session, {}).get(request.request_id)
+
+    def _find_context(self, request: Any) -> str:
+        if type(request) is ACQUIRE:
+            return (request.context or "").partition(" ")[0]
+        return self._contexts.get(getattr(request, "token", 0), "")
+
     def _find_call(self, request: Any) -> _Call | None:
+        context = self._find_context(request)
         if type(request) is ACQUIRE and request.request_id is not None:
             acquires = self._acquires.setdefault(request.session, {})
             for number in [each for each in acquires if each <= (request.settled or 0)]:
                 if (settled := acquires.pop(number)).is_in_doubt:
                     self._report(f"{settled} was settled while its outcome was unknown")
             if request.request_id not in acquires:
-                context = request.context.partition(" ")[0] if request.context else ""
                 acquires[request.request_id] = self._latest_calls[context] = _Call(request)
             return acquires[request.request_id]
-        if type(request) is COMPLETE and (context := self._contexts.get(request.token, "")):
+        if type(request) is COMPLETE and context:
             call = self._latest_calls.get(context)
             if call is None or type(call.request) is not COMPLETE:
                 call = self._latest_calls[context] = _Call(request)
@@ -225,7 +231,7 @@ class ClientRequestChecker:
             if not call.is_decided and outcome.body.get("token") in self._released_tokens:
                 self._report(f"the forced release of {call} was acknowledged before its grant came")
         if type(request) is CANCEL:
-            call = self._acquires.get(request.session, {}).get(request.request_id)
+            call = self._find_acquire(request)
         if call is not None and sent.may_have_applied and outcome.code != Code.UNKNOWN_OUTCOME:
             call.is_decided = True
         grants_lease = outcome.code is None and type(request) in LEASE_REQUESTS.values()
@@ -239,7 +245,7 @@ class ClientRequestChecker:
         known = self._justified_deadlines.get(session, -math.inf)
         self._justified_deadlines[session] = max(known, admitted_at + remaining)
         if type(request) is ACQUIRE:
-            self._contexts[response.body["token"]] = (request.context or "").partition(" ")[0]
+            self._contexts[response.body["token"]] = self._find_context(request)
         else:
             latest = max(admitted_at, self._renewals.get(session, (admitted_at,))[0])
             self._renewals[session] = latest, self._now()
@@ -264,10 +270,8 @@ class ClientRequestChecker:
                 self._report(f"the renewal of session {session} began {late:.2f} s late")
 
     def _check_cancellations(self, request: Any, leases: dict[str, Lease]) -> None:
-        if type(request) is CANCEL and request.request_id in self._acquires.get(
-            request.session, {}
-        ):
-            self._acquires[request.session][request.request_id].is_cancelled = True
+        if type(request) is CANCEL and (call := self._find_acquire(request)):
+            call.is_cancelled = True
         for (session, number), since in list(self._abandoned_at.items()):
             if self._now() > since + TOLERANCE:
                 del self._abandoned_at[session, number]
@@ -285,9 +289,6 @@ class ClientRequestChecker:
             self._report(f"{call} was hedged after only {delay:.3f} s")
         is_fast = self._slow_response_at < previous.sent_at - SLOW_RESPONSE_MEMORY
         is_due = len(call.tries) == 1 and not call.request.wait_ms and is_fast
-        if (
-            is_due
-            and delay > self.hedge_delay_max + TOLERANCE
-            and self._ran_since(previous.sent_at)
-        ):
+        is_late = is_due and delay > self.hedge_delay_max + TOLERANCE
+        if is_late and self._ran_since(previous.sent_at):
             self._report(f"{call} was not hedged for {delay:.2f} s")

@@ -10,14 +10,14 @@ Breaking one of these rules only rarely loses an entry or deposes a leader, so c
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.raft.core.messages import Append, PreVote, TimeoutNow, Vote, VoteRequest
 
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.kernel import Kernel
     from holdfast_coordinator.raft.core.messages import Message
-    from holdfast_jepsen.sim.node.server import Server
+    from holdfast_coordinator.raft.storage.journal import Journal
     from holdfast_jepsen.sim.nodes import Nodes
 
 UNSTORED_COMMITS_LEVEL: Final = 10
@@ -29,6 +29,7 @@ class ElectionChecker:
     def __init__(self, cluster: Nodes) -> None:
         self._cluster = cluster
         self._report = cluster.invariants.report_violation
+        self._find_voters = cluster.invariants.configurations.voters_in_log
         self._pre_voters: dict[tuple[str, int], set[str]] = {}
         """The nodes that granted a pre-vote, by candidate and term."""
         self._transfers: set[tuple[str, int]] = set()
@@ -39,38 +40,40 @@ class ElectionChecker:
         """Start observing the messages that nodes send."""
         self._cluster.invariants.on_message = self._check_message
 
-    def _check_message(self, server: Server, kernel: Kernel, peer: str, message: Message) -> None:
+    def _check_message(
+        self, name: str, kernel: Kernel, log: Journal, peer: str, message: Message
+    ) -> None:
         match message:
             case Append():
-                self._check_announced_commit(server, peer, message)
+                self._check_announced_commit(name, log, peer, message)
             case PreVote():
-                self._pre_voters.setdefault((peer, message.term), set()).add(server.name)
+                self._pre_voters.setdefault((peer, message.term), set()).add(name)
             case TimeoutNow():
                 self._transfers.add((peer, message.term + 1))
                 if kernel.is_leader and kernel.term == message.term:
-                    self._check_transfer(server, kernel, peer)
+                    self._check_transfer(name, kernel, log, peer)
             case VoteRequest():
-                self._requests[server.name, message.term] = message
+                self._requests[name, message.term] = message
                 if _is_undecided(kernel, message.term):
-                    self._check_candidate(server, message)
+                    self._check_candidate(name, log, message)
             case Vote() if _is_undecided(kernel, message.term):
-                self._check_vote(server, peer, message.term)
+                self._check_vote(name, log, peer, message.term)
 
-    def _check_announced_commit(self, leader: Any, peer: str, append: Append) -> None:
+    def _check_announced_commit(self, leader: str, log: Journal, peer: str, append: Append) -> None:
         receiver = self._cluster.gateway.servers[peer]
         is_old = receiver.level and receiver.levels.highest < UNSTORED_COMMITS_LEVEL
         stored = append.commit_index - (0 if is_old else append.unstored_commits)
-        if stored > leader.engine.journal.durable_index:
-            self._report(f"{leader.name} lets {peer} take entry {stored} for stored on its disk")
+        if stored > log.durable_index:
+            self._report(f"{leader} lets {peer} take entry {stored} for stored on its disk")
 
-    def _check_transfer(self, leader: Server, kernel: Kernel, target: str) -> None:
-        if target not in self._find_voters(leader):
-            self._report(f"{leader.name} transfers leadership to {target}, which is no voter")
+    def _check_transfer(self, leader: str, kernel: Kernel, log: Journal, target: str) -> None:
+        if target not in self._find_voters(log):
+            self._report(f"{leader} transfers leadership to {target}, which is no voter")
         elif kernel.match_index[target] < kernel.last_index:
-            self._report(f"{leader.name} transfers leadership to {target}, which lacks entries")
+            self._report(f"{leader} transfers leadership to {target}, which lacks entries")
 
-    def _check_candidate(self, server: Server, request: VoteRequest) -> None:
-        name, term, voters = server.name, request.term, self._find_voters(server)
+    def _check_candidate(self, name: str, log: Journal, request: VoteRequest) -> None:
+        term, voters = request.term, self._find_voters(log)
         supporters = {name, *self._pre_voters.get((name, term), ())}
         if name not in voters:
             self._report(f"{name} stands in term {term}, although it is no voter")
@@ -80,21 +83,13 @@ class ElectionChecker:
         elif 2 * len(supporters & voters) <= len(voters):
             self._report(f"{name} stands in term {term} without the pre-votes of a quorum")
 
-    def _check_vote(self, server: Server, candidate: str, term: int) -> None:
-        assert server.engine is not None
-        assert server.engine.journal is not None
-        _, last_index, last_term = server.engine.journal[-1]
+    def _check_vote(self, name: str, log: Journal, candidate: str, term: int) -> None:
+        _, last_index, last_term = log[-1]
         request = self._requests.get((candidate, term))
         if request is None:
-            self._report(
-                f"{server.name} voted for {candidate}, which does not stand in term {term}"
-            )
+            self._report(f"{name} voted for {candidate}, which does not stand in term {term}")
         elif (request.last_term, request.last_index) < (last_term, last_index):
-            self._report(f"{server.name} voted for the older log of {candidate} in term {term}")
-
-    def _find_voters(self, server: Server) -> frozenset[str]:
-        assert server.engine is not None
-        return self._cluster.invariants.configurations.voters_in_log(server.engine.journal)
+            self._report(f"{name} voted for the older log of {candidate} in term {term}")
 
 
 def _is_undecided(kernel: Kernel, term: int) -> bool:

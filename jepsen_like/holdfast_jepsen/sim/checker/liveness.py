@@ -77,20 +77,14 @@ class LivenessChecker:
             return
         kernels = {each.name: each.engine.kernel for each in majority if each.engine is not None}
         leaders = {name: it for name, it in kernels.items() if it and it.has_own_term_commit}
-        if not leaders and any(
-            each.transfer_requested_at > since for each in self._cluster.servers
-        ):
-            return  # a leadership transfer is in progress
-        if not leaders:
+        if leaders:
+            name, kernel = max(leaders.items(), key=lambda each: each[1].term)
+            self._check_commit_progress(name, kernel.last_index, kernel.commit_index)
+        elif not any(each.transfer_requested_at > since for each in self._cluster.servers):
             names = ", ".join(kernels)
             self._cluster.invariants.report_violation(
                 f"{names} are a majority, and well, and have had no leader that serves for {PROGRESS_TIMEOUT / SECOND:.0f} s"
             )
-            return
-        leader = max(leaders, key=lambda name: leaders[name].term)
-        self._check_commit_progress(
-            leader, leaders[leader].last_index, leaders[leader].commit_index
-        )
 
     def _check_commit_progress(self, leader: str, last: int, commit: int) -> None:
         """Check that the leader commits the entries in its log within `PROGRESS_TIMEOUT`."""

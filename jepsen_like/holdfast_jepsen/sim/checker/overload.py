@@ -137,7 +137,7 @@ class OverloadChecker(ClientRequestChecker):
         if (context := self._find_context(request)) not in self._calls:
             self._report(f"acquire {request.request_id} was sent after its call had ended")
         self._unsent.pop(context, None)
-        if request.wait_ms or request.request_id in self._acquires.get(request.session, ()):
+        if request.wait_ms or self._find_acquire(request):
             return
         for token, overtakers in self._overtakers.items():
             overtakers.add(request.request_id)
@@ -163,8 +163,3 @@ class OverloadChecker(ClientRequestChecker):
             self._report(
                 f"{len(requests)} requests are in flight, and {len(waiting)} wait in {seated} seats"
             )
-
-    def _find_context(self, request: Any) -> str:
-        if type(request) is ACQUIRE:
-            return (request.context or "").partition(" ")[0]
-        return self._contexts.get(getattr(request, "token", 0), "")

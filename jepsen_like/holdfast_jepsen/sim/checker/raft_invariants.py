@@ -64,12 +64,14 @@ class _DurableLog:
     terms: Sequence[int] = ()
     snapshot: int = 0
 
+    @property
+    def last_index(self) -> int:
+        return max(self.snapshot, self.first + len(self.terms) - 1)
+
     def has(self, index: int, term: int) -> bool:
         """Return whether this log has the entry with this index and term, or a snapshot that covers the index."""
-        place = index - self.first
-        return index <= self.snapshot or (
-            0 <= place < len(self.terms) and self.terms[place] == term
-        )
+        is_in_log = self.first <= index <= self.last_index
+        return index <= self.snapshot or (is_in_log and self.terms[index - self.first] == term)
 
 
 @dataclass(slots=True)
@@ -86,7 +88,7 @@ class _NodeRecord:
     promised_term: int = 0
     """The highest term that the node has sent in a message."""
     acknowledged: tuple[int, int] = (0, 0)
-    """The (index, term) of the newest entry that the node has acknowledged as durable."""
+    """The (term, index) of the newest entry that the node has acknowledged as durable."""
     was_leader_in: int = -1
     counts_in: int = -1
     """The term to which `matches` belongs."""
@@ -134,8 +136,8 @@ class RaftInvariants:
         """Called with a node that has lost the leadership, and the time at which it became leader."""
         self.on_elected: Callable[[Any], None] = lambda server: None
         """Called with a node that has just become leader."""
-        self.on_message: Callable[[Any, Any, str, Any], None] | None = None
-        """Called with a node, its kernel, a peer and each message that the node sends to that peer."""
+        self.on_message: Callable[[str, Kernel, Journal, str, Any], None] | None = None
+        """Called with a node's name, kernel and journal, a peer, and each message that the node sends to that peer."""
         self.on_proposed: Callable[[Any, int, int], None] = lambda server, index, term: None
         """Called when a leader appends an entry for the lock table."""
         self.on_first_applied: Callable[[Any, int], None] = lambda server, index: None
@@ -182,7 +184,7 @@ class RaftInvariants:
                 f"{server.name} voted for {vote} in term {journal.getCurrentTerm()} and, after a "
                 f"start, knows of {journal.getVotedForNodeId()}"
             )
-        index, term = known.acknowledged
+        term, index = known.acknowledged
         if (journal[-1][2], kernel.last_index) < (term, index):
             self.report_violation(
                 f"{server.name} acknowledged entry {index} and started with {kernel.last_index}"
@@ -247,23 +249,13 @@ class RaftInvariants:
             return
         kernel = engine.kernel
         if kernel.is_leader and kernel.term == term:
-            self.configurations.on_proposal(
-                name,
-                engine.journal,
-                commit_index=kernel.commit_index,
-                term=term,
-                log_matches_up_to=self._has_durable_index,
-                is_down=self._is_down,
-            )
+            stored = {each: self._find_durable_log(each, 0).last_index for each in self.servers}
+            down = set(filter(self._is_down, self.servers))
+            self.configurations.on_proposal(name, engine.journal, kernel.commit_index, stored, down)
 
     def _find_durable_log(self, name: str, first: int) -> _DurableLog:
         engine = self.servers[name].engine
         return self._nodes[name].durable if engine is None else _read_durable_log(engine, first)
-
-    def _has_durable_index(self, name: str, index: int) -> bool:
-        """Return whether a node's durable log or snapshot reaches `index`, whatever the term of that entry."""
-        log = self._find_durable_log(name, index)
-        return index <= log.snapshot or index < log.first + len(log.terms)
 
     def _is_down(self, name: str) -> bool:
         """Return whether a node has been down long enough for all its peers to have noticed."""
@@ -296,12 +288,11 @@ class RaftInvariants:
         known = self._nodes[server.name]
         for message in messages:
             if self.on_message is not None:
-                self.on_message(server, engine.kernel, peer, message)
+                self.on_message(server.name, engine.kernel, engine.journal, peer, message)
             kind = type(message)
             if kind not in TERM_BINDING_MESSAGES:
                 continue
-            if message.term > known.promised_term:
-                known.promised_term = message.term
+            known.promised_term = max(known.promised_term, message.term)
             stored_term, stored_vote = engine.journal.files.vote
             if message.term > stored_term or (
                 kind in (Vote, VoteRequest) and (stored_term, stored_vote) == (message.term, None)
@@ -325,9 +316,7 @@ class RaftInvariants:
             )
         elif index >= journal[0][1]:
             known = self._nodes[server.name]
-            term = shield.term_at(journal, index)
-            if (term, index) > known.acknowledged[::-1]:
-                known.acknowledged = index, term
+            known.acknowledged = max(known.acknowledged, (shield.term_at(journal, index), index))
 
     def _on_vote(self, node: str, term: int, candidate: str) -> None:
         before = self.votes.setdefault((node, term), candidate)
@@ -450,15 +439,13 @@ class RaftInvariants:
             voters = self._nodes[name].voters or self.configurations.voters_in_log(journal)
             self._check_durable_majority(last, shield.term_at(journal, last), voters)
 
-    def _check_durable_majority(
-        self, index: int, term: int, voters: frozenset[str] = frozenset()
-    ) -> None:
+    def _check_durable_majority(self, index: int, term: int, voters: frozenset[str]) -> None:
         """Check that a committed entry is durable on a majority of the voters. A lost disk counts until its node is readmitted.
 
         A node may acknowledge the entry and lose its disk before the leader receives the acknowledgement. Counting that copy is
         safe, because the node does not vote until it is readmitted, and from then on the old disk no longer counts.
         """
-        count, voters = 0, voters or self.configurations.voters
+        count = 0
         for name in sorted(voters):
             log, lost = self._find_durable_log(name, index), self._nodes[name].lost
             count += log.has(index, term) or lost.has(index, term)
