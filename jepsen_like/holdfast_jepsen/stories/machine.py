@@ -93,7 +93,8 @@ def _stop_on_failure(step: Callable[..., None]) -> Callable[..., None]:
 
 def _story_rule(**strategies: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Declare a Hypothesis rule whose failure ends the simulation."""
-    return lambda step: rule(**strategies)(_stop_on_failure(step))
+    declare: Any = rule(**strategies)
+    return lambda step: declare(_stop_on_failure(step))
 
 
 class Story(RuleBasedStateMachine):
