@@ -48,6 +48,11 @@ class MembershipChecker:
         """Return whether no membership change was appended beyond the highest committed index, so that none is pending."""
         return all(index <= highest_committed for index, _ in self.entries)
 
+    def list_voter_sets(self, highest_committed: int) -> list[frozenset[str]]:
+        """Return the voters of the last committed configuration, and those of each pending one."""
+        pending = (each for each in self.entries.values() if each.index > highest_committed)
+        return [self.voters, *(each.voters for each in pending)]
+
     def voters_in_log(self, journal: Any) -> frozenset[str]:
         """Return the voters of the latest configuration in a node's log, whether or not it is committed."""
         if not self.entries:

@@ -10,12 +10,10 @@ from __future__ import annotations
 
 import contextlib
 from functools import partial
-from itertools import combinations
 from typing import TYPE_CHECKING, Any, cast
 
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast_coordinator.raft.errors import AdminRefused
-from holdfast_coordinator.raft.membership.configuration import is_majority
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.checker.liveness import STABLE_PERIOD, LivenessChecker
 from holdfast_jepsen.sim.cluster import Cluster
@@ -210,33 +208,9 @@ class ChangingCluster(Cluster):
 
 
 class MembershipLivenessChecker(LivenessChecker):
-    """The liveness checker for a cluster with membership changes, where a quorum must satisfy every pending configuration."""
+    """The liveness checker for a cluster with membership changes, which may cost a leader its leadership."""
 
     _cluster: ChangingCluster
-
-    def find_healthy_majority(self, period: int) -> list[Server]:
-        """Return the largest healthy, connected set of nodes that is a majority in the committed and all pending configurations."""
-        cluster = self._cluster
-        since = cluster.world.now - period * self._pace
-        healthy = [each for each in cluster.servers if each.is_healthy_since(since)]
-        configurations = cluster.invariants.configurations
-        pending = [
-            each.voters
-            for (index, _), each in configurations.entries.items()
-            if index > cluster.invariants.highest_committed
-        ]
-        for size in range(len(healthy), 0, -1):
-            for subset in combinations(healthy, size):
-                names = [each.name for each in subset]
-                decides = all(
-                    is_majority(names, voters) for voters in (configurations.voters, *pending)
-                )
-                if decides and all(
-                    cluster.network.is_healthy_since(*pair, since)
-                    for pair in combinations(names, 2)
-                ):
-                    return list(subset)
-        return []
 
     def on_deposed(self, server: Server, led_since: int) -> None:
         """Check that `server` did not lose the leadership without cause, unless a membership change is pending or recent."""

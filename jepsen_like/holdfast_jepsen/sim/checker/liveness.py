@@ -50,14 +50,18 @@ class LivenessChecker:
     def find_healthy_majority(self, period: int) -> list[Server]:
         """Return the largest set of nodes that have been healthy and fully connected for `period`.
 
-        The list is empty if no such set is a majority. `period` is in nanoseconds, before time scaling (`sim.pace`).
+        The list is empty if no such set is a majority of the committed and of each pending configuration. `period` is in
+        nanoseconds, before time scaling (`sim.pace`).
         """
-        world, network = self._cluster.world, self._cluster.network
-        since = world.now - period * self._pace
+        network, invariants = self._cluster.network, self._cluster.invariants
+        since = self._cluster.world.now - period * self._pace
         healthy = [each for each in self._cluster.servers if each.is_healthy_since(since)]
-        for size in range(len(healthy), len(self._cluster.servers) // 2, -1):
+        voter_sets = invariants.configurations.list_voter_sets(invariants.highest_committed)
+        for size in range(len(healthy), 0, -1):
             for subset in combinations(healthy, size):
                 names = [each.name for each in subset]
+                if any(2 * len(voters.intersection(names)) <= len(voters) for voters in voter_sets):
+                    continue
                 if all(network.is_healthy_since(*pair, since) for pair in combinations(names, 2)):
                     return list(subset)
         return []
