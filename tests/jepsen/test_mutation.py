@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 import subprocess
+import threading
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -18,10 +18,10 @@ from holdfast_jepsen.cli import mutants as command
 from holdfast_jepsen.command import main
 from holdfast_jepsen.mutation import child_process, detectors, targets
 from holdfast_jepsen.mutation.campaign import Campaign
-from holdfast_jepsen.mutation.forks import ForkPool
+from holdfast_jepsen.mutation.child_process import MutatedModuleLoader, Task, run_task, run_tasks
 from holdfast_jepsen.mutation.operators import compiles, find_mutations
+from holdfast_jepsen.mutation.reach import RECORDER_GLOBAL, ReachRecorder, instrument
 from holdfast_jepsen.mutation.results import SEEDS, TESTS, DetectorResult, MutantResult, ResultLog
-from holdfast_jepsen.mutation.switches import SWITCHES_GLOBAL, Switches, instrument
 
 LIMITS = "client/holdfast/table/limits/definitions.py"
 FORKS = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
@@ -104,6 +104,7 @@ def test_every_mutation_changes_the_source_and_over_90_percent_compile() -> None
 
 
 SOURCE = """
+FIRST = 1
 def f(a, b, into):
     "What it does."
     if a < b:
@@ -113,74 +114,50 @@ def f(a, b, into):
 """
 
 
-def f_with(switches: Switches, *wanted: str) -> tuple[Any, dict[str, int]]:
-    """Return the function of `SOURCE` instrumented with the wanted mutants, and the number of each mutant."""
-    offered = {each.before_and_after(SOURCE)[1]: each for each in find_mutations("a.py", SOURCE)}
-    changes = {number: offered[after] for number, after in enumerate(wanted, 1)}
-    used = {9: re.compile(r"\bFIRST\b")}
-    tree, placed = instrument(SOURCE, changes, used)
-    assert placed == set(changes)
-    known: dict[str, Any] = {SWITCHES_GLOBAL: switches, "FIRST": 1}
-    exec(compile(tree, "a.py", "exec"), known)  # noqa: S102 - what the test is about
-    return known["f"], {after: number for number, after in enumerate(wanted, 1)}
-
-
 def test_mutant_counts_as_reached_only_once_execution_could_differ_from_the_original() -> None:
     """In mutation testing, a code change counts as reached only once it could have altered the program's behaviour.
 
     A changed comparison is reached when its result differs, a changed statement when it runs, and a changed constant when
     it is used.
     """
-    switches, met = Switches(), []
-    switches.on_reached = lambda number: met.append(number) is not None
-    f, numbers = f_with(switches, "if (a <= b):", "pass", "into.sort() into.append(a)")
-    switches.unreached = {1, 2, 3, 9}
-    f(0, 5, [])
-    assert sorted(met) == [numbers["pass"], numbers["into.sort() into.append(a)"], 9]
-    assert f(5, 5, []) == 1
-    assert met[-1] == numbers["if (a <= b):"]
-
-
-def test_only_activated_mutant_changes_behavior() -> None:
-    switches = Switches()
-    f, _ = f_with(switches, "if (a >= b):", "into.sort() into.append(a)")
-    found = {}
-    for switches.active in (0, 1, 2):
-        found[switches.active] = [5, 4]
-        f(1, 2, found[switches.active])
-    assert found == {0: [1, 4, 5], 1: [5, 4], 2: [4, 5, 1]}
+    offered = {each.before_and_after(SOURCE)[1]: each for each in find_mutations("a.py", SOURCE)}
+    wanted = "FIRST = (2)", "if (a <= b):", "pass", "into.sort() into.append(a)"
+    tree = instrument("a.py", SOURCE, dict(enumerate(offered[each] for each in wanted)))
+    assert tree is not None
+    recorder = ReachRecorder()
+    known: dict[str, Any] = {RECORDER_GLOBAL: recorder}
+    exec(compile(tree, "a.py", "exec"), known)  # noqa: S102 - what the test is about
+    assert recorder.reached == {0}
+    for a, expected in ((6, {0}), (5, {0, 1}), (4, {0, 2, 3})):
+        recorder.reached.clear()
+        assert known["f"](a, 5, []) == 1
+        assert recorder.reached == expected
 
 
 @pytest.mark.slow
-def test_code_instrumented_for_mutation_gives_the_same_trace_when_no_mutant_is_active() -> None:
+def test_code_instrumented_for_mutation_gives_the_same_trace() -> None:
     sources = targets.read_sources()
     chosen = dict(command._sample(command._list_candidates(sources, "", None), sources, 60, 1))
-    trial = Campaign(chosen, sources, ResultLog(Path("nowhere"), ""), print)
-    assert len(trial._switchable) > 50
-    program = trial._program
-    [changed], [as_ever] = (
-        list(child_process.run_in_child(traces, changed=each)) for each in (program, ())
-    )
-    assert changed == as_ever
+    program = Campaign(chosen, sources, ResultLog(Path("nowhere"), ""))._instrumented
+    assert len(program) > 30
+    [as_ever], _ = run_task(Task(traces))
+    assert run_task(Task(traces, changed=program)) == ([as_ever], "")
 
 
-def traces(say: Callable[[str], None]) -> None:
+def traces(say: Callable[[str], None]) -> str:
     """Report the trace hash of a short simulated run. This function runs in the child process."""
     from holdfast_jepsen.sim.run import run
 
     say(run(10, fault_seconds=2).trace_hash)
+    return ""
 
 
-def what_it_sees(say: Callable[[int], None]) -> None:
+def what_it_sees(say: Callable[[int], None]) -> str:
     """Report the value of `INCARNATION_BITS`. This function runs in the child process."""
     from holdfast.table.limits import definitions
 
     say(definitions.INCARNATION_BITS)
-
-
-def breaks(say: Callable[[int], None]) -> None:
-    del say
-    raise OSError("no")
+    return ""
 
 
 @pytest.mark.slow
@@ -189,11 +166,8 @@ def test_mutant_is_isolated_in_child_process() -> None:
     source = targets.read_sources()[LIMITS]
     text = source.replace("INCARNATION_BITS: Final = 40", "INCARNATION_BITS: Final = 39")
     assert text != source
-    changed = child_process.MutatedModuleLoader(
-        targets.module_of(LIMITS), str(targets.ROOT / LIMITS), text
-    )
-    assert list(child_process.run_in_child(what_it_sees, changed=[changed])) == [39]
-    assert list(child_process.run_in_child(what_it_sees)) == [40]
+    assert run_task(Task(what_it_sees, changed=[MutatedModuleLoader(LIMITS, text)])) == ([39], "")
+    assert run_task(Task(what_it_sees)) == ([40], "")
 
 
 @pytest.mark.slow
@@ -211,32 +185,29 @@ def test_unit_tests_in_the_child_process_import_the_mutated_module_and_fail() ->
     source = targets.read_sources()[path]
     text = source.replace("heappush(self.items, item)", "raise OSError", 1)
     assert text != source
-    changed = child_process.MutatedModuleLoader(
-        targets.module_of(path), str(targets.ROOT / path), text
-    )
-    asked = [str(targets.ROOT / test)], [name]
-    assert list(
-        child_process.run_in_child(
-            detectors.run_tests_on_imported_mutant, *asked, changed=[changed]
-        )
-    ) == [name]
+    task = Task(detectors.try_tests, ({name: 1.0},), [MutatedModuleLoader(path, text)])
+    assert run_task(task) == ([name], "it fails")
 
 
 @FORKS
-def test_crashing_mutant_reports_its_exception() -> None:
-    assert list(child_process.run_in_child(breaks)) == ["it breaks: OSError('no')"]
+def test_child_that_ends_without_a_result_reports_its_messages_and_how_it_ended(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def work(say: Callable[[str], None], end: Callable[[], str]) -> str:
+        say("begun")
+        return end()
 
-
-@FORKS
-def test_fork_that_ends_without_a_result_reports_how_it_ended() -> None:
-    forks = ForkPool(1)
-    if forks.fork(1, 60):
-        os.kill(os.getpid(), signal.SIGKILL)
-    if forks.fork(2, 60):
-        os._exit(3)
-    killed, exited = forks.finish().values()
-    assert killed.startswith("its process died of signal 9 (")
-    assert exited == "its process exited with status 3"
+    monkeypatch.setattr(child_process, "POLL_SECONDS", 0.01)
+    monkeypatch.setattr(child_process, "IDLE_SECONDS_MAX", 0.05)
+    ends = {
+        "it breaks: OSError('no')": Mock(side_effect=OSError("no")),
+        "its process died of signal 9 (": lambda: signal.raise_signal(signal.SIGKILL),
+        "its process exited with status 3": lambda: os._exit(3),
+        "it waits without end": lambda: threading.Event().wait(60),
+    }
+    tasks = {how: Task(work, (end,), may_idle="waits" not in how) for how, end in ends.items()}
+    results = {how: (said, failure[: len(how)]) for how, said, failure in run_tasks(tasks, 2)}
+    assert results == {how: (["begun"], how) for how in ends}
     assert "CPU time limit" in child_process.describe_death(-signal.SIGXCPU)
 
 
@@ -245,7 +216,8 @@ def test_fork_that_ends_without_a_result_reports_how_it_ended() -> None:
 def test_simulation_detects_a_harmful_mutant_and_passes_an_equivalent_mutant(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(detectors, "sort_seeds_by_cost", lambda _: [1])  # a short run
+    simulate = detectors._simulate
+    monkeypatch.setattr(detectors, "_simulate", lambda _: simulate("1"))  # a short run
     wanted = {
         "if occupant is not None and (can_share_or_recover_key(occupant, terms)):": "client/holdfast/table/table.py",
         "_checkpoints_of(checkpoints, keys) if True else (),": "client/holdfast/table/table.py",
@@ -258,9 +230,9 @@ def test_simulation_detects_a_harmful_mutant_and_passes_an_equivalent_mutant(
         )
         mutants[after] = change
     book = ResultLog(tmp_path, "now")
-    Campaign(mutants, targets.read_sources(), book, print).run_seeds(1, 1, is_thorough=False)
+    Campaign(mutants, targets.read_sources(), book).run_seeds(1)
     grants_twice, harmless = (book.results_for(name)[SEEDS] for name in mutants)
-    assert grants_twice.found.startswith("seed 1: invalid")
+    assert grants_twice.found.startswith("seed 0: invalid")
     assert harmless == DetectorResult("", 1, 1)
 
 
@@ -292,7 +264,7 @@ def test_each_listed_equivalent_is_exactly_one_mutant_and_has_a_reason() -> None
 
 def test_every_file_that_the_mutation_targets_name_exists() -> None:
     named = {
-        *targets.FILES,
+        *(each.partition("*")[0] for patterns in targets.AREAS.values() for each in patterns),
         *targets.EXCLUDED_FILES,
         *targets.NOT_SIMULATED_FILES,
         *targets.SEVERITY,
@@ -317,7 +289,6 @@ def rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         monkeypatch.delenv(name)  # in a hook, they would name the real repository
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", os.devnull)
     monkeypatch.setattr(targets, "ROOT", tmp_path)
-    monkeypatch.setattr(targets, "FILES", ())
     monkeypatch.setattr(command, "RESULTS_DIRECTORY", tmp_path / ".mutants")
     (tmp_path / "tests").mkdir()
     path = tmp_path / targets.TABLE / "rule.py"
@@ -381,20 +352,33 @@ def test_interrupted_campaign_does_not_pass_and_counts_equivalent_mutants_apart(
 
 @pytest.mark.slow
 @FORKS
-def test_test_file_that_dies_or_cannot_be_imported_is_reported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_test_that_dies_fails_unmutated_or_cannot_be_imported_is_reported_and_kills_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def measure(source: str) -> list[Any]:
-        (tmp_path / "test_bad.py").write_text(source, encoding="utf-8")
-        return list(child_process.run_in_child(detectors.run_quick_tests, Switches(), [], {}))
-
-    (tmp_path / "test_good.py").write_text("def test(): pass", encoding="utf-8")
-    monkeypatch.setattr(
-        detectors, "PYTEST_OPTIONS", (*detectors.PYTEST_OPTIONS, f"--rootdir={tmp_path}")
-    )
+    path, source = "client/sample_rule.py", "def f():\n    return 1\n"
+    header = "import os\nfrom sample_rule import f\ndef test(): "
+    files = {
+        "sample_rule.py": source,
+        "test_bad.py": header + "os._exit(3)",
+        "test_flaky.py": header + "f(); os.mkdir(__file__ + '.ran')",
+        "test_good.py": header + "assert f() > 0",
+    }
+    for name, text in files.items():
+        (tmp_path / name).write_text(text, encoding="utf-8")
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.setattr(targets, "ROOT", tmp_path)
+    monkeypatch.setattr(detectors, "PYTEST_OPTIONS", (f"--rootdir={tmp_path}",))
     monkeypatch.setattr(detectors, "TEST_PATHS", (tmp_path,))
-    monkeypatch.setattr(detectors, "SLOW_TEST_FILES", ("test_bad.py", "test_good.py"))
-    warning, reach = measure("import os\ndef test(): os._exit(3)")
-    assert str(warning).endswith("test_bad.py: its process exited with status 3")
-    assert list(reach) == ["test_good.py::test"]
-    assert measure("raise OSError") == ["it breaks: RuntimeError('test_bad.py (its import)')"]
+    monkeypatch.setattr(detectors, "SLOW_TEST_FILES", tuple(files))
+    mutants = {each.text: each for each in find_mutations(path, source)}
+    book = ResultLog(tmp_path, "now")
+    Campaign(mutants, {path: source}, book).run_tests()
+    found = {name: book.results_for(name)[TESTS].found for name in mutants}
+    assert found == {"(0)": "test_good.py::test: it fails", "(2)": ""}
+    output = capsys.readouterr().out
+    assert "test_bad.py: its process exited with status 3" in output
+    assert "not using test_flaky.py::test" in output
+
+    (tmp_path / "test_bad.py").write_text("raise OSError", encoding="utf-8")
+    with pytest.raises(RuntimeError, match=r"test_bad\.py cannot be imported"):
+        Campaign(mutants, {path: source}, ResultLog(tmp_path, "later")).run_tests()

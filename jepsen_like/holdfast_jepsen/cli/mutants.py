@@ -8,7 +8,6 @@ from __future__ import annotations
 import hashlib
 import sys
 import tomllib
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast_jepsen.mutation import targets
@@ -35,9 +34,7 @@ def add_to(commands: Any) -> None:
     parser.add_argument("--count", type=int, default=60, help="how many mutants (default: 60)")
     parser.add_argument("--sample", type=int, default=1, help="the seed of the choice (default: 1)")
     parser.add_argument("--seeds", type=int, default=60, help="simulator seeds for each mutant")
-    parser.add_argument(
-        "--jobs", type=int, default=1, help="mutants simulated at once (default: 1)"
-    )
+    parser.add_argument("--jobs", type=int, default=1, help="mutants tried at once (default: 1)")
     parser.add_argument(
         "--thorough",
         action="store_true",
@@ -75,12 +72,11 @@ def run(options: argparse.Namespace) -> int:
     book = ResultLog(RESULTS_DIRECTORY, targets.hash_sources())
     book.read()
     if not options.list:
-        trial = Campaign(wanted, sources, book, partial(print, flush=True))
+        trial = Campaign(wanted, sources, book, at_once=options.jobs, is_thorough=options.thorough)
         try:
-            few = min(options.seeds, FIRST_SEEDS)
-            trial.run_seeds(few, options.jobs, is_thorough=options.thorough)
-            trial.run_tests(is_thorough=options.thorough)
-            trial.run_seeds(options.seeds, options.jobs, is_thorough=options.thorough)
+            trial.run_seeds(min(options.seeds, FIRST_SEEDS))
+            trial.run_tests()
+            trial.run_seeds(options.seeds)
         except KeyboardInterrupt:
             print("stopped; the same command goes on from here")
     results = [_build_result(name, change, sources, book) for name, change in chosen.items()]

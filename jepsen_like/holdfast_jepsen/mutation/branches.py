@@ -11,27 +11,13 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from holdfast_jepsen.mutation import child_process, targets
+from holdfast_jepsen.mutation.operators import is_docstring
 from holdfast_jepsen.sim.reach import SEEDS_PER_ROUND
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Callable, Iterable, Iterator
 
-AREAS: Final = {
-    "table": ("client/holdfast/table/**/*.py",),
-    "raft": ("coordinator/holdfast_coordinator/raft/**/*.py",),
-    "node": ("coordinator/holdfast_coordinator/node/**/*.py",),
-    "admission": (
-        *(f"client/holdfast/connection/{name}.py" for name in ("admission", "gate", "silence")),
-        *(f"client/holdfast/locking/{name}.py" for name in ("acquiring", "waiter")),
-    ),
-    "once": tuple(
-        f"client/holdfast/once/{name}.py"
-        for name in ("flow", "commits", "reconcile", "passes", "due_keys", "undecided")
-    ),
-    "payment": ("client/holdfast/payments/flow.py", "client/holdfast/payments/progress.py"),
-}
-"""The code that decides, as patterns of paths."""
 REACHED_GLOBAL: Final = "_reached_"
 FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
 BLOCKS: Final = (ast.If, ast.For, ast.AsyncFor, ast.While, ast.ExceptHandler, ast.match_case)
@@ -68,11 +54,10 @@ def run(options: argparse.Namespace) -> int:
     seeds = range(options.start, options.start + options.seeds)
     reached: dict[str, set[int]] = {}
     seconds: dict[str, float] = {}
-    asked = flags, seeds
-    for message in child_process.run_in_child(_simulate, *asked, changed=changed, is_limited=False):
-        if isinstance(message, str):
-            raise SystemExit(f"holdfast-jepsen: cannot measure the branches: {message}")
-        scenario, cpu_seconds, numbers = message
+    runs, failure = child_process.run_task(child_process.Task(_simulate, (flags, seeds), changed))
+    if failure:
+        raise SystemExit(f"holdfast-jepsen: cannot measure the branches: {failure}")
+    for scenario, cpu_seconds, numbers in runs:
         reached.setdefault(scenario, set()).update(numbers)
         seconds[scenario] = seconds.get(scenario, 0.0) + cpu_seconds
     print("\n".join(format_report(branches, reached, seconds)))
@@ -108,16 +93,12 @@ def _instrument_files(
     only: str, branches: list[Branch], flags: bytearray
 ) -> Iterator[child_process.MutatedModuleLoader]:
     """Yield a loader for each measured file, and extend `branches` and `flags` with the file's branches."""
-    skipped = {*targets.NOT_SIMULATED_FILES, *targets.EXCLUDED_FILES}
-    for area, patterns in AREAS.items():
-        for file in sorted(file for each in patterns for file in targets.ROOT.glob(each)):
-            path = str(file.relative_to(targets.ROOT))
-            if only in path and path not in skipped:
-                tree = instrument(area, path, file.read_text(encoding="utf-8"), branches)
+    for area in targets.AREAS:
+        for path, source in targets.read_sources([area]).items():
+            if only in path and path not in targets.NOT_SIMULATED_FILES:
+                tree = instrument(area, path, source, branches)
                 flags.extend(bytes(len(branches) - len(flags)))
-                yield child_process.MutatedModuleLoader(
-                    targets.module_of(path), str(file), tree, {REACHED_GLOBAL: flags}
-                )
+                yield child_process.MutatedModuleLoader(path, tree, {REACHED_GLOBAL: flags})
 
 
 def instrument(area: str, path: str, source: str, branches: list[Branch]) -> ast.Module:
@@ -130,11 +111,11 @@ def instrument(area: str, path: str, source: str, branches: list[Branch]) -> ast
         for statement in body:
             visit(statement, number)
         marker = ast.increment_lineno(ast.parse(f"{REACHED_GLOBAL}[{number}] = 1"), line - 1)
-        body.insert(1 if body and _is_constant(body[0]) else 0, marker.body[0])
+        body.insert(1 if body and is_docstring(body[0]) else 0, marker.body[0])
 
     def visit(node: ast.AST, parent: int | None) -> None:
         if isinstance(node, FUNCTIONS):
-            if not all(map(_is_constant, node.body)):  # a protocol's methods never run
+            if not all(map(is_docstring, node.body)):  # a protocol's methods never run
                 mark(node.body, node.lineno, parent)
         elif isinstance(node, BLOCKS) and parent is not None:
             line = (node.pattern if isinstance(node, ast.match_case) else node).lineno
@@ -149,18 +130,14 @@ def instrument(area: str, path: str, source: str, branches: list[Branch]) -> ast
     return tree
 
 
-def _is_constant(statement: ast.stmt) -> bool:
-    """Return whether a statement is a docstring or `...`."""
-    return isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
-
-
-def _simulate(say: Callable[[object], None], flags: bytearray, seeds: Iterable[int]) -> None:
+def _simulate(say: Callable[[object], None], flags: bytearray, seeds: Iterable[int]) -> str:
     from holdfast_jepsen.sim.run import run_many  # the child must import the instrumented product
 
     at_import = bytes(flags)
     for result in run_many(seeds):
         if result.verdict == "invalid":
-            say(f"seed {result.seed} is invalid: {result.reasons[0]}")
+            return f"seed {result.seed} is invalid: {result.reasons[0]}"
         numbers = {number for number, flag in enumerate(flags) if flag}
         say((result.scenario or "(random seeds)", result.cpu_seconds, numbers))
         flags[:] = at_import
+    return ""

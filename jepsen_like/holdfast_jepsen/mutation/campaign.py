@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections import defaultdict
-from typing import TYPE_CHECKING, Any
+import math
+from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.mutation import child_process, detectors, switches, targets
+from holdfast_jepsen.mutation import detectors
+from holdfast_jepsen.mutation.child_process import MutatedModuleLoader, Task, run_task, run_tasks
+from holdfast_jepsen.mutation.reach import RECORDER_GLOBAL, ReachRecorder, instrument
 from holdfast_jepsen.mutation.results import SEEDS, TESTS, DetectorResult, ResultLog
 
 if TYPE_CHECKING:
@@ -15,166 +17,146 @@ if TYPE_CHECKING:
 
     from holdfast_jepsen.mutation.operators import Mutation
 
+TEST_BUDGET_SECONDS: Final = 5.0
+"""The usual CPU time of all tests for one mutant. A mutant of import-time code has no budget, because its reach is a guess."""
+
 
 class Campaign:
-    """A mutation testing campaign, which runs the quick tests and simulator seeds against mutants and records the results."""
+    """A mutation testing campaign, which runs the quick tests and simulator seeds against mutants and records the results.
+
+    Up to `at_once` processes work at a time. With `is_thorough`, each detector also tries the mutants that the other has killed.
+    """
 
     def __init__(
         self,
         mutants: Mapping[str, Mutation],
         sources: Mapping[str, str],
         book: ResultLog,
-        say: Callable[[str], None],
+        *,
+        at_once: int = 1,
+        is_thorough: bool = False,
     ) -> None:
-        self._names = dict(enumerate(mutants, 1))
-        self._changes = {number: mutants[name] for number, name in self._names.items()}
-        self._sources = sources
-        self._results = book
-        self._say = say
-        self._switches = switches.Switches()
-        self._switchable: set[int] = set()
-        """The mutants that can be switched on at run time. The others need a fresh import."""
-        self._program = list(self._programs())
-        child_process.preload_dependencies()
+        self._names = list(mutants)
+        self._changes = dict(enumerate(mutants.values()))
+        self._sources, self._results = sources, book
+        self._at_once, self._is_thorough = at_once, is_thorough
+        self._recorder = ReachRecorder()
+        self._instrumented = [
+            MutatedModuleLoader(path, tree, {RECORDER_GLOBAL: self._recorder})
+            for path, source in sources.items()
+            if (tree := instrument(path, source, self._changes))
+        ]
+        digest = hashlib.blake2b(repr(self._names).encode(), digest_size=8).hexdigest()
+        self._reach_path = book.directory / f"reach-{book.source_hash}-{digest}.json"
+        self._reach: dict[str, detectors.Reach] = {TESTS: {}, SEEDS: {}}
+        if self._reach_path.exists():
+            self._reach = json.loads(self._reach_path.read_bytes())
 
-    def _programs(self) -> Any:
-        used = switches.import_time_name_patterns(self._changes.items())
-        by_path: dict[str, dict[int, Mutation]] = defaultdict(dict)
-        for number, each in self._changes.items():
-            by_path[each.path][number] = each
-        for path, text in self._sources.items():
-            words = {number: word for number, word in used.items() if word.search(text)}
-            if path in by_path or words:
-                tree, placed = switches.instrument(text, by_path[path], words)
-                self._switchable |= placed
-                yield child_process.MutatedModuleLoader(
-                    targets.module_of(path),
-                    str(targets.ROOT / path),
-                    tree,
-                    {switches.SWITCHES_GLOBAL: self._switches},
-                )
+    def run_seeds(self, count: int) -> None:
+        """Run those of the first `count` seeds against each pending mutant that it has not survived yet, the cheapest first."""
+        pending, tasks = self._find_pending(SEEDS, count), {}
+        if pending:
+            self._measure_seeds(count)
+        by_cost = sorted(self._reach[SEEDS].items(), key=lambda each: each[1])
+        for number, before in pending.items():
+            if seeds := {
+                seed: seconds
+                for seed, (seconds, met) in by_cost
+                if number in met and before.asked <= int(seed) < count
+            }:
+                tasks[number] = self._build_task(number, detectors.try_seeds, seeds)
+            else:
+                self._record(number, SEEDS, count, [], "")
+        for number, tried, failure in run_tasks(tasks, self._at_once):
+            self._record(number, SEEDS, count, tried, failure)
 
-    def _pending_mutants(self, detector: str, asked: int, is_thorough: bool) -> list[int]:
-        """Return the surviving mutants that `detector` (tests or seeds) has not tried, or tried with fewer than `asked` cases.
+    def run_tests(self) -> None:
+        """Run the quick tests against each pending mutant. A mutant that fails a flaky test stays pending for another round."""
+        reach = self._reach[TESTS]
+        if not reach and self._find_pending(TESTS, 0):
+            self._measure_tests()
+        while pending := self._find_pending(TESTS, 0):
+            chosen, tasks = {number: self._select_tests(number) for number in pending}, {}
+            for number, tests in chosen.items():
+                if tests:
+                    tasks[number] = self._build_task(number, detectors.try_tests, tests)
+                else:
+                    self._record(number, TESTS, len(reach), [], "")
+            for number, tried, failure in run_tasks(tasks, self._at_once):
+                tests = {name: chosen[number][name] for name in tried} or chosen[number]
+                if not failure or self._pass_unmutated(tests):
+                    self._record(number, TESTS, len(reach), tried, failure)
 
-        With `is_thorough`, a mutant that only the other detector has killed counts as surviving.
-        """
+    def _find_pending(self, detector: str, asked: int) -> dict[int, DetectorResult]:
+        """Return the result so far of each survivor that `detector` has not tried, or tried with fewer than `asked` cases."""
         self._results.read()
-        left = []
-        for number, name in self._names.items():
+        pending = {}
+        for number, name in enumerate(self._names):
             known = self._results.results_for(name)
             own = known.get(detector, DetectorResult())
-            is_found = any(each.found for each in known.values()) and not is_thorough
+            is_found = any(each.found for each in known.values()) and not self._is_thorough
             if not (own.found or is_found) and (detector not in known or own.asked < asked):
-                left.append(number)
-        return left
+                pending[number] = own
+        return pending
 
-    def _add(self, number: int, detector: str, found: str, asked: int, met: int) -> None:
-        name = self._names[number]
-        self._results.add(name, detector, DetectorResult(found, asked, met))
-        self._say(f"{detector}: {found[:100] or 'nothing finds'} | {name[:200]}")
+    def _measure_seeds(self, count: int) -> None:
+        tasks = {
+            seed: Task(detectors.measure_seed, (self._recorder, seed), self._instrumented)
+            for seed in map(str, range(count))
+            if seed not in self._reach[SEEDS]
+        }
+        for seed, entries, failure in run_tasks(tasks, self._at_once):
+            if failure:
+                raise RuntimeError(f"seed {seed} fails without a mutant: {failure}")
+            self._store_reach(SEEDS, dict(entries))
+            print(f"seed {seed} meets {len(self._reach[SEEDS][seed][1])} mutants", flush=True)
 
-    def run_tests(self, *, is_thorough: bool) -> None:
-        """Run the quick tests against each untested mutant. Unless `is_thorough`, skip those that the simulator killed."""
-        left = self._pending_mutants(TESTS, 0, is_thorough)
-        if not left:
-            return
-        digest = hashlib.blake2b(repr(self._names).encode(), digest_size=8).hexdigest()
-        path = self._results.directory / f"tests-{self._results.source_hash}-{digest}.json"
-        known: detectors.ReachByTest = (
-            json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
-        )
-        if not known:
-            self._say("running the quick tests once, to see which mutants they meet")
-        self._switches.unreached = set(self._names)
-        placed = [number for number in left if number in self._switchable]
-        asked = self._switches, placed, known
-        for message in child_process.run_in_child(
-            detectors.run_quick_tests, *asked, changed=self._program, is_limited=False
-        ):
-            if isinstance(message, str):
-                raise RuntimeError(f"cannot run the quick tests: {message}")  # noqa: TRY004 - the str is an error message
-            if isinstance(message, Warning):
-                self._say(str(message))
-            elif isinstance(message, dict):
-                known = message
-                path.parent.mkdir(exist_ok=True)
-                path.write_text(json.dumps(known), encoding="utf-8")
-            else:
-                number, failed, count = message
-                self._add(number, TESTS, failed, len(known), count)
-        for number in set(left) - self._switchable:
-            chosen = [name for name, (_, met) in known.items() if number in met]
-            chosen.sort(key=lambda name: known[name][0])
-            files = sorted({str(targets.ROOT / name.partition("::")[0]) for name in chosen})
-            failed = (
-                next(
-                    self._run_with_fresh_import(
-                        number, detectors.run_tests_on_imported_mutant, files, chosen
-                    ),
-                    "",
-                )
-                if chosen
-                else ""
-            )
-            self._add(number, TESTS, failed, len(known), len(chosen))
+    def _measure_tests(self) -> None:
+        print("running the quick tests once, to see which mutants they meet", flush=True)
+        arguments = self._recorder, self._at_once
+        task = Task(detectors.measure_tests, arguments, self._instrumented, may_idle=True)
+        files, failure = run_task(task)
+        if failure:
+            raise RuntimeError(f"cannot run the quick tests: {failure}")
+        for path, _, failure in files:
+            if failure:
+                print(f"not using the rest of {path}: {failure}", flush=True)
+        self._store_reach(TESTS, dict(each for _, entries, _ in files for each in entries))
 
-    def _run_with_fresh_import(self, number: int, work: Any, *arguments: Any) -> Any:
-        """Run `work` in a child process that imports the mutated source, and return an iterator over its messages."""
+    def _store_reach(self, detector: str, reach: detectors.Reach) -> None:
+        self._reach[detector].update(reach)
+        self._reach_path.parent.mkdir(exist_ok=True)
+        self._reach_path.write_text(json.dumps(self._reach), encoding="utf-8")
+
+    def _select_tests(self, number: int) -> dict[str, float]:
+        """Select tests that reach the mutant within the time budget, preferring cheap tests that reach few other mutants."""
+        chosen, left = {}, math.inf if self._changes[number].name else TEST_BUDGET_SECONDS
+        in_order = sorted(self._reach[TESTS].items(), key=lambda each: each[1][0] * len(each[1][1]))
+        for name, (seconds, met) in in_order:
+            if number in met and left > 0:
+                chosen[name] = seconds
+                left -= seconds
+        return chosen
+
+    def _pass_unmutated(self, tests: dict[str, float]) -> bool:
+        """Return whether the tests pass without a mutant. Stop using one that does not: it is flaky, or the machine is busy."""
+        tried, failure = run_task(Task(detectors.try_tests, (tests,)))
+        if failure and not tried:
+            raise RuntimeError(f"cannot run the quick tests: {failure}")
+        if failure:
+            print(f"not using {tried[-1]}: without a mutant, {failure}", flush=True)
+            self._reach[TESTS].pop(tried[-1], None)
+        return not failure
+
+    def _build_task(self, number: int, work: Callable[..., str], cases: dict[str, float]) -> Task:
         change = self._changes[number]
-        text = change.apply(self._sources[change.path])
-        path = str(targets.ROOT / change.path)
-        changed = [child_process.MutatedModuleLoader(targets.module_of(change.path), path, text)]
-        return child_process.run_in_child(work, *arguments, changed=changed)
+        loader = MutatedModuleLoader(change.path, change.apply(self._sources[change.path]))
+        return Task(work, (cases,), [loader])
 
-    def run_seeds(self, count: int, at_once: int, *, is_thorough: bool) -> None:
-        """Run `count` simulator seeds against the pending mutants, in up to `at_once` forks. An interrupted campaign resumes."""
-        left = self._pending_mutants(SEEDS, count, is_thorough)
-        seeds = detectors.sort_seeds_by_cost(range(count))
-        path = self._results.directory / f"seeds-{self._results.source_hash}.json"
-        known: dict[str, dict[str, int]] = (
-            json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
-        )
-        """For each seed, the mutants that survived it, and whether it reached each."""
-        placed = {number for number in left if number in self._switchable}
-        plan = []
-        for seed in seeds:
-            done = known.get(str(seed), {})
-            asked = [number for number in placed if self._names[number] not in done]
-            if asked:
-                plan.append((seed, asked))
-        work = child_process.run_in_child(
-            detectors.simulate,
-            self._switches,
-            plan,
-            at_once,
-            changed=self._program,
-            is_limited=False,
-        )
-        for message in work if plan else ():
-            if isinstance(message, str):
-                raise RuntimeError(f"cannot simulate: {message}")  # noqa: TRY004 - the str is an error message
-            seed, results = message
-            for number in [each for each in results if results[each]]:
-                self._add(number, SEEDS, f"seed {seed}: {results[number]}", count, 1)
-                placed.discard(number)
-            done = known.setdefault(str(seed), {})
-            for number in dict(plan)[seed]:
-                if number in placed:
-                    done[self._names[number]] = int(number in results)
-            path.parent.mkdir(exist_ok=True)
-            path.write_text(json.dumps(known), encoding="utf-8")
-            self._say(f"seed {seed}: {len(results)} met, {len(placed)} left")
-        for number in placed:
-            met = sum(known[str(seed)].get(self._names[number], 0) for seed in seeds)
-            self._add(number, SEEDS, "", count, met)
-        for number in set(left) - self._switchable:
-            found, tried = "", 0
-            for message in self._run_with_fresh_import(
-                number, detectors.simulate_imported_mutant, seeds
-            ):
-                running = seeds[min(tried, count - 1)]
-                seed, violation = message if isinstance(message, tuple) else (running, message)
-                tried += 1
-                found = violation and f"seed {seed}: {violation}"
-            self._add(number, SEEDS, found, count, tried)
+    def _record(
+        self, number: int, detector: str, asked: int, tried: list[str], failure: str
+    ) -> None:
+        name, found = self._names[number], failure and ": ".join([*tried[-1:], failure])
+        before = self._results.results_for(name).get(detector, DetectorResult())
+        self._results.add(name, detector, DetectorResult(found, asked, before.met + len(tried)))
+        print(f"{detector}: {found[:100] or 'nothing finds'} | {name[:200]}", flush=True)

@@ -223,7 +223,7 @@ class _Finder(ast.NodeVisitor):
 
     def _statements(self, body: list[ast.stmt]) -> None:
         for number, statement in enumerate(body):
-            if _is_docstring(statement):
+            if is_docstring(statement):
                 continue
             if not self._depth:
                 self._name = _name_of(statement)
@@ -351,7 +351,8 @@ def _is_plain(value: ast.expr) -> bool:
     return all(isinstance(each, allowed) for each in ast.walk(value))
 
 
-def _is_docstring(statement: ast.stmt) -> bool:
+def is_docstring(statement: ast.stmt) -> bool:
+    """Return whether a statement is a docstring, or another bare constant such as `...`."""
     return isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
 
 

@@ -1,4 +1,4 @@
-"""The source files that mutation testing covers, and the severity of a bug in each.
+"""The source files that mutation testing and the branch report cover, and the severity of a bug in each.
 
 Severity 0 can lose or duplicate a grant, 1 can prevent a grant, and 2 affects only reporting or input validation.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import re
 import subprocess
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -17,21 +18,22 @@ CLIENT: Final = "client/holdfast"
 TABLE: Final = f"{CLIENT}/table"
 NODE: Final = "coordinator/holdfast_coordinator/node"
 RAFT: Final = "coordinator/holdfast_coordinator/raft"
-FOLDERS: Final = (TABLE, RAFT, NODE, f"{CLIENT}/sessions")
-FILES: Final = (
-    # The client's admission.
-    f"{CLIENT}/connection/admission.py",
-    f"{CLIENT}/connection/gate.py",
-    f"{CLIENT}/locking/waiter.py",
-    # The flows of `once` and `payment`, and the choice of the keys that `reconcile` looks up.
-    f"{CLIENT}/once/flow.py",
-    f"{CLIENT}/once/commits.py",
-    f"{CLIENT}/once/reconcile.py",
-    f"{CLIENT}/once/scheduler.py",
-    f"{CLIENT}/once/due_keys.py",
-    f"{CLIENT}/payments/flow.py",
-    f"{CLIENT}/payments/progress.py",
-)
+AREAS: Final = {
+    "table": (f"{TABLE}/**/*.py",),
+    "raft": (f"{RAFT}/**/*.py",),
+    "node": (f"{NODE}/**/*.py",),
+    "sessions": (f"{CLIENT}/sessions/**/*.py",),
+    "admission": (
+        *(f"{CLIENT}/connection/{name}.py" for name in ("admission", "gate", "silence")),
+        *(f"{CLIENT}/locking/{name}.py" for name in ("acquiring", "waiter")),
+    ),
+    "once": tuple(
+        f"{CLIENT}/once/{name}.py"
+        for name in ("flow", "commits", "reconcile", "scheduler", "passes", "due_keys", "undecided")
+    ),
+    "payment": (f"{CLIENT}/payments/flow.py", f"{CLIENT}/payments/progress.py"),
+}
+"""The code that decides, as patterns of paths."""
 EXCLUDED_FILES: Final = {
     f"{TABLE}/invariants.py": "only checks a table, in tests and in backups, and decides no outcome",
 }
@@ -70,12 +72,10 @@ SEVERITY: Final = {
 """The severity of a bug in each file. Unlisted files have the highest severity, 0."""
 
 
-def read_sources() -> dict[str, str]:
-    """Return the source text of every file to mutate, by its path relative to the repository root."""
-    paths = {
-        str(each.relative_to(ROOT)) for folder in FOLDERS for each in (ROOT / folder).rglob("*.py")
-    }
-    chosen = sorted((paths | set(FILES)) - set(EXCLUDED_FILES))
+def read_sources(areas: Iterable[str] = AREAS) -> dict[str, str]:
+    """Return the source text of every file of the areas, by its path relative to the repository root."""
+    files = (file for area in areas for pattern in AREAS[area] for file in ROOT.glob(pattern))
+    chosen = sorted({str(each.relative_to(ROOT)) for each in files} - set(EXCLUDED_FILES))
     return {path: (ROOT / path).read_text(encoding="utf-8") for path in chosen}
 
 
