@@ -76,12 +76,16 @@ def test_simulation_of_unmodified_pysyncobj_is_deterministic_and_undoes_its_monk
 
 @pytest.mark.slow
 def test_comparison_table_shows_the_first_failing_seed_and_the_command_to_replay_it(
-    bare: RunResult, shielded: RunResult
+    bare: RunResult,
+    shielded: RunResult,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
-    left, right = stock_comparison.EngineTally(), stock_comparison.EngineTally()
-    left.add(shielded)
-    right.add(bare)
-    row, command = stock_comparison.format_row("power", left, right, fault_seconds=3.0)
+    runs = iter([shielded, bare])
+    monkeypatch.setattr("holdfast_jepsen.sim.run.run_many", lambda *_, **__: [next(runs)])
+    monkeypatch.setattr(stock_comparison, "FAULT_SETS", ("power",))
+    assert main(["stock", "--seeds", "1", "--fault-seconds", "3"]) == 0
+    _, row, command, _ = capsys.readouterr().out.splitlines()
     assert row.split()[:6] == ["power", "1", "0", "1", f"{SEED}:", "key"]
     assert (
         command.strip()

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from holdfast_coordinator.raft.membership.configuration import Configuration
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
 from holdfast_coordinator.raft.snapshot import compaction
 from holdfast_jepsen.mutation.scoreboard.mutant import Edit, Mutant
 from holdfast_jepsen.nemesis.schedule import MEMBERSHIP_KINDS
-
-if TYPE_CHECKING:
-    pass
-
 
 _CHANGES: Final = 2 * MEMBERSHIP_KINDS
 """Each kind twice, so that about half of the faults of a run are membership changes."""

@@ -28,7 +28,6 @@ from holdfast_jepsen.workload.once import ONCE, WITH_OPERATOR
 
 _find_doubt = doubts.find_doubt_after_attempt
 _create_lookup = KeyLookup.__init__
-_mark = Session.mark
 _add_attempt_fields = repeats.add_attempt_fields  # type: ignore[attr-defined]
 
 
@@ -49,11 +48,6 @@ def _look_up_with(**changes: Any) -> Any:
     return lambda lookup, closed, calls, options: _create_lookup(
         lookup, closed, calls, replace(options, **changes)
     )
-
-
-async def _mark_unless_pending(session: Session, hold: Any, mark: Any, *details: Any) -> None:
-    if mark != "pending":
-        await _mark(session, hold, mark, *details)
 
 
 def _repeat_grant_without_period(state: Any, hold: Any, granted: Any) -> Any:

@@ -9,36 +9,18 @@ from __future__ import annotations
 
 import argparse
 import functools
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast_jepsen.exit_codes import EXIT_CODES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from holdfast_jepsen.sim.options import RunOptions
     from holdfast_jepsen.sim.run import RunResult
 
 FAULT_SETS: Final = ("none", "partition,slow,pause", "partition,kill", "partition,power", "")
 """The `--nemesis` values to compare, from no faults to those that each seed draws. The first three lose no disk writes."""
-
-
-@dataclass(slots=True)
-class EngineTally:
-    """The counts of all runs and of invalid runs for one engine under one set of faults."""
-
-    seeds: int = 0
-    invalid: int = 0
-    first: RunResult | None = None
-    """The result of the first invalid run."""
-
-    def add(self, outcome: RunResult) -> None:
-        """Count one run, and keep its result if it is the first invalid one."""
-        self.seeds += 1
-        if outcome.verdict == "invalid":
-            self.invalid += 1
-            self.first = self.first or outcome
 
 
 def add_to(commands: Any) -> argparse.ArgumentParser:
@@ -83,53 +65,41 @@ def run(options: argparse.Namespace) -> int:
     """
     from holdfast_jepsen.sim.run import run_many
 
+    def list_invalid_runs(nemesis: str, *, is_stock: bool) -> list[RunResult]:
+        outcomes = run_many(
+            range(options.start, options.start + options.seeds),
+            run_options=run_options_factory(nemesis, is_stock=is_stock),
+            fault_seconds=options.fault_seconds,
+            jobs=options.jobs,
+        )
+        return [each for each in outcomes if each.verdict == "invalid"]
+
     print(
         f"{'faults':28}{'seeds':>6}{'shield':>8}{'stock':>7}  first invalid seed without the shield"
     )
-    seeds = range(options.start, options.start + options.seeds)
     corrected_invalid = stock_invalid = 0
     for nemesis in FAULT_SETS:
-        sides = EngineTally(), EngineTally()
-        for is_stock, side in enumerate(sides):
-            run_options = run_options_factory(nemesis, is_stock=bool(is_stock))
-            for outcome in run_many(
-                seeds,
-                run_options=run_options,
-                fault_seconds=options.fault_seconds,
-                jobs=options.jobs,
-            ):
-                side.add(outcome)
-        corrected_invalid, stock_invalid = (
-            corrected_invalid + sides[0].invalid,
-            stock_invalid + sides[1].invalid,
-        )
-        print(
-            "\n".join(format_row(nemesis, *sides, fault_seconds=options.fault_seconds)), flush=True
-        )
+        corrected = list_invalid_runs(nemesis, is_stock=False)
+        stock = list_invalid_runs(nemesis, is_stock=True)
+        corrected_invalid += len(corrected)
+        stock_invalid += len(stock)
+        print("\n".join(format_row(nemesis, corrected, stock, options)), flush=True)
     verdict = "invalid" if corrected_invalid else "valid" if stock_invalid else "unknown"
     print(f"with the shield: {verdict}")
     return EXIT_CODES[verdict]
 
 
 def format_row(
-    nemesis: str, corrected: EngineTally, stock: EngineTally, *, fault_seconds: float
-) -> list[str]:
-    """Format the table row for one set of faults, followed by the command that replays each engine's first invalid run."""
-    why = (
-        ""
-        if stock.first is None
-        else f"{stock.first.seed}: {_clearest_violation(stock.first.reasons)}"
-    )
-    output = [
-        f"{nemesis or 'as drawn':28}{stock.seeds:6}{corrected.invalid:8}{stock.invalid:7}  {why}".rstrip()
-    ]
-    for side, is_stock in ((corrected, False), (stock, True)):
-        if side.first is not None:
-            again = replay_command(
-                side.first.seed, nemesis, is_stock=is_stock, fault_seconds=fault_seconds
+    nemesis: str, corrected: list[RunResult], stock: list[RunResult], options: argparse.Namespace
+) -> Iterator[str]:
+    """Yield the table row for each engine's invalid runs under one set of faults, and the commands that replay the first ones."""
+    why = f"  {stock[0].seed}: {_clearest_violation(stock[0].reasons)}" if stock else ""
+    yield f"{nemesis or 'as drawn':28}{options.seeds:6}{len(corrected):8}{len(stock):7}{why}"
+    for invalid, is_stock in ((corrected, False), (stock, True)):
+        if invalid:
+            yield "  " + replay_command(
+                invalid[0].seed, nemesis, is_stock=is_stock, fault_seconds=options.fault_seconds
             )
-            output.append(f"  {again}")
-    return output
 
 
 def _clearest_violation(reasons: Sequence[str]) -> str:

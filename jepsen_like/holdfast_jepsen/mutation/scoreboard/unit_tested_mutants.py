@@ -10,7 +10,7 @@ a TypeError does not count: it means that the mutant no longer fits the product.
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from holdfast.errors import NotAcquired
 from holdfast.lock import Lock
@@ -34,9 +34,6 @@ from holdfast_coordinator.raft.storage import recovery, segments
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_jepsen.mutation.scoreboard import store_mutants
 from holdfast_jepsen.mutation.scoreboard.mutant import Edit, Mutant
-
-if TYPE_CHECKING:
-    pass
 
 MUTANT_VARIABLE = "HOLDFAST_MUTANT"
 
