@@ -56,7 +56,8 @@ def instrument(path: str, source: str, mutants: Mapping[int, Mutation]) -> ast.M
     }
     if not own and not names:
         return None
-    return ast.fix_missing_locations(_Instrumenter(source, own, names).visit(ast.parse(source)))
+    tree: ast.Module = _Instrumenter(source, own, names).visit(ast.parse(source))
+    return ast.fix_missing_locations(tree)
 
 
 class _Instrumenter(ast.NodeTransformer):
