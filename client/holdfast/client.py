@@ -262,7 +262,7 @@ class AsyncClient(ClusterCalls):
     ) -> Lock[SharedGrant]:
         """Create a lock that holds one permit of a counting semaphore.
 
-        With several permits, the grant's `fence` is None. While the key is in use, a different limit raises `Refused` with
+        Even with one permit, the grant's `fence` is None. While the key is in use, a different limit raises `Refused` with
         code `conflict`.
 
         Args:
@@ -586,7 +586,7 @@ class AsyncClient(ClusterCalls):
         """Release a lock that `acquire_lock` acquired, from any task. This method never raises.
 
         A task or thread that itself called `acquire_lock` for the key releases only its own hold. A `finally` after a failed
-        acquire therefore cannot release another caller's lock.
+        acquire therefore cannot release another caller's lock, unless a thread pool runs the two calls on different threads.
 
         Args:
             key: The key or the grant.

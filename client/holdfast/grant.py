@@ -48,7 +48,7 @@ class Grant:
     token: int
     """The number of this grant, greater than that of every earlier grant in the cluster."""
     fences: Mapping[str, int]
-    """The fencing token of each key; empty for a semaphore with several permits."""
+    """The fencing token of each key; empty for a semaphore."""
     keys: tuple[str, ...]
     """The held keys, as the cluster reported them."""
     mode: str
@@ -160,7 +160,7 @@ class Grant:
         if key not in self.keys:
             raise KeyError(key)
         if key not in self.fences:
-            raise TypeError("a semaphore of several permits has no fence")
+            raise TypeError("a semaphore has no fence")
         return self.fences[key]
 
     def checkpoint_of(self, key: str) -> Checkpoint | None:

@@ -234,7 +234,7 @@ class LeaseKeeper:
 async def fail_over_and_back_off(requester: Requester, response: Response, ttl: float) -> None:
     """Switch endpoint and sleep after a temporary refusal, such as a rate limit or a credential rotation.
 
-    Another node may accept the request, because each node keeps its old access rules until it restarts.
+    Another node may accept the request, because each node keeps its old access rules until it reloads them.
     """
     requester.endpoints.fail_over_from(response.endpoint)
     await requester.clock.sleep_until(requester.clock.now() + ttl * RETRY_FRACTION)

@@ -218,7 +218,8 @@ export class Client {
    * pending rows. `reconcile` does not replace that, because a call that fails before its request leaves no record.
    *
    * @param key A template such as `payments/{payment}/collect`, which names properties of the arguments.
-   * @param send Sends the request, with the attempt's `idempotencyKey`. It runs only after `find` has returned null.
+   * @param send Sends the request, with the attempt's `idempotencyKey`. It runs only after `find` has returned null or,
+   *   for a resend, `UNKNOWN`.
    */
   payment<
     Args extends object,

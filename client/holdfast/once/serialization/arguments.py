@@ -74,7 +74,7 @@ class ArgumentKeeper:
         chosen = set(_choose_names(keep, self._parameters))
         chosen.update(*(each.plain_names for each in templates))
         self.names: tuple[str, ...] = tuple([each for each in self._parameters if each in chosen])
-        """The kept parameters, in the order of the signature. Those that stand in a key are always among them."""
+        """The kept parameters, in the order of the signature. They include each undotted placeholder of a key."""
         self.alternative: str = _LEAVE_OUT
         """The remedy that errors offer besides changing an argument."""
         self.infers_classes: bool = False
