@@ -1,4 +1,4 @@
-"""The servers that the benchmark starts: Holdfast, etcd and Redis, each with fsync on, new data and free loopback ports."""
+"""The servers that the benchmark starts: Holdfast, etcd and Redis, each with new data and free loopback ports."""
 
 from __future__ import annotations
 

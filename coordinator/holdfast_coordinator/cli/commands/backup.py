@@ -45,7 +45,7 @@ CONNECT_TIMEOUT_SECONDS: Final = 5.0
 READ_TIMEOUT_SECONDS: Final = 600.0
 """Socket read timeout while a backup is downloaded.
 
-The node first takes a low-priority snapshot, which can take minutes on a busy machine, and gives up after the same
+The node first takes a snapshot, which can take minutes on a busy machine, and gives up after the same
 time.
 """
 
