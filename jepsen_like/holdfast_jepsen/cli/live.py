@@ -77,7 +77,7 @@ def run(options: argparse.Namespace) -> int:
     from holdfast_coordinator.local_cluster import LocalClusterError
     from holdfast_jepsen.cli.output import print_verdict, say, write_files
     from holdfast_jepsen.live.net.network import Unavailable
-    from holdfast_jepsen.live.run import LiveOptions, run_blocking
+    from holdfast_jepsen.live.run import LiveOptions, LiveRun
     from holdfast_jepsen.report.run_summary import summarize_live_run
 
     seed = int.from_bytes(os.urandom(4), "little") if options.seed is None else options.seed
@@ -90,7 +90,7 @@ def run(options: argparse.Namespace) -> int:
         mutant=options.mutant, store=options.store,
     )  # fmt: skip
     try:
-        outcome = run_blocking(asked, say)
+        outcome = asyncio.run(LiveRun(asked, say).execute())
     except (Unavailable, LocalClusterError, ValueError) as error:
         print(f"holdfast-jepsen: {error}", file=sys.stderr)
         return EXIT_CODES["unknown"]
@@ -98,11 +98,11 @@ def run(options: argparse.Namespace) -> int:
         print("holdfast-jepsen: interrupted; everything that ran is ended", file=sys.stderr)
         return EXIT_CODES["unknown"]
     command = (
-        f"holdfast-jepsen live {outcome.subject.command_options} --seed {seed} --nemesis {nemesis} --time {options.time:g} "
+        f"holdfast-jepsen live {outcome.command_options} --seed {seed} --nemesis {nemesis} --time {options.time:g} "
         f"--workload {workload}"
     )
     command += f" --mutant {options.mutant}" if options.mutant else ""
-    summary = summarize_live_run(outcome, command)
+    summary = summarize_live_run(outcome, seed, command)
     write_files(summary, directory, {"faults.txt": "\n".join([*summary.faults, ""])})
     say(f"the logs of the processes are in {directory / 'cluster'}")
     return print_verdict(summary)

@@ -7,13 +7,14 @@ import contextlib
 import re
 import sys
 from dataclasses import replace
-from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM
+from signal import SIGCONT, SIGKILL, SIGTERM
 from typing import TYPE_CHECKING
 
 from holdfast.exits import SIGTERM_EXIT_STATUS
 from holdfast_jepsen.live.clock import draw_rate
 from holdfast_jepsen.live.cluster import die_with_parent_prefix
 from holdfast_jepsen.live.net.network import Unavailable
+from holdfast_jepsen.live.processes import poll
 from holdfast_jepsen.live.worker import ClientSpecification
 from holdfast_jepsen.rng import Rng
 
@@ -25,7 +26,6 @@ EXIT_TIMEOUT_SECONDS = 10.0
 """The time for a client to finish its history after SIGTERM. It is then killed, and its last records are missing."""
 FIRST_RESPONSE_TIMEOUT_SECONDS = 60.0
 """The time for all clients to get a first response. It allows for many interpreters starting at once on a small machine."""
-POLL_SECONDS = 0.1
 RESPONSE_PATTERN = re.compile(rb'"result": "(ok|held|done)"')
 
 
@@ -55,24 +55,19 @@ class ClientPool:
         """Start all client processes, and wait until each has had a response. Raise `Unavailable` on timeout."""
         for _ in range(self.count):
             self._slots.append(await self._spawn())
-        for _ in range(int(FIRST_RESPONSE_TIMEOUT_SECONDS / POLL_SECONDS)):
-            if all(RESPONSE_PATTERN.search(path.read_bytes()) for path in self._files):
-                return
-            await asyncio.sleep(POLL_SECONDS)
-        raise Unavailable(
-            f"not every client was answered within {FIRST_RESPONSE_TIMEOUT_SECONDS:g} s: see {self._log}"
-        )
+        if not await poll(self._has_all_responses, FIRST_RESPONSE_TIMEOUT_SECONDS):
+            raise Unavailable(
+                f"not every client was answered within {FIRST_RESPONSE_TIMEOUT_SECONDS:g} s: see {self._log}"
+            )
 
-    def pause(self, slot: int) -> int:
-        """Send SIGSTOP to the client in `slot`, and return its process id."""
+    def _has_all_responses(self) -> bool:
+        return all(RESPONSE_PATTERN.search(path.read_bytes()) for path in self._files)
+
+    def signal(self, slot: int, number: int) -> int:
+        """Send a signal to the client in `slot`, if its process still exists, and return its process id."""
         with contextlib.suppress(ProcessLookupError):
-            self._slots[slot].send_signal(SIGSTOP)
+            self._slots[slot].send_signal(number)
         return self._slots[slot].pid
-
-    def resume(self, slot: int) -> None:
-        """Send SIGCONT to the client in `slot`, if its process still exists."""
-        with contextlib.suppress(ProcessLookupError):
-            self._slots[slot].send_signal(SIGCONT)
 
     async def replace(self, slot: int) -> bool:
         """Kill the client in `slot` with SIGKILL and start a new one. Return False if the old one had already exited."""

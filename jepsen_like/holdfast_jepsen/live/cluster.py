@@ -23,8 +23,10 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from holdfast_jepsen.live.disks.slow_disk import SlowDisk
+    from holdfast_jepsen.live.disks.small_disk import SmallDisk
     from holdfast_jepsen.live.net.network import Network
 
+HTTP_TIMEOUT = aiohttp.ClientTimeout(total=2.0)
 CLUSTER = "jepsen-live"
 SECRET = "of a test cluster, and no secret"  # noqa: S105 - the addresses end with the run
 SETTINGS = """\
@@ -49,7 +51,12 @@ class LiveCluster(LocalCluster):
         self.overrides = dict.fromkeys(self.names, overrides)
         self.slow_disks: dict[str, SlowDisk] = {}
         """The controls of the nodes that start on a disk that can be slowed."""
+        self.small_disks: dict[str, SmallDisk] = {}
+        """The disks that can be filled, by node."""
         self._http = {name: network.client_address(name) for name in self.names}
+        self.urls = [self.url(name) for name in self.names]
+        for name in self.names:
+            (directory / f"{name}.yml").write_text(self._config_for(name))
 
     def _config_for(self, reader: str) -> str:
         addresses = self.network.addresses(reader)
@@ -61,25 +68,15 @@ class LiveCluster(LocalCluster):
         ]
         return "\n".join([*lines, SETTINGS])
 
-    async def _spawn(self, name: str, *options: str) -> None:
-        path = self.directory / f"{name}.yml"
-        path.write_text(self._config_for(name))
+    def build_command(self, name: str) -> tuple[str, ...]:
+        """Return the command line that starts a node in its network, on its disk and with its overrides."""
         module = ["holdfast"]
         if self.overrides[name] != NodeOverrides():
             module = ["holdfast_jepsen.live.node", self.overrides[name].to_json()]
-        command = ("-m", *module, "serve", "--node", name, "--config", str(path), *options)
-        with (self.directory / f"{name}.log").open("ab") as output:
-            self._processes[name] = await asyncio.create_subprocess_exec(
-                *die_with_parent_prefix(),
-                *self.network.command_prefix(name),
-                *(self.slow_disks[name].launcher if name in self.slow_disks else ()),
-                sys.executable,
-                *command,
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                start_new_session=True,
-            )
+        serve = ("serve", "--node", name, "--config", str(self.directory / f"{name}.yml"))
+        disk = self.slow_disks[name].launcher if name in self.slow_disks else ()
+        prefix = (*die_with_parent_prefix(), *self.network.command_prefix(name), *disk)
+        return (*prefix, sys.executable, "-m", *module, *serve)
 
     def is_running(self, name: str) -> bool:
         """Return whether the node's process is alive, even if it is paused."""
@@ -94,43 +91,34 @@ class LiveCluster(LocalCluster):
         del self._processes[name]
         return process.returncode
 
-    async def status(
-        self, name: str, http: aiohttp.ClientSession, **query: str
-    ) -> dict[str, Any] | None:
+    async def status(self, name: str, **query: str) -> Any:
         """Return the node's response to `GET /v1/cluster`, or None if the request fails."""
-        return await self.get(name, http, "/v1/cluster", **query)
+        return await self.get(name, "/v1/cluster", **query)
 
-    async def get(
-        self, name: str, http: aiohttp.ClientSession, path: str, **query: str
-    ) -> dict[str, Any] | None:
+    async def get(self, name: str, path: str, **query: str) -> Any:
         """Send a GET request to the node, and return the JSON body, or None unless the status is 200."""
-        try:
-            async with http.get(self.url(name) + path, params=query) as response:
-                body: dict[str, Any] = await response.json(content_type=None)
-                return body if response.status == 200 else None
-        except (aiohttp.ClientError, TimeoutError, OSError):
-            return None
+        return await _request("GET", self.url(name) + path, params=query)
 
-    async def post(
-        self, name: str, http: aiohttp.ClientSession, path: str, body: dict[str, Any] | None = None
-    ) -> bool:
+    async def post(self, name: str, path: str, body: dict[str, Any] | None = None) -> bool:
         """Send a POST request to the node, and return whether it responded with status 200."""
-        try:
-            async with http.post(self.url(name) + path, json=body) as response:
-                return response.status == 200
-        except (aiohttp.ClientError, TimeoutError, OSError):
-            return False
+        return await _request("POST", self.url(name) + path, json=body) is not None
 
-    async def leader(self, http: aiohttp.ClientSession) -> str | None:
-        """Ask all nodes who leads, and return the answer of the node with the highest term, or None if no node knows a leader."""
-        statuses = await asyncio.gather(
-            *(self.status(name, http) for name in self.names if self.is_running(name))
-        )
+    async def leader(self) -> str | None:
+        """Ask all nodes who leads, and return the answer of the node with the highest term, if that leader is running."""
+        statuses = await asyncio.gather(*map(self.status, filter(self.is_running, self.names)))
         known = [each for each in statuses if each is not None and each["leader"] is not None]
         if not known:
             return None
         leader: str = max(known, key=lambda each: each["term"])["leader"]
-        return leader
+        return leader if self.is_running(leader) else None
+
+
+async def _request(method: str, url: str, **options: Any) -> Any:
+    try:
+        async with aiohttp.request(method, url, timeout=HTTP_TIMEOUT, **options) as response:
+            return await response.json(content_type=None) if response.status == 200 else None
+    except (aiohttp.ClientError, TimeoutError, OSError):
+        return None
 
 
 def die_with_parent_prefix() -> tuple[str, ...]:

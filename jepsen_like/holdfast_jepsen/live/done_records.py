@@ -12,8 +12,6 @@ import holdfast
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
 
-    import aiohttp
-
     from holdfast_jepsen.live.cluster import LiveCluster
 
 PREFIX: Final = "done-records/"
@@ -61,11 +59,11 @@ class DoneRecords:
                 await grant.complete(result, retain=RETAIN_SECONDS)
                 self.results[key] = result
 
-    async def find_losses(self, cluster: LiveCluster, http: aiohttp.ClientSession) -> list[str]:
+    async def find_losses(self, cluster: LiveCluster) -> list[str]:
         """Return a message for each node whose own copy lacks an acknowledged record, or has another result for it."""
         found = []
         for name in cluster.names:
-            stored = await _read_results(cluster, http, name)
+            stored = await _read_results(cluster, name)
             if stored is None:
                 found.append(f"{name} does not list its done records")
             elif lost := [key for key, result in self.results.items() if stored.get(key) != result]:
@@ -73,13 +71,11 @@ class DoneRecords:
         return found
 
 
-async def _read_results(
-    cluster: LiveCluster, http: aiohttp.ClientSession, name: str
-) -> dict[str, str] | None:
+async def _read_results(cluster: LiveCluster, name: str) -> dict[str, str] | None:
     results: dict[str, str] = {}
     query, failures = {"prefix": PREFIX, "by": "done", "limit": str(PAGE_RECORDS)}, 0
     while failures < PAGE_ATTEMPTS:
-        if (page := await cluster.get(name, http, "/v1/closed", **query)) is None:
+        if (page := await cluster.get(name, "/v1/closed", **query)) is None:
             failures += 1
             continue
         results.update((each["key"], each["result"]) for each in page["closed"])

@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import contextlib
 from typing import TYPE_CHECKING
+from unittest import mock
 
 from holdfast_jepsen.live.disks.power import VolatileFile
 from holdfast_jepsen.mutation.scoreboard import mutants
 from holdfast_jepsen.nemesis import live_schedule
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable
 
 EARLY_RESPONSE_MUTANT = "answers-before-sync"
 """The mutant that responds before its journal is durable. Only power faults expose it."""
@@ -38,29 +39,18 @@ def is_available(name: str, kinds: Iterable[str]) -> bool:
     )
 
 
-def apply_mutant(name: str) -> contextlib.AbstractContextManager[None]:
+def apply_mutant(name: str) -> contextlib.AbstractContextManager[object]:
     """Return a context manager that applies the named mutant to the current node process."""
-    return (
-        _syncs_late()
-        if name == EARLY_RESPONSE_MUTANT
-        else mutants.BY_NAME[name].run_options().around()
-    )
-
-
-@contextlib.contextmanager
-def _syncs_late() -> Iterator[None]:
-    """Make each journal sync defer its last write to the next sync, so that the node responds before the write is durable."""
+    if name != EARLY_RESPONSE_MUTANT:
+        return mutants.BY_NAME[name].run_options().around()
     sync = VolatileFile.sync
 
-    def late(file: VolatileFile) -> None:
+    def sync_late(file: VolatileFile) -> None:
+        """Defer a journal's last write to the next sync, so that the node responds before the write is durable."""
         last = file.writes[-1:] if file.name.endswith(".segment") else []
         del file.writes[len(file.writes) - len(last) :]
         sync(file)
         for write in last:
             file.write(*write)
 
-    VolatileFile.sync = late  # type: ignore[method-assign,assignment]
-    try:
-        yield
-    finally:
-        VolatileFile.sync = sync  # type: ignore[method-assign]
+    return mock.patch.object(VolatileFile, "sync", sync_late)

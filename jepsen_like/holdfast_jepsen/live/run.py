@@ -19,16 +19,11 @@ import contextlib
 import shutil
 import signal
 import time
-from collections import Counter
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-import aiohttp
-
 from holdfast.stores.capabilities import SupportedOperations
 from holdfast_jepsen.checker import ledger as checker
-from holdfast_jepsen.checker.payments import Audit
-from holdfast_jepsen.history import History
 from holdfast_jepsen.live import dropped_tables, ledger, mutant, payments, stores
 from holdfast_jepsen.live import verdict as verdicts
 from holdfast_jepsen.live.client import LiveClient, PersistentHistory, RunClock, read_histories
@@ -46,7 +41,7 @@ from holdfast_jepsen.live.net.namespaces import NamespaceNetwork
 from holdfast_jepsen.live.net.network import Network, Unavailable
 from holdfast_jepsen.live.net.proxies import ProxyNetwork
 from holdfast_jepsen.live.node import NodeOverrides
-from holdfast_jepsen.live.verdict import DamageReport, FinalStateReport
+from holdfast_jepsen.live.verdict import LiveResult
 from holdfast_jepsen.live.worker import ClientSpecification, live_workload_parameters
 from holdfast_jepsen.nemesis import live_schedule as plan
 from holdfast_jepsen.rng import Rng
@@ -56,11 +51,10 @@ from holdfast_jepsen.workload.catalog import STORE_WORKLOADS
 from holdfast_jepsen.workload.once.backend import Backend
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
     from holdfast_jepsen.nemesis.schedule import Fault
-    from holdfast_jepsen.workload.parameters import WorkloadParameters
 
 QUIET_PHASE_SECONDS = (1.5, 5.0)
 """The bounds of the fault-free phases before and after the faults, which each last a fifth of the fault phase."""
@@ -68,7 +62,6 @@ FINAL_CHECK_TIMEOUT_SECONDS = 60.0
 """The time for all leases to expire and the nodes to grant every key. A cluster that needs longer has failed to recover."""
 FINAL_CHECK_TTL_MS = 5_000
 POLL_SECONDS = 0.2
-HTTP_TIMEOUT_SECONDS = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,44 +81,6 @@ class LiveOptions:
     """The kind or address of a store to test instead of a cluster (`live.stores`). `nodes`, `network` and `mutant` are ignored."""
 
 
-@dataclass(slots=True)
-class LiveResult:
-    """The verdict, history and faults of one live run."""
-
-    options: LiveOptions
-    subject: SystemUnderTest
-    verdict: verdicts.LiveVerdict
-    history: History
-    fired: Counter[str]
-    acts: list[tuple[Fault, int, str]]
-    phases: tuple[int, int, int]
-    """When the faults, the healing and the final check began, in nanoseconds since the run began."""
-    payments: Counter[str]
-    """The counts of `checker.payments`, under the `once` workload."""
-    damage: DamageReport | None
-
-
-@dataclass(frozen=True, slots=True)
-class SystemUnderTest:
-    """The cluster or store that the clients of a live run call.
-
-    Attributes:
-        description: A description for reports.
-        command_options: The command-line options that select this system.
-        urls: The URLs of the nodes, or the address of the store.
-        guarantees: A summary of a store's guarantees; empty for a cluster.
-        tokens_rise: Whether fencing tokens must increase across keys.
-        check_final_state: Checks the system's final state, and reads its events for the given keys. A store has no such check.
-    """
-
-    description: str
-    command_options: str
-    urls: list[str]
-    guarantees: str = ""
-    tokens_rise: bool = True
-    check_final_state: Callable[[Sequence[str]], Awaitable[FinalStateReport]] | None = None
-
-
 def choose_network(options: LiveOptions, say: Callable[[str], None]) -> Network:
     """Choose the run's network, preferring namespaces. Raise `Unavailable` if they are required and cannot be created."""
     names = [f"n{number}" for number in range(1, options.nodes + 1)]
@@ -137,31 +92,6 @@ def choose_network(options: LiveOptions, say: Callable[[str], None]) -> Network:
     if options.network == "proxies" or reason is not None:
         return ProxyNetwork(names)
     return NamespaceNetwork(names)
-
-
-@dataclass(frozen=True, slots=True)
-class _RunContext:
-    """The state that all phases of a live run share. `directory` holds the files of its processes."""
-
-    options: LiveOptions
-    directory: Path
-    world: RunClock
-    mix: WorkloadParameters
-    say: Callable[[str], None]
-    payments: payments.LivePayments | None
-
-    def set_worker_fault_rate(self, rate: float) -> None:
-        """Set the probability that a client of the payment workload injects a fault into itself at each step of a payment."""
-        if self.payments is not None:
-            self.payments.backend.fault_rate = rate
-
-    def create_clients(self, urls: list[str], *, skewed: bool = False) -> ClientPool:
-        """Create the run's pool of client processes, without starting it."""
-        seed, backend = self.options.seed, self.payments.address if self.payments else ""
-        template = ClientSpecification(
-            seed, self.options.workload, urls, self.world.began_ns, backend
-        )
-        return ClientPool(self.directory, template, count=self.mix.clients, skewed=skewed)
 
 
 def select_fault_kinds(
@@ -182,268 +112,219 @@ def select_fault_kinds(
     return tuple(kind for kind in kinds if kind not in cannot)
 
 
-async def run(options: LiveOptions, say: Callable[[str], None]) -> LiveResult:
-    """Execute one live run and return its result. All processes are stopped and all system changes undone, also on errors.
+class LiveRun:
+    """One live run, which reports its progress to `say`."""
 
-    Raises:
-        Unavailable: The requested network, store, mutant or fault cannot be set up here.
-        ValueError: A fault kind is unknown.
-    """
-    world = RunClock(time.clock_gettime_ns(time.CLOCK_BOOTTIME))
-    mix = live_workload_parameters(options.workload, options.seed, on_store=bool(options.store))
-    directory = options.directory / "cluster"
-    async with contextlib.AsyncExitStack() as stack:
-        served = None
-        if mix.name in once.NAMES:
-            backend = Backend(mix, options.seed, lambda: world.now)
-            served = await stack.enter_async_context(payments.serve_backend(backend, directory))
-        stage = _RunContext(options, directory, world, mix, say, served)
-        outcome = await (_run_on_store(stage) if options.store else _run_on_cluster(stage))
-    if outcome.verdict.verdict == "valid":
-        shutil.rmtree(stage.directory / "data", ignore_errors=True)
-    return outcome
-
-
-def _recreate_directory(directory: Path) -> None:
-    shutil.rmtree(directory, ignore_errors=True)
-    directory.mkdir(parents=True)
-
-
-async def _run_on_store(stage: _RunContext) -> LiveResult:
-    """Run the clients and checkers against Redis or a SQL database as the lock backend, instead of a Holdfast cluster."""
-    options, say = stage.options, stage.say
-    groups = stores.fault_groups(options.store)
-    if DROP_TABLES in options.nemesis:  # only by name, because it suspends the checkers of locks
-        if options.store not in dropped_tables.STORES or options.workload not in once.RECONCILED:
-            raise Unavailable(
-                f"{DROP_TABLES} needs --store {' or '.join(dropped_tables.STORES)}, and --workload {' or '.join(once.RECONCILED)}"
-            )
-        groups = {**groups, DROP_TABLES: (DROP_TABLES,)}
-    kinds = plan.parse_kinds(options.nemesis, groups)
-    if options.workload not in STORE_WORKLOADS:
-        raise Unavailable(f"a store has no {options.workload}; it has {', '.join(STORE_WORKLOADS)}")
-    _recreate_directory(stage.directory)
-    async with contextlib.AsyncExitStack() as stack:
-        store = await stack.enter_async_context(stores.run_store(options.store, stage.directory))
-        if (
-            stage.payments is not None
-            and store.address.capabilities.calls is SupportedOperations.LOCKS
-        ):
-            raise Unavailable(
-                f"the workload {options.workload} needs done records; use a cluster, postgresql, mysql, mariadb or sqlite"
-            )
-        subject = SystemUnderTest(
-            f"{store.address.capabilities.store}, {store.description}",
-            f"--store {store.address.shown if '://' in options.store else options.store}", [store.address.url],
-            guarantees=store.guarantees, tokens_rise=store.tokens_rise,
-        )  # fmt: skip
-        say(f"seed {options.seed}: {subject.description}")
-        clients = stage.create_clients(subject.urls)
-        stack.push_async_callback(clients.stop)
-        faults = dict(store.faults)
-        if DROP_TABLES in kinds and stage.payments is not None:
-            backend = stage.payments.backend
-            backend.prepare_for_loss()
-            faults[DROP_TABLES] = dropped_tables.build_fault(store, backend)
-        nemesis = ClientNemesis(clients, say, lambda: int(stage.world.now), faults)
-        return await _run_phases(stage, subject, clients, nemesis, kinds)
-
-
-async def _run_on_cluster(stage: _RunContext) -> LiveResult:
-    options, directory, say = stage.options, stage.directory, stage.say
-    kinds = plan.parse_kinds(options.nemesis)
-    if options.mutant and not mutant.is_available(options.mutant, kinds):
-        raise Unavailable(f"no live node can be the mutant {options.mutant!r} (with these faults)")
-    around = NodeOverrides(
-        has_power=any(kind in plan.GROUPS["power"] for kind in kinds), mutant=options.mutant
-    )
-    if stage.payments is not None:
-        stage.payments.backend.has_true_wall_clocks = "clock" not in kinds
-    network = choose_network(options, say)
-    _recreate_directory(directory)
-    shown = f"{options.nodes} nodes, network: {network.kind}"
-    say(f"seed {options.seed}: {shown}")
-    async with contextlib.AsyncExitStack() as stack:
-        limit = aiohttp.ClientTimeout(total=HTTP_TIMEOUT_SECONDS)
-        await stack.enter_async_context(network)  # type: ignore[arg-type]
-        kinds = select_fault_kinds(
-            options.nemesis,
-            network.unsupported_faults()
-            | small_disk.unsupported_faults()
-            | outages.unsupported_faults(),
-            say,
+    def __init__(self, options: LiveOptions, say: Callable[[str], None]) -> None:
+        self._options = options
+        self._say = say
+        self._directory = options.directory / "cluster"
+        self._world = RunClock(time.clock_gettime_ns(time.CLOCK_BOOTTIME))
+        self._mix = live_workload_parameters(
+            options.workload, options.seed, on_store=bool(options.store)
         )
-        cluster = LiveCluster(directory, network, nodes=options.nodes, overrides=around)
-        if any(kind in plan.DISK_OUTAGES for kind in kinds):
-            cluster.slow_disks = {
-                name: SlowDisk(directory / f"{name}.disk") for name in cluster.names
-            }
-        disks: dict[str, SmallDisk] = {}
-        if "disk-full" in kinds:
-            for name in cluster.names:
-                disks[name] = await stack.enter_async_context(SmallDisk(cluster.data_dir(name)))
-        http = await stack.enter_async_context(aiohttp.ClientSession(timeout=limit))
-        await stack.enter_async_context(cluster)
-        subject = SystemUnderTest(
-            shown, f"--nodes {options.nodes} --network {network.kind}",
-            [cluster.url(name) for name in cluster.names],
-            check_final_state=lambda keys: verdicts.check_final_state(cluster, http, keys),
-        )  # fmt: skip
-        clients = stage.create_clients(subject.urls, skewed="clock" in kinds)
-        stack.push_async_callback(clients.stop)
-        nemesis = DamageNemesis(cluster, clients, http, disks, say, lambda: int(stage.world.now))
-        return await _run_phases(stage, subject, clients, nemesis, kinds)
+        self._payments: payments.LivePayments | None = None
+        self._result = LiveResult()
 
+    async def execute(self) -> LiveResult:
+        """Execute the run. All processes are stopped and all system changes undone, also on errors. SIGTERM cancels the run.
 
-async def _run_phases(
-    stage: _RunContext,
-    subject: SystemUnderTest,
-    clients: ClientPool,
-    nemesis: ClientNemesis,
-    kinds: tuple[str, ...],
-) -> LiveResult:
-    options, world, mix, say = stage.options, stage.world, stage.mix, stage.say
-    say("ready; clients start")
-    await clients.start()
-    say("every client has been answered")
-    quiet_seconds = min(max(options.seconds / 5, QUIET_PHASE_SECONDS[0]), QUIET_PHASE_SECONDS[1])
-    await asyncio.sleep(quiet_seconds)
-    begin = world.now
-    faults = []
-    for drawn in (
-        *plan.draw_outages(Rng(options.seed, "outages"), seconds=options.seconds, kinds=kinds),
-        *plan.draw_damage(Rng(options.seed, "damage"), kinds=kinds),
-    ):
-        faults.append(replace(drawn, at=world.now - begin))
-        await nemesis.inject(faults[-1])
-    faults += await nemesis.retry_missed(faults, begin)
-    offset = world.now - begin if faults else 0
-    kinds = tuple(kind for kind in kinds if kind not in (*plan.OUTAGES, *plan.DAMAGE))
-    length = offset + (int(options.seconds * SECOND) if kinds or not faults else 0)
-    others = plan.draw(Rng(options.seed, "live faults"), begin=offset, end=length, kinds=kinds)
-    faults += others
-    stage.set_worker_fault_rate(payments.FAULT_RATE)
-    await _inject_faults(others, begin, begin + length, stage, nemesis, clients)
-    stage.set_worker_fault_rate(0.0)
-    await clients.restart_exited()
-    faults += await nemesis.retry_missed(others, begin)
-    healing = world.now
-    say("healing")
-    await nemesis.heal()
-    await clients.restart_exited()
-    await asyncio.sleep(quiet_seconds)
-    phases = (begin, healing, world.now)
-    await clients.stop()
-    for error in clients.harness_errors:
-        say(f"error in the harness: {error}")
-    say("final check: a new client acquires every key")
-    missing = await _run_final_check(stage, subject)
-    history = read_histories(sorted(stage.directory.glob("*.jsonl")))
-    damage = await nemesis.audit_damage()
-    nemesis.check_exits()
-    check_state = subject.check_final_state
-    afterwards = await check_state(history.keys()) if check_state else FinalStateReport()
-    may_have_gaps = damage is not None and damage.may_have_lost_events
-    writes, unbalanced = ledger.read_accepted_writes(mix, stage.directory, history)
-    audit = Audit()
-    if stage.payments is not None:
-        audit = stage.payments.audit
-        nemesis.fired.update(stage.payments.worker_faults())
-    say(f"checking {len(history.operations)} operations")
-    verdict = await asyncio.to_thread(
-        verdicts.check_run,
-        history,
-        events=afterwards.events_after_gaps if may_have_gaps else afterwards.events,
-        failures=[
-            *nemesis.failures,
-            *(damage.failures if damage else ()),
-            *afterwards.failures,
-            *checker.check(history, writes, ()),
-            *unbalanced,
-            *audit.violations,
-        ],
-        missing=missing,
-        planned=Counter(fault.kind for fault in faults),
-        fired=nemesis.fired,
-        phases=phases,
-        harness_errors=[
-            *clients.harness_errors,
-            *afterwards.doubts,
-            *(damage.doubts if damage else ()),
-        ],
-        tokens_rise=subject.tokens_rise,
-        keeps_locks=not nemesis.fired[DROP_TABLES],
-    )
-    return LiveResult(
-        options,
-        subject,
-        verdict,
-        history,
-        nemesis.fired,
-        nemesis.acts,
-        phases,
-        audit.counts,
-        damage,
-    )
-
-
-async def _inject_faults(
-    faults: list[Fault],
-    begin: int,
-    end: int,
-    stage: _RunContext,
-    nemesis: ClientNemesis,
-    clients: ClientPool,
-) -> None:
-    """Start each fault at its scheduled time, and wait until all have ended."""
-    world, say = stage.world, stage.say
-    acting: list[asyncio.Task[None]] = []
-    left = list(faults)
-    while world.now < end or not all(task.done() for task in acting):
-        while left and world.now >= begin + left[0].at:
-            acting.append(asyncio.ensure_future(nemesis.inject(left.pop(0))))
-        nemesis.check_exits()
-        await clients.restart_exited()
-        seconds = (world.now - begin) / SECOND
-        say(
-            f"\r{seconds:5.0f} s of {(end - begin) / SECOND:.0f}  {len(acting)} faults of {len(faults)}"
-        )
-        await asyncio.sleep(POLL_SECONDS)
-    for task in acting:
-        await task
-
-
-async def _run_final_check(stage: _RunContext, subject: SystemUnderTest) -> list[str]:
-    """Acquire and release every key with a new client, and return the keys that it could not acquire."""
-    mix, world = stage.mix, stage.world
-    kept = PersistentHistory(stage.directory / "last-word.jsonl")
-    client = LiveClient(
-        "last-word",
-        world=world,
-        urls=subject.urls,
-        history=kept,
-        mix=mix,
-        rng=Rng(stage.options.seed, "last word"),
-    )
-    missing = list(mix.keys)
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(FINAL_CHECK_TIMEOUT_SECONDS):
-            await client.acquire_every_key(missing, FINAL_CHECK_TTL_MS)
-    if stage.payments is not None and not missing:
-        await stage.payments.finish(client, subject.urls)
-    client.flush_history()
-    kept.close(world.now)
-    await client.aclose()
-    return missing
-
-
-def run_blocking(options: LiveOptions, say: Callable[[str], None]) -> LiveResult:
-    """Execute a live run from synchronous code. SIGINT and SIGTERM cancel it after a full cleanup."""
-
-    async def main() -> LiveResult:
+        Raises:
+            Unavailable: The requested network, store, mutant or fault cannot be set up here.
+            ValueError: A fault kind is unknown.
+        """
         task = asyncio.current_task()
         assert task is not None
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-        return await run(options, say)
+        async with contextlib.AsyncExitStack() as stack:
+            if self._mix.name in once.NAMES:
+                backend = Backend(self._mix, self._options.seed, lambda: self._world.now)
+                serving = payments.serve_backend(backend, self._directory)
+                self._payments = await stack.enter_async_context(serving)
+            await (self._test_store if self._options.store else self._test_cluster)(stack)
+        if self._result.verdict == "valid":
+            shutil.rmtree(self._directory / "data", ignore_errors=True)
+        return self._result
 
-    return asyncio.run(main())
+    async def _test_store(self, stack: contextlib.AsyncExitStack) -> None:
+        """Run the clients and checkers against Redis or a SQL database as the lock backend, instead of a Holdfast cluster."""
+        options, result = self._options, self._result
+        groups = stores.fault_groups(options.store)
+        if DROP_TABLES in options.nemesis:  # only by name: it suspends the checkers of locks
+            with_tables, workloads = dropped_tables.STORES, once.RECONCILED
+            if options.store not in with_tables or options.workload not in workloads:
+                raise Unavailable(
+                    f"{DROP_TABLES} needs --store {' or '.join(with_tables)}, and --workload {' or '.join(workloads)}"
+                )
+            groups = {**groups, DROP_TABLES: (DROP_TABLES,)}
+        kinds = plan.parse_kinds(options.nemesis, groups)
+        if options.workload not in STORE_WORKLOADS:
+            raise Unavailable(
+                f"a store has no {options.workload}; it has {', '.join(STORE_WORKLOADS)}"
+            )
+        self._recreate_directory()
+        store = await stack.enter_async_context(stores.run_store(options.store, self._directory))
+        address = store.address
+        if self._payments is not None and address.capabilities.calls is SupportedOperations.LOCKS:
+            raise Unavailable(
+                f"the workload {options.workload} needs done records; use a cluster, postgresql, mysql, mariadb or sqlite"
+            )
+        shown = address.shown if "://" in options.store else options.store
+        self._announce(f"{address.capabilities.store}, {store.description}", f"--store {shown}")
+        result.facts.append(store.guarantees)
+        clients = self._create_clients(stack, [address.url])
+        nemesis = ClientNemesis(clients, result, self._say, lambda: self._world.now)
+        for kind, disturb in store.faults.items():
+            nemesis.add_server_fault(kind, disturb)
+        if DROP_TABLES in kinds and self._payments is not None:
+            backend = self._payments.backend
+            backend.prepare_for_loss()
+            nemesis.add_server_fault(DROP_TABLES, dropped_tables.build_fault(store, backend))
+        await self._run_phases(nemesis, kinds, [address.url])
+        await self._check_history(tokens_rise=store.tokens_rise)
+
+    async def _test_cluster(self, stack: contextlib.AsyncExitStack) -> None:
+        options, directory, result = self._options, self._directory, self._result
+        kinds = plan.parse_kinds(options.nemesis)
+        if options.mutant and not mutant.is_available(options.mutant, kinds):
+            raise Unavailable(
+                f"no live node can be the mutant {options.mutant!r} (with these faults)"
+            )
+        has_power = any(kind in plan.GROUPS["power"] for kind in kinds)
+        overrides = NodeOverrides(has_power=has_power, mutant=options.mutant)
+        if self._payments is not None:
+            self._payments.backend.has_true_wall_clocks = "clock" not in kinds
+        network = choose_network(options, self._say)
+        self._recreate_directory()
+        shown = f"{options.nodes} nodes, network: {network.kind}"
+        self._announce(shown, f"--nodes {options.nodes} --network {network.kind}")
+        await stack.enter_async_context(network)  # type: ignore[arg-type]
+        cannot = network.unsupported_faults() | small_disk.unsupported_faults()
+        cannot |= outages.unsupported_faults()
+        kinds = select_fault_kinds(options.nemesis, cannot, self._say)
+        cluster = LiveCluster(directory, network, nodes=options.nodes, overrides=overrides)
+        for name in cluster.names:
+            if any(kind in plan.DISK_OUTAGES for kind in kinds):
+                cluster.slow_disks[name] = SlowDisk(directory / f"{name}.disk")
+            if "disk-full" in kinds:
+                disk = SmallDisk(cluster.data_dir(name))
+                cluster.small_disks[name] = await stack.enter_async_context(disk)
+        await stack.enter_async_context(cluster)
+        clients = self._create_clients(stack, cluster.urls, skewed="clock" in kinds)
+        nemesis = DamageNemesis(cluster, clients, result, self._say, lambda: self._world.now)
+        await self._run_phases(nemesis, kinds, cluster.urls)
+        await nemesis.audit_damage()
+        nemesis.check_exits()
+        await verdicts.check_convergence(result, cluster)
+        await verdicts.check_events(result, cluster, may_have_gaps=nemesis.has_flipped_history)
+        await self._check_history(tokens_rise=True)
+
+    def _recreate_directory(self) -> None:
+        shutil.rmtree(self._directory, ignore_errors=True)
+        self._directory.mkdir(parents=True)
+
+    def _announce(self, subject: str, command_options: str) -> None:
+        """Print and record which cluster or store is tested, and record the command-line options that select it."""
+        self._say(f"seed {self._options.seed}: {subject}")
+        self._result.facts.append(f"real processes: {self._options.workload} on {subject}")
+        self._result.command_options = command_options
+
+    def _create_clients(
+        self, stack: contextlib.AsyncExitStack, urls: list[str], *, skewed: bool = False
+    ) -> ClientPool:
+        """Create the run's pool of client processes, without starting it. It stops when `stack` closes."""
+        seed, workload = self._options.seed, self._options.workload
+        backend = self._payments.address if self._payments else ""
+        template = ClientSpecification(seed, workload, urls, self._world.began_ns, backend)
+        clients = ClientPool(self._directory, template, count=self._mix.clients, skewed=skewed)
+        stack.push_async_callback(clients.stop)
+        return clients
+
+    async def _run_phases(
+        self, nemesis: ClientNemesis, kinds: tuple[str, ...], urls: list[str]
+    ) -> None:
+        """Run everything from the start of the clients to the final check, and read the history."""
+        options, world, say, clients = self._options, self._world, self._say, nemesis.clients
+        say("ready; clients start")
+        await clients.start()
+        say("every client has been answered")
+        shortest, longest = QUIET_PHASE_SECONDS
+        quiet_seconds = min(max(options.seconds / 5, shortest), longest)
+        await asyncio.sleep(quiet_seconds)
+        begin = world.now
+        faults = plan.draw_consecutive(options.seed, seconds=options.seconds, kinds=kinds)
+        for fault in faults:
+            await nemesis.inject(replace(fault, at=world.now - begin))
+        await nemesis.retry_missed(faults, begin)
+        offset = world.now - begin if faults else 0
+        kinds = tuple(kind for kind in kinds if kind not in (*plan.OUTAGES, *plan.DAMAGE))
+        length = offset + (int(options.seconds * SECOND) if kinds or not faults else 0)
+        others = plan.draw(Rng(options.seed, "live faults"), begin=offset, end=length, kinds=kinds)
+        await self._inject_faults(nemesis, others, begin, begin + length)
+        await clients.restart_exited()
+        await nemesis.retry_missed(others, begin)
+        healing = world.now
+        say("healing")
+        await nemesis.heal()
+        await clients.restart_exited()
+        await asyncio.sleep(quiet_seconds)
+        phases = (begin, healing, world.now)
+        await clients.stop()
+        for error in clients.harness_errors:
+            say(f"error in the harness: {error}")
+            self._result.doubts.append(error)
+        say("final check: a new client acquires every key")
+        await self._run_final_check(urls)
+        self._result.history = read_histories(sorted(self._directory.glob("*.jsonl")))
+        verdicts.check_activity(self._result, {each.kind for each in faults + others}, phases)
+
+    async def _inject_faults(
+        self, nemesis: ClientNemesis, faults: list[Fault], begin: int, end: int
+    ) -> None:
+        """Start each fault at its scheduled time, and wait until all have ended. Meanwhile, payment workers inject their own."""
+        if self._payments is not None:
+            self._payments.backend.fault_rate = payments.FAULT_RATE
+        acting: list[asyncio.Task[None]] = []
+        world, left = self._world, list(faults)
+        while world.now < end or not all(task.done() for task in acting):
+            while left and world.now >= begin + left[0].at:
+                acting.append(asyncio.ensure_future(nemesis.inject(left.pop(0))))
+            nemesis.check_exits()
+            await nemesis.clients.restart_exited()
+            seconds = f"{(world.now - begin) / SECOND:5.0f} s of {(end - begin) / SECOND:.0f}"
+            self._say(f"\r{seconds}  {len(acting)} faults of {len(faults)}")
+            await asyncio.sleep(POLL_SECONDS)
+        for task in acting:
+            await task
+        if self._payments is not None:
+            self._payments.backend.fault_rate = 0.0
+
+    async def _run_final_check(self, urls: list[str]) -> None:
+        """Acquire and release every key with a new client, which then finishes the payments."""
+        mix, world, rng = self._mix, self._world, Rng(self._options.seed, "last word")
+        kept = PersistentHistory(self._directory / "last-word.jsonl")
+        client = LiveClient("last-word", world=world, urls=urls, history=kept, mix=mix, rng=rng)
+        missing = list(mix.keys)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(FINAL_CHECK_TIMEOUT_SECONDS):
+                await client.acquire_every_key(missing, FINAL_CHECK_TTL_MS)
+        if missing:
+            keys = ", ".join(missing)
+            self._result.violations.append(f"after the heal not every key could be had: {keys}")
+        elif self._payments is not None:
+            await self._payments.finish(client, urls)
+        client.flush_history()
+        kept.close(world.now)
+        await client.aclose()
+
+    async def _check_history(self, *, tokens_rise: bool) -> None:
+        """Check the ledger, the payments and the locks."""
+        result = self._result
+        self._say(f"checking {len(result.history.operations)} operations")
+        writes, unbalanced = ledger.read_accepted_writes(self._mix, self._directory, result.history)
+        result.violations += checker.check(result.history, writes, ()) + unbalanced
+        if self._payments is not None:
+            result.violations += self._payments.audit.violations
+            result.payments = self._payments.audit.counts
+            result.fired.update(self._payments.worker_faults())
+        await asyncio.to_thread(verdicts.check_history, result, tokens_rise=tokens_rise)

@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.capabilities import Fencing
 from holdfast_jepsen.live.cluster import die_with_parent_prefix
-from holdfast_jepsen.live.nemesis.clients import is_stopped
 from holdfast_jepsen.live.net.network import Unavailable
 from holdfast_jepsen.live.net.proxies import ProxyNetwork
+from holdfast_jepsen.live.processes import is_stopped, list_children
 from holdfast_jepsen.servers import CannotStart, TemporaryServer
 from holdfast_jepsen.units import SECOND
 
@@ -178,7 +178,7 @@ class DatabaseFaults:
                 # A stopped parent neither starts nor reaps a child, so the ids of its children stay valid.
                 _stop_until_exit(parent, resuming)
                 stopped = await is_stopped(parent)
-                for child in _list_children(parent) if stopped else ():
+                for child in list_children(parent) if stopped else ():
                     _stop_until_exit(child, resuming)
                 await asyncio.sleep(seconds)
             note("SIGCONT")
@@ -188,16 +188,6 @@ class DatabaseFaults:
 def _stop_until_exit(pid: int, stack: contextlib.ExitStack) -> None:
     os.kill(pid, signal.SIGSTOP)
     stack.callback(os.kill, pid, signal.SIGCONT)
-
-
-def _list_children(parent: int) -> list[int]:
-    """Return the ids of the children of `parent`. PostgreSQL's are each in a process group of their own."""
-    children = []
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):  # an unrelated process has ended
-            if int(stat.read_bytes().rpartition(b")")[2].split()[1]) == parent:
-                children.append(int(stat.parent.name))
-    return children
 
 
 async def _start_database(scheme: str, stack: contextlib.AsyncExitStack) -> Store:

@@ -9,12 +9,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.nemesis.schedule import Fault, expand_groups
+from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
-
-    from holdfast_jepsen.rng import Rng
 
 DISK_OUTAGES: Final = ("slow-leader-disk", "slow-disks", "hung-leader-disk", "hung-follower-disk")
 OUTAGES: Final = (*DISK_OUTAGES, "silent-leader", "silent-address")
@@ -47,7 +46,6 @@ GROUPS: Final = {
     "damage": DAMAGE,
 }
 """The named groups of fault kinds that `live --nemesis` accepts in addition to single kinds."""
-KINDS: Final = tuple(kind for kinds in GROUPS.values() for kind in kinds)
 ONCE_PER_RUN_KINDS: Final = ("wipe",)
 """The fault kinds that occur at most once in a run. A second lost disk could destroy data that a majority had stored."""
 GAP_MS: Final = (300, 2_500)
@@ -93,23 +91,15 @@ def draw(rng: Rng, *, begin: int, end: int, kinds: tuple[str, ...]) -> list[Faul
     return faults
 
 
-def draw_outages(rng: Rng, *, seconds: float, kinds: tuple[str, ...]) -> list[Fault]:
-    """Draw a back-to-back schedule with each outage fault among `kinds` once, in a random order.
+def draw_consecutive(seed: int, *, seconds: float, kinds: tuple[str, ...]) -> list[Fault]:
+    """Draw each outage among `kinds` once, in a random order, and then each kind of damage.
 
-    Each lasts `seconds`, but at most `OUTAGE_SECONDS_MAX`.
+    The faults have no start time, because each begins when the previous one has ended. An outage lasts `seconds`, but at most
+    `OUTAGE_SECONDS_MAX`. Damage has no duration, because it lasts until the cluster has recovered from it.
     """
-    chosen = [kind for kind in kinds if kind in OUTAGES]
-    duration = int(min(seconds, OUTAGE_SECONDS_MAX) * SECOND)
-    return [
-        Fault(number * duration, kind, duration, rng.bits())
-        for number, kind in enumerate(rng.sample(chosen, len(chosen)))
-    ]
-
-
-def draw_damage(rng: Rng, *, kinds: tuple[str, ...]) -> list[Fault]:
-    """Draw a schedule with each kind of file damage among `kinds` once, in a random order.
-
-    The faults have no start time or duration, because each fault lasts until the cluster has recovered from it.
-    """
-    chosen = [kind for kind in kinds if kind in DAMAGE]
-    return [Fault(0, kind, 0, rng.bits()) for kind in rng.sample(chosen, len(chosen))]
+    faults = []
+    durations = {"outages": int(min(seconds, OUTAGE_SECONDS_MAX) * SECOND), "damage": 0}
+    for group, duration in durations.items():
+        rng, chosen = Rng(seed, group), [kind for kind in kinds if kind in GROUPS[group]]
+        faults += [Fault(0, kind, duration, rng.bits()) for kind in rng.sample(chosen, len(chosen))]
+    return faults

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from holdfast_jepsen.history import History
     from holdfast_jepsen.history.history import Operation
-    from holdfast_jepsen.live.run import LiveResult
+    from holdfast_jepsen.live.verdict import LiveResult
     from holdfast_jepsen.nemesis.schedule import Fault
     from holdfast_jepsen.sim.run import RunResult
 
@@ -128,26 +128,22 @@ def summarize_simulated_run(
     )
 
 
-def summarize_live_run(outcome: LiveResult, command: str) -> RunSummary:
+def summarize_live_run(outcome: LiveResult, seed: int, command: str) -> RunSummary:
     """Build the report data for a live run. The timeline shows the faults as they were injected, not as they were scheduled."""
-    before, during, after = outcome.verdict.rates
     return RunSummary(
-        title=f"Live run, seed {outcome.options.seed}",
-        verdict=outcome.verdict.verdict,
-        reasons=outcome.verdict.reasons,
+        title=f"Live run, seed {seed}",
+        verdict=outcome.verdict,
+        reasons=outcome.violations or outcome.doubts,
         facts=[
-            f"real processes: {outcome.options.workload} on {outcome.subject.description}",
-            f"faults from {outcome.phases[0] / SECOND:.1f} s to {outcome.phases[1] / SECOND:.1f} s",
+            *outcome.facts,
             "the seed repeats only the schedule of the faults, not the run",
             *_format_counts(outcome),
-            f"answers a second: {before:.0f} before, {during:.0f} during, {after:.0f} after the faults",
-            *(str(each) for each in (outcome.damage, outcome.subject.guarantees) if each),
         ],
         command=command,
         history=outcome.history,
         bands=merge_actions(outcome.acts),
         faults=[f"{at / SECOND:8.3f} s  {fault.kind}: {what}" for fault, at, what in outcome.acts],
-        culprits=outcome.verdict.culprits,
+        culprits=outcome.culprits,
     )
 
 

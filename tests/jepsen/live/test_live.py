@@ -10,6 +10,7 @@ import sys
 from collections import Counter
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import aiohttp
 import pytest
@@ -18,6 +19,7 @@ from live_runs import live
 from holdfast.table.event_log import EventRecord
 from holdfast_jepsen.history import Belief, History, Lease, Operation
 from holdfast_jepsen.live import mutant
+from holdfast_jepsen.live import run as runs
 from holdfast_jepsen.live import verdict as judge
 from holdfast_jepsen.live.client import PersistentHistory, read_histories
 from holdfast_jepsen.live.client_pool import ClientPool
@@ -29,13 +31,16 @@ from holdfast_jepsen.live.net.namespaces import NamespaceNetwork
 from holdfast_jepsen.live.net.network import CLIENTS, Unavailable
 from holdfast_jepsen.live.net.proxies import ProxyNetwork
 from holdfast_jepsen.live.run import select_fault_kinds
+from holdfast_jepsen.live.verdict import LiveResult
 from holdfast_jepsen.live.worker import ClientSpecification
 from holdfast_jepsen.nemesis import live_schedule
 from holdfast_jepsen.nemesis.schedule import Fault
+from holdfast_jepsen.report.run_summary import summarize_live_run
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import SECOND
 
 NAMES = ("n1", "n2", "n3")
+KINDS = tuple(kind for kinds in live_schedule.GROUPS.values() for kind in kinds)
 ARRIVES_SECONDS = 30.0
 """A bound for a busy machine, not a figure."""
 
@@ -53,7 +58,7 @@ def test_fault_plan_uses_every_kind_before_repeating() -> None:
 def test_selecting_all_faults_skips_those_that_the_host_does_not_support() -> None:
     said: list[str] = []
     kinds = select_fault_kinds(["all"], {"loss": "no netem"}, said.append)
-    assert set(live_schedule.KINDS) - set(kinds) == {"loss"}
+    assert set(KINDS) - set(kinds) == {"loss"}
     assert said == ["without loss: no netem"]
     with pytest.raises(Unavailable, match="no netem"):
         select_fault_kinds(["all", "loss"], {"loss": "no netem"}, said.append)
@@ -80,7 +85,7 @@ def test_client_clock_runs_and_sleeps_at_its_own_rate() -> None:
 def test_nemesis_name_must_be_known_group_or_kind() -> None:
     assert live_schedule.parse_kinds(["pause-client"]) == ("pause-client",)
     assert live_schedule.parse_kinds(["clients"]) == live_schedule.GROUPS["clients"]
-    assert live_schedule.parse_kinds(["all"]) == live_schedule.KINDS
+    assert live_schedule.parse_kinds(["all"]) == KINDS
     with pytest.raises(ValueError, match="no nemesis 'earthquake'; there are kill, restart, pause"):
         live_schedule.parse_kinds(["earthquake"])
 
@@ -156,13 +161,26 @@ def test_pending_request_of_killed_client_is_recorded_as_unknown(tmp_path: Path)
     kept.close(5)
 
 
+def create_nemesis(now=lambda: 0, names=NAMES, **members) -> ClusterNemesis:
+    """Return a nemesis for a fake cluster that has the given members."""
+    cluster = SimpleNamespace(names=names, small_disks={}, **members)
+    return ClusterNemesis(cluster, None, LiveResult(), lambda line: None, now)
+
+
+async def test_fault_hits_the_nodes_that_its_kind_names() -> None:
+    nemesis = create_nemesis(names=(*NAMES, "n4", "n5"), leader=AsyncMock(return_value="n4"))
+    one, leader, *groups = [
+        await nemesis._choose_nodes(Fault(0, kind, 1, 1), Rng(1))
+        for kind in live_schedule.GROUPS["kill"]
+    ]
+    assert leader == ["n4"]
+    assert [len(set(each)) for each in (one, *groups)] == [1, 2, 3, 5]
+
+
 async def test_overlapping_faults_record_their_own_start_times() -> None:
     now = 0
     ended = asyncio.Event()
-    nemesis = ClusterNemesis(
-        SimpleNamespace(names=NAMES), SimpleNamespace(count=1, pause=lambda place: 0),  # type: ignore[arg-type]
-        None, {}, lambda line: None, lambda: now,  # type: ignore[arg-type]
-    )  # fmt: skip
+    nemesis = create_nemesis(lambda: now)
 
     async def long(fault: Fault, rng: Rng) -> bool:
         nemesis.record_action(fault, "long")
@@ -182,8 +200,8 @@ async def test_overlapping_faults_record_their_own_start_times() -> None:
     now = 30
     ended.set()
     await acting
-    assert nemesis.acts == [(first, 10, "long"), (second, 20, "without effect")]
-    assert nemesis.fired == {"kill": 1}
+    assert nemesis.result.acts == [(first, 10, "long"), (second, 20, "without effect")]
+    assert nemesis.result.fired == {"kill": 1}
 
 
 async def test_kill_fault_skips_nodes_that_are_already_down() -> None:
@@ -196,10 +214,9 @@ async def test_kill_fault_skips_nodes_that_are_already_down() -> None:
     async def kill(name: str, number: int) -> None:
         running.remove(name)
 
-    cluster = SimpleNamespace(
-        names=NAMES, is_running=running.__contains__, reap_exited=lambda name: None, kill=kill
+    nemesis = create_nemesis(
+        is_running=running.__contains__, reap_exited=lambda name: None, kill=kill
     )
-    nemesis = ClusterNemesis(cluster, None, None, {}, lambda line: None, lambda: 0)  # type: ignore[arg-type]
     fault = Fault(0, "wipe", SECOND, 1)
     assert await nemesis._send_sigkill(["n1"], fault) == ["n2"]
     assert await nemesis._send_sigkill(NAMES, fault) == ["n3"]
@@ -225,13 +242,12 @@ async def test_delay_and_loss_faults_on_one_node_are_serialized() -> None:
         return 1
 
     network = SimpleNamespace(set_delay=slow, set_loss=lose, count_impaired=disturbed)
-    cluster = SimpleNamespace(names=("n1",), network=network)
-    nemesis = ClusterNemesis(cluster, None, None, {}, lambda line: None, lambda: 0)  # type: ignore[arg-type]
+    nemesis = create_nemesis(names=("n1",), network=network)
     faults = [Fault(0, kind, 1, 1) for kind in ("slow-links", "loss")]
     await asyncio.gather(*map(nemesis.inject, faults))
     assert [kind for kind, _ in seen] == ["slow", "slow", "lose", "lose"]
     assert seen[1][1] == seen[3][1] == 0
-    assert nemesis.acts[0][2] == "n1: sent over a narrow link"
+    assert nemesis.result.acts[0][2] == "n1: sent over a narrow link"
 
 
 def test_packet_loss_fault_is_confirmed_by_drop_counter() -> None:
@@ -329,50 +345,78 @@ def busy_history() -> History:
     return history
 
 
-def verdict_of(history: History, **changes: object) -> judge.LiveVerdict:
-    asked: dict[str, object] = {
-        "events": {}, "failures": [], "missing": [], "planned": Counter(kill=1), "fired": Counter(kill=1),
-        "phases": (2 * SECOND, 8 * SECOND, 10 * SECOND), "harness_errors": [], **changes,
-    }  # fmt: skip
-    return judge.check_run(history, **asked)  # type: ignore[arg-type]
-
-
 @pytest.mark.parametrize(
-    ("changes", "answer", "reason"),
+    ("planned", "healing", "doubts"),
     [
-        ({}, "valid", ""),
-        ({"fired": Counter()}, "unknown", "no kill had an effect"),
-        ({"planned": Counter()}, "unknown", "too short for any fault"),
-        ({"phases": (2 * SECOND, 11 * SECOND, 14 * SECOND)}, "unknown", "0.0 answers a second after"),
-        ({"harness_errors": ["a client ended with 1"]}, "unknown", "a client ended"),
-        ({"missing": ["k3"]}, "invalid", "not every key could be had: k3"),
-        ({"failures": ["n1 ended by itself with 1"]}, "invalid", "n1 ended by itself"),
+        ({"kill"}, 8, []),
+        ({"kill", "pause"}, 8, ["no pause had an effect"]),
+        (set(), 8, ["the time was too short for any fault"]),
+        ({"kill"}, 11, ["only 0.0 answers a second after the faults"]),
     ],
-)  # fmt: skip
-def test_inconclusive_run_gets_unknown_verdict(
-    changes: dict[str, object], answer: str, reason: str
-) -> None:
-    verdict = verdict_of(busy_history(), **changes)
-    assert verdict.verdict == answer
-    assert reason in " ".join(verdict.reasons)
+)
+def test_inconclusive_run_gets_unknown_verdict(planned, healing, doubts) -> None:
+    result = LiveResult(history=busy_history(), fired=Counter(kill=1))
+    judge.check_history(result)
+    judge.check_activity(result, planned, (2 * SECOND, healing * SECOND, (healing + 2) * SECOND))
+    assert (result.verdict, result.doubts) == ("unknown" if doubts else "valid", doubts)
 
 
-def test_event_log_check_ignores_grants_older_than_retention() -> None:
-    history = busy_history()
-    told = story_of(range(11, 21))
-    assert verdict_of(history, events=told).verdict == "valid"
+async def test_run_reports_a_failed_client_and_a_key_that_stays_locked(tmp_path, monkeypatch):
+    async def start(clients: ClientPool) -> None:
+        clients.harness_errors.append("a client ended with 1")
+
+    monkeypatch.setattr(ClientPool, "start", start)
+    monkeypatch.setattr(runs.LiveClient, "acquire_every_key", AsyncMock(side_effect=TimeoutError))
+    monkeypatch.setattr(runs, "QUIET_PHASE_SECONDS", (0, 0))
+    options = runs.LiveOptions(tmp_path, 1, (), seconds=0, workload="hot-key", store="memory://")
+    result = await runs.LiveRun(options, lambda line: None).execute()
+    assert "a client ended with 1" in result.doubts
+    assert result.violations == ["after the heal not every key could be had: k0"]
+
+
+async def test_different_states_at_one_index_are_a_violation() -> None:
+    for hashes, verdict in (("aaa", "valid"), ("aab", "invalid")):
+        status = AsyncMock(side_effect=[{"applied_index": 7, "state_hash": it} for it in hashes])
+        result = LiveResult()
+        await judge.check_convergence(result, SimpleNamespace(names=NAMES, status=status))
+        assert result.verdict == verdict
+
+
+async def compare_events(told, *, gaps=(), may_have_gaps=False) -> list[str]:
+    """Return the violations in `busy_history` if a node reports the events `told`, on one page for each."""
+    pages = [
+        {
+            "records": [each._asdict()],
+            "gaps": gaps,
+            "next": at if at < max(told) else None,
+        }
+        for at, each in told.items()
+    ]
+    cluster = SimpleNamespace(names=["n1"], get=AsyncMock(side_effect=[*pages, None]))
+    result = LiveResult(history=busy_history())
+    await judge.check_events(result, cluster, may_have_gaps=may_have_gaps)
+    return result.violations
+
+
+async def test_node_that_does_not_list_its_events_is_a_violation() -> None:
+    assert await compare_events({}) == ["n1 does not tell the history of k"]
+
+
+async def test_event_log_check_ignores_only_grants_before_retention_or_injected_damage() -> None:
+    told, gaps = story_of(range(11, 21)), [{"last_revision": 2 * 15 + 1}]
+    assert await compare_events(told) == []
     del told[2 * 15]
-    assert (
-        "token 15 was granted, and watchers were not told"
-        in verdict_of(history, events=told).reasons
+    assert "token 15 was granted, and watchers were not told" in await compare_events(
+        told, gaps=gaps
     )
+    assert await compare_events(told, gaps=gaps, may_have_gaps=True) == []
 
 
-def test_release_missing_from_watch_events_is_detected() -> None:
+async def test_release_missing_from_watch_events_is_detected() -> None:
     """The checker must report a lock release that was never announced to the clients that watch lock events, even the last one."""
     told = story_of(range(11, 21))
     del told[2 * 15 + 1], told[2 * 20 + 1]
-    assert verdict_of(busy_history(), events=told).reasons == [
+    assert await compare_events(told) == [
         "token 15 was released, and watchers were not told",
         "token 20 was released, and watchers were not told",
     ]
@@ -392,14 +436,14 @@ def story_of(tokens: range) -> dict[int, EventRecord]:
 def test_a_double_grant_is_found_in_a_live_history() -> None:
     history = busy_history()
     history.operations.append(Operation("b", "acquire", ("k",), "b", 1, 2, "ok", token=1))
-    verdict = verdict_of(history)
-    assert verdict.verdict == "invalid"
-    assert "key k: token 1 was granted twice" in verdict.reasons
+    judge.check_history(result := LiveResult(history=history))
+    assert result.verdict == "invalid"
+    assert "key k: token 1 was granted twice" in result.violations
 
 
 def test_invalid_live_run_gives_only_its_violations_as_reasons() -> None:
-    verdict = verdict_of(History(), failures=["n1 ended by itself"], fired=Counter())
-    assert verdict.reasons == ["n1 ended by itself"]
+    result = LiveResult(violations=["n1 ended by itself"], doubts=["no kill had an effect"])
+    assert summarize_live_run(result, 1, "").reasons == ["n1 ended by itself"]
 
 
 @pytest.mark.slow

@@ -18,6 +18,7 @@ from holdfast_jepsen.live import lock_holders
 from holdfast_jepsen.live.disks import slow_disk
 from holdfast_jepsen.live.nemesis import outages
 from holdfast_jepsen.live.net.round_robin_proxy import round_robin_proxy
+from holdfast_jepsen.live.verdict import LiveResult
 from holdfast_jepsen.nemesis import live_schedule
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.rng import Rng
@@ -31,8 +32,8 @@ BOUND_SECONDS = 60.0
 
 
 def test_fault_plan_has_each_outage_kind_once_and_each_outlasts_the_default_lease() -> None:
-    faults = live_schedule.draw_outages(
-        Rng(1), seconds=60.0, kinds=live_schedule.parse_kinds(["outages", "kill"])
+    faults = live_schedule.draw_consecutive(
+        1, seconds=60.0, kinds=live_schedule.parse_kinds(["outages", "kill"])
     )
     assert sorted(fault.kind for fault in faults) == sorted(live_schedule.OUTAGES)
     assert all(fault.duration > holdfast.client.TTL_SECONDS * SECOND for fault in faults)
@@ -106,17 +107,14 @@ async def test_lock_lost_by_a_healthy_holder_during_an_outage_is_reported_as_a_f
                         await asyncio.sleep(0.01)
             return True
 
-        async def leader(_: object) -> str:
+        async def leader() -> str:
             return "n1"
 
         cluster: Any = SimpleNamespace(
-            names=tuple(nodes.relays),
-            url=lambda name: nodes.relays[name].url,
-            leader=leader,
-            is_running=lambda name: True,
+            urls=[each.url for each in nodes.relays.values()], leader=leader, small_disks={}
         )
-        nemesis = outages.OutageNemesis(cluster, None, http, {}, lambda line: None, lambda: 7)
+        nemesis = outages.OutageNemesis(cluster, None, LiveResult(), lambda line: None, lambda: 7)
         assert await nemesis._with_holders(outage, Fault(0, "silent-leader", 1, 1), Rng(1))
     expected = ["healthy direct holders lost 1 of 6 locks in silent-leader"]
-    assert nemesis.failures == (expected if loses else [])
-    assert [each.at for each in nemesis.failures] == [7] * loses
+    assert nemesis.result.violations == (expected if loses else [])
+    assert [each.at for each in nemesis.result.violations] == [7] * loses

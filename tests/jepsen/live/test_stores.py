@@ -20,6 +20,7 @@ from holdfast_jepsen.live import stores
 from holdfast_jepsen.live.nemesis.clients import ClientNemesis
 from holdfast_jepsen.live.net.network import Unavailable
 from holdfast_jepsen.live.net.proxies import ProxyNetwork
+from holdfast_jepsen.live.verdict import LiveResult
 from holdfast_jepsen.live.worker import live_workload_parameters
 from holdfast_jepsen.nemesis import live_schedule
 from holdfast_jepsen.nemesis.schedule import Fault
@@ -197,11 +198,13 @@ async def test_fault_without_a_target_is_retried_a_few_times(
         draws.add(fault.draw)
         return len(draws) > misses
 
-    nemesis = ClientNemesis(None, lambda line: None, lambda: 5, {"kill": kill})
+    nemesis = ClientNemesis(None, LiveResult(), lambda line: None, lambda: 5)
+    nemesis.add_server_fault("kill", kill)
     fault = Fault(0, "kill", 1, 1)
     await nemesis.inject(fault)
-    assert len(await nemesis.retry_missed([fault], 0)) == repeats
-    assert nemesis.fired["kill"] == fired
+    await nemesis.retry_missed([fault], 0)
+    assert len(draws) == 1 + repeats
+    assert nemesis.result.fired["kill"] == fired
 
 
 async def test_server_fault_is_recorded_at_injection_time() -> None:
@@ -213,8 +216,9 @@ async def test_server_fault_is_recorded_at_injection_time() -> None:
         now = 9
         return True
 
-    nemesis = ClientNemesis(None, lambda line: None, lambda: now, {"kill": kill})
+    nemesis = ClientNemesis(None, LiveResult(), lambda line: None, lambda: now)
+    nemesis.add_server_fault("kill", kill)
     fault = Fault(0, "kill", 1, 1)
     await nemesis.inject(fault)
-    assert nemesis.acts == [(fault, 5, "killed")]
-    assert nemesis.fired == {"kill": 1}
+    assert nemesis.result.acts == [(fault, 5, "killed")]
+    assert nemesis.result.fired == {"kill": 1}

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.live.net.network import Unavailable
+from holdfast_jepsen.live.processes import run_command
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -30,11 +29,11 @@ class SmallDisk:
     async def __aenter__(self) -> SmallDisk:
         self.mount_point.mkdir(parents=True, exist_ok=True)
         options = f"size={DISK_MIB}m,mode=700"
-        await _run("mount", "-t", "tmpfs", "-o", options, "tmpfs", str(self.mount_point))
+        run_command("mount", "-t", "tmpfs", "-o", options, "tmpfs", str(self.mount_point))
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await _run("umount", "--lazy", str(self.mount_point))
+        run_command("umount", "--lazy", str(self.mount_point))
 
     @property
     def is_full(self) -> bool:
@@ -53,10 +52,3 @@ class SmallDisk:
     def free_space(self) -> None:
         """Free the disk's space by deleting the ballast file."""
         (self.mount_point / "ballast").unlink(missing_ok=True)
-
-
-async def _run(*words: str) -> None:
-    process = await asyncio.create_subprocess_exec(*words, stderr=asyncio.subprocess.PIPE)
-    _, stderr = await process.communicate()
-    if process.returncode != 0:
-        raise Unavailable(f"`{' '.join(words)}`: {stderr.decode().strip()}")

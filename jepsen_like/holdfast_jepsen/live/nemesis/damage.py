@@ -12,22 +12,23 @@ import asyncio
 import functools
 from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.live.disks import journal_files, store_files
+from holdfast_jepsen.live.disks import bit_flips
 from holdfast_jepsen.live.done_records import DoneRecords
 from holdfast_jepsen.live.nemesis.outages import OutageNemesis
-from holdfast_jepsen.live.verdict import DamageReport
+from holdfast_jepsen.live.processes import poll
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
+    from pathlib import Path
     from typing import Any
 
+    from holdfast_jepsen.live.disks.bit_flips import Flip
     from holdfast_jepsen.live.nemesis.outages import Outage
     from holdfast_jepsen.nemesis.schedule import Fault
     from holdfast_jepsen.rng import Rng
 
 HEAL_TIMEOUT_SECONDS: Final = 90.0
 """The time for a scrub, a snapshot on the leader and its transfer, on a busy machine."""
-POLL_SECONDS: Final = 0.25
 REPAIRED_LOG_TEXT: Final = '"store_repaired"'
 SALVAGED_LOG_TEXT: Final = '"history_salvaged"'
 
@@ -38,9 +39,8 @@ class DamageNemesis(OutageNemesis):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._records = DoneRecords()
-        self._flips: list[store_files.Flip] = []
-        self._journal_flips = 0
-        self._has_flipped_history = False
+        self._flips: list[Flip] = []
+        self.has_flipped_history = False
         self._is_stuck = False
         """Whether a node has not healed, so that another flip could hit the last healthy copy."""
         faults: dict[str, Outage] = {
@@ -54,38 +54,39 @@ class DamageNemesis(OutageNemesis):
         for kind, fault in faults.items():
             self._actions[kind] = functools.partial(self._with_records, fault)
 
-    async def audit_damage(self) -> DamageReport | None:
-        """Check that every node is ready, has intact files and has every done record. Return None if the run damaged no files."""
-        cluster = self._cluster
-        if not self._records.results and not self._flips:
-            return None
-        failures = [
-            f"at the end {name} is not intact: {wrong}"
-            for name in cluster.names
-            if (wrong := await self._wait_until_intact(name)) is not None
-        ]
-        failures += await self._records.find_losses(cluster, self._http)
+    async def audit_damage(self) -> None:
+        """If the run damaged files, check that every node is ready, has intact files and has every done record."""
+        cluster, result = self._cluster, self.result
+        flips, records = len(self._flips), len(self._records.results)
+        if not records and not flips:
+            return
+        for name in cluster.names:
+            if (wrong := await self._wait_until_intact(name)) is not None:
+                result.violations.append(f"at the end {name} is not intact: {wrong}")
+        result.violations += await self._records.find_losses(cluster)
         logs = "".join(map(cluster.log, cluster.names))
-        return DamageReport(
-            flips=len(self._flips) + self._journal_flips,
-            repairs=logs.count(REPAIRED_LOG_TEXT),
-            salvages=logs.count(SALVAGED_LOG_TEXT),
-            records=len(self._records.results),
-            may_have_lost_events=self._has_flipped_history,
-            failures=failures,
+        repairs = logs.count(REPAIRED_LOG_TEXT)
+        required = {
+            "no bit was flipped": flips,
+            "no node was repaired from a peer": repairs,
+            "no done record was written during the damage": records,
+        }
+        result.doubts += [doubt for doubt, count in required.items() if not count]
+        result.facts.append(
+            f"flipped bits: {flips}; repairs from a peer: {repairs}; salvaged histories: {logs.count(SALVAGED_LOG_TEXT)}; "
+            f"done records checked on every node: {records}"
         )
 
     async def _with_records(self, damage: Outage, fault: Fault, rng: Rng) -> bool:
         if self._is_stuck:
             return False
-        urls = [self._cluster.url(name) for name in self._cluster.names]
-        async with self._records.keep_writing(urls):
+        async with self._records.keep_writing(self._cluster.urls):
             return await self._with_holders(damage, fault, rng)
 
     # The faults.
 
     async def _flip_every_part(self, fault: Fault, rng: Rng, *, in_leader: bool) -> bool:
-        for part in rng.sample(store_files.PARTS, len(store_files.PARTS)):
+        for part in rng.sample(bit_flips.PARTS, len(bit_flips.PARTS)):
             if (leader := await self._wait_for_leader()) is None:
                 return False
             name = leader if in_leader else rng.choice(self._others(leader))
@@ -98,7 +99,7 @@ class DamageNemesis(OutageNemesis):
     async def _flip_while_stopped(self, fault: Fault, rng: Rng, leader: str) -> bool:
         """Damage the snapshot file of one stopped node, and then a RocksDB database of another stopped node."""
         names = rng.sample([leader, rng.choice(self._others(leader))], 2)
-        parts = store_files.SNAPSHOT, rng.choice(store_files.PARTS[:-1])
+        parts = bit_flips.SNAPSHOT, rng.choice(bit_flips.PARTS[:-1])
         for name, part in zip(names, parts, strict=True):
             if not await self._wait_for_data(name, part):
                 return False
@@ -111,7 +112,7 @@ class DamageNemesis(OutageNemesis):
     async def _flip_journal_and_small_file(self, fault: Fault, rng: Rng, leader: str) -> bool:
         """Damage the journal and one small file on the leader and on a follower. Kill each node once it has rewritten its files."""
         for name in (leader, rng.choice(self._others(leader))):
-            for pattern in (journal_files.SEGMENTS, rng.choice(journal_files.SMALL_FILES)):
+            for pattern in (bit_flips.SEGMENTS, rng.choice(bit_flips.SMALL_FILES)):
                 if not await self._flip_and_await_rewrite(fault, rng, name, pattern):
                     return False
             await self._send_sigkill([name], fault)
@@ -125,8 +126,8 @@ class DamageNemesis(OutageNemesis):
 
         With `in_leader`, also flip a bit in the leader's history during a second join.
         """
-        needed = [part for part in store_files.PARTS if part != store_files.HISTORY]
-        for part in (rng.choice(needed), *[store_files.HISTORY] * in_leader):
+        needed = [part for part in bit_flips.PARTS if part != bit_flips.HISTORY]
+        for part in (rng.choice(needed), *[bit_flips.HISTORY] * in_leader):
             if not await self._flip_in_join(fault, rng, part, in_leader=in_leader):
                 return False
         return True
@@ -142,19 +143,30 @@ class DamageNemesis(OutageNemesis):
         await self._send_sigkill([joining], fault)
         self._empty_disk(joining, fault)
         await self._restart([joining])
-        await self._poll(lambda: self._cluster.status(joining, self._http))
-        violations, readmit = len(self.failures), functools.partial(self._readmit, joining)
-        has_healed = await self._flip_and_heal(fault, rng, name, part, readmit)
-        self._is_stuck = len(self.failures) > violations
+        await poll(lambda: self._cluster.status(joining), HEAL_TIMEOUT_SECONDS)
+        violations = len(self.result.violations)
+        has_healed = await self._flip_and_heal(
+            fault, rng, name, part, lambda: self._readmit(joining)
+        )
+        self._is_stuck = len(self.result.violations) > violations
         return has_healed and not self._is_stuck
 
     # One flip.
 
     async def _wait_for_data(self, name: str, part: str) -> bool:
-        async def has_data() -> bool:
-            return store_files.has_data(self._cluster.data_dir(name), part)
+        data_dir = self._cluster.data_dir(name)
+        return await poll(lambda: bit_flips.has_data(data_dir, part), HEAL_TIMEOUT_SECONDS)
 
-        return bool(await self._poll(has_data))
+    async def _flip(self, fault: Fault, name: str, attempt: Callable[[Path], Flip | None]) -> str:
+        """Repeat `attempt` on a node's data directory until it flips a bit, and describe the file. Return "" on timeout."""
+        data_dir = self._cluster.data_dir(name)
+        flip = await poll(lambda: asyncio.to_thread(attempt, data_dir), HEAL_TIMEOUT_SECONDS)
+        if flip is None:
+            return ""
+        self._flips.append(flip)
+        where = f"{flip.path.relative_to(data_dir)} of {name}"
+        self.record_action(fault, f"a bit flips at byte {flip.offset} in {where}")
+        return where
 
     async def _flip_and_heal(
         self,
@@ -165,20 +177,13 @@ class DamageNemesis(OutageNemesis):
         then: Callable[[], Awaitable[object]] | None = None,
     ) -> bool:
         """Flip a bit in a node's files, call `then`, and return whether the node recovers. Record a violation if it does not."""
-        data_dir, began = self._cluster.data_dir(name), asyncio.get_running_loop().time()
-        logged = len(self._cluster.log(name))
-        flip = await self._poll(
-            lambda: asyncio.to_thread(store_files.flip_bit, data_dir, part, rng)
-        )
-        if flip is not None:
-            self._flips.append(flip)
-            self._has_flipped_history |= part == store_files.HISTORY
-            where = f"{flip.path.relative_to(data_dir)} of {name}"
-            self.record_action(fault, f"a bit flips at byte {flip.offset} in {where}")
+        began, logged = asyncio.get_running_loop().time(), len(self._cluster.log(name))
+        where = await self._flip(fault, name, lambda at: bit_flips.flip_in_snapshot(at, part, rng))
         if then is not None:
             await then()
-        if flip is None:
+        if not where:
             return False
+        self.has_flipped_history |= part == bit_flips.HISTORY
         if (wrong := await self._wait_until_intact(name)) is not None:
             return self._give_up(f"{name} has not healed after a flip in {where}: {wrong}")
         log, how = self._cluster.log(name)[logged:], "replaced by a later snapshot"
@@ -193,16 +198,10 @@ class DamageNemesis(OutageNemesis):
         self, fault: Fault, rng: Rng, name: str, pattern: str
     ) -> bool:
         """Flip a bit in a file that matches `pattern`, and return whether the node repairs the file. If not, record a violation."""
-        data_dir = self._cluster.data_dir(name)
-        flip = await self._poll(
-            lambda: asyncio.to_thread(journal_files.flip_bit, data_dir, pattern, rng)
-        )
-        if flip is None:
+        where = await self._flip(fault, name, lambda at: bit_flips.flip_in_file(at, pattern, rng))
+        if not where:
             return False
-        self._journal_flips += 1
-        where = f"{flip.path.name} of {name}"
-        self.record_action(fault, f"a bit flips at byte {flip.offset} in {where}")
-        if not await self._poll(lambda: asyncio.to_thread(lambda: not flip.is_present())):
+        if not await poll(lambda: not self._flips[-1].is_present(), HEAL_TIMEOUT_SECONDS):
             return self._give_up(f"{where} was not rewritten after a flip")
         self._say(f"  {where}: rewritten")
         return True
@@ -224,19 +223,10 @@ class DamageNemesis(OutageNemesis):
                 wrong = "it has exited"
                 return True
             data_dir = cluster.data_dir(name)
-            wrong = await asyncio.to_thread(store_files.find_damage, data_dir, self._flips)
-            if wrong is None and await cluster.get(name, self._http, "/readyz") is None:
+            wrong = await asyncio.to_thread(bit_flips.find_damage, data_dir, self._flips)
+            if wrong is None and await cluster.get(name, "/readyz") is None:
                 wrong = "it is not ready"
             return wrong is None
 
-        await self._poll(is_decided)
+        await poll(is_decided, HEAL_TIMEOUT_SECONDS)
         return wrong
-
-    @staticmethod
-    async def _poll(attempt: Callable[[], Awaitable[Any]]) -> Any:
-        """Repeat `attempt` until its result is true or `HEAL_TIMEOUT_SECONDS` have passed, and return its last result."""
-        loop = asyncio.get_running_loop()
-        end = loop.time() + HEAL_TIMEOUT_SECONDS
-        while not (result := await attempt()) and loop.time() < end:  # noqa: ASYNC110 - other processes decide
-            await asyncio.sleep(POLL_SECONDS)
-        return result

@@ -18,24 +18,22 @@ import shutil
 from collections import Counter
 from dataclasses import replace
 from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from holdfast_coordinator.local_cluster import LocalClusterError
 from holdfast_jepsen.live.clock import draw_rate
 from holdfast_jepsen.live.disks.power import count_unsynced_writes
-from holdfast_jepsen.live.nemesis.clients import ClientNemesis, is_stopped
+from holdfast_jepsen.live.nemesis.clients import ClientNemesis
 from holdfast_jepsen.live.net.network import CLIENTS, Link
+from holdfast_jepsen.live.processes import POLL_SECONDS, is_stopped, poll
+from holdfast_jepsen.nemesis.live_schedule import GROUPS
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Sequence
 
-    import aiohttp
-
-    from holdfast_jepsen.live.client_pool import ClientPool
     from holdfast_jepsen.live.cluster import LiveCluster
-    from holdfast_jepsen.live.disks.small_disk import SmallDisk
     from holdfast_jepsen.nemesis.schedule import Fault
 
 SHUTDOWN_TIMEOUT_SECONDS = 30.0
@@ -44,14 +42,14 @@ LEADER_TIMEOUT_SECONDS = 15.0
 """The time for an election to finish, including the startup of restarted nodes on a busy machine."""
 PROGRESS_SECONDS = 1.0
 """How long the cluster works under a leader before the next node is killed."""
-LOG_POLLS_MAX = 100
-"""The number of polls, 0.1 s apart, of a restarted node's log. They cover its startup on a busy machine."""
-POLL_SECONDS = 0.25
-"""The interval between polls for a leader, a blocked link or a readmitted node."""
-WRITE_POLLS_MAX = 5_000
-"""The number of polls, 1 ms apart, for an unsynced write before a power cut. Nodes under load write continuously."""
+STARTUP_TIMEOUT_SECONDS = 10.0
+"""The time for a restarted node to write its first line to the log, on a busy machine."""
+WRITE_TIMEOUT_SECONDS = 10.0
+"""How long a power cut waits for an unsynced write. Nodes under load write continuously."""
 READMISSION_TIMEOUT_SECONDS = 60.0
 """The time for a wiped node to be readmitted and catch up. Other faults may hit the cluster meanwhile."""
+DELAYS_MS = (20, 80, 300)
+LOSSES_PERCENT = (5, 20, 50)
 REFUSAL_LOG_TEXT = "refuses this node"
 """The text that a node logs when its peers refuse it because its disk was replaced."""
 
@@ -59,19 +57,10 @@ REFUSAL_LOG_TEXT = "refuses this node"
 class ClusterNemesis(ClientNemesis):
     """A nemesis that injects faults into the nodes, links, clocks and disks of a live cluster, as well as into its clients."""
 
-    def __init__(
-        self,
-        cluster: LiveCluster,
-        clients: ClientPool,
-        http: aiohttp.ClientSession,
-        disks: dict[str, SmallDisk],
-        say: Callable[[str], None],
-        now: Callable[[], int],
-    ) -> None:
-        super().__init__(clients, say, now)
+    def __init__(self, cluster: LiveCluster, *arguments: Any) -> None:
+        super().__init__(*arguments)
         self._cluster = cluster
-        self._http = http
-        self._disks = disks
+        self._disks = cluster.small_disks
         self._cut: Counter[Link] = Counter()
         """The number of active faults that cut each link."""
         self._impairment_lock = asyncio.Lock()
@@ -81,30 +70,21 @@ class ClusterNemesis(ClientNemesis):
         self._full: set[str] = set()
         """The nodes whose disk has been full since their last start, and which may therefore exit."""
         self._actions |= {
-            "kill": lambda f, r: self._kill([r.choice(cluster.names)], f),
-            "kill-leader": self._kill_leader,
-            "kill-minority": lambda f, r: self._kill(self._minority(r), f),
-            "kill-majority": lambda f, r: self._kill(self._majority(r), f),
-            "kill-all": lambda f, _: self._kill(cluster.names, f),
-            "power": lambda f, r: self._cut_power([r.choice(cluster.names)], f),
-            "power-all": lambda f, _: self._cut_power(cluster.names, f),
+            **dict.fromkeys(GROUPS["kill"], self._kill),
+            **dict.fromkeys(GROUPS["power"], self._cut_power),
+            **dict.fromkeys(GROUPS["pause"], self._pause),
             "wipe": self._wipe,
             "rolling-restart": self._rolling_restart,
-            "pause": lambda f, r: self._pause([r.choice(cluster.names)], f),
-            "pause-leader": self._pause_leader,
-            "pause-minority": lambda f, r: self._pause(self._minority(r), f),
-            "pause-majority": lambda f, r: self._pause(self._majority(r), f),
-            "pause-all": lambda f, _: self._pause(cluster.names, f),
-            "isolate": lambda f, r: self._isolate(r.choice(cluster.names), f),
-            "isolate-leader": self._isolate_leader,
+            "isolate": self._isolate,
+            "isolate-leader": self._isolate,
             "halves": self._halves,
             "bridge": self._bridge,
             "one-way": self._one_way,
             "ring": self._ring,
             "swizzle": self._swizzle,
             "cut-clients": self._cut_clients,
-            "slow-links": self._slow,
-            "loss": self._loss,
+            "slow-links": lambda f, r: self._impair(f, r, cluster.network.set_delay, DELAYS_MS),
+            "loss": lambda f, r: self._impair(f, r, cluster.network.set_loss, LOSSES_PERCENT),
             "clock": self._skew_clock,
             "disk-full": self._disk_full,
             "hand-over": self._hand_over,
@@ -122,9 +102,7 @@ class ClusterNemesis(ClientNemesis):
                 cluster.signal(name, SIGCONT)
         await self._restart(cluster.names)
         for name in cluster.names:
-            with contextlib.suppress(
-                LocalClusterError
-            ):  # `check_exits` reports a node that has exited
+            with contextlib.suppress(LocalClusterError):  # `check_exits` reports an exit
                 await cluster.wait_ready(name)
 
     def check_exits(self) -> None:
@@ -144,23 +122,15 @@ class ClusterNemesis(ClientNemesis):
 
     async def _wait_for_leader(self) -> str | None:
         """Wait for a running leader and return its name, or None after `LEADER_TIMEOUT_SECONDS`."""
-        end = asyncio.get_running_loop().time() + LEADER_TIMEOUT_SECONDS
-        while asyncio.get_running_loop().time() < end:
-            leader = await self._cluster.leader(self._http)
-            if leader is not None and self._cluster.is_running(leader):
-                return leader
-            await asyncio.sleep(POLL_SECONDS)
-        return None
+        return await poll(self._cluster.leader, LEADER_TIMEOUT_SECONDS)
 
-    def _minority(self, rng: Rng) -> list[str]:
-        """Return a random minority of the nodes, of the largest possible size."""
-        names = self._cluster.names
-        return rng.sample(names, (len(names) - 1) // 2)
-
-    def _majority(self, rng: Rng) -> list[str]:
-        """Return a random majority of the nodes, of the smallest possible size."""
-        names = self._cluster.names
-        return rng.sample(names, len(names) // 2 + 1)
+    async def _choose_nodes(self, fault: Fault, rng: Rng) -> Sequence[str]:
+        """Return the nodes that the end of the fault's kind names, as in `kill-leader`, or else one random node."""
+        names, target = self._cluster.names, fault.kind.partition("-")[2]
+        if target == "leader":
+            return [leader] if (leader := await self._wait_for_leader()) else []
+        counts = {"": 1, "minority": (len(names) - 1) // 2, "majority": len(names) // 2 + 1}
+        return names if target == "all" else rng.sample(names, counts[target])
 
     async def _send_sigkill(self, names: Sequence[str], fault: Fault) -> list[str]:
         """Kill the named nodes simultaneously, or one other node if all are already down, and return the killed nodes."""
@@ -179,33 +149,28 @@ class ClusterNemesis(ClientNemesis):
             await self._wait_for_leader()
             await asyncio.sleep(PROGRESS_SECONDS)
 
-    async def _kill(self, names: Sequence[str], fault: Fault) -> bool:
+    async def _kill(self, fault: Fault, rng: Rng, names: Sequence[str] = ()) -> bool:
         await self._allow_progress()
-        return await self._kill_now(names, fault)
-
-    async def _kill_now(self, names: Sequence[str], fault: Fault) -> bool:
+        if not (names := names or await self._choose_nodes(fault, rng)):
+            return False
         victims = await self._send_sigkill(names, fault)
         await asyncio.sleep(fault.duration / SECOND)
         await self._restart(victims)
         return bool(victims)
 
-    async def _kill_leader(self, fault: Fault, _: Rng) -> bool:
-        await self._allow_progress()
-        leader = await self._wait_for_leader()
-        return leader is not None and await self._kill_now([leader], fault)
-
-    async def _cut_power(self, names: Sequence[str], fault: Fault) -> bool:
+    async def _cut_power(self, fault: Fault, rng: Rng) -> bool:
         """Cut the nodes' power while one has unsynced writes, restart them later, and return whether writes were lost."""
         await self._allow_progress()
-        cluster, where = self._cluster, self._cluster.data_dir
-        for _ in range(WRITE_POLLS_MAX):
-            if any(
-                count_unsynced_writes(where(name)) for name in names if cluster.is_running(name)
-            ):
-                break
-            await asyncio.sleep(0.001)
+        cluster, names = self._cluster, await self._choose_nodes(fault, rng)
+
+        def count_writes(nodes: Iterable[str]) -> Counter[str]:
+            return +Counter({name: count_unsynced_writes(cluster.data_dir(name)) for name in nodes})
+
+        await poll(
+            lambda: count_writes(filter(cluster.is_running, names)), WRITE_TIMEOUT_SECONDS, 0.001
+        )
         victims = await self._send_sigkill(names, fault)
-        lost = {name: count for name in victims if (count := count_unsynced_writes(where(name)))}
+        lost = count_writes(victims)
         counts = ", ".join(f"{count} of {name}" for name, count in lost.items())
         self.record_action(fault, f"writes that were lost with the power: {counts or 'none'}")
         await asyncio.sleep(fault.duration / SECOND)
@@ -235,13 +200,13 @@ class ClusterNemesis(ClientNemesis):
         cluster, loop = self._cluster, asyncio.get_running_loop()
         end = loop.time() + READMISSION_TIMEOUT_SECONDS
         while loop.time() < end:
-            if await cluster.get(name, self._http, "/readyz") is not None:
+            if await cluster.get(name, "/readyz") is not None:
                 if REFUSAL_LOG_TEXT in cluster.log(name):
                     return True
                 self._report(f"{name} came back on an empty disk, and nobody refused it")
                 return False
-            if (leader := await cluster.leader(self._http)) is not None:
-                await cluster.post(leader, self._http, "/v1/cluster/replace-node", {"node": name})
+            if (leader := await cluster.leader()) is not None:
+                await cluster.post(leader, "/v1/cluster/replace-node", {"node": name})
             await asyncio.sleep(POLL_SECONDS)
         self._report(
             f"{name} lost its disk, and was not back after {READMISSION_TIMEOUT_SECONDS:g} s"
@@ -280,10 +245,11 @@ class ClusterNemesis(ClientNemesis):
         self._report(f"{name} did not end within {SHUTDOWN_TIMEOUT_SECONDS:g} s of SIGTERM")
         os.kill(pid, SIGKILL)
 
-    async def _pause(self, names: Sequence[str], fault: Fault) -> bool:
-        cluster = self._cluster
+    async def _pause(self, fault: Fault, rng: Rng) -> bool:
+        cluster, names = self._cluster, await self._choose_nodes(fault, rng)
         self.check_exits()
-        victims = [name for name in names if cluster.is_running(name)]
+        if not (victims := [name for name in names if cluster.is_running(name)]):
+            return False
         self.record_action(fault, f"SIGSTOP {', '.join(victims)}")
         pids = {name: cluster.pid(name) for name in victims}
         for name in victims:
@@ -295,10 +261,6 @@ class ClusterNemesis(ClientNemesis):
                 cluster.signal(name, SIGCONT)
         return any(stopped)
 
-    async def _pause_leader(self, fault: Fault, _: Rng) -> bool:
-        leader = await self._wait_for_leader()
-        return leader is not None and await self._pause([leader], fault)
-
     async def _skew_clock(self, fault: Fault, rng: Rng) -> bool:
         """Restart a random node with a new offset and rate of CLOCK_BOOTTIME, as after a reboot, and a wall clock one day off."""
         name = rng.choice(self._cluster.names)
@@ -306,20 +268,16 @@ class ClusterNemesis(ClientNemesis):
         days = rng.choice((-1, 1))
         clock = (rate, float(rng.between(0, 1_000_000)), days * 86_400.0)
         self._cluster.overrides[name] = replace(self._cluster.overrides[name], clock=clock)
-        if not await self._kill([name], fault):
-            return False
-        for _ in range(LOG_POLLS_MAX):
-            if f"clock runs {rate} times" in self._cluster.log(name):
-                return True
-            await asyncio.sleep(0.1)
-        return False
+        return await self._kill(fault, rng, [name]) and await poll(
+            lambda: f"clock runs {rate} times" in self._cluster.log(name), STARTUP_TIMEOUT_SECONDS
+        )
 
     async def _hand_over(self, fault: Fault, _: Rng) -> bool:
         leader = await self._wait_for_leader()
         if leader is None:
             return False
         self.record_action(fault, f"{leader} is asked to hand over")
-        return await self._cluster.post(leader, self._http, "/v1/cluster/step-down")
+        return await self._cluster.post(leader, "/v1/cluster/step-down")
 
     # Clients.
 
@@ -346,12 +304,11 @@ class ClusterNemesis(ClientNemesis):
         self._cut = +self._cut
         return was_cut
 
-    async def _isolate(self, name: str, fault: Fault) -> bool:
-        return await self._cut_for(links_between([name], self._others(name)), fault)
-
-    async def _isolate_leader(self, fault: Fault, _: Rng) -> bool:
-        leader = await self._wait_for_leader()
-        return leader is not None and await self._isolate(leader, fault)
+    async def _isolate(self, fault: Fault, rng: Rng) -> bool:
+        alone = await self._choose_nodes(fault, rng)
+        return bool(alone) and await self._cut_for(
+            links_between(alone, self._others(*alone)), fault
+        )
 
     async def _halves(self, fault: Fault, rng: Rng) -> bool:
         names = self._cluster.names
@@ -403,25 +360,18 @@ class ClusterNemesis(ClientNemesis):
         ]
         return any(await asyncio.gather(*cuts))
 
-    async def _slow(self, fault: Fault, rng: Rng) -> bool:
-        milliseconds = rng.choice((20, 80, 300))
-        return await self._impair(fault, rng, self._cluster.network.set_delay, milliseconds)
-
-    async def _loss(self, fault: Fault, rng: Rng) -> bool:
-        percent = rng.choice((5, 20, 50))
-        return await self._impair(fault, rng, self._cluster.network.set_loss, percent)
-
     async def _impair(
         self,
         fault: Fault,
         rng: Rng,
         impair: Callable[[str, int], Awaitable[str]],
-        amount: int,
+        amounts: Sequence[int],
     ) -> bool:
         """Apply a delay or packet loss to random nodes, and return whether it affected any traffic.
 
         These faults run one at a time: a node has one queueing discipline, whose counters cannot tell two faults apart.
         """
+        amount = rng.choice(amounts)
         names = rng.sample(self._cluster.names, rng.between(1, len(self._cluster.names)))
         async with self._impairment_lock:
             how = {await impair(name, amount) for name in names}

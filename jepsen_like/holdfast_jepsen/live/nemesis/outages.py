@@ -18,11 +18,11 @@ from holdfast_jepsen.live.lock_holders import run_holders
 from holdfast_jepsen.live.nemesis.nemesis import ClusterNemesis, links_between
 from holdfast_jepsen.live.net.network import CLIENTS
 from holdfast_jepsen.live.net.round_robin_proxy import round_robin_proxy
-from holdfast_jepsen.nemesis.live_schedule import DISK_OUTAGES
+from holdfast_jepsen.nemesis.live_schedule import DISK_OUTAGES, OUTAGES
 from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable
     from typing import Any
 
     from holdfast_jepsen.nemesis.schedule import Fault
@@ -48,30 +48,13 @@ class OutageNemesis(ClusterNemesis):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        outages: dict[str, Outage] = {
-            "slow-leader-disk": lambda f, r, leader: self._delay_syncs(
-                [leader], r.choice(SLOW_LEADER_SECONDS), f
-            ),
-            "slow-disks": lambda f, _, __: self._delay_syncs(
-                self._cluster.names, SLOW_DISKS_SECONDS, f
-            ),
-            "hung-leader-disk": lambda f, _, leader: self._delay_syncs([leader], slow_disk.HUNG, f),
-            "hung-follower-disk": lambda f, r, leader: self._delay_syncs(
-                [r.choice(self._others(leader))], slow_disk.HUNG, f
-            ),
-            "silent-leader": lambda f, _, leader: self._cut_for(
-                links_between([leader], [*self._others(leader), CLIENTS]), f
-            ),
-            "silent-address": lambda f, _, leader: self._cut_for(
-                links_between([leader], [CLIENTS]), f
-            ),
-        }
-        for kind, outage in outages.items():
+        for kind in OUTAGES:
+            outage = self._delay_syncs if kind in DISK_OUTAGES else self._silence_leader
             self._actions[kind] = functools.partial(self._with_holders, outage)
 
     async def _with_holders(self, outage: Outage, fault: Fault, rng: Rng) -> bool:
         """Run an outage while healthy clients hold locks, report any lost lock, and return whether the outage had an effect."""
-        urls = [self._cluster.url(name) for name in self._cluster.names]
+        urls = self._cluster.urls
         async with contextlib.AsyncExitStack() as stack:
             proxy = await stack.enter_async_context(round_robin_proxy(urls))
             groups = {}
@@ -96,7 +79,17 @@ class OutageNemesis(ClusterNemesis):
                     self._report(f"healthy {name} holders lost {lost} in {fault.kind}")
         return had_effect
 
-    async def _delay_syncs(self, names: Sequence[str], seconds: float, fault: Fault) -> bool:
+    async def _silence_leader(self, fault: Fault, _: Rng, leader: str) -> bool:
+        peers = [] if fault.kind == "silent-address" else self._others(leader)
+        return await self._cut_for(links_between([leader], [*peers, CLIENTS]), fault)
+
+    async def _delay_syncs(self, fault: Fault, rng: Rng, leader: str) -> bool:
+        names, seconds = {
+            "slow-leader-disk": ([leader], rng.choice(SLOW_LEADER_SECONDS)),
+            "slow-disks": ([*self._cluster.names], SLOW_DISKS_SECONDS),
+            "hung-leader-disk": ([leader], slow_disk.HUNG),
+            "hung-follower-disk": ([rng.choice(self._others(leader))], slow_disk.HUNG),
+        }[fault.kind]
         disks = [self._cluster.slow_disks[name] for name in names]
         how = "hang" if seconds == slow_disk.HUNG else f"take {seconds * 1000:.0f} ms"
         self.record_action(fault, f"the syncs of {', '.join(names)} {how}")

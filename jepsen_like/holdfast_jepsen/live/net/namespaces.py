@@ -14,7 +14,6 @@ Needs root, `ip` and `tc`.
 
 from __future__ import annotations
 
-import asyncio
 import ctypes
 import json
 import os
@@ -25,6 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from holdfast_jepsen.live.net.network import CLIENTS, Link, Unavailable
+from holdfast_jepsen.live.processes import poll, run_command
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -105,11 +105,8 @@ class NamespaceNetwork:
 
     def _enter(self, name: str) -> None:
         """Move this thread, and the processes that it starts later, into the namespace of `name`."""
-        inside = os.open(RUN_NETNS / self._namespace(name), os.O_RDONLY)
-        try:
-            _set_namespace(inside)
-        finally:
-            os.close(inside)
+        with (RUN_NETNS / self._namespace(name)).open("rb", buffering=0) as inside:
+            _set_namespace(inside.fileno())
 
     # The Network interface.
 
@@ -165,29 +162,24 @@ class NamespaceNetwork:
             return description
         rule = ["-m", "statistic", "--mode", "random", "--probability", f"{percent / 100:.2f}"]
         change = ["-A", "OUTPUT", *rule, "-j", "DROP"] if percent else ["-F", "OUTPUT"]
-        _run("ip", "netns", "exec", inside, "iptables", "-w", *change)
+        run_command(*self.command_prefix(node), "iptables", "-w", *change)
         return description
 
     async def probe_link(self, link: Link) -> bool:
         """Send a UDP test packet over the link, and return whether it arrives in time."""
         sender, receiver = link
-        _drain(self._probes[receiver])
+        _drain(inbox := self._probes[receiver])
         self._probes[sender].sendto(sender.encode(), (self._host(receiver), PROBE_PORT))
-        end = asyncio.get_running_loop().time() + PROBE_TIMEOUT_SECONDS
-        while asyncio.get_running_loop().time() < end:
-            if sender.encode() in _drain(self._probes[receiver]):
-                return True
-            await asyncio.sleep(0.01)
-        return False
+        return await poll(lambda: sender.encode() in _drain(inbox), PROBE_TIMEOUT_SECONDS, 0.01)
 
     async def count_impaired(self, node: str) -> int:
         """Return the number of the node's packets that the current queueing discipline or iptables rule delayed or dropped."""
         inside = self._namespace(node)
-        qdiscs = json.loads(_run("tc", "-n", inside, "-s", "-j", "qdisc", "show", "dev", "eth0"))
-        queues = [each for each in qdiscs if each["kind"] in ("netem", "tbf")]
+        qdiscs = run_command("tc", "-n", inside, "-s", "-j", "qdisc", "show", "dev", "eth0")
+        queues = [each for each in json.loads(qdiscs) if each["kind"] in ("netem", "tbf")]
         count = sum(each[_impairment_counter(each)] for each in queues)
         if not queues and shutil.which("iptables") is not None:
-            listed = _run("ip", "netns", "exec", inside, "iptables", "-w", "-nvxL", "OUTPUT")
+            listed = run_command(*self.command_prefix(node), "iptables", "-w", "-nvxL", "OUTPUT")
             count = sum(int(line.split()[0]) for line in listed.splitlines() if " DROP " in line)
         return int(count)
 
@@ -269,17 +261,10 @@ def _drain(probe: socket.socket) -> list[bytes]:
 
 
 def _ip(*words: str) -> None:
-    _run("ip", *words)
+    run_command("ip", *words)
 
 
 def _tc(namespace: str, change: str, device: str, *queue: str) -> bool:
     """Change a device's queueing discipline. Return False if the kernel lacks that discipline, or there is none to delete."""
     words = ("tc", "-n", namespace, "qdisc", change, "dev", device, "root", *queue)
     return subprocess.run(words, capture_output=True, check=False).returncode == 0  # noqa: S603
-
-
-def _run(*words: str) -> str:
-    done = subprocess.run(words, capture_output=True, text=True, check=False)  # noqa: S603
-    if done.returncode != 0:
-        raise Unavailable(f"`{' '.join(words)}`: {done.stderr.strip()}")
-    return done.stdout

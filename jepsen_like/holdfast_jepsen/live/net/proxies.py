@@ -23,19 +23,6 @@ PROBE_TIMEOUT_SECONDS = 1.0
 """The time after which a probe counts as blocked. It exceeds the longest injected delay."""
 
 
-class _Sink:
-    """A stand-in for a stream writer that collects the test bytes which `probe_link` sends to check a link."""
-
-    def __init__(self) -> None:
-        self.got = b""
-
-    def write(self, chunk: bytes) -> None:
-        self.got += chunk
-
-    async def drain(self) -> None:
-        """Return immediately, because the sink has no buffer limit."""
-
-
 class ProxyNetwork:
     """A `Network` that cuts and delays links with one TCP proxy for each pair of sender and receiver."""
 
@@ -118,16 +105,20 @@ class ProxyNetwork:
             up.transport.abort()
 
     async def _forward(
-        self, link: Link, reader: asyncio.StreamReader, writer: asyncio.StreamWriter | _Sink
+        self, link: Link, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         with contextlib.suppress(ConnectionError):
             while chunk := await reader.read(CHUNK_BYTES):
-                if late := self._delay_seconds.get(link[0], 0.0):
-                    self._delayed[link[0]] += 1
-                    await asyncio.sleep(late)
-                await self._wait_until_healed(link)
+                await self._cross(link)
                 writer.write(chunk)
                 await writer.drain()
+
+    async def _cross(self, link: Link) -> None:
+        """Wait as long as a chunk takes to cross the link: for the sender's delay, and for the end of a cut."""
+        if late := self._delay_seconds.get(link[0], 0.0):
+            self._delayed[link[0]] += 1
+            await asyncio.sleep(late)
+        await self._wait_until_healed(link)
 
     async def _wait_until_healed(self, link: Link) -> None:
         while link in self._cut:
@@ -183,16 +174,12 @@ class ProxyNetwork:
         raise Unavailable("a proxy sees no packets")
 
     async def probe_link(self, link: Link) -> bool:
-        """Pass test bytes through the code that forwards the link's traffic, and return whether they arrive in time."""
-        probe, sink = asyncio.StreamReader(), _Sink()
-        probe.feed_data(b"probe")
-        probe.feed_eof()
+        """Cross the link as each chunk of its traffic does, and return whether that ends in time."""
         try:
-            async with asyncio.timeout(PROBE_TIMEOUT_SECONDS):
-                await self._forward(link, probe, sink)
+            await asyncio.wait_for(self._cross(link), PROBE_TIMEOUT_SECONDS)
         except TimeoutError:
             return False
-        return sink.got == b"probe"
+        return True
 
     async def count_impaired(self, node: str) -> int:
         """Return the number of the node's outgoing chunks that were delayed since the last `set_delay`."""

@@ -1,0 +1,62 @@
+"""Runs, observes and waits for the other processes of a live run."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import subprocess
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar, overload
+
+from holdfast_jepsen.live.net.network import Unavailable
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+T = TypeVar("T")
+POLL_SECONDS = 0.25
+SIGSTOP_TIMEOUT_SECONDS = 1.0
+"""The time for SIGSTOP to take effect."""
+
+
+@overload
+async def poll(attempt: Callable[[], Awaitable[T]], seconds: float, interval: float = ...) -> T: ...
+@overload
+async def poll(attempt: Callable[[], T], seconds: float, interval: float = ...) -> T: ...
+async def poll(attempt: Callable[[], Any], seconds: float, interval: float = POLL_SECONDS) -> Any:
+    """Repeat `attempt`, which may be asynchronous, until its result is true or `seconds` have passed. Return its last result."""
+    loop = asyncio.get_running_loop()
+    end = loop.time() + seconds
+    while True:
+        if inspect.isawaitable(result := attempt()):
+            result = await result
+        if result or loop.time() >= end:
+            return result
+        await asyncio.sleep(interval)
+
+
+def run_command(*words: str) -> str:
+    """Run a system command, and return its output. Raise `Unavailable` if it fails."""
+    done = subprocess.run(words, capture_output=True, text=True, check=False)  # noqa: S603
+    if done.returncode != 0:
+        raise Unavailable(f"`{' '.join(words)}`: {done.stderr.strip()}")
+    return done.stdout
+
+
+async def is_stopped(pid: int) -> bool:
+    """Return whether the kernel reports the process as stopped within `SIGSTOP_TIMEOUT_SECONDS`."""
+    return await poll(lambda: _read_state_and_parent(pid)[0] == b"T", SIGSTOP_TIMEOUT_SECONDS, 0.01)
+
+
+def list_children(parent: int) -> list[int]:
+    """Return the ids of the children of `parent`, even if each has a process group of its own, as PostgreSQL's do."""
+    pids = (int(each.name) for each in Path("/proc").glob("[0-9]*"))
+    return [pid for pid in pids if _read_state_and_parent(pid)[1] == parent]
+
+
+def _read_state_and_parent(pid: int) -> tuple[bytes, int]:
+    try:
+        state, parent, *_ = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    except OSError:  # the process has ended
+        return b"", 0
+    return state, int(parent)
