@@ -6,6 +6,7 @@ placed at the earliest time that is not before its call or the point of the prec
 
 from __future__ import annotations
 
+import bisect
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -62,16 +63,13 @@ def smallest_illegal_prefix(history: History, keys: tuple[str, ...]) -> IllegalP
         if each.kind not in SESSION_OPERATION_KINDS and _is_about(each, keys)
     ]
     answers = sorted(each.returned for each in mine if each.returned is not None)
-    if not answers or _check_prefix(history, keys, answers[-1]).answer != "illegal":
+
+    def is_illegal(at: int) -> bool:
+        return _check_prefix(history, keys, at).answer == "illegal"
+
+    if not answers or not is_illegal(answers[-1]):
         return None
-    low, high = -1, len(answers) - 1  # legal up to low, illegal up to high
-    while high - low > 1:
-        middle = (low + high) // 2
-        if _check_prefix(history, keys, answers[middle]).answer == "illegal":
-            high = middle
-        else:
-            low = middle
-    at = answers[high]
+    at = answers[bisect.bisect_left(answers, True, hi=len(answers) - 1, key=is_illegal)]
     last = next(each for each in mine if each.returned == at)
     explained = _check_prefix(history, keys, at - 1)
     shown = tuple(each for each in mine if each.called < at)
@@ -92,13 +90,10 @@ def _truncate_history(history: History, keys: tuple[str, ...], at: int) -> Histo
     """Return the history of `keys` as of the time `at`. Operations that returned later have an unknown outcome."""
     known = []
     for each in history.operations:
-        if each.called >= at or (
-            each.kind not in SESSION_OPERATION_KINDS and not _is_about(each, keys)
-        ):
+        is_of_session = each.kind in SESSION_OPERATION_KINDS
+        if each.called >= at or not (is_of_session or _is_about(each, keys)):
             continue
-        if each.kind in SESSION_OPERATION_KINDS or (
-            each.returned is not None and each.returned <= at
-        ):
+        if is_of_session or (each.returned is not None and each.returned <= at):
             known.append(each)
             continue
         token = 0 if each.kind == "acquire" else each.token

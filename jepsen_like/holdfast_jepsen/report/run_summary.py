@@ -13,6 +13,7 @@ from holdfast_jepsen.history.violations import (
     sort_by_time,
     time_of,
 )
+from holdfast_jepsen.report.lanes import Bar
 from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
@@ -30,22 +31,13 @@ CHARACTERS_MAX = 160
 """The length at which a summary cuts off the violations after the first."""
 
 
-@dataclass(frozen=True, slots=True)
-class FaultBand:
-    """A fault's interval on the report's timeline, in nanoseconds: as scheduled in a simulated run, as injected in a live run."""
-
-    kind: str
-    begin: int
-    end: int
-    tooltip: str
-
-
 @dataclass(slots=True)
 class RunSummary:
     """The data that is reported about one simulated or live run.
 
     Attributes:
         command: The command line that repeats the run.
+        bands: The interval of each fault: as scheduled in a simulated run, and as injected in a live run.
         faults: A line for each fault.
         situations: How often a simulated run met each probed situation.
         pace: The factor on every period of a simulated run.
@@ -57,7 +49,7 @@ class RunSummary:
     facts: list[str]
     command: str
     history: History
-    bands: list[FaultBand]
+    bands: list[Bar]
     faults: list[str]
     culprits: tuple[Operation, ...] = ()
     situations: Mapping[str, int] = field(default_factory=dict)
@@ -94,6 +86,10 @@ def summarize_simulated_run(
     """
     end = round(outcome.virtual_seconds * SECOND)
     healed = min(outcome.heal_at, end)
+    bands = []
+    for fault in (each for each in outcome.plan if each.at <= healed):
+        until = min(fault.at + fault.duration, end if "pause" in fault.kind else healed)
+        bands.append(Bar(fault.at, until, "fault", f"planned: {fault}", fault.kind))
     scenario = f", scenario {outcome.scenario}" if outcome.scenario else ""
     numbered = zip(only or range(len(outcome.plan)), outcome.plan, strict=False)
     return RunSummary(
@@ -108,16 +104,7 @@ def summarize_simulated_run(
         ],
         command=command,
         history=outcome.history,
-        bands=[
-            FaultBand(
-                f.kind,
-                f.at,
-                min(f.at + f.duration, end if "pause" in f.kind else healed),
-                f"planned: {f}",
-            )
-            for f in outcome.plan
-            if f.at <= healed
-        ],
+        bands=bands,
         faults=[
             f"  #{number:<3} {fault}{'  (the run ended earlier)' if fault.at > end else ''}"
             for number, fault in sorted(numbered, key=lambda each: each[1].at)
@@ -147,11 +134,11 @@ def summarize_live_run(outcome: LiveResult, seed: int, command: str) -> RunSumma
     )
 
 
-def merge_actions(acts: Sequence[tuple[Fault, int, str]]) -> list[FaultBand]:
+def merge_actions(acts: Sequence[tuple[Fault, int, str]]) -> list[Bar]:
     """Return one band for each fault of a live run. It begins at the fault's first action, and covers all the others."""
-    bands: dict[Fault, FaultBand] = {}
+    bands: dict[Fault, Bar] = {}
     for fault, at, what in acts:
-        band = bands.get(fault, FaultBand(fault.kind, at, at + fault.duration, fault.kind))
+        band = bands.get(fault, Bar(at, at + fault.duration, "fault", fault.kind, fault.kind))
         bands[fault] = replace(band, end=max(band.end, at), tooltip=f"{band.tooltip}\n{what}")
     return list(bands.values())
 

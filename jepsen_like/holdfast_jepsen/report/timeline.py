@@ -5,7 +5,7 @@ The row names stay fixed while the timeline scrolls. The functions are pure and 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from html import escape
 from typing import TYPE_CHECKING, Final
 
@@ -15,7 +15,7 @@ from holdfast_jepsen.units import MILLISECOND, SECOND
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from holdfast_jepsen.report.run_summary import FaultBand, RunSummary
+    from holdfast_jepsen.report.run_summary import RunSummary
 
 LANE_HEIGHT_PIXELS: Final = 13
 BAR_HEIGHT_PIXELS: Final = 9
@@ -58,10 +58,7 @@ def render_timeline(
     """Render a timeline from `begin` to `end`, in nanoseconds, as HTML. Without `end`, render the whole run at a fixed scale."""
     scale = _choose_scale(rows, run, begin, end)
     seen = [each for each in run.bands if each.end >= scale.begin and each.begin <= scale.end]
-    faults = [
-        Bar(each.begin, max(each.end, each.begin + _label_width_ns(each.kind, scale)), "fault", each.tooltip, each.kind)
-        for each in seen
-    ]  # fmt: skip
+    faults = [_widen_for_label(each, scale) for each in seen]
     body, names, top = "", "", LANE_HEIGHT_PIXELS + ROW_GAP_PIXELS
     for row in ([Row("faults", faults)] if faults else []) + list(rows):
         placed, lanes = pack_lanes(row.bars, int(2 / scale.pixels_per_second * SECOND))
@@ -92,9 +89,9 @@ def _choose_scale(rows: Sequence[Row], run: RunSummary, begin: int, end: int | N
     return _Scale(max(begin, first), max([*ends, first + SECOND]), PIXELS_PER_SECOND / run.pace)
 
 
-def _label_width_ns(text: str, scale: _Scale) -> int:
-    """Return the nanoseconds of the time axis that a label covers at this scale."""
-    return int(len(text) * CHARACTER_WIDTH_PIXELS / scale.pixels_per_second * SECOND)
+def _widen_for_label(bar: Bar, scale: _Scale) -> Bar:
+    label_ns = int(len(bar.label) * CHARACTER_WIDTH_PIXELS / scale.pixels_per_second * SECOND)
+    return replace(bar, end=max(bar.end, bar.begin + label_ns))
 
 
 def _render_bar(bar: Bar, top: int, scale: _Scale) -> str:
@@ -115,7 +112,7 @@ def _render_bar(bar: Bar, top: int, scale: _Scale) -> str:
     return drawn
 
 
-def _render_band(band: FaultBand, height: int, scale: _Scale) -> str:
+def _render_band(band: Bar, height: int, scale: _Scale) -> str:
     left = scale.x(band.begin)
     width = max(scale.x(band.end) - left, 2.0)
     return (
@@ -125,19 +122,11 @@ def _render_band(band: FaultBand, height: int, scale: _Scale) -> str:
 
 
 def _render_ticks(scale: _Scale, height: int) -> str:
-    step_ms = next(
-        (
-            each
-            for each in TICK_INTERVALS_MS
-            if each / 1000 * scale.pixels_per_second >= TICK_PIXELS_MIN
-        ),
-        TICK_INTERVALS_MS[-1],
-    )
-    step = step_ms * MILLISECOND
-    drawn, at = "", -(-scale.begin // step) * step
-    while at <= scale.end:
+    least_ms = 1000 * TICK_PIXELS_MIN / scale.pixels_per_second
+    step_ms = next((each for each in TICK_INTERVALS_MS if each >= least_ms), TICK_INTERVALS_MS[-1])
+    step, drawn = step_ms * MILLISECOND, ""
+    for at in range(-(-scale.begin // step) * step, scale.end + 1, step):
         x = scale.x(at)
         label = f"{at / SECOND:.3f}" if step < SECOND else f"{at // SECOND}"
         drawn += f"<path class='tick' d='M{x:.1f} 0V{height}'/><text class='time' x='{x + 2:.1f}' y='10'>{label} s</text>"
-        at += step
     return drawn
