@@ -6,6 +6,7 @@ Exit codes: 0 valid, 1 invalid, 2 unknown. Unknown counts as a failure, because 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import sys
 import traceback
 from pathlib import Path
@@ -38,6 +39,19 @@ docs/internals/testing.md explains what is checked and every file that is writte
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Parse the command line, run the subcommand, and return the exit code."""
+    try:
+        return _run(_parse_arguments(arguments))
+    except (KeyboardInterrupt, asyncio.CancelledError):  # SIGTERM cancels a live run
+        print("holdfast-jepsen: interrupted", file=sys.stderr)
+    except ModuleNotFoundError as error:
+        install = install_command("server,ledger")
+        print(f"holdfast-jepsen: {error}; it needs the server: {install}", file=sys.stderr)
+    except Exception:  # noqa: BLE001 - a harness error makes the verdict unknown, not invalid
+        traceback.print_exc()
+    return EXIT_CODES["unknown"]
+
+
+def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         "holdfast-jepsen",
         description=__doc__,
@@ -124,14 +138,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error("a scenario selects its own faults, workload and engine; give it alone")
     if vars(options).get("examples", 1) < 1:
         parser.error("--examples must be at least 1")
-    try:
-        return _run(options)
-    except ModuleNotFoundError as error:
-        install = install_command("server,ledger")
-        print(f"holdfast-jepsen: {error}; it needs the server: {install}", file=sys.stderr)
-    except Exception:  # noqa: BLE001 - a harness error makes the verdict unknown, not invalid
-        traceback.print_exc()
-    return EXIT_CODES["unknown"]
+    return options
 
 
 def _validate_scenario(name: str) -> str:

@@ -94,9 +94,6 @@ def run(options: argparse.Namespace) -> int:
     except (Unavailable, LocalClusterError, ValueError) as error:
         print(f"holdfast-jepsen: {error}", file=sys.stderr)
         return EXIT_CODES["unknown"]
-    except (KeyboardInterrupt, asyncio.CancelledError):
-        print("holdfast-jepsen: interrupted; everything that ran is ended", file=sys.stderr)
-        return EXIT_CODES["unknown"]
     command = (
         f"holdfast-jepsen live {outcome.command_options} --seed {seed} --nemesis {nemesis} --time {options.time:g} "
         f"--workload {workload}"
