@@ -120,7 +120,7 @@ class History:
     checkpoints: dict[int, int] = field(default_factory=dict)
     """The number of the last acknowledged checkpoint of each token."""
     client_violations: list[str] = field(default_factory=list)
-    """Messages for the violations that clients detected themselves during the run."""
+    """The violations that clients detected themselves. Live runs ignore them, because some of these checks need virtual time."""
     transactions: list[Transaction] = field(default_factory=list)
     """The Redis transactions on several keys that took effect, or may have."""
     transactions_begun: int = 0

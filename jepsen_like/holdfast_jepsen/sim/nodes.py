@@ -60,8 +60,6 @@ class Nodes:
         self.mix = mix
         self.watch_events: dict[int, EventRecord] = {}
         """The events that watchers have received, by revision."""
-        self.backups = 0
-        """The number of backups that were taken and restored successfully."""
         self.clients: list[SimClient] = []
         self._is_admitting = False
 

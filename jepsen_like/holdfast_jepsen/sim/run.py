@@ -14,6 +14,7 @@ import functools
 import gc
 import logging
 import multiprocessing
+import signal
 import time
 import traceback
 from dataclasses import dataclass, field, replace
@@ -80,7 +81,7 @@ NEEDS_CHANGES = (
 )  # fmt: skip
 """Faults that need a cluster whose members can change."""
 STREAM_ENGINE_SHARE = 0.5
-"""The share of the runs that use the product's Raft driver and transport on byte streams, if their faults allow it."""
+"""The share of the runs that use the product's peer transport on byte streams, if their faults allow it."""
 STOPPED_MINORITY_SHARE = 0.4
 """The share of the runs in which a minority stays down after the heal, until a client has acquired every key without it."""
 LATE_VOTE_RUN_SHARE = 0.3
@@ -201,7 +202,8 @@ def run_many(
     if jobs == 1:
         yield from map(one, seeds)
         return
-    with multiprocessing.get_context("spawn").Pool(jobs) as pool:
+    ignore_ctrl_c = functools.partial(signal.signal, signal.SIGINT, signal.SIG_IGN)
+    with multiprocessing.get_context("spawn").Pool(jobs, ignore_ctrl_c) as pool:
         yield from pool.imap(one, seeds)
 
 

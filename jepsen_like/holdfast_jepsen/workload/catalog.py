@@ -35,10 +35,10 @@ LEDGER_KEYS = {ledger.FENCED: 3, ledger.UNFENCED: 3}
 RENEW_STORM = "renew-storm"
 RARE_WORKLOADS = (RENEW_STORM, CARELESS)
 """The workloads that are drawn rarely, from a separate random stream. A renewal storm costs several normal runs."""
-LIVE_WORKLOADS = (*BASIC_WORKLOADS, *RARE_WORKLOADS, REDIS_PORT, *LEDGER_KEYS, *once.NAMES)
+LIVE_WORKLOADS = (*BASIC_WORKLOADS, *RARE_WORKLOADS, *LEDGER_KEYS, *once.NAMES)
 PLAIN_HTTP = "plain-http"
 """The workload of `sim.workload.plain_http`. It runs only in the simulator, because its checker reads the log."""
-WORKLOADS = (*LIVE_WORKLOADS, PLAIN_HTTP)
+WORKLOADS = (*LIVE_WORKLOADS, REDIS_PORT, PLAIN_HTTP)
 STORE_WORKLOADS = (*PLAIN_LOCK_WORKLOADS, *LEDGER_KEYS, *once.NAMES)
 """The workloads that also run on stores other than a cluster."""
 LEDGER_TTL_MS = (400, 1200)

@@ -43,4 +43,7 @@ MEMBERSHIP_MUTANTS: Final = (
     _mutant("members-not-in-snapshots", "a snapshot omits the members",
             (compaction, "build_snapshot_payload", lambda members, state: state),
             kinds=(*_CHANGES, "kill", "kill-all", "lost-chunks")),
+    _mutant("stale-snapshot-members", "a snapshot of a compacted log misses a change of the members",
+            (compaction.Compactor, "_capture", Edit("job.base + 1 - first", "job.base + 1 + first")),
+            kinds=(*_CHANGES, "kill", "kill-all", "lost-chunks")),
 )  # fmt: skip

@@ -150,7 +150,6 @@ class Reader:
         check_invariants(
             Machine.restore(split_snapshot_payload(payload)[1], server.settings.limits)
         )
-        self._cluster.backups += 1
         if index < wanted:
             self._cluster.invariants.report_violation(
                 f"a backup of {server.name} ends with entry {index}, and {wanted} was applied"
