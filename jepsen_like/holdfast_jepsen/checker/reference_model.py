@@ -1,14 +1,17 @@
 """A checker that feeds a simulated cluster's log to the reference model and compares outcomes and state with the replicas.
 
 The model applies each entry once, in log order, when the first node applies it. Every other node must produce the same outcomes.
+`sim.table.pair` makes the same comparisons without a cluster.
 """
 
 from __future__ import annotations
 
+import dataclasses
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
 from holdfast.table.formats.codec import decode_entry
-from holdfast.table.once import done_records
 from holdfast.table.outcomes import Refused
 from holdfast.wire import Code
 from holdfast_jepsen.model.reference import views
@@ -16,7 +19,7 @@ from holdfast_jepsen.model.reference.machine import ReferenceModel
 from holdfast_jepsen.model.reference.wait_graph import is_valid_cycle
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from holdfast.table.limits.definitions import Limits
     from holdfast.table.machine import Machine
@@ -30,8 +33,64 @@ COMPARE_INTERVAL_ENTRIES: Final = 8
 EXPLAIN_INTERVAL_ENTRIES: Final = 32
 """The number of log entries between comparisons of a key's `explain` output, which is expensive to compute."""
 
+Comparison = tuple[str, object, object]
+"""What is compared, its value in the lock table, and its value in the reference model."""
 
-def find_unverifiable_listings(
+
+def describe_differences(what: str, shown: Any, expected: Any) -> str:
+    """Describe two unequal values. Of structs, dicts and sequences of the same shape, show only the parts that differ."""
+    if type(shown) is type(expected):
+        if isinstance(shown, msgspec.Struct):
+            shown, expected = msgspec.structs.asdict(shown), msgspec.structs.asdict(expected)
+        elif hasattr(shown, "_asdict"):
+            shown, expected = shown._asdict(), expected._asdict()
+        elif isinstance(shown, list | tuple) and len(shown) == len(expected):
+            shown, expected = dict(enumerate(shown)), dict(enumerate(expected))
+        if isinstance(shown, dict) and shown.keys() == expected.keys():
+            parts = [(str(key), shown[key], expected[key]) for key in shown]
+            return f"{what} ({', '.join(list_differences(parts))})"
+    return f"{what}: {shown!r} instead of {expected!r}"
+
+
+def list_differences(comparisons: Iterable[Comparison]) -> list[str]:
+    """Return a description of each comparison whose values are unequal."""
+    return [describe_differences(what, a, b) for what, a, b in comparisons if a != b]
+
+
+def apply_and_compare(
+    model: ReferenceModel, table: Machine, entry: Entry, outcomes: list[tuple[Origin, TableOutcome]]
+) -> Iterator[Comparison]:
+    """Apply to the model the entry that `table` has just applied, and compare the outcomes up to the first difference."""
+    model.unverifiable = _find_unverifiable_listings(entry, outcomes, table)
+    shown, expected = views.group_outcomes(outcomes), views.group_outcomes(model.apply(entry))
+    for origin in expected | shown:
+        if shown.get(origin) != expected.get(origin):
+            request = dict(entry.operations).get(origin, "an earlier request")
+            yield f"the outcome of {request}", shown.get(origin), expected.get(origin)
+            return
+    for origin, outcome in outcomes:
+        if isinstance(outcome, Refused) and origin in model.deadlocks:
+            is_valid = is_valid_cycle(*model.deadlocks[origin], outcome.cycle)
+            yield f"{outcome.cycle} is a cycle of waits", is_valid, True
+
+
+def compare_state(model: ReferenceModel, table: Machine, revision: int) -> Iterator[Comparison]:
+    """Yield the comparisons of the counters, the limits, the generations and the events after `revision`."""
+    counts, usage, log = dataclasses.asdict(table.counts()), table.usage(), table.event_log
+    generations = [(key, *each) for key, each in table.state.generations.items()]
+    yield "the last token", table.last_token, model.token
+    yield "the time", table.cluster_time_ms, model.now
+    yield "the table has deadlines", table.has_deadlines, model.has_deadlines()
+    yield "the last revision", log.last_revision, model.revision
+    yield "the statistics", counts, counts | views.compute_statistics(model)
+    yield "the limits", table.limits, model.limits
+    yield "the revision of the limits", table.limits_revision, model.limits_revision
+    yield "the usage", usage, usage | views.usage(model)
+    yield "the events", log.read(revision, len(model.event_log)), model.events_after(revision)
+    yield "the generations", generations, model.generations
+
+
+def _find_unverifiable_listings(
     entry: Entry, outcomes: Sequence[tuple[Origin, TableOutcome]], table: Machine
 ) -> frozenset[Origin]:
     """Return the ids of the Redis transactions in a just-applied log entry that were refused because they could not be validated.
@@ -61,12 +120,7 @@ class ReferenceModelChecker:
     """
 
     def __init__(self, limits: Limits, elapsed_ms_max: int, *, finds_circles: bool) -> None:
-        self._model = ReferenceModel(
-            limits,
-            elapsed_max=elapsed_ms_max,
-            deletions_per_entry=done_records.EXPIRIES_PER_ENTRY,
-            deletions_per_ms=done_records.EXPIRIES_PER_MS,
-        )
+        self._model = ReferenceModel(limits, elapsed_max=elapsed_ms_max)
         self._finds_all_deadlocks = finds_circles
         self._outcomes: dict[int, list[tuple[Origin, TableOutcome]]] = {}
         """The outcomes of each log index on the node that applied it first."""
@@ -93,19 +147,9 @@ class ReferenceModelChecker:
                 each for each, outcome in found if getattr(outcome, "code", "") != Code.DEADLOCK
             )
         entry = decode_entry(payload)
-        model.unverifiable = find_unverifiable_listings(entry, found, table)
-        expected, shown = views.group_outcomes(model.apply(entry)), views.group_outcomes(found)
-        if expected != shown:
-            origins = dict.fromkeys([*expected, *shown])
-            first = next(each for each in origins if expected.get(each) != shown.get(each))
-            asked = dict(entry.operations).get(first, "an earlier request")
-            yield f"entry {index}: {asked} is answered with {shown.get(first)} and not {expected.get(first)}"
+        if differences := list_differences(apply_and_compare(model, table, entry, found)):
+            yield f"entry {index}: {differences[0]}"
             return
-        for origin, outcome in found:
-            if isinstance(outcome, Refused) and origin in model.deadlocks:
-                relation, asker = model.deadlocks[origin]
-                if not is_valid_cycle(relation, asker, outcome.cycle):
-                    yield f"entry {index}: {outcome.cycle} is no circle of waits"
         for _, operation in entry.operations:
             self._keys.update(dict.fromkeys(getattr(operation, "keys", ())))
             self._keys.update({write.key: None for write in getattr(operation, "writes", ())})
@@ -113,38 +157,14 @@ class ReferenceModelChecker:
         if number % SWEEP_INTERVAL_ENTRIES == 0:
             model.drop_finished_requests()
         if number % COMPARE_INTERVAL_ENTRIES == 0:
-            yield from self._compare_state(index, table, number)
+            for difference in list_differences(self._sample_state(table, number)):
+                yield f"after entry {index}, {difference}"
 
-    def _compare_state(self, index: int, table: Machine, number: int) -> Iterator[str]:
-        """Yield a message for each counter, limit or view in which the lock table differs from the reference model."""
-        model, counted = self._model, views.compute_statistics(self._model)
-        counts = table.counts()
-        generations = [(key, *each) for key, each in table.state.generations.items()]
-        for what, shown, expected in (
-            ("the last token", table.last_token, model.token),
-            ("the time", table.cluster_time_ms, model.now),
-            ("whether time matters", table.has_deadlines, model.has_deadlines()),
-            ("the last revision", table.event_log.last_revision, len(model.event_log)),
-            ("the numbers", {name: getattr(counts, name) for name in counted}, counted),
-            ("the limits", table.limits, model.limits),
-            ("the revision of the limits", table.limits_revision, model.limits_revision),
-            ("the usage", table.usage(), table.usage() | views.usage(model)),
-            ("the event log", *self._read_new_events(table)),
-            ("the generations", generations, model.generations),
-            *self._sample_key_views(table, number),
-        ):
-            if shown != expected:
-                yield f"after entry {index} {what} is {shown} and not {expected}"
-
-    def _read_new_events(self, table: Machine) -> tuple[Any, Any]:
-        """Return the events that the lock table and the reference model have each logged since the last comparison."""
-        log, expected = table.event_log, self._model.event_log
-        after = max(self._compared_revision, log.first_revision - 1)
-        self._compared_revision = len(expected)
-        return log.read(after, len(expected)), expected[after:]
-
-    def _sample_key_views(self, table: Machine, number: int) -> Iterator[tuple[str, Any, Any]]:
+    def _sample_state(self, table: Machine, number: int) -> Iterator[Comparison]:
         model, keys = self._model, list(self._keys)
+        after = max(self._compared_revision, table.event_log.first_revision - 1)
+        self._compared_revision = model.revision
+        yield from compare_state(model, table, after)
         if not keys:
             return
         key = keys[number // COMPARE_INTERVAL_ENTRIES % len(keys)]

@@ -194,7 +194,7 @@ class LockModel:
             for place in self._key_indexes[token]:
                 holders, mode, done = after[place]
                 left = tuple([each for each in holders if each != token])
-                # A shared phase may continue without any known holder: see `_granted`.
+                # A shared phase may continue without any known holder: see `_step_grant`.
                 after[place] = left, mode if left or mode > 0 else 0, done
         return tuple(after)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
@@ -48,7 +49,13 @@ def test_model_comparison_reports_a_response_that_differs_from_the_model(log: Lo
     payload, outcomes = log.apply(Acquire(("k",), "session", 1_000))
     lied: Answers = [(origin, Refused("held", "")) for origin, _ in outcomes]  # type: ignore[arg-type]
     (wrong,) = log.judge(payload, lied)
-    assert "is answered with" in wrong
+    assert "the outcome of Acquire" in wrong
+
+
+def test_model_comparison_shows_only_the_field_of_a_response_that_differs(log: Log) -> None:
+    payload, [(origin, granted)] = log.apply(Acquire(("k",), "session", 1_000))
+    (wrong,) = log.judge(payload, [(origin, replace(granted, token=7))])
+    assert wrong.endswith(") (0 (token: 7 instead of 1))")
 
 
 def test_model_comparison_reports_replicas_that_respond_differently_to_the_same_entry(
@@ -67,4 +74,4 @@ def test_model_comparison_reports_lock_table_state_that_differs_from_the_model(l
     answered = log.apply(Acquire(("k",), "session", 1_000))
     log.machine.state.totals.grants += 1
     (wrong,) = log.judge(*answered)
-    assert "the numbers" in wrong
+    assert wrong == "after entry 8, the statistics (grants_total: 9 instead of 8)"

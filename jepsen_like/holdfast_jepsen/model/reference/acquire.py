@@ -50,7 +50,6 @@ def acquire(table: Table, origin: Origin, op: Acquire) -> None:
 def check_implicit_session(table: Table, op: Acquire, body: object) -> Refused | None:
     """Return the refusal of an acquire with a TTL that was refused before, or that can neither create nor use its session."""
     if op.request_id is not None and (known := table.refusals.get((op.session, op.request_id))):
-        table.count("refusal without a session repeated")
         return known[1] if known[0] in (None, body) else refused("conflict")
     if table.find_session_end(op.session):
         return table.build_missing_session_refusal(op.session)

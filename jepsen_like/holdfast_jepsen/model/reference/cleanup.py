@@ -1,10 +1,13 @@
-"""The reference model's rules for overdue records. From format level 11 on, an entry removes only some of them."""
+"""The reference model's rules for overdue records. From format level 11 on, an entry removes only some of them.
+
+How many it removes is read from the constants of the real lock table, which a simulation may have changed.
+"""
 
 from __future__ import annotations
 
 import copy
 import math
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from holdfast.table import cleanup as real
@@ -19,7 +22,6 @@ from holdfast.table.operations import (
     Resolve,
     ResolveIfUnchanged,
 )
-from holdfast.table.rules import lock_rules
 from holdfast_jepsen.model.reference.records import ModelRequest, ModelSession, refused
 from holdfast_jepsen.model.reference.redis_keys import measure_sizes
 
@@ -32,54 +34,27 @@ if TYPE_CHECKING:
 LEVEL = 11
 
 
-@dataclass(frozen=True)
-class CleanupSizes:
-    """How many keys a log entry cleans up, and how many keys of waiters it examines."""
-
-    keys: int
-    keys_per_ms: int
-    waited_keys_per_ms: int
-    waited_keys_max: int
-    close_overdraft: int
-    crowded_keys: int
-    spare_keys: int
-
-    @classmethod
-    def of_product(cls) -> CleanupSizes:
-        """Return the sizes of the real lock table, which a simulation may have changed."""
-        return cls(
-            real.KEYS_PER_ENTRY,
-            real.KEYS_PER_MS,
-            real.WAITED_KEYS_PER_MS,
-            real.WAITED_KEYS_MAX,
-            lock_rules.CLOSE_OVERDRAFT_KEYS,
-            real.CROWDED_KEYS,
-            room.SPARE_KEYS,
-        )
-
-
-def clean_up_for_entry(table: Table, sizes: CleanupSizes, elapsed_ms: int) -> None:
+def clean_up_for_entry(table: Table, elapsed_ms: int) -> None:
     """Remove the oldest overdue records. If some remain, also remove what blocks the next waiters."""
     if table.is_behind:
-        table.allowance += sizes.keys_per_ms * elapsed_ms
+        table.allowance += real.KEYS_PER_MS * elapsed_ms
     else:
-        table.allowance = sizes.keys if table.level >= LEVEL else math.inf
-    clean_up_oldest(table, sizes)
+        table.allowance = real.KEYS_PER_ENTRY if table.level >= LEVEL else math.inf
+    clean_up_oldest(table)
     if not table.is_behind:
         return
-    table.count("entry left overdue records")
-    keys_left = min(sizes.waited_keys_per_ms * (elapsed_ms + 1), sizes.waited_keys_max)
+    keys_left = min(real.WAITED_KEYS_PER_MS * (elapsed_ms + 1), real.WAITED_KEYS_MAX)
     allowance = table.allowance
     for request in table.waiting()[table.waiters_examined :]:
-        if keys_left > 0 and allowance - table.allowance < sizes.keys:
+        if keys_left > 0 and allowance - table.allowance < real.KEYS_PER_ENTRY:
             keys_left -= len(request.keys)
-            _clean_up_for_waiter(table, sizes, request)
+            _clean_up_for_waiter(table, request)
             table.waiters_examined += request.status == "waiting"
     if table.waiters_examined >= len(table.waiting()):
         table.waiters_examined = 0
 
 
-def clean_up_for_operation(table: Table, sizes: CleanupSizes, operation: Operation) -> bool:
+def clean_up_for_operation(table: Table, operation: Operation) -> bool:
     """Remove the overdue records that an operation names or needs the room of, and as many others as it has keys.
 
     Return False if the operation must try again, because one of its keys had too many ended holds.
@@ -97,18 +72,17 @@ def clean_up_for_operation(table: Table, sizes: CleanupSizes, operation: Operati
             keys.append(op.key)
     may_proceed = True
     for key in keys:
-        crowd = _clean_up_key(table, sizes, key)
+        crowd = _clean_up_key(table, key)
         if crowd and not (isinstance(op, Acquire) and _tolerates(op, crowd[0], table.queue(key))):
             may_proceed, table.crowded_key = False, key
     for hold in table.held():
         if hold.token == getattr(op, "token", None) and not hold.redis and table.has_ended(hold):
-            table.count("token of an ended session touched")
             table.end_session(table.session_of(hold), "expired", [hold])
-    _make_room(table, sizes, op)
+    _make_room(table, op)
     table.allowance += 1 if isinstance(op, OpenSession) else len(keys)
     if isinstance(op, CleanUp):
-        table.allowance = sizes.keys
-    clean_up_oldest(table, sizes)
+        table.allowance = real.KEYS_PER_ENTRY
+    clean_up_oldest(table)
     return may_proceed
 
 
@@ -120,7 +94,7 @@ def _tolerates(op: Acquire, ended: ModelRequest, queue: list[ModelRequest]) -> b
     return op.wait_ms > 0 or (is_shared and op.terms.limit is None and not queue)
 
 
-def _make_room(table: Table, sizes: CleanupSizes, op: Operation) -> None:
+def _make_room(table: Table, op: Operation) -> None:
     """Remove overdue records under the quotas and Redis limits that an operation would exceed. A model's limits are all small."""
     wanted: list[tuple[str, str | None]] = []
     if isinstance(op, Acquire):
@@ -129,34 +103,30 @@ def _make_room(table: Table, sizes: CleanupSizes, op: Operation) -> None:
         wanted = [(key, owner) for key in op.keys]
     elif isinstance(op, RedisTransaction):
         new = {w.key: len(w.key.encode() + w.value) for w in op.writes if w.value is not None}
-        wanted, after = (
-            [(key, op.owner) for key in new],
-            [*measure_sizes(table).values(), *new.values()],
-        )
+        wanted = [(key, op.owner) for key in new]
+        after = [*measure_sizes(table).values(), *new.values()]
         if len(after) > table.limits.redis_keys_max or sum(after) > table.limits.redis_bytes_max:
             for each in [r for r in _list_ended(table) if r.redis]:
                 _expire(table, each)
     for quota in table.limits.quotas:
         if isinstance(op, OpenSession) and op.owner is not None and op.owner == quota.owner:
-            _free_sessions(table, quota, sizes.spare_keys)
-        _free_holds(table, quota, wanted, sizes.spare_keys)
+            _free_sessions(table, quota)
+        _free_holds(table, quota, wanted)
 
 
 def _list_ended(table: Table) -> list[ModelRequest]:
     return sorted(filter(table.has_ended, table.held()), key=lambda r: (r.token, r.keys))
 
 
-def _free_sessions(table: Table, quota: Quota, spare: int) -> None:
+def _free_sessions(table: Table, quota: Quota) -> None:
     own = [s for s in table.sessions if s.owner == quota.owner and not (s.implicit or s.ended)]
     if quota.sessions is not None and (excess := len(own) + 1 - quota.sessions) > 0:
         ended = sorted((s for s in own if table.has_passed(s.deadline)), key=lambda s: s.name)
-        for session in ended[: excess + spare]:
+        for session in ended[: excess + room.SPARE_KEYS]:
             table.end_session(session, "expired", [])
 
 
-def _free_holds(
-    table: Table, quota: Quota, wanted: list[tuple[str, str | None]], spare: int
-) -> None:
+def _free_holds(table: Table, quota: Quota, wanted: list[tuple[str, str | None]]) -> None:
     def count(holds: list[ModelRequest], more: list[tuple[str, str | None]]) -> int:
         return sum(
             owner == quota.owner if quota.prefix is None else key.startswith(quota.prefix)
@@ -165,19 +135,19 @@ def _free_holds(
 
     if quota.holds is not None and count([], wanted) and count(table.held(), wanted) > quota.holds:
         for hold in [r for r in _list_ended(table) if count([r], [])]:
-            if count(table.held(), wanted) + spare > quota.holds:
+            if count(table.held(), wanted) + room.SPARE_KEYS > quota.holds:
                 _end_occupant(table, hold)
 
 
-def clean_up_oldest(table: Table, sizes: CleanupSizes) -> None:
+def clean_up_oldest(table: Table) -> None:
     """Remove overdue records, earliest deadline first, while the allowance lasts."""
     while (due := _list_overdue(table)) and table.allowance > 0:
         record = min(due, key=lambda item: item[:3])[3]
         if table.crowded_key is not None:
-            if not _clean_up_key(table, sizes, table.crowded_key):
+            if not _clean_up_key(table, table.crowded_key):
                 table.crowded_key = None
         elif table.is_behind and isinstance(record, ModelRequest) and record.status == "waiting":
-            _clean_up_for_waiter(table, sizes, record)
+            _clean_up_for_waiter(table, record)
         else:
             _expire(table, record)
     table.is_behind = bool(due)
@@ -189,18 +159,12 @@ def preview_key(table: Table, key: str) -> Table:
     """Return the table that a read of `key` must show: a copy in which nothing overdue occupies the key, and nobody was granted."""
     if not table.is_behind or not _list_overdue_occupants(table, key):
         return table
-    table.count("overdue key read")
     roomy = replace(table.limits, previous_max=2**62, unclean_max=2**62)
-    requests, closures = table.held(), table.closures
-    preview = copy.deepcopy(
-        replace(table, limits=roomy, requests=requests, closures=closures, **_OMITTED)
-    )
+    omitted: dict[str, Any] = {"event_log": [], "endings": [], "out": [], "deadlocks": {}}
+    preview = copy.deepcopy(replace(table, limits=roomy, requests=table.held(), **omitted))
     for record in _list_overdue_occupants(preview, key):
         _end_occupant(preview, record)
     return preview
-
-
-_OMITTED: dict[str, Any] = {"event_log": [], "endings": [], "out": [], "deadlocks": {}}
 
 
 def _list_overdue(table: Table) -> list[tuple[int | None, int, Any, Any]]:
@@ -233,26 +197,25 @@ def _expire(table: Table, record: ModelSession | ModelRequest | ModelClosure) ->
     table.grant_waiters()
 
 
-def _clean_up_for_waiter(table: Table, sizes: CleanupSizes, request: ModelRequest) -> None:
+def _clean_up_for_waiter(table: Table, request: ModelRequest) -> None:
     crowd = []
     for key in request.keys:
         if table.queue(key)[:1] == [request]:
-            crowd += _clean_up_key(table, sizes, key)
+            crowd += _clean_up_key(table, key)
     if request.status == "waiting" and table.has_ended(request):
         table.end_session(table.session_of(request), "expired", [request])
     elif request.status == "waiting" and table.has_passed(request.wait_until) and not crowd:
         _expire(table, request)
 
 
-def _clean_up_key(table: Table, sizes: CleanupSizes, key: str) -> list[ModelRequest]:
+def _clean_up_key(table: Table, key: str) -> list[ModelRequest]:
     """Remove the overdue records of a key. If its ended shared holds are too many, remove only some, and return all of them."""
     crowd = [r for r in table.holding(key) if table.has_ended(r) and r.terms.mode == "shared"]
-    if sum(len(r.keys) for r in crowd) <= sizes.crowded_keys:
+    if sum(len(r.keys) for r in crowd) <= real.CROWDED_KEYS:
         crowd = []
-    for record in _list_overdue_occupants(table, key)[: sizes.crowded_keys + 1]:
-        table.count("overdue key touched")
+    for record in _list_overdue_occupants(table, key)[: real.CROWDED_KEYS + 1]:
         _end_occupant(table, record)
-        if crowd and table.allowance <= -sizes.keys:
+        if crowd and table.allowance <= -real.KEYS_PER_ENTRY:
             break
     while (queue := table.queue(key)) and table.has_ended(queue[0]):
         table.end_session(table.session_of(queue[0]), "expired", queue[:1])

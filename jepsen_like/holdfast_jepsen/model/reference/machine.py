@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from holdfast.table.entities import VerificationPeriod
+from holdfast.table.once import done_records
 from holdfast.table.operations import (
     Acquire,
     Attempt,
@@ -60,6 +61,7 @@ from holdfast.table.outcomes import (
     VerificationChanged,
     Withdrawn,
 )
+from holdfast.table.rules import lock_rules
 from holdfast_jepsen.model.reference import (
     attempts,
     cleanup,
@@ -130,13 +132,8 @@ class ReferenceModel(Table):
     term: int | None = None
     origins: dict[str, tuple[int, int]] = field(default_factory=dict)
     elapsed_max: int = 500
-    deletions_per_entry: int = 16
-    """The base number of expired done records that a log entry deletes. Each operation in the entry adds one."""
-    deletions_per_ms: int = 2
-    """The further expired done records that a log entry deletes for each millisecond by which it advances cluster time."""
     generations_per_entry: int = 16
     """The number of expired generations that a log entry examines."""
-    cleanup_sizes: cleanup.CleanupSizes = field(default_factory=cleanup.CleanupSizes.of_product)
     unverifiable: frozenset[Origin] = frozenset()
     """Redis transactions in the next entry that the real table refused because their key listing predates its event log."""
 
@@ -182,9 +179,9 @@ class ReferenceModel(Table):
             if request.name is None and request.origin.boot < newer.get(request.origin.node, 0):
                 self.withdraw(request)
         self.grant_waiters()
-        cleanup.clean_up_for_entry(self, self.cleanup_sizes, self.now - before)
-        allowed = self.deletions_per_entry + len(entry.operations)
-        allowed += self.deletions_per_ms * (self.now - before)
+        cleanup.clean_up_for_entry(self, self.now - before)
+        allowed = done_records.EXPIRIES_PER_ENTRY + len(entry.operations)
+        allowed += done_records.EXPIRIES_PER_MS * (self.now - before)
         for closure in sorted(self.lapsed, key=lambda c: (c.deadline, c.key))[: max(0, allowed)]:
             self.delete_done_record(closure)
         self.expire_generations()
@@ -207,11 +204,9 @@ class ReferenceModel(Table):
         live, newer = [], {}
         for origin, operation in entry.operations:
             boot, last = self.origins.get(origin.node, (0, 0))
-            if origin.boot == boot and origin.sequence == last + 1:
-                pass
-            elif origin.boot > boot and origin.sequence == 1:
+            if origin.boot > boot and origin.sequence == 1:
                 newer[origin.node] = origin.boot
-            else:
+            elif (origin.boot, origin.sequence) != (boot, last + 1):
                 continue
             self.origins[origin.node] = (origin.boot, origin.sequence)
             live.append((origin, operation))
@@ -247,9 +242,7 @@ class ReferenceModel(Table):
 
     def apply_operation(self, origin: Origin, operation: Operation) -> None:
         """Validate and apply one operation, then grant the waiting requests that it unblocks."""
-        if self.is_behind and not cleanup.clean_up_for_operation(
-            self, self.cleanup_sizes, operation
-        ):
+        if self.is_behind and not cleanup.clean_up_for_operation(self, operation):
             self.emit(origin, Overloaded("overloaded", "", retry_after_ms=50))
             return
         bounds = self.limits
@@ -366,7 +359,7 @@ class ReferenceModel(Table):
             if session.implicit and held:
                 self.release(name, held[0])
             else:
-                self.end_session(session, "released", overdraft=self.cleanup_sizes.close_overdraft)
+                self.end_session(session, "released", overdraft=lock_rules.CLOSE_OVERDRAFT_KEYS)
         elif self.find_session_end(name) == "released":
             self.emit(origin, Closed(()))
         else:

@@ -26,7 +26,7 @@ def begin_incarnation(model: ReferenceModel, incarnation: int, *, keep_holds: bo
     for request in model.waiting():
         model.withdraw(request)
     model.allowance = math.inf
-    cleanup.clean_up_oldest(model, model.cleanup_sizes)
+    cleanup.clean_up_oldest(model)
     model.last_ends = {key: end for key, end in model.last_ends.items() if model.is_unfinished(key)}
     if keep_holds:
         _keep_holds(model, first)

@@ -180,7 +180,6 @@ class Table:
         if name is not None and self.level >= REFUSALS_LEVEL:
             self.refusals.setdefault((session, name), (body, refusal))
         if len(self.refusals) > self.refusals_max:
-            self.count("refusal forgotten")
             del self.refusals[next(iter(self.refusals))]
 
     def waiting(self) -> list[ModelRequest]:
@@ -376,7 +375,7 @@ class Table:
         holds = self.holding(key)
         if not holds:
             return True
-        shared = all(r.terms.mode == "shared" for r in [*holds]) and terms.mode == "shared"
+        shared = all(r.terms.mode == "shared" for r in holds) and terms.mode == "shared"
         limit = holds[0].terms.limit
         return shared and limit == terms.limit and (limit is None or len(holds) < limit)
 

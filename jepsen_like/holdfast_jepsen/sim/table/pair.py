@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections import Counter
 from itertools import islice
 from typing import get_args
@@ -18,11 +17,15 @@ from holdfast.table.incarnations import begin_incarnation, incarnation_of
 from holdfast.table.invariants import check_invariants
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
-from holdfast.table.once import attempts, done_records, generations, verification
+from holdfast.table.once import attempts, generations, verification
 from holdfast.table.once.import_rules import WITH_RECORD, read_portable_record
 from holdfast.table.operations import Entry, OpenSession, Operation, Origin
 from holdfast.table.outcomes import ClosedBy, Completed, Granted, Imported, Refused, TableOutcome
-from holdfast_jepsen.checker.reference_model import find_unverifiable_listings
+from holdfast_jepsen.checker.reference_model import (
+    apply_and_compare,
+    compare_state,
+    describe_differences,
+)
 from holdfast_jepsen.doubles.entries import encode_entry
 from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
 from holdfast_jepsen.model.reference import periods, restores, transfer
@@ -30,16 +33,13 @@ from holdfast_jepsen.model.reference.cleanup import preview_key
 from holdfast_jepsen.model.reference.machine import ReferenceModel
 from holdfast_jepsen.model.reference.views import (
     closed_keys,
-    compute_statistics,
     due_keys,
     explanation,
-    group_outcomes,
     keeps_arguments,
     keeps_notes,
     lock,
     usage,
 )
-from holdfast_jepsen.model.reference.wait_graph import is_valid_cycle
 from holdfast_jepsen.sim.table.operations import KEYS, OWNERS, SESSIONS, Aimed, aim
 
 Sends = list[tuple[str, str, Operation | Aimed]]
@@ -56,7 +56,7 @@ class Mismatch(AssertionError):
 def expect(what: str, shown: object, expected: object) -> None:
     """Raise `Mismatch` unless the two values are equal."""
     if shown != expected:
-        raise Mismatch(f"{what}: {shown} instead of {expected}")
+        raise Mismatch(describe_differences(what, shown, expected))
 
 
 def kinds_of(outcome: TableOutcome) -> list[str]:
@@ -134,8 +134,6 @@ class Pair:
         """A replica that never has a record store and never loads a snapshot."""
         self.model = ReferenceModel(
             limits,
-            deletions_per_entry=done_records.EXPIRIES_PER_ENTRY,
-            deletions_per_ms=done_records.EXPIRIES_PER_MS,
             generations_per_entry=generations.EXPIRIES_PER_ENTRY,
             generation_ms=generations.RETAIN_MS,
             kept_bytes_min=attempts.KEPT_BYTES_MIN,
@@ -186,20 +184,14 @@ class Pair:
         steps = list(islice(self.machine.apply_in_steps(entry, outcomes), STEPS_MAX))
         expect("the entry ends", len(steps) < STEPS_MAX, True)
         expect("the outcomes after a snapshot", outcomes, self.twin.apply(entry))
-        self.model.unverifiable = find_unverifiable_listings(entry, outcomes, self.machine)
-        shown, expected = group_outcomes(outcomes), group_outcomes(self.model.apply(entry))
-        for origin in shown | expected:
-            if shown.get(origin) != expected.get(origin):
-                request = dict(addressed).get(origin, "an earlier request")
-                expect(f"the outcome of {request}", shown.get(origin), expected.get(origin))
+        for comparison in apply_and_compare(self.model, self.machine, entry, outcomes):
+            expect(*comparison)
         now = {origin for origin, _ in addressed}
         for origin, outcome in outcomes:
             kinds = kinds_of(outcome)
             self.met.update(kinds)
             self.met.update([f"later {kinds[0]}"] * (origin not in now))
             if isinstance(outcome, Refused) and origin in self.model.deadlocks:
-                relation, asked = self.model.deadlocks[origin]
-                expect("the cycle is real", is_valid_cycle(relation, asked, outcome.cycle), True)
                 self.met[f"circle of {min(len(outcome.cycle), 3)}"] += 1
                 places = any(step.token is None for step in outcome.cycle)
                 self.met["circle through a queue"] += places
@@ -254,17 +246,11 @@ class Pair:
         expect("the state hash", machine.state_hash(), self.twin.state_hash())
         if model.lapsed:
             expect("a deadline is due", machine.next_deadline_ms is not None, True)
-        expect("the limits", machine.limits, model.limits)
-        expect("the revision of the limits", machine.limits_revision, model.limits_revision)
-        used, measured = usage(model), machine.usage()
-        expect("the usage", measured, measured | used)
+        used = usage(model)
         self.met.update(
             f"above {name}" for name in used if used[name] > getattr(model.limits, name)
         )
-        expect("the last token", machine.last_token, model.token)
-        expect("the time", machine.cluster_time_ms, model.now)
         expect("the evictable checkpoints", list(machine.state.evictable), model.evictable)
-        expect("the table has deadlines", machine.has_deadlines, model.has_deadlines())
         for key in KEYS:
             expect("a lock", machine.lock(key), lock(model, key))
         expect(
@@ -272,15 +258,12 @@ class Pair:
             machine.closures("", None, None, ALL_KEYS),
             (closed_keys(model), None),
         )
-        kept = [(key, *each) for key, each in machine.state.generations.items()]
-        expect("the generations", kept, model.generations)
         expect("the periods", list_periods(machine), periods.list_periods(model.orders, model.now))
-        log = machine.event_log
-        expect("the last revision", log.last_revision, model.revision)
         after = self.read_up_to
         if self.may_drop_new_events:
-            after = max(after, log.first_revision - 1)
-        expect("the new events", log.read(after, len(model.event_log)), model.events_after(after))
+            after = max(after, machine.event_log.first_revision - 1)
+        for comparison in compare_state(model, machine, after):
+            expect(*comparison)
         self.read_up_to = model.revision
 
     def agree_on_listings(self) -> None:
@@ -317,11 +300,11 @@ class Pair:
         ]
         expect("the export", export_records(machine, 2), exported)
         log, dropped = machine.event_log, machine.event_log.first_revision - 1
-        events = model.events_after(dropped)
-        expect("the events", log.read(dropped, len(model.event_log)), events)
+        for comparison in compare_state(model, machine, dropped):
+            expect(*comparison)
         for key in KEYS:
             expect("an explanation", machine.explain(key), explanation(model, key))
-            named = [each for each in events if key in each.keys]
+            named = [each for each in model.events_after(dropped) if key in each.keys]
             expect("the events of a key", list(log.events_of_key(key, dropped)), named)
         held = [each for each in model.held() if not model.has_ended(each)]
         used = sorted({key for r in [*held, *model.waiting()] for key in r.keys})
@@ -330,5 +313,3 @@ class Pair:
             machine.locks("", None, ALL_KEYS),
             ([lock(model, key) for key in used], None),
         )
-        counts = dataclasses.asdict(machine.counts())
-        expect("the statistics", counts, counts | compute_statistics(model))

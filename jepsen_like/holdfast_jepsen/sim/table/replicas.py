@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Entry, Origin
+from holdfast_coordinator.node.submissions import FutureSubmission
 from holdfast_coordinator.node.types import Submission, Unknown, overload_refusal
 from holdfast_jepsen.history.redis_requests import Proposal
 from holdfast_jepsen.sim.world import Actor
@@ -124,9 +125,9 @@ class LaggingNode:
 
     async def submit(self, operation: Operation) -> TableOutcome | Unknown:
         """Submit an operation and return its outcome."""
-        submission = _AwaitedSubmission(operation)
+        submission = FutureSubmission(operation, 0)
         self.submit_all([submission])
-        return await submission.outcome
+        return await submission.future
 
     def submit_all(self, submissions: Sequence[Submission], _tenant: str = "") -> None:
         """Append each submitted operation to the shared log after its own random delay, or simulate a refusal or timeout."""
@@ -175,18 +176,3 @@ class LaggingNode:
         outer, self.responding = self.responding, proposal
         waiting.respond_if_pending(outcome)
         self.responding = outer
-
-
-class _AwaitedSubmission(Submission):
-    """A submitted operation whose caller awaits the result through the future `outcome`."""
-
-    def __init__(self, operation: Operation) -> None:
-        super().__init__(operation)
-        self.is_answered = False
-        self.outcome: asyncio.Future[TableOutcome | Unknown] = (
-            asyncio.get_running_loop().create_future()
-        )
-
-    def respond(self, outcome: TableOutcome | Unknown) -> None:
-        self.is_answered = True
-        self.outcome.set_result(outcome)
