@@ -8,6 +8,8 @@ import pytest
 
 from holdfast_coordinator.node import batcher
 from holdfast_coordinator.raft.core import messages
+from holdfast_coordinator.raft.core.kernel import Kernel
+from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.snapshot import snapshot_transfer
 from holdfast_jepsen.nemesis.schedule import KINDS, MEMBERSHIP_KINDS
 from holdfast_jepsen.rng import Rng
@@ -80,3 +82,19 @@ def test_membership_changes_cause_no_violation_with_the_stream_based_peer_transp
     )
     outcome = run(1, run_options=options, fault_seconds=4.0)
     assert (outcome.reasons, set(outcome.fired)) == ([], set(MEMBERSHIP_KINDS))
+
+
+@pytest.mark.slow
+def test_disk_fault_does_not_excuse_a_programming_error(monkeypatch):
+    tick = Kernel.tick
+
+    def mishandle_disk_error(kernel):
+        try:
+            tick(kernel)
+        except EngineFailure:
+            raise TypeError("planted") from None
+
+    options = RunOptions(kinds=("sync-error",), pace=20, workload="hot-key")
+    assert run(1, run_options=options, fault_seconds=3.0).verdict == "valid"
+    monkeypatch.setattr(Kernel, "tick", mishandle_disk_error)
+    assert "TypeError('planted')" in run(1, run_options=options, fault_seconds=3.0).reasons[0]

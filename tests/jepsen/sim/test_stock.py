@@ -117,3 +117,11 @@ def test_nemesis_option_expands_groups_and_kinds_in_order() -> None:
 def test_stock_pysyncobj_is_valid_without_faults_when_the_seed_would_pause_long_entries():
     result = run(5, run_options=stock_engine.stock_run_options(plan=()), fault_seconds=8.0)
     assert result.verdict == "valid", result.reasons
+
+
+@pytest.mark.slow
+def test_stock_pysyncobj_is_not_judged_by_the_invariants_of_holdfasts_files():
+    options = stock_engine.stock_run_options(
+        plan=(), on_start=lambda cluster, _: cluster.servers[0].delay_syncs(1)
+    )
+    assert run(SEED, run_options=options, fault_seconds=1.0).reasons == []

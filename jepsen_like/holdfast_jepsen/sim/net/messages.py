@@ -50,7 +50,7 @@ class MessageTransport:
         self.process, self.receiver, self._network = process, receiver, network
         self._epochs: dict[str, int] = {}
 
-    # The interface of `PeerNetwork`.
+    # The part of `PeerNetwork` that seeds use. Their processes are killed, and never shut down.
 
     async def start(self) -> None:
         """Let the network connect this process to its peers."""

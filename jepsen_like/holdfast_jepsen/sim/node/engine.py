@@ -27,6 +27,7 @@ from holdfast_coordinator.raft.snapshot.compactor import write_capture
 from holdfast_coordinator.raft.snapshot.job import Capture, SnapshotJob
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_coordinator.record_store.database import StoreDamaged
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.net.addresses import url_of
 from holdfast_jepsen.sim.net.messages import MessageTransport, Network
@@ -162,6 +163,10 @@ class SimulatedEngine(Engine):
             await self._close_resources()
 
     def _fail(self, error: Exception) -> None:
+        """Stop the engine. A disk fault may explain a storage error, but never another exception of the product."""
+        is_storage_error = isinstance(error, EngineFailure | OSError | StoreDamaged)
+        if self.kernel is not None and not is_storage_error:
+            self.server.invariants.report_violation(f"{self.node} stopped itself: {error!r}")
         super()._fail(error)
         if self.failure is None:
             self.failure = cast("EngineFailure", self.failed.exception())

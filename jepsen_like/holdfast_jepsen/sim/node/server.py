@@ -52,6 +52,8 @@ if TYPE_CHECKING:
 
 
 DATA_DIR = Path("/simulated")
+PYSYNCOBJ_META_FILE = "journal.meta"
+"""The file that unmodified pysyncobj renames without a sync. That baseline is judged only by its clients."""
 HEARTBEAT_SECONDS = 0.1
 ELECTION_SECONDS = (0.4, 0.8)
 SCRUB_SECONDS = 4.0
@@ -529,7 +531,7 @@ class Server:
             self._delay_sync()
         if step.call == "rename" and step.name.startswith(SNAPSHOT_PREFIX):
             self._check_store_is_durable(attachments_name(step.name))
-        if step.call == "rename":
+        if step.call == "rename" and step.name != PYSYNCOBJ_META_FILE:
             self._check_replacement_is_durable(step.name + TEMPORARY_SUFFIX)
         if self.trap is not None:
             if self._renamed_snapshot:
