@@ -71,7 +71,7 @@ def check(
             place = bisect_left(tokens, each.token)
             # The event belongs between the grants of the next lower and the next higher token.
             before = granted[tokens[place - 1]].revision if place else 0
-            if each.token > highest:
+            if place == len(tokens):
                 is_expected = is_due and _has_all_after(before, caught_up.revision, revisions)
             else:
                 after = granted[tokens[place]].revision

@@ -45,3 +45,10 @@ def test_missing_last_event_is_a_violation_once_watchers_have_caught_up(
     assert watches.check(HISTORY, events, caught_up=caught_up) == [
         f"token {each}, and watchers were not told" for each in missing
     ]
+
+
+def test_grant_of_token_zero_without_any_event_is_a_violation() -> None:
+    history = History([Operation("c1", "acquire", ("k",), "s", 10, 11, "ok", token=0)])
+    assert watches.check(history, {}, caught_up=CaughtUp(50, 0)) == [
+        "token 0 was granted, and watchers were not told"
+    ]
