@@ -107,7 +107,7 @@ def test_final_check_that_uses_up_its_time_is_a_violation(monkeypatch):
 @pytest.mark.slow
 def test_files_of_a_shrunk_run_agree_with_each_other_and_with_its_replay(tmp_path, capsys):
     options = ["--stock", "--nemesis", "power-all", "--fault-seconds", "2", "--shrink"]
-    assert main(["replay", "1", *options, "--out", str(tmp_path)]) == 1
+    assert main(["replay", "3", *options, "--out", str(tmp_path)]) == 1
     printed, page = capsys.readouterr().out, (tmp_path / "report.html").read_text()
     assert "run 1 of at most" in printed
     assert printed.endswith("\ninvalid\n")

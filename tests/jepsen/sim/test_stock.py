@@ -16,7 +16,7 @@ from holdfast_jepsen.units import SECOND
 pytestmark = pytest.mark.timeout(120)
 POWER_FAILS = (Fault(4 * SECOND, "power-all", SECOND // 2, 1),)
 """The power of all nodes at once."""
-SEED = 2
+SEED = 3
 
 
 @pytest.mark.slow
@@ -98,9 +98,9 @@ def test_replay_command_reproduces_a_failing_run_of_unmodified_pysyncobj(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     options = ["--stock", "--nemesis", "power-all", "--fault-seconds", "2"]
-    code = main(["replay", "1", *options])
+    code = main(["replay", str(SEED), *options])
     outcome = run(
-        1, run_options=stock_engine.stock_run_options(kinds=("power-all",)), fault_seconds=2.0
+        SEED, run_options=stock_engine.stock_run_options(kinds=("power-all",)), fault_seconds=2.0
     )
     assert outcome.trace_hash in capsys.readouterr().out
     assert (code, outcome.verdict) == (1, "invalid")
