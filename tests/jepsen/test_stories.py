@@ -56,7 +56,7 @@ def test_generated_stories_break_no_guarantee(capsys):
         ("cut-off-keeps-watches", "partition", "has lacked the event"),
         ("votes-forgotten", "crash", "after a start, knows of None"),
         ("first-send-unchecked", "pay", "without a lookup"),
-        ("latest-first", "", "an earlier request is answered"),
+        ("latest-first", "", "the outcome of an earlier request"),
         ("hopeful-renewals", "acquire", "were both trusted"),
     ],
 )
