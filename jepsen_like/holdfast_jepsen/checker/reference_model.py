@@ -38,16 +38,17 @@ Comparison = tuple[str, object, object]
 
 
 def describe_differences(what: str, shown: Any, expected: Any) -> str:
-    """Describe two unequal values. Of structs, dicts and sequences of the same shape, show only the parts that differ."""
+    """Describe two unequal values. Of structs, dicts and sequences, show only the parts that differ; `-` is a missing part."""
     if type(shown) is type(expected):
         if isinstance(shown, msgspec.Struct):
             shown, expected = msgspec.structs.asdict(shown), msgspec.structs.asdict(expected)
         elif hasattr(shown, "_asdict"):
             shown, expected = shown._asdict(), expected._asdict()
-        elif isinstance(shown, list | tuple) and len(shown) == len(expected):
+        elif isinstance(shown, list | tuple):
             shown, expected = dict(enumerate(shown)), dict(enumerate(expected))
-        if isinstance(shown, dict) and shown.keys() == expected.keys():
-            parts = [(str(key), shown[key], expected[key]) for key in shown]
+        if isinstance(shown, dict):
+            keys = shown | expected
+            parts = [(str(key), shown.get(key, "-"), expected.get(key, "-")) for key in keys]
             return f"{what} ({', '.join(list_differences(parts))})"
     return f"{what}: {shown!r} instead of {expected!r}"
 

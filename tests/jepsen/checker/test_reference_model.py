@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
-from holdfast.table.operations import Acquire, Entry, Origin, Release
+from holdfast.table.operations import Acquire, Entry, Origin, Release, Terms
 from holdfast.table.outcomes import Refused, TableOutcome
-from holdfast_jepsen.checker.reference_model import ReferenceModelChecker
+from holdfast_jepsen.checker.reference_model import ReferenceModelChecker, describe_differences
 from holdfast_jepsen.doubles.entries import encode_entry
 
 Answers = list[tuple[Origin, TableOutcome]]
@@ -75,3 +75,16 @@ def test_model_comparison_reports_lock_table_state_that_differs_from_the_model(l
     log.machine.state.totals.grants += 1
     (wrong,) = log.judge(*answered)
     assert wrong == "after entry 8, the statistics (grants_total: 9 instead of 8)"
+
+
+@pytest.mark.parametrize(("keys", "omitted"), [(("a",), 3), (("a", "b"), 4)])
+def test_model_lists_at_most_a_hundred_holders_in_a_refusal(log, keys, omitted):
+    for number, key in enumerate("a" * 103 + "b"):
+        reader = Acquire((key,), f"session-{number}", 60_000, terms=Terms(mode="shared"))
+        assert log.judge(*log.apply(reader)) == []
+    payload, outcomes = log.apply(Acquire(keys, "writer", 1_000))
+    assert (outcomes[0][1].more_holders, log.judge(payload, outcomes)) == (omitted, [])
+
+
+def test_description_of_unequal_lists_omits_their_common_items():
+    assert describe_differences("tokens", [5, 6], [5, 6, 7]) == "tokens (2: '-' instead of 7)"

@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from holdfast.table.formats.levels import BOUNDED_REFUSALS_LEVEL
+from holdfast.table.limits.definitions import REPORTED_HOLDERS_MAX
 from holdfast.table.operations import Acquire, Origin
 from holdfast.table.outcomes import Detached, Queued, Refused
 from holdfast_jepsen.model.reference import attempts
@@ -187,13 +189,19 @@ def check_may_wait(table: Table, op: Acquire) -> Refused | None:
         return None
     # The Redis keys of a migrated multi-key hold share a token, and the first of them stands for it.
     holders: dict[int, Holder] = {}
+    omitted = 0
     for request in (r for key in op.keys for r in table.holding(key) if not table.has_ended(r)):
-        holders.setdefault(request.token, table.holder(request))
+        if len(holders) == REPORTED_HOLDERS_MAX and table.level >= BOUNDED_REFUSALS_LEVEL:
+            omitted += 1
+        else:
+            holders.setdefault(request.token, table.holder(request))
     delays = [c for key in op.keys if (c := table.closure(key)) and c.by == "delay"]
     if delays and not holders:
         return table.build_closed_key_refusal(delays[0])
     queue = queue_length(op.keys, table.requests)
-    return refused("held", holders=tuple(holders.values()), queue_length=queue)
+    return refused(
+        "held", holders=tuple(holders.values()), queue_length=queue, more_holders=omitted
+    )
 
 
 def check_deadlock(
