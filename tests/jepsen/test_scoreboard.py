@@ -18,6 +18,8 @@ from holdfast_jepsen.mutation.scoreboard.pytest_plugin import is_kill
 from holdfast_jepsen.mutation.scoreboard.runner import find_killing_seed
 from holdfast_jepsen.mutation.scoreboard.stock_tests import STOCK_FAILURE_TESTS
 from holdfast_jepsen.mutation.scoreboard.unit_tested_mutants import UNIT_TESTED_MUTANTS
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.run import run
 
 FOUND_WITHIN = {
     "answers-before-sync": 2,
@@ -37,6 +39,14 @@ def test_simulator_detects_mutant_within_seed_budget(name: str) -> None:
     seed, why = find_killing_seed(BY_NAME[name], FOUND_WITHIN[name], fault_seconds=4.0)
     assert seed is not None, f"{name} survived"
     assert why
+
+
+@pytest.mark.slow
+def test_seed_that_exposes_stale_members_in_a_snapshot_is_valid_without_the_mutant() -> None:
+    mutant = BY_NAME["stale-snapshot-members"]
+    seed, _ = find_killing_seed(mutant, 5)
+    assert seed is not None
+    assert run(seed, run_options=RunOptions(**mutant.options)).reasons == []
 
 
 def test_every_simulated_mutant_replaces_something_that_exists() -> None:

@@ -4,10 +4,12 @@ import errno
 import os
 from contextlib import closing
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from coordinator.record_store.stored_node import StoredNode, read_whole_state
+from holdfast_coordinator.raft.admin import AdminCommands
 from holdfast_coordinator.raft.snapshot import scrub
 from holdfast_coordinator.raft.snapshot.backup_reader import BackupReader
 from holdfast_coordinator.raft.snapshot.scrub import FIRST_PASS_SECONDS, RewritableState, Scrubber
@@ -236,3 +238,17 @@ def test_reading_a_damaged_backup_makes_the_store_suspect(scrubbed, harm):
         while piece := reader.read(offset, 500):
             offset += len(piece)
     assert store.is_suspect == (harm is not None)
+
+
+@pytest.mark.parametrize("harm", [flip_last_bit, os.unlink], ids=["flipped", "missing"])
+async def test_backup_of_an_idle_node_first_rewrites_its_damaged_snapshot_file(scrubbed, harm):
+    store = scrubbed.node.snapshots
+    index = scrubbed.applied_index = store.newest.index
+    resources = mock.Mock(snapshots=store, scrubber=scrubbed.scrubber, snapshot_index=index)
+    resources.config.cluster = "test"
+    admin = AdminCommands(resources, mock.AsyncMock(running_kernel=scrubbed), pytest.fail)
+    intact = store.path(index).read_bytes()
+    harm(store.path(index))
+    _, reader = await admin.open_backup()
+    reader.close()
+    assert store.path(index).read_bytes() == intact
