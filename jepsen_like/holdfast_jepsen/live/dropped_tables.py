@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from holdfast_jepsen.nemesis.schedule import Fault
     from holdfast_jepsen.workload.once.backend import Backend
 
-DROP_TABLES: Final = "drop-tables"
 STORES: Final = ("postgresql", "mysql", "mariadb", "sqlite")
 """The stores that have this fault. A store given by its address is never one of them."""
 DRIVERS: Final = {"postgresql": "+psycopg", "mysql": "+pymysql", "mariadb": "+pymysql"}

@@ -32,7 +32,6 @@ from holdfast_jepsen.live.cluster import LiveCluster
 from holdfast_jepsen.live.disks import small_disk
 from holdfast_jepsen.live.disks.slow_disk import SlowDisk
 from holdfast_jepsen.live.disks.small_disk import SmallDisk
-from holdfast_jepsen.live.dropped_tables import DROP_TABLES
 from holdfast_jepsen.live.nemesis import outages
 from holdfast_jepsen.live.nemesis.clients import ClientNemesis
 from holdfast_jepsen.live.nemesis.damage import DamageNemesis
@@ -44,6 +43,7 @@ from holdfast_jepsen.live.node import NodeOverrides
 from holdfast_jepsen.live.verdict import LiveResult
 from holdfast_jepsen.live.worker import ClientSpecification, live_workload_parameters
 from holdfast_jepsen.nemesis import live_schedule as plan
+from holdfast_jepsen.nemesis.live_schedule import DROP_TABLES
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import SECOND
 from holdfast_jepsen.workload import once

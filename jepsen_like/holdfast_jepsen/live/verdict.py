@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING
 from holdfast.table.event_log import EventRecord
 from holdfast_jepsen.checker import linearizability, ordering, watches
 from holdfast_jepsen.history import History
-from holdfast_jepsen.live.dropped_tables import DROP_TABLES
 from holdfast_jepsen.live.processes import POLL_SECONDS
+from holdfast_jepsen.nemesis.live_schedule import DROP_TABLES
 from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:

@@ -15,6 +15,7 @@ from holdfast_jepsen.units import MILLISECOND, SECOND
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
+DROP_TABLES: Final = "drop-tables"
 DISK_OUTAGES: Final = ("slow-leader-disk", "slow-disks", "hung-leader-disk", "hung-follower-disk")
 OUTAGES: Final = (*DISK_OUTAGES, "silent-leader", "silent-address")
 """The fault kinds that `live.nemesis.outages` injects before all other faults of a live run."""

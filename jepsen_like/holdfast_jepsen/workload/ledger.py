@@ -12,15 +12,16 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from holdfast.fencing import Stale
 from holdfast_jepsen.history.payments import Answer, Write
 from holdfast_jepsen.units import MILLISECOND
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.workload.client import Client
 
 FENCED, UNFENCED = "ledger", "ledger-without-fence"
 """The names of the ledger workload and of its control."""
@@ -32,6 +33,7 @@ DUPLICATE_PROBABILITY: Final = 0.6
 LOST_RESPONSE_PROBABILITY: Final = 0.03
 """The probability that the response to a commit is lost."""
 CAPTURE_ATTEMPTS_MAX: Final = 3
+T = TypeVar("T")
 
 
 class LedgerStore(Protocol):
@@ -177,6 +179,19 @@ class MessageQueue:
             self._taken.remove(taken)
 
 
+class LedgerClient(Protocol):
+    """A workload process that sends requests to the ledger."""
+
+    name: str
+
+    @property
+    def true_time(self) -> int:
+        """Return the harness's reference time in nanoseconds, which timestamps the recorded ledger writes."""
+
+    async def call_external_service(self, decide: Callable[[], T]) -> T:
+        """Run `decide` when the request reaches the ledger, and return its result after the network delay."""
+
+
 class LedgerServices:
     """The message queue and the ledger that a run's workers share, with a record of every ledger write."""
 
@@ -186,7 +201,7 @@ class LedgerServices:
         self.writes: list[Write] = []
         self.rng = rng
 
-    async def raise_floor(self, client: Client, key: str, fence: int) -> Answer:
+    async def raise_floor(self, client: LedgerClient, key: str, fence: int) -> Answer:
         """Tell the ledger over the network to reject fencing tokens below `fence` for `key`, to shut out earlier holders."""
 
         def decide() -> Answer:
@@ -194,11 +209,11 @@ class LedgerServices:
 
         return await client.call_external_service(decide)
 
-    async def is_captured(self, client: Client, payment: str) -> bool:
+    async def is_captured(self, client: LedgerClient, payment: str) -> bool:
         """Ask the ledger over the network whether a payment has been captured."""
         return await client.call_external_service(lambda: self.ledger.is_captured(payment))
 
-    async def capture(self, client: Client, message: Message, fence: int) -> Answer:
+    async def capture(self, client: LedgerClient, message: Message, fence: int) -> Answer:
         """Capture a message's payment over the network, and repeat the same request if the response is lost."""
 
         def decide() -> Answer:
@@ -212,7 +227,9 @@ class LedgerServices:
                 break
         return answer
 
-    def _write(self, client: Client, key: str, payment: str, fence: int, answer: Answer) -> Answer:
+    def _write(
+        self, client: LedgerClient, key: str, payment: str, fence: int, answer: Answer
+    ) -> Answer:
         self.writes.append(Write(client.name, key, payment, fence, client.true_time, answer))
         return answer
 

@@ -13,9 +13,10 @@ from live_runs import live
 from holdfast_jepsen.command import main
 from holdfast_jepsen.history.payments import COLLECT, Order
 from holdfast_jepsen.live.client import LiveClient, PersistentHistory, RunClock
-from holdfast_jepsen.live.dropped_tables import ALL_TABLES, DROP_TABLES, RECORDS_TABLE, drop_tables
+from holdfast_jepsen.live.dropped_tables import ALL_TABLES, RECORDS_TABLE, drop_tables
 from holdfast_jepsen.live.payments import LiveProcess, serve_backend
 from holdfast_jepsen.live.worker import live_workload_parameters
+from holdfast_jepsen.nemesis.live_schedule import DROP_TABLES
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.node.engine import MessageEngine
 from holdfast_jepsen.sim.options import RunOptions

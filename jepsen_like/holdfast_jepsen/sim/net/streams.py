@@ -17,8 +17,8 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast_jepsen.sim.net import codec
+from holdfast_jepsen.sim.net.connection_end import ConnectionEnd, finish_connecting
 from holdfast_jepsen.sim.net.messages import RETRANSMISSION_NS, Network, _pair
-from holdfast_jepsen.sim.net.tcp import ConnectionEnd, finish_connecting
 from holdfast_jepsen.sim.world import Actor, World
 from holdfast_jepsen.units import SECOND
 

@@ -13,6 +13,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast_jepsen.sim.net.connection_end import ConnectionEnd, finish_connecting
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
@@ -42,28 +43,6 @@ class Listener:
         """Accept every connection in the backlog on behalf of the listening process."""
         while self.backlog:
             self.on_accepted(self.backlog.popleft())
-
-
-class ConnectionEnd(asyncio.Transport):
-    """One end of a simulated connection, which `process` has to the host `peer`."""
-
-    def __init__(self, process: Actor, peer: str) -> None:
-        super().__init__({"peername": (peer, 1)})
-        self.process = process
-        self.peer = peer
-        self.protocol: Any = None
-        self.is_open = True
-
-    def is_closing(self) -> bool:
-        """Return whether this end is closing or closed."""
-        return not self.is_open
-
-    def report_loss(self, error: OSError | None) -> None:
-        """Mark this end as closed, and call the protocol's `connection_lost` at most once."""
-        self.is_open = False
-        protocol, self.protocol = self.protocol, None
-        if protocol is not None:
-            protocol.connection_lost(error)
 
 
 class Socket(ConnectionEnd):
@@ -274,11 +253,3 @@ class TcpNetwork:
             self.world.at(self.world.now, listener.accept_all, actor=listener.process)
         latency = self.draw_latency_to(process.name)
         self.world.after(latency, finish_connecting, connected, near, actor=process)
-
-
-def finish_connecting(connected: asyncio.Future[Any], socket: ConnectionEnd | None) -> None:
-    """Give the dialer its socket, or None for a refusal. Close the socket if the dialer has given up."""
-    if not connected.done():
-        connected.set_result(socket)
-    elif socket is not None:
-        socket.close()
