@@ -352,7 +352,7 @@ def test_interrupted_campaign_does_not_pass_and_counts_equivalent_mutants_apart(
 
 @pytest.mark.slow
 @FORKS
-def test_test_that_dies_fails_unmutated_or_cannot_be_imported_is_reported_and_kills_nothing(
+def test_broken_test_is_reported_and_kills_no_mutant(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path, source = "client/sample_rule.py", "def f():\n    return 1\n"

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 SUBDIRECTORIES = Path("/inodes")
 """The parent of the keys under which the names in subdirectories are kept."""
 EFFECTS_MAX = 6
-"""The number of unsynced changes up to which all their subsets are few enough to try."""
+"""The maximum number of unsynced changes for which a simulated power cut tries every subset."""
 
 
 class Write(NamedTuple):

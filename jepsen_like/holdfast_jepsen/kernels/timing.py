@@ -246,7 +246,7 @@ class TimingChecker:
 
     @property
     def _is_candidate(self) -> bool:
-        """Whether this process has stood in its current term, which nobody has won yet."""
+        """Whether this process is a candidate in its current term, which has no leader yet."""
         node = self._node
         has_stood = self._stood_at < math.inf and node.journal.getVotedForNodeId() == node.name
         return has_stood and node.kernel.term not in self._history.leaders

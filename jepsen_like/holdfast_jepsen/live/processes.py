@@ -37,7 +37,7 @@ async def poll(attempt: Callable[[], Any], seconds: float, interval: float = POL
 
 def run_command(*words: str) -> str:
     """Run a system command, and return its output. Raise `Unavailable` if it fails."""
-    done = subprocess.run(words, capture_output=True, text=True, check=False)  # noqa: S603
+    done = subprocess.run(words, capture_output=True, text=True, check=False)  # noqa: S603 - our own arguments
     if done.returncode != 0:
         raise Unavailable(f"`{' '.join(words)}`: {done.stderr.strip()}")
     return done.stdout

@@ -74,7 +74,7 @@ def check_history(result: LiveResult, *, tokens_rise: bool = True) -> None:
 
 
 def check_activity(result: LiveResult, planned: set[str], phases: tuple[int, int, int]) -> None:
-    """Doubt a run unless each `planned` kind of fault had an effect, and clients were served before, during and after the faults.
+    """Mark a run as inconclusive unless each `planned` kind of fault had an effect, and clients were served in every phase.
 
     `phases` says when the faults began, the healing began and the clients stopped, in nanoseconds since the run began.
     """

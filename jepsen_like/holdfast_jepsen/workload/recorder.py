@@ -108,7 +108,7 @@ class Recorder:
     operations_by_context: dict[str, list[Operation]] = field(default_factory=dict)
     """The acquire operations that the library sent for each lock call, keyed by the first word of its `context`."""
     observer: Callable[[type, str], None] = lambda call, phase: None
-    """Called with the request type and `request` before each try, and with `response` after its response."""
+    """Called with the request type and a phase: "request" before each try, and "response" after it is answered."""
     checker: TryChecker | None = None
     _records: dict[tuple[object, ...], _Record] = field(default_factory=dict)
     _keys: dict[int, tuple[str, ...]] = field(default_factory=dict)

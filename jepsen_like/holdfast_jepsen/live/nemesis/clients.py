@@ -69,7 +69,7 @@ class ClientNemesis:
             self.result.acts.append((fault, begun, "without effect"))
 
     async def retry_missed(self, faults: Sequence[Fault], begin: int) -> None:
-        """Inject each kind in `faults` that has had no effect again, with new targets and start times relative to `begin`."""
+        """Retry each kind in `faults` that has had no effect, with new targets and start times relative to `begin`."""
         for kind, fault in {each.kind: each for each in faults}.items():
             for attempt in range(1, RETRIES_MAX + 1):
                 if self.result.fired[kind] or self.result.violations:

@@ -267,4 +267,4 @@ def _ip(*words: str) -> None:
 def _tc(namespace: str, change: str, device: str, *queue: str) -> bool:
     """Change a device's queueing discipline. Return False if the kernel lacks that discipline, or there is none to delete."""
     words = ("tc", "-n", namespace, "qdisc", change, "dev", device, "root", *queue)
-    return subprocess.run(words, capture_output=True, check=False).returncode == 0  # noqa: S603
+    return subprocess.run(words, capture_output=True, check=False).returncode == 0  # noqa: S603 - our own arguments

@@ -136,11 +136,11 @@ class StockEngine(MessageEngine):
         self._notify_library(self._wire._onNodeDisconnected, peer)
 
     def on_messages(self, peer: str, messages: list[Any]) -> None:
-        """Pass a peer's one Raft message to pysyncobj."""
+        """Pass a peer's Raft message to pysyncobj. Each delivery has exactly one."""
         self._notify_library(self._wire._onMessageReceived, peer, *messages)
 
     def on_payloads(self, peer: str, payloads: list[bytes]) -> None:
-        """Pass a peer's one application payload to the node."""
+        """Pass a peer's application payload to the node. Each delivery has exactly one."""
         self._call_library(self._host.on_message, peer, *payloads)
 
     def _notify_library(self, handler: Any, peer: str, *args: Any) -> None:
