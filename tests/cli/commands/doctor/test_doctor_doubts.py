@@ -27,9 +27,10 @@ def poll_of_older_node(leader="n1"):
 
 def client_that_lists_one_key(then):
     """Return a client whose listing has a key without details, and then awaits `then()`."""
+    # Ages are shown in whole hours, so this one is far from both limits of "3 h".
+    ended_at = datetime.now(UTC) - timedelta(hours=3, minutes=30)
 
     async def all_closures(by):
-        ended_at = datetime.now(UTC) - timedelta(hours=3)
         yield holdfast.Closure("pay/1", by, 1, "expired", None, None, ended_at=ended_at)
         await then()
 
