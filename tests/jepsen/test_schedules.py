@@ -35,9 +35,13 @@ SCHEDULES = st.lists(FAULTS, max_size=12).map(lambda faults: sorted(faults, key=
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", sorted(CORPUS.glob("*.json")), ids=lambda path: path.stem)
-def test_saved_regression_schedules_cause_no_violation(path: Path) -> None:
-    outcome = msgspec.json.decode(path.read_bytes(), type=CorpusEntry).run()
+def test_saved_regression_schedules_fail_only_with_their_bug_restored(path: Path) -> None:
+    entry = msgspec.json.decode(path.read_bytes(), type=CorpusEntry)
+    outcome = entry.run()
     assert outcome.verdict != "invalid", outcome.reasons
+    if entry.mutant:
+        with BY_NAME[entry.mutant].applied():
+            assert entry.run().verdict == "invalid", "the entry misses its bug: choose another seed"
 
 
 @pytest.mark.slow

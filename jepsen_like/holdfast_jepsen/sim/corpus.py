@@ -22,7 +22,8 @@ class CorpusEntry(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknow
     """A saved regression case for the simulator: a seed, its faults, and the reason to keep it.
 
     If neither `kinds` nor `plan` is set, the faults are drawn from the seed. The fields `workload`, `nodes` and `pace` are also
-    drawn from the seed if they are empty or 0.
+    drawn from the seed if they are empty or 0. `mutant` names the scoreboard's mutant that restores the bug, if there is one.
+    The tests require the entry to fail with it, because a change of the simulator can lead a seed past the bug.
     """
 
     seed: int
@@ -33,6 +34,7 @@ class CorpusEntry(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknow
     nodes: int = 0
     pace: int = 0
     why: str = ""
+    mutant: str = ""
 
     def __post_init__(self) -> None:
         if unknown := {*self.kinds, *(kind for _, kind, _, _ in self.plan or ())} - set(KINDS):
