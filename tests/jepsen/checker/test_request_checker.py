@@ -181,6 +181,7 @@ def test_client_scenario_finds_no_violation_and_is_deterministic(
         ("place-leaked", 3, "an idle client has"),
         ("finishing-last", 1, "acquires overtook the release"),
         ("admission-unbounded", 1, "requests are in flight"),
+        ("silence-ignored", 20, "still waits for a place"),
     ],
 )
 def test_simulation_detects_each_client_mutant_with_the_first_seed(

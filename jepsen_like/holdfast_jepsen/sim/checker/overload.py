@@ -3,7 +3,8 @@
 * Capacity: the requests in flight fit the places, and the waiting acquires fit the seats.
 * Order: few new acquires overtake a release. `ClientRequestChecker` sees to it that no renewal is late.
 * While all nodes are healthy, calls never stall, none fails, no lock is lost, and a key that nobody else wants is granted.
-* While no node runs, a queued call ends about one timeout after its lease. A call that has ended sends no acquire.
+* While no node runs, a queued call ends about one timeout after its lease or, in the queue for a place, after its `wait`.
+* A call that has ended sends no acquire.
 * An idle client has all its places, seats and lines back.
 
 Times are seconds on the client's clock.
@@ -53,7 +54,9 @@ class OverloadChecker(ClientRequestChecker):
         self._open_tries: dict[object, Any] = {}
         self._overtakers: dict[int, set[int]] = {}
         """For the token of each release that is due and not sent: the request ids of the acquires that went first."""
-        self._progressed_at = self._running_at = self._disturbed_at = self._now()
+        self._progressed_at = self._disturbed_at = self._now()
+        self._running_at = self._leased_at = self._now()
+        """When a node last ran, and when either a node ran or the client still had a session."""
 
     def begin_lock_call(self, context: str) -> None:
         """Record that a lock call has begun."""
@@ -97,8 +100,9 @@ class OverloadChecker(ClientRequestChecker):
         """Check the requests in flight and the running calls. `is_healthy` and `is_down` are true if they apply to all nodes."""
         now = self._now()
         self._disturbed_at = self._disturbed_at if is_healthy else now
+        self._running_at = self._running_at if is_down else now
         if not is_down or self._libraries[0]._core.sessions:  # a waiter lasts as long as its lease
-            self._running_at = now
+            self._leased_at = now
         if self._admission.places.free <= 0:
             self._abandoned_at = dict.fromkeys(self._abandoned_at, now)  # a cancel needs a place
         if requests := self._list_in_flight():
@@ -110,9 +114,14 @@ class OverloadChecker(ClientRequestChecker):
                 f"none of {len(self._calls)} calls has ended or had a request in flight for {idle:.1f} s"
             )
         overdue_before = now - QUEUED_TIMEOUTS_MAX * self._timeout
+        first_wait_end = min(self._admission.places.queued.values(), default=math.inf)
+        if max(first_wait_end, self._running_at) < overdue_before:
+            self._report(
+                f"a call still waits for a place after {now - self._running_at:.1f} s of an outage"
+            )
         unsent = sum(each < overdue_before for each in self._unsent.values())
         # A call with a place or a seat has left the queue, and has its own timeout to open a session.
-        if self._running_at < overdue_before and unsent > CAPACITY.places + self._admission.seated:
+        if self._leased_at < overdue_before and unsent > CAPACITY.places + self._admission.seated:
             self._report(
                 f"{unsent} calls are still unsent after {now - self._running_at:.1f} s of an outage"
             )
