@@ -167,8 +167,9 @@ def run_scoreboard(
         print(f"there is no mutant {', '.join(sorted(unknown))}", file=sys.stderr)
         return EXIT_CODES["unknown"]
     chosen = [each for each in mutants if not names or each.name in names]
+    width = max(len(each.name) for each in mutants) + 2
     print(
-        f"{'mutant':24}{'weakens':9}{'found':7}{'by':8}{'seeds':>6}{'seconds':>9}{'slowest':>9}  {'stock':7}why, or the test"
+        f"{'mutant':{width}}{'weakens':9}{'found':7}{'by':8}{'seeds':>6}{'seconds':>9}{'slowest':>9}  {'stock':7}why, or the test"
     )
     rows = []
     # Run all tests in one process, because startup dominates the time of a single test.
@@ -182,7 +183,7 @@ def run_scoreboard(
             row = score_by_simulation(mutant, seeds, START_SEEDS[:starts])
         rows.append(row)
         print(
-            f"{row.name:24}{row.weakens:9}{'yes' if row.found else 'NO':7}{row.by:8}{row.seeds:6.0f}"
+            f"{row.name:{width}}{row.weakens:9}{'yes' if row.found else 'NO':7}{row.by:8}{row.seeds:6.0f}"
             f"{row.seconds:9.1f}{row.slowest:9.1f}  {stock.get(row.name, ''):7}{row.why[:100]}\n"
             f"    {mutant.description}",
             flush=True,
