@@ -336,5 +336,6 @@ def test_payment_checker_detects_mutant_in_its_first_two_seeds(name: str) -> Non
     """
     # Only the final audit sees a finished key that has missed an outcome.
     seconds = 3.0 if "last booking" in VIOLATIONS[name] else 20.0
-    reports = ("\n".join(run_mutant(name, seed, fault_seconds=seconds)) for seed in (0, 1))
+    # Seed 1 comes first because its runs are shorter in total.
+    reports = ("\n".join(run_mutant(name, seed, fault_seconds=seconds)) for seed in (1, 0))
     assert any(re.search(VIOLATIONS[name], report) for report in reports)

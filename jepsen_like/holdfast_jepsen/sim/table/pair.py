@@ -6,8 +6,6 @@ from collections import Counter
 from itertools import islice
 from typing import get_args
 
-import msgspec
-
 from holdfast import wire
 from holdfast.portable import PortableRecord
 from holdfast.table import refused_acquires
@@ -97,9 +95,9 @@ def kinds_of(outcome: TableOutcome) -> list[str]:
         kinds.append("completed, and forgotten")
     else:
         flags = {"resolved", "removed", "released", "created", "forced"}
-        for each in msgspec.structs.fields(outcome):
-            if each.name in flags:
-                kinds.append(f"{kinds[0]} {each.name} {bool(getattr(outcome, each.name))}")
+        for name in outcome.__struct_fields__:
+            if name in flags:
+                kinds.append(f"{kinds[0]} {name} {bool(getattr(outcome, name))}")
     return kinds
 
 
