@@ -69,4 +69,6 @@ CLIENT_MUTANTS: Final = (
             (core, "_choose_capacity", lambda _: CAPACITY._replace(places=10_000)), scenario=OVERLOAD),
     _mutant("silence-ignored", "in an outage, each queued call waits for a place and then for its own timeout",
             (Admission, "note_silence", lambda *_: None), scenario=OVERLOAD),
+    _mutant("queue-outlives-session", "in an outage, each queued waiter tries to open a session in its turn",
+            (Admission, "fail_all", lambda *_: None), scenario=OVERLOAD),
 )  # fmt: skip

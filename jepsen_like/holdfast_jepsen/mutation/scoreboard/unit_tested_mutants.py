@@ -86,7 +86,7 @@ async def _enters_anyway(self: Any) -> Any:
 _leave_block = Lock.__aexit__
 
 
-async def _leaves_anyway(self: Lock, *error: Any) -> None:
+async def _leaves_anyway(self: Lock[Any], *error: Any) -> None:
     """Exit a lock block, skipping the release if no lock was acquired, so that the block's own exception propagates."""
     if self._entries:
         await _leave_block(self, *error)

@@ -32,11 +32,14 @@ CLUSTER_FAULTS: Final = (
         Fault(at * MILLISECOND, "pause-leader", 150 * MILLISECOND, 0)
         for at in range(4_000, 7_000, 151)
     ),
-    Fault(9 * SECOND, "kill-leader", SECOND, 0),
-    Fault(11 * SECOND, "kill-all", 4 * SECOND, 0),
+    Fault(8 * SECOND, "kill-leader", SECOND, 0),
+    Fault(10 * SECOND, "kill-all", 6 * SECOND, 0),
     Fault(18 * SECOND, "pause-all", 4 * SECOND, 0),
 )
-"""A leader so slow that a burst outlasts `TIMEOUT`, a failover, an outage that refuses connections, and a silent one."""
+"""A leader so slow that a burst outlasts `TIMEOUT`, a failover, an outage that refuses connections, and a silent one.
+
+The first outage outlasts a lease by two timeouts for most clients, which the check of their unsent calls needs.
+"""
 
 
 def _start_bursts(cluster: Cluster, rng: Rng) -> None:
