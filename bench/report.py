@@ -357,7 +357,7 @@ def render_readme(results: dict[str, Part]) -> str:
     rows = []
     if row := results.get("datacenter", {}).get("comparisons", {}).get(README_LATENCY):
         cells = (f"{row[name]['p50_ms']:.1f} ms" for name in SYSTEMS)
-        rows.append(["median acquire, with simulated data centre delays", *cells])
+        rows.append(["median acquire at 200 a second, with simulated data centre delays", *cells])
     rows += [
         [f"lock cycles a second, {label}", *map(format_rate, summaries)]
         for label, *summaries in list_shape_rows(results["shapes"])
