@@ -23,7 +23,7 @@ class CorpusEntry(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknow
 
     If neither `kinds` nor `plan` is set, the faults are drawn from the seed. The fields `workload`, `nodes` and `pace` are also
     drawn from the seed if they are empty or 0. `mutant` names the scoreboard's mutant that restores the bug, if there is one.
-    The tests require the entry to fail with it, because a change of the simulator can lead a seed past the bug.
+    The tests require the entry to fail with it, because a seed may no longer trigger its bug after the simulator has changed.
     """
 
     seed: int

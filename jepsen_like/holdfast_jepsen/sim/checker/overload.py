@@ -3,7 +3,8 @@
 * Capacity: the requests in flight fit the places, and the waiting acquires fit the seats.
 * Order: few new acquires overtake a release. `ClientRequestChecker` sees to it that no renewal is late.
 * While all nodes are healthy, calls never stall, none fails, no lock is lost, and a key that nobody else wants is granted.
-* While no node runs, a queued call ends about one timeout after its lease or, in the queue for a place, after its `wait`.
+* While no node runs, a queued call ends about one timeout after its lease expires. A call that is queued for a place ends about
+  one timeout after its `wait`, even if its lease is still valid.
 * A call that has ended sends no acquire.
 * An idle client has all its places, seats and lines back.
 
@@ -55,8 +56,10 @@ class OverloadChecker(ClientRequestChecker):
         self._overtakers: dict[int, set[int]] = {}
         """For the token of each release that is due and not sent: the request ids of the acquires that went first."""
         self._progressed_at = self._disturbed_at = self._now()
-        self._running_at = self._leased_at = self._now()
-        """When a node last ran, and when either a node ran or the client still had a session."""
+        self._running_at = self._now()
+        """The last time at which at least one node was running."""
+        self._leased_at = self._running_at
+        """The last time at which a node was running or the client still had a session. Waiters may stay queued until then."""
 
     def begin_lock_call(self, context: str) -> None:
         """Record that a lock call has begun."""

@@ -36,9 +36,10 @@ CLUSTER_FAULTS: Final = (
     Fault(10 * SECOND, "kill-all", 6 * SECOND, 0),
     Fault(18 * SECOND, "pause-all", 4 * SECOND, 0),
 )
-"""A leader so slow that a burst outlasts `TIMEOUT`, a failover, an outage that refuses connections, and a silent one.
+"""The scenario's fault schedule: slow the leader, kill it, kill all nodes, and then pause all nodes.
 
-The first outage outlasts a lease by two timeouts for most clients, which the check of their unsent calls needs.
+The slow leader makes a burst of calls take longer than `TIMEOUT`. When all nodes are killed, they stay down for two timeouts after
+most clients' leases have expired, because `OverloadChecker` reports calls that are still unsent only after that long.
 """
 
 
