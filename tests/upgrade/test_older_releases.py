@@ -29,7 +29,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 ROOT: Final = Path(__file__).parents[2]
-COMMITS: Final = {"0.1.0": "cc0b7a0", "0.2.0": "ef995336", "0.3.0": "24f6d67d", "0.4.0": "e8cafdca"}
+COMMITS: Final = {
+    "0.1.0": "cc0b7a0",
+    "0.2.0": "ef995336",
+    "0.3.0": "24f6d67d",
+    "0.4.0": "e8cafdca",
+    "0.5.0": "583f07c9",
+}
 AMOUNT: Final = 5
 WORKER_SECONDS_MAX: Final = 120.0
 STORES: Final = (
