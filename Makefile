@@ -40,7 +40,7 @@ OPTIMIZED_VENV ?= .venv-optimized
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install setup programs demo test test-full test-all quick packaging wheel lowest newest check docs format bench bench-publish bench-harness mutants kill soak sim stories generated-clients torture live day conformance audit clean
+.PHONY: help install setup programs demo test test-full test-release test-all quick packaging wheel lowest newest check docs format bench bench-publish bench-harness mutants kill soak sim stories generated-clients torture live day conformance audit clean
 
 help: ## list these targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-17s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -63,7 +63,10 @@ test: $(VENV)/.ready-to-develop ## run the fast tier: about two minutes on two c
 test-full: $(VENV)/.ready-with-servers ## run the full tier: clusters, database servers, brokers, a browser, proxies and long sweeps
 	$(PYTEST) --tier full $(ARGS)
 
-test-all: $(VENV)/.ready-with-servers ## run both tiers
+test-release: $(VENV)/.ready-with-servers ## run the release tier: the tests that `.ci/run` leaves out unless it gets --all
+	$(PYTEST) --tier release $(ARGS)
+
+test-all: $(VENV)/.ready-with-servers ## run all three tiers
 	$(PYTEST) $(ARGS)
 
 quick: test ## the same as `make test`

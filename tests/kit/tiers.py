@@ -1,7 +1,9 @@
-"""A pytest plugin that divides the tests into two tiers, and names the tests that exceed their tier's budget.
+"""A pytest plugin that divides the tests into three tiers, and names the tests that exceed their tier's budget.
 
-A test is in the tier `full` if it needs a fixture of `kit.requirements`, or if it is marked `slow`. All other
-tests are `fast`. `--tier` selects one of them; without it every test runs, so that any printed id can be passed to pytest.
+A test that is marked `release` is in the tier `release`, which `.ci/run` runs only with `--all`. Any other test is in the tier
+`full` if it needs a fixture of `kit.requirements` or is marked `slow`, and otherwise in the tier `fast`.
+
+`--tier` selects one tier. Without it every test runs, so that any printed id can be passed to pytest.
 """
 
 from __future__ import annotations
@@ -13,13 +15,15 @@ import pytest
 
 from kit.requirements import find_requirements
 
-BUDGET_SECONDS: Final = {"fast": 8.0, "full": 120.0}
+BUDGET_SECONDS: Final = {"fast": 8.0, "full": 120.0, "release": 120.0}
 """The time of one test, with its fixtures, while all workers share two cores."""
 _PROPERTY: Final = "tier"
 
 
 def find_tier(item: pytest.Item) -> str:
     """Return the tier of a test."""
+    if item.get_closest_marker("release"):
+        return "release"
     return "full" if find_requirements(item) or item.get_closest_marker("slow") else "fast"
 
 

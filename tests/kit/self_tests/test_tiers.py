@@ -25,9 +25,16 @@ def test_marked(): ...
 
 @pytest.mark.parametrize("store", ["memory", pytest.param("redis", marks=pytest.mark.needs("redis_server"))])
 def test_store(store): ...
+
+@pytest.mark.release
+def test_long(database): ...
+
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.release)])
+def test_seed(seed): ...
 """
-FAST = ["test_plain", "test_store[memory]"]
+FAST = ["test_plain", "test_seed[1]", "test_store[memory]"]
 FULL = ["test_indirect_fixture", "test_marked", "test_store[redis]"]
+RELEASE = ["test_long", "test_seed[2]"]
 
 
 def run_suite(directory, *options, conftest=""):
@@ -45,11 +52,15 @@ def run_suite(directory, *options, conftest=""):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("options", "expected"), [(["--tier=fast"], FAST), (["--tier=full"], FULL), ([], FAST + FULL)]
+    ("options", "expected"),
+    [
+        (["--tier=fast"], FAST),
+        (["--tier=full"], FULL),
+        (["--tier=release"], RELEASE),
+        ([], FAST + FULL + RELEASE),
+    ],
 )
-def test_tier_option_selects_fast_or_slow_tests_by_their_fixtures_and_marks(
-    tmp_path, options, expected
-):
+def test_tier_option_selects_tests_by_their_fixtures_and_marks(tmp_path, options, expected):
     lines = run_suite(tmp_path, *options)
     passed = [line.split()[0].partition("::")[2] for line in lines if " PASSED" in line]
     assert sorted(passed) == sorted(expected)
