@@ -168,7 +168,7 @@ rules:
 
 # The interfaces of wire.ts, each without the fields that the TypeScript client does not use.
 typescript:
-  Problem: {schema: Problem, omit: [type, title, limit, ended, holder_count, queue_length, cycle, first_revision]}
+  Problem: {schema: Problem, omit: [type, title, limit, holder_count, queue_length, cycle, first_revision]}
   Holder: {schema: Holder}
   ClosedKey: {schema: Closure, omit: [ended, remaining_ms, owner, context]}
   Doubt: {schema: Doubt, omit: [error]}

@@ -19,7 +19,7 @@ import {
   untilAborted,
 } from "./connection/gate.js";
 import { type KnownCluster, recallCluster } from "./connection/known.js";
-import { Hold, Session } from "./connection/session.js";
+import { Hold, Session, type Withdrawals } from "./connection/session.js";
 import { Transport } from "./connection/transport.js";
 import {
   ClientClosed,
@@ -99,6 +99,7 @@ export class Client {
   readonly #recallCluster: () => KnownCluster;
   readonly #closed = createLastingController();
   readonly #running = new Set<Promise<unknown>>();
+  readonly #withdrawals: Withdrawals = new Set();
   readonly #keyed = new KeyedLocks();
   readonly #definitions = new WeakMap<object, Definition>();
   #unreleasedCount = 0;
@@ -296,6 +297,7 @@ export class Client {
     );
     await Promise.race([Promise.allSettled(this.#running), timeout]);
     clearTimeout(timer);
+    await Promise.all([...this.#withdrawals].map((resend) => resend()));
     await this.#session?.retire();
     this.#transport.disconnect();
     return this.#running.size === 0 && this.#unreleasedCount === 0;
@@ -441,7 +443,12 @@ export class Client {
 
   async #openSession(subject: string, wasRequested: boolean, waitUntil: number): Promise<Session> {
     const open = async () => {
-      const unopened = new Session(this.#transport, this.#ttlMs, this.#recallCluster());
+      const unopened = new Session(
+        this.#transport,
+        this.#ttlMs,
+        this.#recallCluster(),
+        this.#withdrawals,
+      );
       const session = await unopened.open(this.#owner, Math.min(waitUntil, now()));
       void this.#session?.retire();
       if (this.#closed.signal.aborted) await session.retire();

@@ -1,5 +1,6 @@
 // The error classes. Each says what its caller should do.
 
+import { inspect } from "node:util";
 import { checkRange } from "./options.js";
 import { CHECK_AFTER_MS, CHECK_AFTER_MS_MAX, type Problem } from "./wire.js";
 
@@ -120,7 +121,19 @@ export function warn(message: string, topic?: string): void {
     if (count >= WARNINGS_SHOWN)
       message += ` (${count} such warnings so far; further ones are summarized)`;
   }
-  process.emitWarning(message, "HoldfastWarning");
+  emitWarning(message);
+}
+
+/** Pass a warning to the process. A program may have replaced `process.emitWarning` with its logger, whose error must end no work here. */
+export function emitWarning(warning: string | Error): void {
+  try {
+    process.emitWarning(warning, "HoldfastWarning");
+  } catch (error) {
+    const text = typeof warning === "string" ? warning : warning.message;
+    process.stderr.write(
+      `HoldfastWarning: ${text} (process.emitWarning threw ${inspect(error)})\n`,
+    );
+  }
 }
 
 const REFUSALS = new Map([

@@ -2,7 +2,7 @@
 
 import { inspect } from "node:util";
 import type { Hold } from "./connection/session.js";
-import { LockLost, warn } from "./errors.js";
+import { type LockLost, warn } from "./errors.js";
 import { checkNames } from "./options.js";
 
 declare global {
@@ -81,7 +81,7 @@ export class Lock extends Grant {
    */
   readonly release = async (options: { failed?: boolean } = {}): Promise<boolean> => {
     checkNames("release", options, "failed");
-    return (await this.#release(options.failed ? "failed" : undefined)) === true;
+    return this.#release(options.failed ? "failed" : undefined);
   };
 
   /** Release the lock, and throw `LockLost` if it may have been lost before. */
@@ -98,15 +98,12 @@ export class Lock extends Grant {
       await this.#release("failed");
       throw error;
     }
-    if ((await this.#release()) === false) {
-      throw new LockLost(
-        `the lock ${inspect(this.keys)} had ended before its work did; see \`holdfast history\``,
-      );
-    }
+    await this.#release();
+    this.#hold.throwIfTakenAway();
   }
 
-  async #release(outcome?: "failed"): Promise<boolean | undefined> {
-    if (this.#isReleased) return undefined;
+  async #release(outcome?: "failed"): Promise<boolean> {
+    if (this.#isReleased) return false;
     this.#isReleased = true;
     droppedLocks.unregister(this);
     const releasing = this.#hold.release(outcome);

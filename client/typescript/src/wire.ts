@@ -6,6 +6,7 @@ export interface Problem {
   detail: string;
   code: string;
   field?: string;
+  ended?: string;
   holders?: Array<Holder>;
   closed?: ClosedKey;
   retry_after_ms?: number;

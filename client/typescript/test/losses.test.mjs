@@ -168,3 +168,112 @@ for (const order of [
     await Promise.all(range(2, work));
   });
 }
+
+const notHeld = (ended) => () => ({ ...problem(409, "not_held"), ended });
+const UNKNOWN = () => problem(504, "unknown_outcome");
+const FORBIDDEN = () => problem(403, "forbidden");
+/** Return a script that gives the answers in turn, and then repeats the last one. */
+const inTurn =
+  (...answers) =>
+  () =>
+    (answers.length > 1 ? answers.shift() : answers[0])();
+const LOST = /^the lock 'k' was lost: .*$/;
+const REFUSED = /^the release of the lock 'k' was refused, .*$/;
+const BLOCKS = {
+  withLock: (hf, work) => hf.withLock("k", work),
+  "await using": async (hf, work) => {
+    const lock = await hf.tryLock("k");
+    work(lock);
+    await lock[Symbol.asyncDispose]();
+  },
+};
+
+for (const [name, answers, isLoss, warning] of [
+  ["forced", [notHeld("forced")], true, LOST],
+  ["forced after an unknown outcome", [UNKNOWN, notHeld("forced")], true, LOST],
+  ["forced after the lease", [() => (block(15_000), notHeld("forced")())], true, LOST],
+  ["not held", [notHeld()], true, LOST],
+  ["not held after a try without effect", [() => problem(503, "no_leader"), notHeld()], true, LOST],
+  ["not held after an unknown outcome", [UNKNOWN, notHeld()], false, REFUSED],
+  ["not held after a silent try", [SILENT, notHeld()], false, REFUSED],
+  ["not held in the background", [FORBIDDEN, notHeld()], false, REFUSED],
+  ["forced in the background", [FORBIDDEN, notHeld("forced")], false, LOST],
+  ["expired after the lease", [() => (block(15_000), notHeld("expired")())], false, REFUSED],
+  ["of an ended session after an unknown outcome", [UNKNOWN, GONE], false, REFUSED],
+  ["completed", [notHeld("completed")], false, /^$/],
+]) {
+  for (const [form, runBlock] of Object.entries(BLOCKS)) {
+    test(`${form} ${isLoss ? "throws" : "returns"} if its release is refused as ${name}`, async (t) => {
+      const { hf, warnings } = await start(t, { "locks/release": inTurn(...answers) });
+      let grant;
+      const error = await runBlock(hf, (given) => void (grant = given)).catch((each) => each);
+      assert.equal(error?.name, isLoss ? "LockLost" : undefined);
+      if (isLoss) {
+        assert.throws(grant.throwIfLost, (thrown) => thrown === error);
+        assert.deepEqual([grant.signal.aborted, grant.signal.reason], [true, error]);
+      }
+      await sleep(20_000);
+      assert.match(warnings(), warning);
+    });
+  }
+}
+
+test("a refused release is a loss although the session has ended while it was in transit", async (t) => {
+  const script = { "sessions/renew": GONE, "locks/release": () => sleep(600, notHeld()()) };
+  const { hf } = await start(t, script);
+  await assert.rejects(
+    hf.withLock("k", () => sleep(3_000)),
+    LockLost,
+  );
+});
+
+test("a forced lock leaves the body's error, and makes release and releaseLock return false", async (t) => {
+  const { hf } = await start(t, { "locks/release": notHeld("forced") });
+  const fail = () => Promise.reject(new RangeError("own"));
+  await assert.rejects(hf.withLock("k", fail), RangeError);
+  await assert.rejects(hf.once("k", fail)({}), RangeError);
+  const lock = await hf.tryLock("k");
+  await hf.acquireLock("other");
+  assert.deepEqual([await lock.release(), await hf.releaseLock("other")], [false, false]);
+});
+
+test("a logger that throws loses no line, and keeps no holder from learning of its loss", async (t) => {
+  const { hf } = await start(t, { "sessions/renew": GONE });
+  process.emitWarning.mock.mockImplementation(() => assert.fail("the logger is broken"));
+  const written = [];
+  t.mock.method(process.stderr, "write", (text) => written.push(text));
+  const aborted = [];
+  for (const key of ["a", "b"])
+    (await hf.tryLock(key)).signal.addEventListener("abort", () => aborted.push(key));
+  await sleep(4_000);
+  assert.deepEqual(aborted, ["a", "b"]);
+  assert.match(written.join(""), /the lock 'a' was lost[^]*the lock 'b' was lost/);
+});
+
+test("close resends the withdrawal of an aborted wait that no node has acknowledged", async (t) => {
+  let isReachable = false;
+  const acknowledged = [];
+  const cancel = (body) => (isReachable ? void acknowledged.push(body.request_id) : SILENT());
+  const node = await startNode(t, { "locks/acquire": SILENT, "locks/cancel": cancel });
+  const [hf, stopping] = [connect(node.url), new AbortController()];
+  const waiting = hf.tryLock("k", { waitMs: Infinity, signal: stopping.signal });
+  await sleep(100);
+  stopping.abort();
+  await assert.rejects(waiting, { name: "AbortError" });
+  await sleep(4_000);
+  isReachable = true;
+  await hf.close();
+  assert.deepEqual([acknowledged, node.received("sessions/close").length], [[1], 1]);
+});
+
+test("close waits for the withdrawal of a waiting call even without waitMs, but not for long", async (t) => {
+  const node = await startNode(t, { "locks/acquire": SILENT, "locks/cancel": SILENT });
+  const hf = connect(node.url);
+  const waiting = assert.rejects(hf.tryLock("k", { waitMs: Infinity }), { name: "ClientClosed" });
+  await sleep(100);
+  const startedAt = performance.now();
+  await hf.close({ waitMs: 0 });
+  const tookMs = performance.now() - startedAt;
+  assert.ok(tookMs >= 2_000 && tookMs < 2_500, `${tookMs} ms`);
+  await waiting;
+});

@@ -34,6 +34,8 @@ const IDLE_MS_MAX = 10_000;
 /** The cluster stores 10,000 outcomes of a session, and frees none that follow a waiting acquire. */
 const UNSETTLED_IDS_MAX = 1_000;
 const RETRY_PAUSE_MS = 200;
+/** The time for which the end of a client, or of its process, waits for a withdrawal. It lets a second node answer for a silent one. */
+const WITHDRAWAL_MS = 2 * SILENCE_MS;
 /** The time allowed for a request that opens a session to reach the lock table. */
 const TRANSIT_MS = 1_000;
 const FOREIGN_CLUSTER: wire.Problem = {
@@ -42,6 +44,9 @@ const FOREIGN_CLUSTER: wire.Problem = {
   detail:
     "this process has used another cluster at this address, whose records this one lacks, so finished work could happen again. Do not restart this worker: the nodes are too old to refuse the next one. If data is missing, start the nodes on their earlier data, or restore it. If this is the right cluster, end the block with `holdfast verification start --reason TEXT --operator NAME`",
 };
+
+/** The withdrawals of one client that the cluster has not acknowledged. Each function sends its request once more. */
+export type Withdrawals = Set<() => Promise<void>>;
 
 export class Session {
   readonly id = randomBytes(16).toString("hex");
@@ -66,6 +71,7 @@ export class Session {
     readonly transport: Transport,
     private readonly ttlMs: number,
     private readonly known: KnownCluster,
+    private readonly withdrawals: Withdrawals,
   ) {}
 
   /** Return an open session. Every cluster that has it was told of the known cluster. */
@@ -103,7 +109,8 @@ export class Session {
     // A late request has understated the silence, so a replacement may have taken this client for a stray.
     if (mayBeShared || (isLate && !data.cluster_id)) {
       void this.retire();
-      return new Session(transport, ttlMs, known).open(owner, undefined, 2 * transitMs);
+      const successor = new Session(transport, ttlMs, known, this.withdrawals);
+      return successor.open(owner, undefined, 2 * transitMs);
     }
     if (this.#isForeign || (this.#namedCluster && !data.cluster_id)) known.reportReplacement();
     return this;
@@ -159,8 +166,7 @@ export class Session {
       if (error === this.#ended.signal.reason) return undefined;
       // The lock may have been granted. After an abort the cluster is probably there, so the caller waits for the cancel.
       const isAborted = signals.some((each) => each?.aborted);
-      const first = { timeoutMs: isAborted ? SILENCE_MS : 0, isAdmitted: true };
-      await this.cleanUp("locks/cancel", identity, first, () => this.#unsettled.delete(id));
+      await this.#withdraw(id, isAborted ? SILENCE_MS : 0);
       throw error;
     }
     this.#unsettled.delete(id);
@@ -178,12 +184,42 @@ export class Session {
     return undefined;
   }
 
-  /** Send a release or a cancel. Without success in `first.timeoutMs`, it is retried in the background for the session's life. */
+  /**
+   * Cancel the acquire `id`, and wait up to `timeoutMs` for the acknowledgement.
+   *
+   * An acquire that stays queued is later granted to nobody, which leaves the key of an attempt in doubt. So the process lives
+   * a little longer for the background retries, and closing the client sends the request once more.
+   */
+  async #withdraw(id: number, timeoutMs: number): Promise<void> {
+    const body = { session: this.id, request_id: id };
+    const keepAlive = setTimeout(() => {}, timeoutMs + WITHDRAWAL_MS);
+    const forget = () => {
+      clearTimeout(keepAlive);
+      this.withdrawals.delete(resend);
+      this.#unsettled.delete(id);
+    };
+    const resend = async () => {
+      const options = { timeoutMs: WITHDRAWAL_MS, isAdmitted: true };
+      // If this fails, the background retries continue.
+      const [sent] = await Promise.allSettled([
+        this.transport.post("locks/cancel", () => body, options),
+      ]);
+      if (sent.status === "fulfilled" && !sent.value.problem) forget();
+    };
+    this.withdrawals.add(resend);
+    await this.cleanUp("locks/cancel", body, { timeoutMs, isAdmitted: true }, forget);
+  }
+
+  /**
+   * Send a release or a cancel. Without success in `first.timeoutMs`, it is retried in the background for the session's life.
+   *
+   * @param onEnd Is called as soon as the response arrives, or without one if the session ends first.
+   */
   async cleanUp(
     path: string,
     body: object,
     first: { timeoutMs: number; isAdmitted: boolean },
-    forget: () => void,
+    onEnd: (response?: Response<unknown>) => void,
   ): Promise<Response<unknown> | undefined> {
     const send = async (options: PostOptions) => {
       const response = await this.transport
@@ -195,15 +231,18 @@ export class Session {
     };
     const retry = async () => {
       const options = { signals: [this.#ended.signal], isBackground: true };
-      while (this.remainingMs() > 0 && !(await send(options))) {
-        await sleep(RETRY_PAUSE_MS, undefined, { ref: false });
+      let late: Response<unknown> | undefined;
+      while (!late && this.remainingMs() > 0) {
+        late = await send(options);
+        if (!late) await sleep(RETRY_PAUSE_MS, undefined, { ref: false });
       }
-      forget();
+      // The tries before this request may have taken effect.
+      onEnd(late && { ...late, mayHaveActed: true });
       await this.closeIfIdle(true);
     };
     const response = first.timeoutMs > 0 ? await send(first) : undefined;
     if (response) {
-      forget();
+      onEnd(response);
       await this.closeIfIdle();
     } else {
       void runDetached(retry);
@@ -323,6 +362,7 @@ export class Hold {
   #loss: { reason: string; cause?: unknown; error?: LockLost } | undefined;
   #listener: ((reason: LockLost) => void) | undefined;
   #hasEnded = false;
+  #wasTakenAway = false;
 
   constructor(
     private readonly session: Session,
@@ -360,19 +400,20 @@ export class Hold {
     this.#listener?.(this.#buildLoss());
   }
 
-  /** End the hold, unless it has ended. Return whether the cluster had kept it until now, or undefined if that is unknown. */
+  /** End the hold, unless it has ended. Return whether the cluster has confirmed that it had kept the hold until now. */
   async release(
     outcome?: wire.ReleaseOutcome,
     error?: string,
     isAdmitted = false,
-  ): Promise<boolean | undefined> {
-    if (this.#hasEnded) return undefined;
+  ): Promise<boolean> {
+    if (this.#hasEnded) return false;
     this.#hasEnded = true;
     const {
       session,
       response: { token },
     } = this;
     const remaining = session.remainingMs();
+    const certainUntil = now() + remaining;
     const wasHeld = remaining > 0 && !this.#loss;
     this.#invalidate("it was released");
     // Without a lease the hold expires soon. Only one that was not used is worth a request, which prevents a doubt.
@@ -382,14 +423,42 @@ export class Hold {
       "locks/release",
       body,
       { timeoutMs: Math.min(timeoutMs, session.transport.timeoutMs), isAdmitted },
-      () => session.forget(token),
+      (answer) => {
+        session.forget(token);
+        if (wasHeld && answer?.problem)
+          this.#followRefusedRelease(answer.problem, answer.mayHaveActed, certainUntil);
+      },
     );
-    const problem = response?.problem;
-    if (response?.mayHaveActed && wire.isSessionGone(problem)) return undefined;
-    // A result whose response was lost has ended the hold too.
-    const isDone = problem && "ended" in problem && problem.ended === "completed";
-    if (problem && wasHeld && !isDone) this.#warnOfLoss(problem.detail);
-    return response && !problem;
+    return response !== undefined && !response.problem;
+  }
+
+  /** Throw `LockLost` if the refusal of the release has proved that the hold was taken away. */
+  throwIfTakenAway(): void {
+    if (this.#wasTakenAway) throw this.#buildLoss();
+  }
+
+  /**
+   * Record a loss if a refused release proves one. Otherwise only warn, so that finished work is not repeated.
+   *
+   * Unless it says `forced`, a refusal proves nothing if an earlier try may have released the hold, or if the lease may have
+   * run out while the release was in transit.
+   */
+  #followRefusedRelease(problem: wire.Problem, mayHaveActed: boolean, certainUntil: number): void {
+    // A result whose response was lost has ended the hold.
+    if (problem.ended === "completed") return;
+    const isLeaseCertain = now() < certainUntil || this.session.remainingMs() > 0;
+    if (problem.ended === "forced" || (isLeaseCertain && !mayHaveActed)) {
+      this.#wasTakenAway = true;
+      this.#loss = {
+        reason: `it had ended before its release: ${problem.detail}; see \`holdfast history\``,
+      };
+      this.#warnOfLoss(problem.detail);
+      return;
+    }
+    warn(
+      `the release of the lock '${this.response.keys.join("', '")}' was refused, perhaps only because it was repeated or late: ${problem.detail}`,
+      "refused release",
+    );
   }
 
   async mark(

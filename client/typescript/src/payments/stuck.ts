@@ -1,6 +1,7 @@
 // Tells an application's error tracker of payments that cannot be booked or need a person.
 
 import { now } from "../connection/clock.js";
+import { emitWarning } from "../errors.js";
 
 const ERRORS_PER_MINUTE = 30;
 const REMEMBERED_MAX = 10_000;
@@ -23,6 +24,6 @@ export class StuckLog {
     if (this.#emitted.add(subject).size > REMEMBERED_MAX)
       this.#emitted.delete(this.#emitted.values().next().value as string);
     const fields = { name: "HoldfastWarning", code: "HOLDFAST_PAYMENT_STUCK", key };
-    process.emitWarning(Object.assign(new Error(`${subject}: ${detail}`, options), fields));
+    emitWarning(Object.assign(new Error(`${subject}: ${detail}`, options), fields));
   }
 }
