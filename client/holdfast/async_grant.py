@@ -8,7 +8,6 @@
 
 from __future__ import annotations
 
-import logging
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -16,13 +15,11 @@ from holdfast import wire
 from holdfast.grant import Grant, hold_of
 from holdfast.keys.key_validation import describe_keys, to_key_tuple
 from holdfast.runtime.durations import Duration, to_seconds
+from holdfast.runtime.logs import log
 from holdfast.runtime.mistakes import guard_unawaited_calls
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-
-
-log: logging.Logger = logging.getLogger("holdfast")
 
 
 def prepare_completion(

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import func, insert, select, true
 
+from holdfast.runtime.logs import log
 from holdfast_ledger.backends import BACKENDS
 from holdfast_ledger.database import HAS_TIMES_OPTION
 from holdfast_ledger.errors import Duplicate, NotBooked
@@ -37,8 +37,6 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from sqlalchemy import Column, Connection, Label, Select
-
-log: Final = logging.getLogger("holdfast")
 
 
 def _look_up(column: Column[Any]) -> Label[Any]:

@@ -9,7 +9,6 @@ The ledger needs no connection to the cluster. The database sets the time of eac
 
 from __future__ import annotations
 
-import logging
 from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Final, Self
@@ -21,6 +20,7 @@ from holdfast.errors import Unsuitable
 from holdfast.fencing import refusals_told
 from holdfast.fencing.open_guards import raised_floors
 from holdfast.fencing.sql import SqlGuard
+from holdfast.runtime.logs import log
 from holdfast_ledger.arguments import (
     id_text,
     resolve_keys_and_fence,
@@ -60,7 +60,6 @@ if TYPE_CHECKING:
     from holdfast_ledger.arguments import FencedGrant
     from holdfast_ledger.database import Result
 
-log: Final = logging.getLogger("holdfast")
 
 PAGE_SIZE: Final = 1000
 """Default number of bookings per page, which keeps each read transaction short."""

@@ -7,12 +7,12 @@ and reversals runs on these servers. The only migration is that of `times.py`, w
 
 from __future__ import annotations
 
-import logging
 from typing import TYPE_CHECKING, Final
 
 from sqlalchemy import Boolean, text
 
 from holdfast.errors import Unsuitable
+from holdfast.runtime.logs import log
 from holdfast.stores.sql.schema import ddl
 from holdfast_ledger.migration import reject_table_name_conflicts
 from holdfast_ledger.schema import ALL_TABLES, TIME_COLUMNS
@@ -20,7 +20,6 @@ from holdfast_ledger.schema import ALL_TABLES, TIME_COLUMNS
 if TYPE_CHECKING:
     from sqlalchemy import Connection, Table
 
-log: Final = logging.getLogger("holdfast")
 
 _IS_OURS: Final = f"table_schema = DATABASE() AND table_name IN {tuple(ALL_TABLES)}"
 _ENGINES: Final = text(f"SELECT table_name, engine FROM information_schema.tables WHERE {_IS_OURS}")  # noqa: S608 - constants

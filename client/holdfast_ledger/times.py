@@ -12,12 +12,12 @@ Writers queue behind a step that waits for a table, so such a step gives up afte
 
 from __future__ import annotations
 
-import logging
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 
+from holdfast.runtime.logs import log
 from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores.sql.connections import poolers
 from holdfast.stores.sql.connections.deadlines import DEADLINE_OPTION
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 
     from holdfast_ledger.database import Database
 
-log: Final = logging.getLogger("holdfast")
 
 _DESCRIBE: Final = {
     "sqlite": """SELECT type, dflt_value IS NOT NULL OR 'holdfast_' || :column IN (SELECT name FROM sqlite_master),

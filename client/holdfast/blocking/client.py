@@ -12,7 +12,6 @@ import contextlib
 import functools
 import importlib
 import inspect
-import logging
 import threading
 import weakref
 from typing import TYPE_CHECKING, Any, Literal, Unpack, cast, overload
@@ -64,6 +63,7 @@ from holdfast.runtime.functions import (
     function_name,
     is_coroutine_or_generator,
 )
+from holdfast.runtime.logs import log
 from holdfast.runtime.mistakes import LockDecorator
 from holdfast.runtime.threads import new_caller_local
 from holdfast.sessions import holds
@@ -88,8 +88,6 @@ if TYPE_CHECKING:
     from holdfast.payments.function import PaymentKeywords
     from holdfast.payments.outcomes import Outcome, Unknown
     from holdfast.results.reconciliation import Reconciliation
-
-log: logging.Logger = logging.getLogger("holdfast")
 
 
 @share_docstring(connect)

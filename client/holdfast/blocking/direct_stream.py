@@ -28,6 +28,7 @@ from websockets.uri import parse_uri
 from holdfast.connection.credentials import build_authorization
 from holdfast.connection.stream.stream_frames import decode_frame
 from holdfast.protocol import stream_wire
+from holdfast.runtime.logs import log
 from holdfast.runtime.posix import HAS_POSIX
 from holdfast.runtime.signals import is_from_signal_handler
 
@@ -42,7 +43,6 @@ if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
     from holdfast.settings import Settings
 
-log: logging.Logger = logging.getLogger("holdfast")
 
 RECEIVE_BYTES: Final = 16 * 1024
 """The size of one read, which is the largest TLS record."""

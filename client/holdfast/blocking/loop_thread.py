@@ -18,7 +18,6 @@ from __future__ import annotations
 import asyncio
 import atexit
 import functools
-import logging
 import math
 import threading
 import weakref
@@ -32,6 +31,7 @@ from holdfast.errors import ClientClosed
 from holdfast.runtime import forks
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.clock import BootClock
+from holdfast.runtime.logs import log
 from holdfast.runtime.posix import HAS_POSIX
 from holdfast.runtime.threads import (
     CALLBACK_EXECUTOR,
@@ -51,7 +51,6 @@ if TYPE_CHECKING:
     ResultOrError = tuple[Any, BaseException | None]
     ResultQueue = SimpleQueue[ResultOrError] | HubResult[ResultOrError]
 
-log: logging.Logger = logging.getLogger("holdfast")
 
 T = TypeVar("T")
 

@@ -8,7 +8,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import sysconfig
 import threading
@@ -17,6 +16,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
+from holdfast.runtime.logs import log
 from holdfast.runtime.signals import is_from_signal_handler
 from holdfast.runtime.threads import is_patched_by_gevent
 
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from holdfast.connection.stream.stream_connection import StreamConnection
     from holdfast.settings import Settings
 
-log: logging.Logger = logging.getLogger("holdfast")
 
 CALLS_BEFORE_OPENING: Final = 8
 """The number of calls, each within `IDLE_SECONDS_MAX` of the last, after which a thread opens a stream."""

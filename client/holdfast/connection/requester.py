@@ -85,6 +85,9 @@ class FinalResponse:
     may_have_acted: bool
 
 
+_ACKNOWLEDGED_AT_ONCE: Final = FinalResponse(ACKNOWLEDGED, may_have_acted=False)
+
+
 @dataclass(slots=True)
 class Requester:
     """Sends the requests of one client, with retries, failover and backoff."""
@@ -120,7 +123,7 @@ class Requester:
         entry: Entry | None = None,
         ended: asyncio.Future[str] | None = None,
         first: FirstTry | None = None,
-    ) -> Response:
+    ) -> FinalResponse:
         """Wait for a place, send a request, and retry it for the client's `timeout`. Raise like `send_and_retry`.
 
         `entry` is the same request for the fast path. A request with a `first` try does not queue, because it may have acted.
@@ -139,15 +142,14 @@ class Requester:
                 except BaseException:
                     sent.abandon()
                     raise
-            response = ACKNOWLEDGED
+            final = _ACKNOWLEDGED_AT_ONCE
             if first is not ACKNOWLEDGED:
                 give_up_at = self.clock.now() + admission.timeout
-                sending = self.send_and_retry(
+                final = await self.send_and_retry(
                     request, give_up_at=give_up_at, ended=ended, first=first
                 )
-                response = (await sending).response
             admission.answered_at = self.clock.now()
-            return response
+            return final
         finally:
             places.leave()
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-import logging
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
@@ -29,6 +28,7 @@ from holdfast.contrib._statement_watch import (
     is_uncommitted,
     reports_status,
 )
+from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection, Dialect
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
 
     from holdfast.contrib._statement_watch import TransactionObserver, Write
 
-log: Final = logging.getLogger("holdfast")
 
 _INFO_KEY: Final = "holdfast_committing_watches"
 _UNREAD_STATEMENTS_MAX: Final = 32

@@ -15,17 +15,16 @@ import bisect
 import contextlib
 import functools
 import itertools
-import logging
 import re
 import weakref
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from holdfast.locking import snapshots
+from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-log: Final = logging.getLogger("holdfast")
 
 # libpq's transaction statuses, which psycopg 2 and 3 both report.
 _IDLE: Final = 0

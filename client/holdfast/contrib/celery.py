@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import logging
 import math
 import re
 import sys
@@ -49,6 +48,7 @@ from holdfast.payments.function import register_outcomes
 from holdfast.runtime.context import call_with_value
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.functions import is_coroutine_or_generator
+from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -65,7 +65,6 @@ else:
 
 __all__ = ["PENDING_STATE", "LockedTask", "OnceTask", "client_of"]
 
-log: Final = logging.getLogger("holdfast")
 
 ATTEMPTS_MAX: Final = 100
 """Default limit on requeues of a task whose key is held: at most about 90 minutes of backoff."""

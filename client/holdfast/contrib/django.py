@@ -16,11 +16,10 @@ Exit codes: 0 already done, 1 held, in doubt or declined, 2 refused, 69 unreacha
 from __future__ import annotations
 
 import inspect
-import logging
 import signal
 import threading
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import django
 from asgiref.sync import sync_to_async
@@ -38,6 +37,7 @@ from holdfast.contrib._intercept import intercept_method
 from holdfast.exits import is_work_failure
 from holdfast.runtime.durations import Duration
 from holdfast.runtime.forks import ProcessLocal
+from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -46,8 +46,6 @@ if TYPE_CHECKING:
     from holdfast.grant import Grant
 
 __all__ = ["LockedCommand", "get_client"]
-
-log: Final = logging.getLogger("holdfast")
 
 
 def get_client() -> holdfast.Client:

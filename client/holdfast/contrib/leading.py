@@ -8,12 +8,12 @@ again; after failed work it first pauses so that another process can lead.
 from __future__ import annotations
 
 import asyncio
-import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from holdfast.errors import AlreadyDone, BadRequest, HoldfastError, InDoubt, LockLost, NotAllowed
 from holdfast.runtime.durations import Duration, to_seconds
+from holdfast.runtime.logs import log
 from holdfast.runtime.mistakes import AlwaysTrue
 
 if TYPE_CHECKING:
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Leadership", "lead", "stop"]
 
-log: Final = logging.getLogger("holdfast")
 
 CAMPAIGN_RETRY_SECONDS: Final = 1.0
 """Delay before campaigning again when the cluster is unreachable; the client has already retried for about 15 s."""

@@ -10,7 +10,6 @@ The coordinator has its own metrics at `/metrics`; docs/reference/metrics.md lis
 
 from __future__ import annotations
 
-import logging
 from typing import TYPE_CHECKING, Final, TypedDict
 
 from prometheus_client import REGISTRY, Counter, Histogram
@@ -20,6 +19,7 @@ from prometheus_client.registry import Collector
 from holdfast.errors import HoldfastError, LossCode
 from holdfast.fencing import REFUSED_TOTAL
 from holdfast.once.heartbeat import read_store_summary
+from holdfast.runtime.logs import log
 from holdfast.stores.capabilities import SQL_STORES
 
 if TYPE_CHECKING:
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from holdfast.fencing import Stale
     from holdfast.grant import Grant
 
-log: Final = logging.getLogger("holdfast")
 
 MARGIN_BUCKETS: Final = (0.1, 0.25, 0.5, 1, 2, 3, 4, 5, 6, 7, 8, 10, 15, 20, 30, 60)
 """Histogram buckets for the lease left at renewal; a 10 s lease normally has over 6 s left."""

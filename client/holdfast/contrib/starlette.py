@@ -11,12 +11,12 @@ Every worker process (of gunicorn or uvicorn) has its own lifespan, and campaign
 from __future__ import annotations
 
 import asyncio
-import logging
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import holdfast
 from holdfast.contrib.leading import Leadership, lead, stop
+from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Mapping
@@ -29,8 +29,6 @@ if TYPE_CHECKING:
     Lifespan = Callable[[Any], AbstractAsyncContextManager[Mapping[str, Any] | None]]
 
 __all__ = ["leader_lifespan"]
-
-log: Final = logging.getLogger("holdfast")
 
 
 def leader_lifespan(

@@ -21,7 +21,6 @@ None of them contacts the cluster: a fence is a number from any source. docs/gui
 
 from __future__ import annotations
 
-import logging
 import threading
 import unicodedata
 from contextlib import contextmanager
@@ -30,6 +29,7 @@ from typing import TYPE_CHECKING, Final
 from holdfast import wire
 from holdfast.errors import HoldfastError
 from holdfast.runtime.forks import ProcessLocal
+from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -43,7 +43,6 @@ __all__ = [
     "refusals_told",
 ]
 
-log: Final = logging.getLogger("holdfast")
 
 REFUSED_TOTAL: Final = "holdfast_fence_refused_total"
 """The name of the metric that counts writes refused as stale; increment it from a guard's `on_refused`."""

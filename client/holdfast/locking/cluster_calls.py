@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from sys import get_asyncgen_hooks
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast
 
@@ -53,6 +52,7 @@ from holdfast.results.reports import parse_node_report
 from holdfast.results.transfer import ImportResult
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.forks import count_forks
+from holdfast.runtime.logs import log
 from holdfast.runtime.mistakes import guard_unawaited_calls
 from holdfast.watch import EventSource, Watch
 
@@ -72,7 +72,6 @@ if TYPE_CHECKING:
     from holdfast.results.transfer import RecordPage, VerificationPeriod
     from holdfast.settings import Ports, Settings
 
-log: logging.Logger = logging.getLogger("holdfast")
 
 T = TypeVar("T")
 
@@ -690,7 +689,7 @@ class ClusterCalls:
 
     async def _request_or_raise(self, request: Request) -> Any:
         self._check_open()
-        response = await self._requester.send_in_turn(request, CONTINUING)
+        response = (await self._requester.send_in_turn(request, CONTINUING)).response
         if response.code is not None:
             raise error_from_response(response)
         return response.body

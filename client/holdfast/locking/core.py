@@ -7,7 +7,6 @@ a closed one, so short loops add no sessions. A core is used only on its loop, a
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import threading
 from functools import partial
@@ -35,6 +34,7 @@ from holdfast.runtime import forks
 from holdfast.runtime.background import find_running_loop
 from holdfast.runtime.clock import BootClock
 from holdfast.runtime.event_loop import EventLoopBinding
+from holdfast.runtime.logs import log
 from holdfast.runtime.threads import CALLBACK_EXECUTOR
 from holdfast.sessions.holds import HoldRegistry
 from holdfast.sessions.pool import CLOSE_SECONDS, SessionPool
@@ -51,8 +51,6 @@ if TYPE_CHECKING:
     from holdfast.sessions.pool import SessionPool
     from holdfast.settings import Ports, Settings
 
-
-log: logging.Logger = logging.getLogger("holdfast")
 
 CONCURRENT_REPORTS_MAX: Final = 16
 """The maximum number of reports in flight; further ones are dropped."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeAlias, TypeVar
 
 from holdfast.errors import InDoubt, NotAcquired
@@ -13,6 +12,7 @@ from holdfast.grant import running_grant
 from holdfast.locking.flows import Acquire
 from holdfast.options import SkippableOptions, lock_options, option_values
 from holdfast.runtime.durations import to_seconds
+from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from holdfast.locking.flows import Call, Flow
     from holdfast.options import CallbackWrapper, LockKeywords, LockOptions
 
-log: logging.Logger = logging.getLogger("holdfast")
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import logging
 import sys
 import weakref
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from holdfast.runtime.functions import function_name, innermost_function
+from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast.keys.key_templates import KeyTemplates
 
-log: Final = logging.getLogger("holdfast")
 
 K = TypeVar("K")
 V = TypeVar("V")

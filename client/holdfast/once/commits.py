@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 import weakref
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
@@ -24,6 +23,7 @@ from holdfast import wire
 from holdfast.errors import AlreadyDone, InDoubt, LossCode, PayloadMismatch
 from holdfast.locking import snapshots
 from holdfast.locking.flows import Acquire, Complete, Mark, Release
+from holdfast.runtime.logs import log
 from holdfast.sessions.hold import TransactionUse
 
 if TYPE_CHECKING:
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from holdfast.options import AttemptOptions
     from holdfast.sessions.hold import ClientHold
 
-log: Final = logging.getLogger("holdfast")
 
 LATE_STORE_WAIT_SECONDS: Final = 5.0
 """The wait to reacquire a key whose hold was lost before the commit. A competing call with `recover` stores a result too."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import logging
 from collections import deque
 from collections.abc import Mapping
 from contextlib import nullcontext
@@ -28,6 +27,7 @@ from holdfast.once.undecided import UNDECIDED_CLASSES, find_undecided_error, is_
 from holdfast.options import AttemptOptions, lock_options, option_values
 from holdfast.runtime.durations import Duration
 from holdfast.runtime.functions import function_name, is_coroutine_or_generator, signature_of
+from holdfast.runtime.logs import log
 from holdfast.stores.capabilities import SupportedOperations
 from holdfast.wire import ERROR_BYTES_MAX
 
@@ -43,7 +43,6 @@ if TYPE_CHECKING:
     from holdfast.options import CallbackWrapper
     from holdfast.settings import Settings
 
-log: Final = logging.getLogger("holdfast")
 
 DAY: Final = 86_400
 """One day in seconds, for `retain`."""

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import logging
 import math
 import re
 import weakref
@@ -27,6 +26,7 @@ from holdfast.protocol.cluster.node_report import Backlog, Heartbeat, Reconciler
 from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.requests import RenewBody, Request, SessionAgesBody
 from holdfast.protocol.views import SessionAgesView
+from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from holdfast.locking.cluster_calls import ClusterCalls
     from holdfast.once.scheduler import Handler
 
-log: Final = logging.getLogger("holdfast")
 
 OWNER_PREFIX: Final = "holdfast reconcile: "
 BACKLOG_PREFIX: Final = "holdfast backlog: "

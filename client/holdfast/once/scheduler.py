@@ -15,7 +15,6 @@ Invariants:
 from __future__ import annotations
 
 import itertools
-import logging
 import math
 from collections import OrderedDict
 from dataclasses import dataclass
@@ -32,6 +31,7 @@ from holdfast.once.stuck_log import NEEDS_A_PERSON
 from holdfast.results.parsing import parse_closed_key
 from holdfast.results.reconciliation import UPGRADE_MESSAGE, ReconciledKey, Reconciliation
 from holdfast.runtime.boot_clock import boot_seconds
+from holdfast.runtime.logs import log
 from holdfast.runtime.warning_summary import WarningSummary
 from holdfast.wire import MS_PER_SECOND
 
@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from holdfast.results.closed import Closure, Doubt
     from holdfast.wire import Due
 
-log: Final = logging.getLogger("holdfast")
 
 DOUBT_TURNS_MAX: Final = 9
 """The doubts in a row after which a running reconciler makes one check."""

@@ -8,8 +8,7 @@ from collections import OrderedDict
 from typing import Final
 
 from holdfast.runtime.boot_clock import boot_seconds
-
-log: Final = logging.getLogger("holdfast")
+from holdfast.runtime.logs import log
 
 ERRORS_PER_MINUTE: Final = 30
 REMEMBERED_MAX: Final = 10_000

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import functools
 import inspect
-import logging
 import os
 import sys
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from holdfast.runtime.functions import function_name, signature_of
+from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from holdfast.locking.snapshots import DatabaseTransaction
     from holdfast.settings import Settings
 
-log: Final = logging.getLogger("holdfast")
 
 _TRANSACTION_CLASSES: Final = (
     ("sqlalchemy.engine", "Connection"),

@@ -11,15 +11,13 @@ from __future__ import annotations
 
 import errno
 import inspect
-import logging
 import re
 from collections.abc import Iterator, Mapping
 from http import HTTPStatus
 from typing import Final
 
 from holdfast.errors import HoldfastError, LockLost, UnknownOutcome, Unreachable
-
-log: Final = logging.getLogger("holdfast")
+from holdfast.runtime.logs import log
 
 UNDECIDED_CLASSES: Final = (TimeoutError, ConnectionError, UnknownOutcome, Unreachable, LockLost)
 

@@ -14,7 +14,6 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
-import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
@@ -50,6 +49,7 @@ from holdfast.payments.progress import (
     decode_result,
 )
 from holdfast.runtime.durations import to_seconds
+from holdfast.runtime.logs import log
 from holdfast.wire import MS_PER_SECOND, NOTE_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -61,7 +61,6 @@ if TYPE_CHECKING:
     from holdfast.payments.progress import Decision
     from holdfast.results.reconciliation import KeyOutcome
 
-log: Final = logging.getLogger("holdfast")
 
 LATE_REQUEST_SECONDS: Final = 3600.0
 """The time after which a request that has not reached the provider is assumed never to arrive."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
-import logging
 import math
 import sys
 from itertools import takewhile
@@ -20,6 +19,7 @@ from holdfast.payments.flow import PaymentCall
 from holdfast.payments.outcomes import Outcome
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.functions import is_coroutine_or_generator, signature_of
+from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from holdfast.options import CallbackWrapper
     from holdfast.payments.progress import Decision
 
-log: Final = logging.getLogger("holdfast")
 
 PROCESSING_MAX_SECONDS: Final = 21 * DAY
 """Default limit on processing. A SEPA debit, the slowest usual method, is decided within 14 business days."""

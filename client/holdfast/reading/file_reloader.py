@@ -5,9 +5,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
-log: logging.Logger = logging.getLogger(__name__)
+from holdfast.runtime.logs import GuardedLogger
+
+log: Final = GuardedLogger(logging.getLogger(__name__))
 
 T = TypeVar("T")
 

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, TypeVar
+
+from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
 
-log: logging.Logger = logging.getLogger("holdfast")
 
 T = TypeVar("T")
 

@@ -18,7 +18,6 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
-import logging
 import threading
 from concurrent import futures
 from sys import get_asyncgen_hooks
@@ -27,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from holdfast.errors import ClientClosed
 from holdfast.runtime import forks
 from holdfast.runtime.background import find_running_loop, start_task
+from holdfast.runtime.logs import log
 from holdfast.runtime.threads import SharedExecutor
 
 if TYPE_CHECKING:
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from holdfast.connection.sharing import TransportUse
     from holdfast.sessions.pool import SessionPool
 
-log: logging.Logger = logging.getLogger("holdfast")
 
 T = TypeVar("T")
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import dis
 import inspect
-import logging
 import sys
 import warnings
 from collections.abc import Coroutine
@@ -18,11 +17,11 @@ from types import CoroutineType, MethodType
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar, cast
 
 from holdfast.runtime.functions import FunctionProxy, package_of
+from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
 
-log: Final = logging.getLogger("holdfast")
 
 C = TypeVar("C", bound=type)
 F = TypeVar("F", bound="Callable[..., object]")

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 from typing import TYPE_CHECKING, Final
+
+from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-log: Final = logging.getLogger("holdfast")
 
 REPEATS_SHOWN: Final = 3
 PERIOD_SECONDS: Final = 60.0

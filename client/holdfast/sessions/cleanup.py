@@ -17,6 +17,7 @@ from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.errors import UnknownOutcome, Unreachable
 from holdfast.protocol import bodies
+from holdfast.runtime.logs import log
 from holdfast.sessions.lease_keeper import fail_over_and_back_off
 
 if TYPE_CHECKING:
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
     from holdfast.protocol.requests import Request
     from holdfast.sessions.hold import ClientHold
 
-log: logging.Logger = logging.getLogger("holdfast")
 
 HOLD_ENDED_CODES: Final = SESSION_GONE_CODES | {wire.Code.NOT_HELD}
 """The error codes that mean nothing is left to release or cancel. All others may be temporary."""

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 import math
 import threading
 import weakref
@@ -22,6 +21,7 @@ from holdfast.errors import LossCode, NotAcquired
 from holdfast.grant import Grant, hold_of
 from holdfast.options import AttemptOptions
 from holdfast.results.locks import Holder
+from holdfast.runtime.logs import log
 from holdfast.sessions import ownership
 from holdfast.sessions.hold import MANUAL, ClientHold
 from holdfast.sessions.ownership import is_in_context, judge_claim
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from holdfast.sessions.hold import AcquireRecord
     from holdfast.settings import Settings
 
-log: logging.Logger = logging.getLogger("holdfast")
 
 K = TypeVar("K")
 

@@ -6,15 +6,13 @@ Every acquire needs a session, and a new cluster knows none of the old sessions.
 from __future__ import annotations
 
 import functools
-import logging
 import re
 import time
 from dataclasses import dataclass, field
 from typing import Final
 
 from holdfast.runtime.clock import BootClock, Clock
-
-log: Final = logging.getLogger("holdfast")
+from holdfast.runtime.logs import log
 
 SHARED_MEMORIES_MAX: Final = 256
 """The maximum number of combinations of endpoints and bearer token for which a process remembers a cluster id."""

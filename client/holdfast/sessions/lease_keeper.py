@@ -6,7 +6,6 @@ warns holders and ends the session at the deadline. Each hold with a time limit 
 
 from __future__ import annotations
 
-import logging
 import math
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -15,6 +14,7 @@ from holdfast.errors import HoldfastError, LossCode
 from holdfast.protocol.decoding import ReceivedLease, decode_response
 from holdfast.protocol.requests import RenewBody
 from holdfast.results.locks import MS_PER_SECOND
+from holdfast.runtime.logs import log
 from holdfast.sessions.hold import LEASE_EXPIRED_MESSAGE
 from holdfast.sessions.lease import LeasePhase
 
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from holdfast.sessions.hold import ClientHold
     from holdfast.sessions.lease import HoldTimeLimit, Lease
 
-log: logging.Logger = logging.getLogger("holdfast")
 
 RENEW_TRY_FRACTION: Final = 1 / 6
 """The longest wait for one renewal try as a fraction of the TTL, so that four tries fit before expiry."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import threading
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -23,6 +22,7 @@ from holdfast.protocol.decoding import ReceivedLease, decode_response
 from holdfast.protocol.requests import ListPeriodsBody
 from holdfast.protocol.views import PeriodsView
 from holdfast.runtime.background import BackgroundTasks, start_task
+from holdfast.runtime.logs import log
 from holdfast.sessions import cleanup
 from holdfast.sessions.holds import describe_grants, describe_holder
 from holdfast.sessions.lease import Lease
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from holdfast.sessions.known_cluster import KnownCluster
     from holdfast.settings import Ports, Settings
 
-log: logging.Logger = logging.getLogger("holdfast")
 
 CLOSE_SECONDS: Final = 3.0
 """The timeout for closing a session. A session that is not closed expires after its TTL."""

@@ -15,7 +15,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from contextvars import Context
 from functools import partial
@@ -51,6 +50,7 @@ from holdfast.protocol.requests import CloseSessionBody, Request
 from holdfast.protocol.stream_entries import GrantEntry
 from holdfast.results.granted import GrantResponse, parse_grant_body
 from holdfast.runtime.background import BackgroundTasks, find_running_loop
+from holdfast.runtime.logs import log
 from holdfast.sessions import cleanup
 from holdfast.sessions.hold import ClientHold
 from holdfast.sessions.holds import log_lost_locks
@@ -68,7 +68,6 @@ if TYPE_CHECKING:
     from holdfast.sessions.hold import TransactionUse
     from holdfast.sessions.holds import HoldRegistry
 
-log: logging.Logger = logging.getLogger("holdfast")
 
 RETAINED_OUTCOMES_MAX: Final = 4096
 """The number of outcomes that one long wait may force the cluster to retain before the session is retired.
@@ -492,9 +491,10 @@ class Session:
                 places.free += 1  # `send_in_turn` takes it again before anybody else can
             request = cleanup.build_release(hold)
             ended = self.ended if requester is self._requester else None
-            response = await requester.send_in_turn(
+            final = await requester.send_in_turn(
                 request, FINISHING, entry=entry, ended=ended, first=first
             )
+            response = final.response
             if response.code is not None:
                 give_up_at = self._now() + self._request_timeout
                 response = await cleanup.send_with_fallback(
@@ -579,9 +579,9 @@ class Session:
         """Send an idempotent request about a held lock, and raise if it is refused."""
         hold.require_held()
         requester = self._requester.find_local() or self._requester
-        response = await requester.send_in_turn(request, FINISHING, entry=entry, first=first)
-        if response.code is not None:
-            await self._raise_refusal(hold, response)
+        final = await requester.send_in_turn(request, FINISHING, entry=entry, first=first)
+        if final.response.code is not None:
+            await self._raise_refusal(hold, final.response)
 
     async def _raise_refusal(self, hold: ClientHold, response: Response) -> NoReturn:
         """Raise the exception for a refused request about a hold. A `not_held` refusal also marks the hold as lost locally."""

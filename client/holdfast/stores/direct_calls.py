@@ -6,7 +6,6 @@ Waiting, retries and errors other than refusals are left to the event loop, whic
 
 from __future__ import annotations
 
-import logging
 import math
 from typing import TYPE_CHECKING, Any, Final
 
@@ -20,6 +19,7 @@ from holdfast.protocol import stream_entries as entries
 from holdfast.protocol.calls import CALLS_BY_TYPE
 from holdfast.protocol.problems import Problem
 from holdfast.results.granted import GrantResponse, build_grant_response
+from holdfast.runtime.logs import log
 from holdfast.stores.base import Refusal
 from holdfast.stores.transport import LIMITS, problem_response, raise_session_required
 from holdfast.table.operations import Acquire, Operation
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
     from holdfast.stores.granted_holds import GrantedHolds
 
-log = logging.getLogger("holdfast")
 
 PAUSE_SECONDS: Final = 5.0
 """How long the fast path stays off after a failure. On a slow store each call would time out and run twice."""

@@ -12,7 +12,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import logging
 from abc import ABC, abstractmethod
 from collections import deque
 from contextlib import nullcontext, suppress
@@ -21,6 +20,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 
 from holdfast.runtime.background import start_task, stop_tasks
 from holdfast.runtime.forks import ProcessLocal
+from holdfast.runtime.logs import log
 from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.table.outcomes import Granted
 from holdfast.wire import Code
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
     from holdfast.runtime.clock import Clock
 
-log = logging.getLogger("holdfast")
 
 POLL_FIRST_SECONDS: Final = 0.002
 """The first polling interval of a waiter that has just reached the head of its queue. Many locks are held only briefly."""

@@ -9,11 +9,11 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from typing import TYPE_CHECKING, Final
 
 from holdfast.connection.transport import NotSent
 from holdfast.runtime.background import start_task, stop_tasks
+from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from holdfast.connection.endpoints import Endpoints
     from holdfast.runtime.clock import Clock
 
-log: logging.Logger = logging.getLogger("holdfast")
 
 SWITCH_INTERVAL_SECONDS: Final = 10.0
 """The minimum time between tries to switch to the leader, also after leaving an overloaded one."""

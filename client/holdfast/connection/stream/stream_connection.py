@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import logging
 import math
 import weakref
 from collections import deque
@@ -41,7 +40,6 @@ if TYPE_CHECKING:
     from holdfast.connection.stream.stream_frames import Entry
     from holdfast.runtime.clock import Clock
 
-log: logging.Logger = logging.getLogger("holdfast")
 
 WINDOW_RESERVE: Final = 64
 """The window slots that acquires may not use, so that waiting acquires never block a renewal or release."""

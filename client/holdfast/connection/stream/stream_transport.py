@@ -8,7 +8,6 @@ retried later. A stream that has fallen silent keeps its open requests, but gets
 from __future__ import annotations
 
 import asyncio
-import logging
 from typing import TYPE_CHECKING, Any, Final
 
 import aiohttp
@@ -24,6 +23,7 @@ from holdfast.connection.transport import EventFeed, NoResponse, NotSent
 from holdfast.errors import ClientClosed, Refused
 from holdfast.protocol import stream_wire
 from holdfast.runtime.background import start_task, stop_tasks
+from holdfast.runtime.logs import log
 from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.wire import Code
 
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from holdfast.protocol.requests import Request
     from holdfast.runtime.clock import Clock
 
-log: logging.Logger = logging.getLogger("holdfast")
 
 CLOSE_SECONDS: Final = 1.0
 """The timeout of the WebSocket close handshake, which a frozen node never completes."""

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import weakref
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
@@ -21,6 +20,7 @@ from redis.exceptions import NoScriptError, RedisError
 
 from holdfast.connection.transport import NotSent
 from holdfast.runtime.functions import package_of
+from holdfast.runtime.logs import log
 from holdfast.runtime.signals import is_from_signal_handler
 from holdfast.stores.redis.connections import classify_script_error, default_settings, pack_command
 
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
     from holdfast.stores.redis.route import Route
 
-log = logging.getLogger("holdfast")
 
 MISSES_BEFORE_OPENING: Final = 8
 """The number of calls that find no idle connection before another one is opened. A client that calls rarely needs none."""

@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import logging
 import secrets
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -27,6 +26,7 @@ from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.protocol.views import HolderView, LockState
+from holdfast.runtime.logs import log
 from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores import base
 from holdfast.stores.base import Refusal, StoreAcquireRequest
@@ -61,7 +61,6 @@ if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import StoreAddress
 
-log = logging.getLogger("holdfast")
 
 CLOSE_SECONDS: Final = 2.0
 """How long closing the store waits for in-flight calls."""

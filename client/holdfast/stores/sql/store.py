@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple, get_args
 
@@ -22,6 +21,7 @@ from holdfast.protocol import bodies, views
 from holdfast.protocol.operations import parse_closed_keys_request
 from holdfast.protocol.record_calls import parse_records_request
 from holdfast.protocol.requests import Request, SessionAgesBody
+from holdfast.runtime.logs import log
 from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.stores import base
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
@@ -69,7 +69,6 @@ if TYPE_CHECKING:
     from holdfast.table.operations import Operation
     from holdfast.table.outcomes import Granted
 
-log = logging.getLogger("holdfast")
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")

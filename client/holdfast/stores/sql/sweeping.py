@@ -24,6 +24,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
 from holdfast.runtime.background import start_task
+from holdfast.runtime.logs import log
 from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Refusal
 from holdfast.stores.sql import obsolete_rows
 from holdfast.stores.sql.calls.reads import read_clock_ms
@@ -42,7 +43,6 @@ if TYPE_CHECKING:
     from holdfast.runtime.threads import DaemonThreadPool
     from holdfast.stores.sql.connections.database import Database
 
-log = logging.getLogger("holdfast")
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")

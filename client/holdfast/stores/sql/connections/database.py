@@ -15,7 +15,6 @@ Invariants:
 
 from __future__ import annotations
 
-import logging
 import threading
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, TypeVarTuple, cast
@@ -28,6 +27,7 @@ from sqlalchemy.util import memoized_property
 
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
+from holdfast.runtime.logs import log
 from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores import base
 from holdfast.stores.base import Refusal
@@ -50,7 +50,6 @@ if TYPE_CHECKING:
 
     from holdfast.stores.store_address import StoreAddress
 
-log = logging.getLogger("holdfast")
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")

@@ -13,7 +13,6 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import socket
 import threading
@@ -27,6 +26,7 @@ from sqlalchemy import event
 from sqlalchemy.exc import DisconnectionError
 
 from holdfast.runtime.forks import ProcessLocal
+from holdfast.runtime.logs import log
 from holdfast.runtime.threads import ClientThread
 
 if TYPE_CHECKING:
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from sqlalchemy import Engine
     from sqlalchemy.pool import ConnectionPoolEntry
 
-log = logging.getLogger("holdfast")
 
 TICK_SECONDS: Final = 0.2
 IDLE_SECONDS: Final = 10.0

@@ -9,11 +9,11 @@ The connection is tested regularly, under a deadline, and is closed when nobody 
 from __future__ import annotations
 
 import asyncio
-import logging
 from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
 
+from holdfast.runtime.logs import log
 from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores.sql.connections.borrowing import read_connection_parameters
 from holdfast.stores.sql.connections.notify import CHANNEL
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
     from holdfast.stores.sql.connections.deadlines import Watchdog
 
-log = logging.getLogger("holdfast")
 
 REVIEW_SECONDS: Final = 10.0
 """The time between two tests of the connection."""

@@ -13,7 +13,6 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import re
 import socket
@@ -26,6 +25,7 @@ from pymysql.constants import CLIENT, CR, ER
 from sqlalchemy import bindparam, create_engine, event, text
 
 from holdfast.errors import Unsuitable
+from holdfast.runtime.logs import log
 from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.stores.sql.connections import (
     borrowing,
@@ -43,7 +43,6 @@ if TYPE_CHECKING:
 
     from holdfast.stores.sql.connections.deadlines import Watchdog
 
-log = logging.getLogger("holdfast")
 
 VERSIONS_MIN: Final = {"MySQL": (8, 0), "MariaDB": (10, 11)}
 POOLED_SECONDS_MAX: Final = 8 * 3600

@@ -13,7 +13,6 @@ Invariants:
 
 from __future__ import annotations
 
-import logging
 import math
 import secrets
 from typing import TYPE_CHECKING, Any, Final
@@ -26,6 +25,7 @@ from sqlalchemy.schema import CreateIndex
 from holdfast.connection.transport import NotSent
 from holdfast.errors import Unsuitable
 from holdfast.runtime.clock import BootClock
+from holdfast.runtime.logs import log
 from holdfast.stores.fence_recovery import FENCES_PER_MS
 from holdfast.stores.sql.connections import driver_errors, engines, pipeline
 from holdfast.stores.sql.connections.pipeline import Rows, first_value, send
@@ -54,7 +54,6 @@ if TYPE_CHECKING:
     from holdfast.stores.sql.schema.namespaces import Placement
     from holdfast.stores.store_address import StoreAddress
 
-log = logging.getLogger("holdfast")
 
 REVIEW_SECONDS: Final = 1.0
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
@@ -11,6 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.exc import ArgumentError
 
+from holdfast.runtime.logs import log
 from holdfast.stores.sql.connections import (
     borrowing,
     driver_errors,
@@ -46,7 +46,6 @@ if TYPE_CHECKING:
     from holdfast.stores.sql.schema.namespaces import Placement
     from holdfast.stores.store_address import StoreAddress
 
-log = logging.getLogger("holdfast")
 
 TIMEOUTS: Final = {
     "lock_timeout": LOCK_SECONDS,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import os
 from typing import TYPE_CHECKING, Any, Final
 
@@ -12,6 +11,7 @@ from msgspec.structs import replace
 from sqlalchemy.dialects import sqlite
 from sqlalchemy.schema import CreateIndex
 
+from holdfast.runtime.logs import log
 from holdfast.stores.base import Refusal
 from holdfast.stores.fence_recovery import FENCES_PER_MS, FOLLOWS_CLOCK_FROM
 from holdfast.stores.sql.connections import borrowing, engines, pipeline, sqlite_pool
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from holdfast.stores.sql.losses.witnesses import Witnesses
     from holdfast.stores.store_address import StoreAddress
 
-log = logging.getLogger("holdfast")
 
 TAG: Final = "holdfast_records_tag"
 """The name of an empty index whose absence shows that `holdfast_records` was dropped. No earlier release creates it."""

@@ -25,6 +25,7 @@ from sqlalchemy.util import memoized_property
 
 from holdfast.errors import Unsuitable
 from holdfast.protocol.record_calls import build_periods_view
+from holdfast.runtime.logs import log
 from holdfast.stores.fence_recovery import next_fence
 from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialects import get_dialect
@@ -54,7 +55,6 @@ if TYPE_CHECKING:
     from holdfast.protocol.views import PeriodsView
     from holdfast.table.once.verification import Periods
 
-log = logging.getLogger("holdfast")
 
 FENCES_LOST_MAX: Final = 100_000
 """The number of tokens skipped after a restart or loss, which protects a counter that cannot follow the clock."""

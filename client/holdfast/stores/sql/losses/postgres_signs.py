@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from typing import TYPE_CHECKING, Any, Final
 
@@ -10,6 +9,7 @@ import sqlalchemy as sa
 from msgspec.structs import replace
 from sqlalchemy.exc import DBAPIError
 
+from holdfast.runtime.logs import log
 from holdfast.stores.sql.connections.driver_errors import get_sqlstate
 from holdfast.stores.sql.connections.engines import PLACE
 from holdfast.stores.sql.losses.inspection import describe_lost_records, has_completed_key, has_rows
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 
     from holdfast.stores.sql.losses.markers import Marker, StoredMarker
 
-log = logging.getLogger("holdfast")
 
 _UNAVAILABLE: Final = ("42501", "42883", "0A000", "55000", "XX000")
 """The SQLSTATEs with which hosted servers deny a function: no privilege, undefined, unsupported, wrong state, and internal."""

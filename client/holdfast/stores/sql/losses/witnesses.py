@@ -6,7 +6,6 @@ Invariant: a token is copied only after its transaction commits. So a copy that 
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import stat
 import threading
@@ -14,9 +13,8 @@ import zlib
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from holdfast.runtime.logs import log
 from holdfast.stores.memory.counter_file import sync_directory
-
-log = logging.getLogger("holdfast")
 
 SUFFIX: Final = "-holdfast"
 """What the name of a witness file adds to that of its SQLite database."""

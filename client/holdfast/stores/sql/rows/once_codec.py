@@ -24,13 +24,13 @@ Invariants:
 from __future__ import annotations
 
 import json
-import logging
 import re
 from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 import msgspec
 from msgspec.structs import replace
 
+from holdfast.runtime.logs import log
 from holdfast.table.entities import Closure, DoubtDetails, Hold
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.once import doubts
@@ -40,7 +40,6 @@ from holdfast.table.outcomes import Ended, Previous
 if TYPE_CHECKING:
     from sqlalchemy import Row
 
-log = logging.getLogger("holdfast")
 
 PENDING_PREFIX: Final = "\x01"
 """The prefix of a pending key's stored digest. No request has such a digest, so clients of earlier releases are refused the key."""

@@ -8,13 +8,13 @@ Invariants:
 
 from __future__ import annotations
 
-import logging
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from sqlalchemy import inspect, select
 from sqlalchemy.exc import DBAPIError
 
+from holdfast.runtime.logs import log
 from holdfast.stores.sql.connections.driver_errors import get_sqlstate
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.schema.namespaces import DDL_DENIED, get_schema
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from sqlalchemy import Connection
-
-log = logging.getLogger("holdfast")
 
 
 def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:

@@ -13,7 +13,6 @@ qualified, through the `schema_translate_map` of its connection.
 
 from __future__ import annotations
 
-import logging
 import shlex
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
@@ -22,6 +21,7 @@ import sqlalchemy as sa
 from sqlalchemy.schema import CreateSchema
 
 from holdfast.errors import Unsuitable
+from holdfast.runtime.logs import log
 from holdfast.stores.sql.connections import poolers
 
 if TYPE_CHECKING:
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection
 
-log = logging.getLogger("holdfast")
 
 CREATION_LOCK: Final = 0x686F6C64
 """The id (ASCII "hold") of the advisory transaction lock that serializes table creation, the same in every release."""

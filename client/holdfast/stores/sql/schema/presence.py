@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple
 
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
+from holdfast.runtime.logs import log
 from holdfast.stores.base import Refusal
 from holdfast.stores.sql.connections.database import Database
 from holdfast.stores.sql.dialects import DIALECTS
@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from holdfast.stores.store_address import StoreAddress
-
-log = logging.getLogger("holdfast")
 
 
 class Presence(NamedTuple):
