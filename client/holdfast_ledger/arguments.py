@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import unicodedata
-from datetime import UTC, datetime
+from dataclasses import replace
+from datetime import UTC, date, datetime, time
+from decimal import Decimal
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 from uuid import UUID
 
 from holdfast.fencing import checked_fence, checked_keys
+from holdfast.fencing.lookups import NO_MATCH, convert_to_lookup_text
 from holdfast_ledger.schema import AMOUNT_MINOR_MAX, CURRENCY_CHARACTERS, NAME_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    from holdfast_ledger.schema import Payment
 
 
 @runtime_checkable
@@ -42,14 +47,36 @@ def resolve_keys_and_fence(
     return checked_keys(key), checked_fence(fence)
 
 
-def id_text(value: str | UUID) -> str:
-    """Return an id as the ledger stores it: a UUID in lower case with hyphens, and text unchanged."""
-    return str(value) if isinstance(value, UUID) else value
+def convert_to_lookup_id(field: str, value: object) -> str:
+    """Return the stored id that a read of `value` looks for. Decimals and times take SQLAlchemy's form for SQLite."""
+    if isinstance(value, Decimal):
+        value = float(value)
+    elif isinstance(value, datetime):
+        value = value.replace(tzinfo=None).isoformat(" ", "microseconds")
+    elif isinstance(value, time):
+        value = value.replace(tzinfo=None).isoformat("microseconds")
+    elif isinstance(value, date):
+        value = value.isoformat()
+    return convert_to_lookup_text(field, value)
+
+
+def validate_after(after: Payment) -> Payment:
+    """Return the last booking of a page with its ids as text. An application may have rebuilt it from a saved position."""
+    payment = convert_to_lookup_id("after", after.payment)
+    if payment == NO_MATCH and after.payment != NO_MATCH:  # the pages would begin again
+        raise ValueError(f"after: no booking can have the id {after.payment!r}")
+    return replace(
+        after,
+        payment=payment,
+        action=convert_to_lookup_id("after", after.action),
+        capture_id=convert_to_lookup_id("after", after.capture_id or NO_MATCH),
+        refund_id=convert_to_lookup_id("after", after.refund_id or NO_MATCH),
+    )
 
 
 def validate_id(field: str, value: str | UUID) -> str:
     """Return an id or a provider's reference as text, or raise `TypeError` or `ValueError` if the ledger cannot store it."""
-    text = id_text(value)
+    text = str(value) if isinstance(value, UUID) else value
     if not isinstance(text, str):
         raise TypeError(f"{field}: a string or a UUID is needed, not {value!r}")
     try:
@@ -93,7 +120,7 @@ def validate_amount(amount: int) -> int:
         raise TypeError(f"amount: an integer of the minor unit is needed, not {amount!r}")
     if not 1 <= amount <= AMOUNT_MINOR_MAX:
         raise ValueError(f"amount: between 1 and {AMOUNT_MINOR_MAX} is needed, not {amount}")
-    return amount
+    return int(amount)  # PyMySQL would send the name of an enum's member
 
 
 def validate_currency(currency: str) -> str:

@@ -115,7 +115,9 @@ def post_reversal(
 def read_bookings(connection: Connection, payment: str) -> tuple[Payment, ...]:
     """Return the captures and refunds of `payment`, ordered by fence."""
     statement = _select_bookings(connection).where(payments.c.payment == payment)
-    return _read(connection, statement.order_by(payments.c.fence, payments.c.booking_id))
+    booked = _read(connection, statement)
+    # Sorted here, because PostgreSQL's order depends on the collation of the database.
+    return tuple(sorted(booked, key=lambda each: (each.fence, each.booking_id or NO_BOOKING_ID)))
 
 
 def read_page(connection: Connection, after: Payment | None, limit: int) -> tuple[Payment, ...]:

@@ -22,8 +22,9 @@ from holdfast.fencing.open_guards import raised_floors
 from holdfast.fencing.sql import SqlGuard
 from holdfast.runtime.logs import log
 from holdfast_ledger.arguments import (
-    id_text,
+    convert_to_lookup_id,
     resolve_keys_and_fence,
+    validate_after,
     validate_amount,
     validate_currency,
     validate_id,
@@ -467,7 +468,8 @@ class Ledger:
         return sum(each.net_amount for each in self._read_bookings(payment))
 
     def _read_bookings(self, payment: str | UUID) -> tuple[Payment, ...]:
-        return self._database.read_txn(lambda db: read_bookings(db, id_text(payment)))
+        text = convert_to_lookup_id("payment", payment)
+        return self._database.read_txn(lambda db: read_bookings(db, text))
 
     def bookings(
         self, *, since: datetime | None = None, after: Payment | None = None, limit: int = PAGE_SIZE
@@ -484,10 +486,12 @@ class Ledger:
             `booked_at`, and the older bookings follow in the order of `reversed_at`. The page after the last is empty.
 
         Raises:
-            TypeError, ValueError: `limit` is not a positive integer, or `since` is not an aware datetime.
+            TypeError, ValueError: `limit` is not a positive integer, `since` is not an aware datetime, or `after` is no booking.
             Unsuitable: `since` is given, but the tables have no times yet, and this role cannot add them now.
         """
         validate_limit(limit)
+        if after is not None:
+            after = validate_after(after)
         if since is None:
             return self._database.read_txn(lambda db: read_page(db, after, limit))
         start = validate_since(since)
@@ -522,13 +526,11 @@ class Ledger:
         Returns:
             The balances in minor units, keyed by `(account, currency)`. They sum to zero in each currency.
         """
-        statement = (
-            select(entries.c.account, entries.c.currency, func.sum(entries.c.amount))
-            .group_by(entries.c.account, entries.c.currency)
-            .order_by(entries.c.account, entries.c.currency)
-        )
+        columns = entries.c.account, entries.c.currency
+        statement = select(*columns, func.sum(entries.c.amount)).group_by(*columns)
         rows = self._database.scan_txn(lambda db: db.execute(statement).all())
-        return {(account, currency): int(total) for account, currency, total in rows}
+        # Sorted here, because PostgreSQL's order depends on the collation of the database.
+        return {(account, currency): int(total) for account, currency, total in sorted(rows)}
 
     def check_balanced(self) -> Books:
         """Verify that the ledger balances.

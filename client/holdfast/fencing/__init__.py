@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.errors import HoldfastError
+from holdfast.fencing.lookups import convert_to_lookup_text
 from holdfast.runtime.forks import ProcessLocal
 from holdfast.runtime.logs import log
 
@@ -90,7 +91,7 @@ def checked_fence(fence: int) -> int:
         fence: The fence of a grant.
 
     Returns:
-        The fence, unchanged.
+        The fence as a plain `int`.
 
     Raises:
         TypeError: The fence is not an integer. A lock with several holders has the fence None, because comparing with the
@@ -103,7 +104,7 @@ def checked_fence(fence: int) -> int:
         )
     if not 1 <= fence <= wire.INTEGER_MAX:
         raise ValueError(f"a fence must be between 1 and {wire.INTEGER_MAX}, not {fence}")
-    return fence
+    return int(fence)  # PyMySQL would send the name of an enum's member
 
 
 def checked_keys(keys: str | Sequence[str]) -> tuple[str, ...]:
@@ -197,5 +198,6 @@ class MemoryGuard:
         Returns:
             The fence, or None for an unknown key.
         """
+        text = convert_to_lookup_text("key", key)
         with self._mutex.get():
-            return self._floors.get(key)
+            return self._floors.get(text)

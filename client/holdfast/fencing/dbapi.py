@@ -20,6 +20,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast.fencing import checked_fence, checked_keys, refusals_told
+from holdfast.fencing.lookups import convert_to_lookup_text
 from holdfast.fencing.mysql import MYSQL_DIALECTS, MysqlFenceTable
 from holdfast.fencing.open_guards import record_floor
 from holdfast.fencing.statements import (
@@ -157,7 +158,8 @@ class DbapiGuard:
         Returns:
             The fence, or None for an unknown key.
         """
-        return self._fence_table_accessor(connection).highest_fence(key)
+        text = convert_to_lookup_text("key", key)
+        return self._fence_table_accessor(connection).highest_fence(text)
 
     def _fence_table_accessor(self, connection: Connection) -> FenceTable:
         refuse_async(connection)

@@ -27,6 +27,7 @@ from sqlalchemy.dialects import mysql, postgresql, sqlite
 
 from holdfast import wire
 from holdfast.fencing import checked_fence, checked_keys, refusals_told
+from holdfast.fencing.lookups import convert_to_lookup_text
 from holdfast.fencing.mysql import MYSQL_DIALECTS, MysqlFenceTable
 from holdfast.fencing.open_guards import record_floor
 from holdfast.fencing.statements import (
@@ -161,7 +162,8 @@ class SqlGuard:
         Returns:
             The fence, or None for an unknown key.
         """
-        return self._fence_table_accessor(_connection_of(connection)).highest_fence(key)
+        text = convert_to_lookup_text("key", key)
+        return self._fence_table_accessor(_connection_of(connection)).highest_fence(text)
 
     def _fence_table_accessor(self, connection: Connection) -> FenceTable:
         dialect = connection.dialect
