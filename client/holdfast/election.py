@@ -7,11 +7,16 @@ leader.
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, Protocol, Unpack
 
+from holdfast.errors import Refused, Unreachable
 from holdfast.grant import hold_of
 from holdfast.results.records import Restarted
+from holdfast.runtime.iterators import ResumableIterator
+from holdfast.runtime.logs import log
 from holdfast.runtime.mistakes import AlwaysTrue, guard_unawaited_calls, refuse_plain_with
 
 if TYPE_CHECKING:
@@ -22,7 +27,10 @@ if TYPE_CHECKING:
     from holdfast.options import HoldKeywords
     from holdfast.results.locks import LockInfo
     from holdfast.results.records import Record
-    from holdfast.watch import Watch
+    from holdfast.watch import Event, Watch
+
+OUTAGE_PAUSE_SECONDS: Final = 1.0
+"""An observer's pause after an error of the cluster, which a node may give at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,30 +84,99 @@ class Election(AlwaysTrue):
         keywords.setdefault("wait", None)
         return Campaign(self._client, self._client.lock(self._name, **keywords))
 
-    async def observe(self) -> AsyncIterator[Leader | None]:
+    def observe(self) -> AsyncIterator[Leader | None]:
         """Follow the leader of the election indefinitely.
 
-        Yields:
-            The current leader, then each change. None means that there is no leader.
+        After its first item, the iterator outlasts any outage of the cluster, and logs one warning for each. Iterating again after
+        an error or an interruption continues, or raises again.
+
+        Returns:
+            An iterator of the current leader, and then of each change. None means that there is no leader.
 
         Raises:
             Refused: The request is invalid or not allowed.
-            Unreachable: No node responded in time.
+            Unreachable: No node responded in time, before the first item.
             Unsuitable: The store is SQL or Redis.
         """
-        # The watch begins before the first read, so that no change between the two is missed.
-        async with self._client.watch(self._name, restart=True) as watch:
-            view = ObservedLeader()
-            view.apply_lock_state(await self._client.read_lock(self._name))
-            yield view.leader
-            async for event in watch:
-                before = view.leader
-                if isinstance(event, Restarted):
-                    view.apply_lock_state(await self._client.read_lock(self._name))
-                elif self._name in event.keys:
-                    view.apply_event(event)
-                if view.leader != before:
-                    yield view.leader
+        return ResumableIterator(LeaderReader(self._client, self._name))
+
+
+class LeaderReader:
+    """The reader behind `Election.observe`. It reads the election's lock once, and then follows its events."""
+
+    def __init__(self, client: ElectionClient, name: str) -> None:
+        self._client = client
+        self._name = name
+        self._view = ObservedLeader()
+        self._watch: Watch | None = None
+        self._resume_after: int | None = None
+        self._events: deque[Event] = deque()
+        self._must_read_lock = True
+        self._has_reported = False
+        self._is_in_outage = False
+
+    async def read(self) -> list[Leader | None]:
+        """Take one step, and return the leader if that has changed it."""
+        watch = self._ensure_watch()
+        before = self._view.leader
+        try:
+            await self._update_view(watch)
+        except (Unreachable, Refused) as error:
+            # An error before the first item may come from a wrong address.
+            if not self._has_reported or not _may_pass(error):
+                raise
+            await self._pause_in_outage(watch, error)
+            return []
+        self._is_in_outage = False
+        if self._has_reported and self._view.leader == before:
+            return []
+        self._has_reported = True
+        return [self._view.leader]
+
+    def disconnect(self) -> None:
+        """Close the watch. A later read, as on another event loop, resumes after its last event."""
+        watch, self._watch = self._watch, None
+        if watch is not None:
+            self._resume_after = watch.revision
+            watch.close()
+
+    def _ensure_watch(self) -> Watch:
+        if self._watch is None:
+            self._watch = self._client.watch(self._name, after=self._resume_after, restart=True)
+            if self._resume_after is None:
+                self._must_read_lock = True
+        return self._watch
+
+    async def _update_view(self, watch: Watch) -> None:
+        """Read the lock, receive events, or apply one event. The view changes only after the last `await`."""
+        if self._must_read_lock:
+            await watch.begin()  # first, so that no change after the read is missed
+            self._view.apply_lock_state(await self._client.read_lock(self._name))
+            self._must_read_lock = False
+        elif not self._events:
+            self._events += await watch._read_events()  # noqa: SLF001 - unlike `anext`, it also returns when an outage ends
+        else:
+            event = self._events.popleft()
+            if isinstance(event, Restarted):
+                self._must_read_lock = True
+            elif self._name in event.keys:
+                self._view.apply_event(event)
+
+    async def _pause_in_outage(self, watch: Watch, error: Exception) -> None:
+        if not self._is_in_outage:
+            self._is_in_outage = True
+            log.warning(
+                "the observer of the election %r keeps trying, and its last leader may be out of date: %s",
+                self._name,
+                error,
+            )
+        clock = watch._source.clock  # noqa: SLF001 - the client's clock
+        await clock.sleep_until(clock.now() + OUTAGE_PAUSE_SECONDS)
+
+
+def _may_pass(error: Unreachable | Refused) -> bool:
+    """Return whether an error comes from the cluster's state, such as a lost quorum or a full node, and not from the request."""
+    return isinstance(error, Unreachable) or error.status >= HTTPStatus.TOO_MANY_REQUESTS
 
 
 class ObservedLeader:

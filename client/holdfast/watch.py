@@ -109,7 +109,8 @@ class Watch:
     """An asynchronous iterator of lock events, created by `AsyncClient.watch`. Only one task may read at a time.
 
     Iteration raises `NoLongerKept` if unread events were dropped, `Refused` for other refusals, and `Unreachable` if no
-    node with a quorum responds within the client's `timeout`. Iterating again after `Unreachable` loses no events.
+    node with a quorum responds within the client's `timeout`. Iterating again after an error or an interruption continues
+    without a gap, or raises again.
 
     With asyncio, cancelling a read loses no events either.
     """
@@ -152,13 +153,9 @@ class Watch:
 
     async def __anext__(self) -> Event:
         """Wait for the next event, without a time limit."""
-        while not self._ready:
-            if self._is_closed:
-                raise StopAsyncIteration
-            await self._fill_buffer()
-        event = self._ready.popleft()
-        self._yielded = event.revision
-        return event
+        if not await self._wait_for_event():
+            raise StopAsyncIteration
+        return self._take_event()
 
     async def __aenter__(self) -> Watch:
         await self.begin()
@@ -183,6 +180,24 @@ class Watch:
         if self._forks == forks.count_forks():
             self._close_feed()
 
+    async def _read_events(self) -> list[Event]:
+        """Take the events of one read. There are none after a heartbeat, and when the watch has only connected or lost its node."""
+        if not self._ready:
+            await self._fill_buffer()
+        return [self._take_event() for _ in range(len(self._ready))]
+
+    async def _wait_for_event(self) -> bool:
+        """Wait until `_take_event` has an event, or return False if the watch is closed. This consumes nothing."""
+        while not self._ready and not self._is_closed:
+            await self._fill_buffer()
+        return bool(self._ready)
+
+    def _take_event(self) -> Event:
+        event = self._ready[0]
+        self._yielded = event.revision
+        del self._ready[0]  # not `popleft`, because a signal handler can raise after any call
+        return event
+
     async def _fill_buffer(self) -> None:
         """Read the next events into the buffer, or connect if there is no feed."""
         if self._forks != forks.count_forks():
@@ -199,6 +214,9 @@ class Watch:
             self._handle_lost_events(error.detail, error.first_revision)
         except (NoResponse, errors.Refused):
             self._fail_over()
+        except Exception:
+            self._fail_over()  # the feed may have consumed events that it could not parse
+            raise
         else:
             self._failures = 0
             received = self._received or 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING
 
-from holdfast.blocking.iterating import check_timeout, iterate_blocking
+from holdfast.blocking.iterating import BlockingIterator, check_timeout
 from holdfast.blocking.watch import BlockingWatch
 from holdfast.locking.cluster_calls import ClusterCalls
 from holdfast.runtime.docstrings import share_docstring
@@ -122,13 +122,13 @@ class BlockingClusterCalls(ABC):
     ) -> Iterator[Record]:
         """Iterate over all retained events of a key, oldest first."""
         thread = self._ensure_loop_thread()
-        return iterate_blocking(self, thread, thread.client.history(key, since=since, until=until))
+        return BlockingIterator(self, thread, thread.client.history(key, since=since, until=until))
 
     @share_docstring(ClusterCalls.export_history)
     def export_history(self, *, after: int = 0) -> Iterator[bytes]:
         """Export the retained event log as JSON Lines, which `holdfast.verifying` can check."""
         thread = self._ensure_loop_thread()
-        return iterate_blocking(self, thread, thread.client.export_history(after=after))
+        return BlockingIterator(self, thread, thread.client.export_history(after=after))
 
     @share_docstring(ClusterCalls.explain)
     def explain(self, key: str) -> Explanation:
@@ -153,7 +153,7 @@ class BlockingClusterCalls(ABC):
     def all_closures(self, prefix: str = "", *, by: ClosedBy | None = None) -> Iterator[Closure]:
         """Iterate in key order over all done, declined, pending, in-doubt and delayed keys, fetching pages as needed."""
         thread = self._ensure_loop_thread()
-        return iterate_blocking(self, thread, thread.client.all_closures(prefix, by=by))
+        return BlockingIterator(self, thread, thread.client.all_closures(prefix, by=by))
 
     @share_docstring(ClusterCalls.force_release)
     def force_release(

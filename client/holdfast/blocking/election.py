@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol, Unpack
 
-from holdfast.blocking.iterating import check_timeout, iterate_blocking
+from holdfast.blocking.iterating import BlockingIterator, check_timeout
 from holdfast.election import (
     CAMPAIGN_REMEDY,
     LEADERSHIP_REMEDY,
@@ -63,14 +63,14 @@ class BlockingElection(AlwaysTrue):
         """Yield the election's current leader, and then each change of leader.
 
         Args:
-            timeout: Seconds without a change after which iteration stops, or None for no limit.
+            timeout: Seconds without a change after which iteration stops (it can be resumed), or None for no limit.
 
         Raises:
             ValueError: `timeout` is negative.
         """
         timeout = check_timeout(timeout)
         thread = _loop_thread_of(self._client)
-        return iterate_blocking(
+        return BlockingIterator(
             self._client, thread, thread.client.election(self._name).observe(), timeout
         )
 

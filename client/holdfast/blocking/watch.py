@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from holdfast.blocking.iterating import EndOfIteration, next_with_timeout
+from holdfast.blocking.iterating import SerialCalls
 from holdfast.runtime import forks
 from holdfast.runtime.docstrings import share_docstring
 from holdfast.watch import Watch
@@ -26,6 +26,7 @@ class BlockingWatch:
     ) -> None:
         self._client = client  # its garbage collection would stop the thread
         self._thread = core
+        self._calls = SerialCalls(core)
         self._watch = watch
         self._timeout = timeout
         forks.register_for_fork_reset(self)
@@ -44,15 +45,12 @@ class BlockingWatch:
         return self
 
     def __next__(self) -> Event:
-        event = self._thread.run_coroutine(
-            next_with_timeout(self._thread, self._watch, self._timeout)
-        )
-        if isinstance(event, EndOfIteration):
+        if not self._calls.run(self._watch._wait_for_event, self._timeout):  # noqa: SLF001 - both APIs drive one watch
             raise StopIteration
-        return event
+        return self._watch._take_event()  # noqa: SLF001 - both APIs drive one watch
 
     def __enter__(self) -> BlockingWatch:
-        self._thread.run_coroutine(self._watch.begin())
+        self._calls.run(self._watch.begin)
         return self
 
     def __exit__(self, *_: object) -> None:

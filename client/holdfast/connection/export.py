@@ -14,8 +14,6 @@ from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import HoldfastError, Refused, Unreachable
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
     from holdfast.connection.transport import ByteStream
     from holdfast.watch import EventSource
 
@@ -23,16 +21,44 @@ CHUNK_TIMEOUT_SECONDS: Final = 15.0
 """The maximum wait for the next chunk of an export before the node counts as frozen."""
 
 
-async def download_event_log(source: EventSource, after: int) -> AsyncIterator[bytes]:
-    """Yield the event log after a revision in chunks; raise `Unreachable` if the download breaks off."""
-    stream = await _open_with_failover(source, after)
-    try:
-        while chunk := await stream.read(CHUNK_TIMEOUT_SECONDS):
-            yield chunk
-    except NoResponse as error:
-        raise Unreachable(f"the history export broke off; run it again: {error}") from error
-    finally:
-        stream.close()
+class ExportReader:
+    """A reader of the event log after a revision, in chunks. Once its download has broken off, every read raises `Unreachable`."""
+
+    def __init__(self, source: EventSource, after: int) -> None:
+        self._source = source
+        self._after = after
+        self._stream: ByteStream | None = None
+        self._failure: str | None = None
+
+    async def read(self) -> list[bytes] | None:
+        """Return the next chunk, or None at the end of the export."""
+        if self._failure is not None:
+            raise _build_broken_off_error(self._failure)
+        if self._stream is None:
+            self._stream = await _open_with_failover(self._source, self._after)
+        try:
+            chunk = await self._stream.read(CHUNK_TIMEOUT_SECONDS)
+        except NoResponse as error:
+            self._break_off(str(error))
+            raise _build_broken_off_error(str(error)) from error
+        except Exception as error:
+            self._break_off(repr(error))
+            raise
+        return [chunk] if chunk else None
+
+    def disconnect(self) -> None:
+        """End the download, which cannot be resumed."""
+        self._break_off("its connection was closed")
+
+    def _break_off(self, reason: str) -> None:
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            self._failure = reason
+            stream.close()
+
+
+def _build_broken_off_error(reason: str) -> Unreachable:
+    return Unreachable(f"the history export broke off; run it again: {reason}")
 
 
 async def _open_with_failover(source: EventSource, after: int) -> ByteStream:

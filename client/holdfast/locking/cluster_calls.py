@@ -16,7 +16,7 @@ from holdfast.async_grant import require_string, retention_to_ms
 from holdfast.connection.admission import CONTINUING
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.error_responses import error_from_response
-from holdfast.connection.export import download_event_log
+from holdfast.connection.export import ExportReader
 from holdfast.connection.failures import unreachable_error
 from holdfast.connection.requester import TRY_SECONDS
 from holdfast.connection.transport import NoResponse, NotSent
@@ -52,12 +52,13 @@ from holdfast.results.reports import parse_node_report
 from holdfast.results.transfer import ImportResult
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.forks import count_forks
+from holdfast.runtime.iterators import PageReader, ResumableIterator
 from holdfast.runtime.logs import log
 from holdfast.runtime.mistakes import guard_unawaited_calls
 from holdfast.watch import EventSource, Watch
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable
+    from collections.abc import AsyncIterator, Callable, Iterable, Sequence
     from datetime import datetime
 
     from holdfast.connection.requester import Requester
@@ -259,7 +260,7 @@ class ClusterCalls:
             await self._send_read_request(bodies.ListClosedKeysBody(prefix, by, limit, after))
         )
 
-    async def all_closures(
+    def all_closures(
         self, prefix: str = "", *, by: ClosedBy | None = None
     ) -> AsyncIterator[Closure]:
         """Iterate in key order over all done, declined, pending, in-doubt and delayed keys, fetching pages as needed.
@@ -268,23 +269,22 @@ class ClusterCalls:
             prefix: The prefix of the keys to list.
             by: The kind of closure, as for `closures`.
 
-        Yields:
-            Each closed key.
+        Returns:
+            An iterator of the closed keys. Iterating again after an error or an interruption continues.
 
         Raises:
             Refused: The request is invalid or not allowed.
             Unreachable: No node responded in time.
             Unsuitable: The store is Redis.
         """
-        check_key(prefix)
-        request = bodies.ListClosedKeysBody(prefix, by, wire.LIST_LIMIT_MAX)
-        while True:
+
+        async def read_page(after: str | None) -> tuple[Sequence[Closure], str | None]:
+            check_key(prefix)
+            request = bodies.ListClosedKeysBody(prefix, by, wire.LIST_LIMIT_MAX, after)
             page = await self._read_closed_page(request)
-            for closed in page.closed:
-                yield closed
-            if page.next is None:
-                return
-            request = msgspec.structs.replace(request, after=page.next)
+            return page.closed, page.next
+
+        return ResumableIterator(PageReader(read_page))
 
     async def _read_due_keys(
         self, prefix: str, due: Literal["doubts", "checks"], after: str | None, limit: int
@@ -394,7 +394,7 @@ class ClusterCalls:
         )
         return parse_history_page(await self._send_read_request(request))
 
-    async def history(
+    def history(
         self,
         key: str,
         *,
@@ -410,27 +410,27 @@ class ClusterCalls:
             since: The earliest time, inclusive, as an aware datetime or Unix seconds.
             until: The latest time, inclusive, in the same form.
 
-        Yields:
-            Each event in the time range.
+        Returns:
+            An iterator of the events in the time range. Iterating again after an error or an interruption continues.
 
         Raises:
             Refused: The request is invalid or not allowed.
             Unreachable: No node responded in time.
             Unsuitable: The store is SQL or Redis.
         """
-        after: int | None = 0
         reported: set[HistoryGap] = set()
-        while after is not None:
+
+        async def read_page(after: int | None) -> tuple[Sequence[Record], int | None]:
             page = await self.history_page(
-                key, since=since, until=until, after=after, limit=HISTORY_PAGE_SIZE
+                key, since=since, until=until, after=after or 0, limit=HISTORY_PAGE_SIZE
             )
             for gap in page.gaps:
                 if gap not in reported:
                     reported.add(gap)
                     log.warning("%s, so events of the key may be missing", gap)
-            for record in page.records:
-                yield record
-            after = page.next
+            return page.records, page.next
+
+        return ResumableIterator(PageReader(read_page))
 
     def export_history(self, *, after: int = 0) -> AsyncIterator[bytes]:
         """Export the retained event log as JSON Lines, which `holdfast.verifying` can check.
@@ -443,11 +443,12 @@ class ClusterCalls:
 
         Raises:
             NoLongerKept: The events after `after` were dropped.
-            Unreachable: No node responded, or the download broke off. The file then has no `end` line.
+            Unreachable: No node responded, or the download broke off. The file then has no `end` line, and iterating
+                again raises again.
             Unsuitable: The store is SQL or Redis.
         """
         self._check_open()
-        return download_event_log(self._create_event_source(), after)
+        return ResumableIterator(ExportReader(self._create_event_source(), after))
 
     # -- for operators
 

@@ -289,7 +289,7 @@ with holdfast.connect_sync(sys.argv[1].split(",")) as hf:
             hf.read_lock("k")
             told += [next(watch).revision, next(history).revision]
     if pid == 0:
-        inherited = [weakref.ref(watch._watch), weakref.ref(history.gi_frame.f_locals["items"])]
+        inherited = [weakref.ref(watch._watch), weakref.ref(history._items)]
         history.close()
         told.append(is_refused(rest))
         del history, watch
