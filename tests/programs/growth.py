@@ -1,0 +1,44 @@
+"""Counts what a process keeps, and finds what grows with the number of calls."""
+
+import asyncio
+import gc
+import os
+import threading
+from collections import Counter
+
+import holdfast
+
+
+def count_resources():
+    """Count what must be freed without the help of the garbage collector."""
+    grant_types = (holdfast.Grant, holdfast.AsyncGrant, holdfast.BlockingGrant)
+    return {
+        "descriptors": len(os.listdir("/dev/fd")),  # noqa: PTH208 - only their number matters
+        "threads": threading.active_count(),
+        "grants": sum(type(each) in grant_types for each in gc.get_objects()),
+    }
+
+
+def count_objects():
+    """Collect the garbage, and count the other objects by type. Leave out bounded caches and what they refer to directly."""
+    gc.collect()
+    objects = gc.get_objects()
+    cached = [each for each in objects if is_in_bounded_cache(each)]
+    ignored = {id(each) for each in cached + gc.get_referents(*cached)}
+    return Counter(type(each).__name__ for each in objects if id(each) not in ignored)
+
+
+def is_in_bounded_cache(instance):
+    """Return whether `instance` is kept up to a limit that is far above the calls of a test."""
+    if type(instance) is asyncio.TimerHandle:
+        return instance.cancelled()  # an event loop drops these a hundred at a time
+    return type(instance).__name__ == "AcquireRecord"  # a context lists its latest acquires
+
+
+def find_growth(before, after, calls):
+    """Return the increase of each count that has risen by one for every second call, or more.
+
+    A smaller increase is no leak: a pool may start another thread, and the last calls may still be in memory.
+    """
+    increases = {name: count - before.get(name, 0) for name, count in after.items()}
+    return {name: increase for name, increase in increases.items() if increase >= calls / 2}
