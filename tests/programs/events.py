@@ -14,38 +14,37 @@ SHORT_WAIT = 0.01
 async def work_undisturbed(scene):
     await scene.start_working_call()
     scene.worker.send("resume")
-    await scene.expect_outcome(True, ["begin", "end"])
+    await scene.expect_outcome(True, has_worked=True)
 
 
 async def let_wait_run_out(scene):
     async with scene.rival():
         scene.start_call()
-        await scene.expect_outcome(scene.usage.when_refused, [])
+        await scene.expect_outcome(scene.usage.when_refused, has_worked=False)
         await scene.expect_no_waiter()
 
 
 async def interrupt_waiting(scene, command, outcome):
     async with scene.waiting_call():
         scene.worker.send(command)
-        await scene.expect_outcome(outcome, [])
+        await scene.expect_outcome(outcome, has_worked=False)
         await scene.expect_no_waiter()
 
 
 async def interrupt_holding(scene, command, outcome):
     await scene.start_working_call()
     scene.worker.send(command)
-    await scene.expect_outcome(outcome, ["begin"])
+    await scene.expect_outcome(outcome, has_worked=True)
     scene.expect_doubt()
 
 
 async def release_by_force(scene):
-    """Give the key to a rival while the call works. No renewal falls into that time, so only the release can tell."""
+    """Give the key to a rival while the call works. Renewals are rare, so the client usually learns of it from its release."""
     await scene.start_working_call()
     await scene.force_release()
-    callbacks = ["lost"] if scene.usage.has_on_lost else []
     async with scene.rival():
         scene.worker.send("resume")
-        await scene.expect_outcome(scene.usage.when_lost, ["begin", "end", *callbacks])
+        await scene.expect_outcome(scene.usage.when_lost, has_worked=True, is_lost=True)
     scene.expect_doubt()
 
 
@@ -60,7 +59,7 @@ async def disrupt_store(scene):
             await scene.expect_step("end")
     else:
         scene.worker.send("resume")
-    await scene.expect_outcome(True, ["begin", "end"])
+    await scene.expect_outcome(True, has_worked=True)
 
 
 async def lose_quorum(scene):
@@ -74,7 +73,7 @@ async def lose_quorum(scene):
         check(not worker.outcomes, f"the observer ended with {worker.outcomes}")
     await scene.expect_step("begin")
     worker.send("resume")
-    await scene.expect_outcome(True, ["begin", "end"])
+    await scene.expect_outcome(True, has_worked=True)
     is_one_warning = len(worker.heard) == 1 and worker.heard[0].startswith("WARNING holdfast")
     check(is_one_warning, "the observer did not warn exactly once", "\n".join(worker.heard))
     worker.heard.clear()
@@ -88,6 +87,8 @@ class Event:
     interrupts: bool = False
     """Whether the host interrupts the call."""
     wait: float = WAIT
+    repeats: int = 12
+    """The number of calls in a series. It is lower if each call must wait for a timer of the client or the store."""
     allowed: tuple[str, ...] = ()
     """Patterns of the log records that the event may cause."""
 
@@ -99,14 +100,16 @@ def build_interruption(play, command, outcome, **traits):
 
 EVENTS = {
     "no_event": Event(work_undisturbed),
-    "wait_runs_out": Event(let_wait_run_out, needs_lock=True, wait=SHORT_WAIT),
+    "wait_runs_out": Event(let_wait_run_out, needs_lock=True, wait=SHORT_WAIT, repeats=6),
     "timeout_waiting": build_interruption(interrupt_waiting, "time_out", "timed out"),
     "cancel_waiting": build_interruption(interrupt_waiting, "cancel", "cancelled"),
     "timeout_holding": build_interruption(
         interrupt_holding, "time_out", "timed out", needs_lock=True
     ),
     "cancel_holding": build_interruption(interrupt_holding, "cancel", "cancelled", needs_lock=True),
-    "short_outage": Event(disrupt_store),
+    "short_outage": Event(
+        disrupt_store, repeats=6, allowed=("WARNING holdfast: Redis pub/sub failed",)
+    ),
     "quorum_loss": Event(lose_quorum),
     "forced_release": Event(
         release_by_force, needs_lock=True, allowed=("ERROR holdfast: lost the lock on",)

@@ -25,7 +25,10 @@ def count_objects():
     objects = gc.get_objects()
     cached = [each for each in objects if is_in_bounded_cache(each)]
     ignored = {id(each) for each in cached + gc.get_referents(*cached)}
-    return Counter(type(each).__name__ for each in objects if id(each) not in ignored)
+    names = (type(each).__name__ for each in objects if id(each) not in ignored)
+    return Counter(
+        name for name in names if not name.startswith("hamt")
+    )  # the parts of a `Context`
 
 
 def is_in_bounded_cache(instance):

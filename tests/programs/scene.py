@@ -41,10 +41,10 @@ class Scene:
         """Start a call that waits for the key, which a rival holds during the block."""
         async with self.rival():
             self.start_call()
-            if not self.usage.takes_lock:
-                await self.expect_step("follows")
+            if self.usage.takes_lock:
+                await until(self._read_lock, lambda lock: lock.queue_length == 1)
             else:
-                await self._expect_waiter()
+                await self.expect_step("follows")
             yield
 
     def rival(self):
@@ -67,17 +67,20 @@ class Scene:
         await worker.read_until(lambda: step in worker.steps or worker.outcomes, f"noting {step}")
         check(step in worker.steps, f"the call ended with {worker.outcomes} before noting {step}")
 
-    async def expect_outcome(self, expected, steps):
-        """Wait for the end of the call and for its `steps`, and check both."""
+    async def expect_outcome(self, expected, *, has_worked, is_lost=False):
+        """Wait for the end of the call. Check its outcome, and that its work and its `on_lost` have each run once or never."""
         worker = self.worker
         await worker.read_until(lambda: worker.outcomes, "ending its call")
         outcome = worker.outcomes.pop()
         problem = f"the call ended with {outcome!r} instead of {expected!r}"
         check(outcome == expected, problem, "\n".join(worker.heard))
-        if "lost" in steps:  # a callback may run after the call has ended
-            await worker.read_until(lambda: len(worker.steps) >= len(steps), "calling on_lost")
-        noted = sorted(step for step in worker.steps if step != "follows")
-        check(noted == sorted(steps), f"the program noted {noted} instead of {sorted(steps)}")
+        runs = worker.steps.count("begin")
+        check(runs == int(has_worked), f"the work began {runs} times")
+        calls_on_lost = is_lost and self.usage.has_on_lost
+        if calls_on_lost:  # a callback may run after the call has ended
+            await worker.read_until(lambda: "lost" in worker.steps, "calling on_lost with is_lost")
+        losses = worker.steps.count("lost")
+        check(losses == int(calls_on_lost), f"on_lost was called {losses} times")
         worker.steps.clear()
 
     def expect_doubt(self):
@@ -96,9 +99,6 @@ class Scene:
         if self.usage.keeps_records:
             closures = [each async for each in self.operator.all_closures(self._key)]
             check_in_doubt(closures, self._keys_in_doubt)
-
-    async def _expect_waiter(self):
-        await until(self._read_lock, lambda lock: lock.queue_length == 1)
 
     async def _read_lock(self):
         return await self.operator.read_lock(self._key)

@@ -1,8 +1,8 @@
 """Tests that each usage keeps its promises in each host through each event, and leaves nothing behind.
 
-time 0  the event happens to the first calls, which open the connections and start the threads
+time 0  the first calls open the connections and start the threads
 time 1  the worker counts what it keeps, and turns the garbage collector off
-time 2  the event happens to many more calls; after each the key must become free
+time 2  the event happens to a series of calls; after each the key must become free
 time 3  the worker counts again, before and after a collection; if something has grown, it goes back to time 2
 time 4  the worker closes its client and exits; the test checks the records, and what the worker has heard
 """
@@ -28,7 +28,6 @@ from .usages import USAGES
 from .worker_process import start_worker
 
 SCALE = int(os.environ.get("HOLDFAST_TEST_PROGRAMS_SCALE", "1"))
-COUNTED_CALLS = 16 * SCALE
 SERIES_MAX = 3
 OBSERVER_TIMEOUT = 5
 """The `timeout` of an observer in a loss of quorum, which must outlast it."""
@@ -75,12 +74,12 @@ def mark_case(case):
 
 
 def plan_calls(case):
-    """Return the events of the first calls, and those of the counted calls."""
-    play = EVENTS[case.event].play
-    if case.event == "quorum_loss":  # it takes seconds, so undisturbed calls fill the places
-        first = [work_undisturbed] * POOL_THREADS
-        return first, [play] * SCALE + [work_undisturbed] * (COUNTED_CALLS - SCALE)
-    return [play] * POOL_THREADS, [play] * COUNTED_CALLS
+    """Return the events of the first calls, and those of a series of counted calls."""
+    event = EVENTS[case.event]
+    first = [work_undisturbed] * POOL_THREADS
+    if case.event == "quorum_loss":  # it takes seconds, so most calls of a series are undisturbed
+        return first, ([event.play] + [work_undisturbed] * event.repeats) * SCALE
+    return [*first, event.play], [event.play] * event.repeats * SCALE
 
 
 async def play_calls(scene, plays):

@@ -58,6 +58,7 @@ class Worker:
         for job in iter(self._jobs.get, None):
             self._shop.job = job
             self._shop.may_end = Future()
+            self._shop.may_end.set_running_or_notify_cancel()  # so that cancelled work leaves it alone
             report("outcome", self._call())
         self._close()
 
