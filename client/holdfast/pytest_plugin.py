@@ -36,13 +36,16 @@ def pytest_runtest_setup() -> None:
         module.get_shared_memory.cache_clear()
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_teardown(item: pytest.Item) -> None:
-    """Clear the simulated faults before a test's fixtures are torn down.
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Iterator[None]:
+    """Clear the simulated faults, and let the clients' clocks run, while a test's fixtures are torn down.
 
     Leftover tasks release their locks when their event loop closes. A remaining partition or pause would block them for
-    ever.
+    ever, and so would a message that was dropped earlier.
     """
     cluster: Cluster | None = getattr(item, "funcargs", {}).get("holdfast_cluster")
-    if cluster is not None:
-        cluster.mend()
+    if cluster is None:
+        yield
+        return
+    with cluster._wind_down():  # noqa: SLF001 - the cluster's interface for its fixture
+        yield

@@ -26,6 +26,13 @@ class _VirtualTimer:
     clock: VirtualClock
     loop: asyncio.AbstractEventLoop
     fire: Callable[[], object]
+    is_in_vain: bool = False
+
+    @property
+    def is_due(self) -> bool:
+        if self.clock.is_still:
+            return False
+        return self.instant <= self.clock.now() or (self.is_in_vain and self.clock.has_run_ahead)
 
 
 class VirtualTime:
@@ -73,7 +80,7 @@ class VirtualTime:
     def add_alarm(self, alarm: _VirtualTimer) -> int | None:
         """Register an alarm and return its id, or None if it is already due."""
         with self._mutex:
-            if alarm.instant <= self._now and not alarm.clock.is_still:
+            if alarm.is_due:
                 return None
             number = next(self._numbers)
             self._alarms[number] = alarm
@@ -87,11 +94,7 @@ class VirtualTime:
     def fire_due_alarms(self) -> None:
         """Fire the alarms that are due on the clocks that are not paused."""
         with self._mutex:
-            due = [
-                (number, each)
-                for number, each in self._alarms.items()
-                if each.instant <= self._now and not each.clock.is_still
-            ]
+            due = [(number, each) for number, each in self._alarms.items() if each.is_due]
             for number, _ in due:
                 del self._alarms[number]
         for _, each in sorted(due, key=lambda pair: pair[1].instant):
@@ -110,11 +113,26 @@ class VirtualClock:
 
     def __init__(self, time: VirtualTime) -> None:
         self._time = time
+        self._ahead_at = -math.inf
         self.is_still: bool = False
 
     def now(self) -> float:
         """Return the current virtual time in seconds, which advances even while the clock is paused."""
-        return self._time.now()
+        return max(self._time.now(), self._ahead_at)
+
+    @property
+    def has_run_ahead(self) -> bool:
+        """Whether `run_ahead` was called."""
+        return self._ahead_at > -math.inf
+
+    def run_ahead(self, seconds: float) -> None:
+        """Advance this clock alone, and fire its timers that are due. From now on, sleeps that are in vain end at once.
+
+        Args:
+            seconds: How far to advance.
+        """
+        self._ahead_at = self.now() + seconds
+        self._time.fire_due_alarms()
 
     def stop(self) -> None:
         """Pause the clock, so that none of its timers fire."""
@@ -125,11 +143,12 @@ class VirtualClock:
         self.is_still = False
         self._time.fire_due_alarms()
 
-    async def sleep_until(self, instant: float) -> None:
+    async def sleep_until(self, instant: float, *, is_in_vain: bool = False) -> None:
         """Sleep until a virtual time.
 
         Args:
             instant: The earliest time to wake, in seconds.
+            is_in_vain: Whether the sleeper waits for a message that was dropped.
         """
         loop = asyncio.get_running_loop()
         woken = loop.create_future()
@@ -138,7 +157,7 @@ class VirtualClock:
             if not woken.done():
                 woken.set_result(None)
 
-        number = self._time.add_alarm(_VirtualTimer(instant, self, loop, fire))
+        number = self._time.add_alarm(_VirtualTimer(instant, self, loop, fire, is_in_vain))
         if number is None:
             return
         try:
@@ -163,7 +182,7 @@ class VirtualClock:
                 if not block.expired():
                     block.reschedule(loop.time())
 
-            instant = self._time.now() + max(seconds, 0.0)
+            instant = self.now() + max(seconds, 0.0)
             number = self._time.add_alarm(_VirtualTimer(instant, self, loop, fire))
             if number is None:
                 fire()

@@ -1,7 +1,7 @@
 """A simulated cluster for tests: the real lock table and clients, on a virtual clock and network.
 
 Time moves only when the test advances it, from one timer to the next, with all ready tasks running in between. Each fault
-is a method that takes effect when called.
+is a method that takes effect when called. Only a client that is closing needs no help with its time (`closing.py`).
 """
 
 from __future__ import annotations
@@ -20,11 +20,13 @@ from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
 from holdfast.testing.clock import START_SECONDS, VirtualClock, VirtualTime
+from holdfast.testing.closing import SimulatedAsyncClient, SimulatedClient, run_clocks_ahead
 from holdfast.testing.link import REQUEST_TYPES, FaultInjectingTransport, LinkState, ScheduledLoss
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
+    from contextlib import AbstractContextManager
 
     from holdfast.grant import Grant
     from holdfast.testing.link import CallName, LossDirection
@@ -85,7 +87,7 @@ class Cluster:
         settings = settings_of(ENDPOINTS, ttl=ttl, owner=owner, timeout=timeout, hooks=hooks)
         settings = replace(settings, known_cluster=None)  # all test clusters have these endpoints
         link = LinkState(VirtualClock(self._time), losses=self._losses)
-        client = AsyncClient(settings, self._build_client_dependencies(link))
+        client = SimulatedAsyncClient(settings, self._build_client_dependencies(link), [link])
         self._link_states[client] = link
         return client
 
@@ -114,7 +116,7 @@ class Cluster:
         settings = settings_of(ENDPOINTS, ttl=ttl, owner=owner, timeout=timeout, hooks=hooks)
         settings = replace(settings, known_cluster=None)  # all test clusters have these endpoints
         link = LinkState(VirtualClock(self._time), losses=self._losses)
-        client = Client(settings, lambda: self._build_client_dependencies(link))
+        client = SimulatedClient(settings, lambda: self._build_client_dependencies(link), [link])
         self._link_states[client] = link
         return client
 
@@ -309,6 +311,11 @@ class Cluster:
             if isinstance(client, Client):
                 client.close()
         self._link_states.clear()
+
+    def _wind_down(self) -> AbstractContextManager[None]:
+        """Clear all faults, and return a block in which the clients' calls end although nobody advances the time."""
+        self.mend()
+        return run_clocks_ahead(list(self._link_states.values()))
 
     def __enter__(self) -> Self:
         return self

@@ -204,5 +204,5 @@ class FaultInjectingFeed:
 
 async def simulate_timeout(endpoint: str, link: LinkState, give_up_at: float) -> NoReturn:
     """Sleep until the deadline, then raise `NoResponse`."""
-    await link.clock.sleep_until(give_up_at)
+    await link.clock.sleep_until(give_up_at, is_in_vain=True)
     raise NoResponse(f"{endpoint} did not respond in time")
