@@ -91,7 +91,7 @@ class ResumableIterator(AsyncGenerator[T, None]):
         self._ready.clear()
         await self._guard.disconnect()
 
-    async def asend(self, _: None, /) -> T:
+    async def asend(self, _: None, /) -> T:  # codespell:ignore
         """Return the next item, as a generator does."""
         return await anext(self)
 
