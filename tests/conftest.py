@@ -14,6 +14,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from holdfast.__main__ import GC_THRESHOLD
+from holdfast.runtime import private_loop
 
 pytest_plugins = (
     "kit.requirements",
@@ -33,6 +34,12 @@ providers._get_local_constants = lambda: providers._local_constants
 def without_lease_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     """Turn off a SQL store's pause after a data loss, which tests/conformance/test_lost_leases.py tests."""
     monkeypatch.setattr("holdfast.stores.sql.calls.lost_leases._find_pause_left", lambda *_: 0)
+
+
+@pytest.fixture(autouse=True)
+def _forget_loops_closed_by_hand() -> None:
+    """Keep an earlier test that has closed an event loop by hand from moving this test's Redis connections to another thread."""
+    private_loop._closes_loops_by_hand = False
 
 
 @pytest.hookimpl(wrapper=True)

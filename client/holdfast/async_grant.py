@@ -33,7 +33,9 @@ def prepare_completion(
         )
     hold.is_unclean_on_error = True
     require_string("a result", result)
-    return retention_to_ms(retain), _keys_to_complete(grant, key)
+    arguments = retention_to_ms(retain), _keys_to_complete(grant, key)
+    hold.has_tried_completion = True
+    return arguments
 
 
 def _keys_to_complete(grant: Grant, key: str | Sequence[str] | None) -> list[str] | None:

@@ -141,6 +141,13 @@ class SharableLock(ActsWhenUsed):
             self._refused = weakref.WeakSet()
         self._refused.add(caller)
 
+    def _forget_refusal(self, caller: object) -> bool:
+        """Let `caller` release other callers' uses again. Return whether its last acquire had failed."""
+        if self._refused is None or caller not in self._refused:
+            return False
+        self._refused.discard(caller)
+        return True
+
     def _prepare_release(self, caller: object, *, failed: bool) -> LockEntry | None:
         """Return the use that `release` ends. Raise `RuntimeError` if the acquire of `caller` failed, and the use is another's."""
         if (entry := self._find_entry(lambda: caller, is_block=False)) is None:
@@ -199,8 +206,7 @@ class Lock(SharableLock, Generic[G]):
         except BaseException:
             self._note_refusal(caller)
             raise
-        if self._refused is not None:
-            self._refused.discard(caller)
+        self._forget_refusal(caller)
         return grant
 
     @begins_when_called
@@ -235,6 +241,8 @@ class Lock(SharableLock, Generic[G]):
         )
         self._entries[entry] = None
         entry.cancelling_before = task.cancelling()
+        if self._refused is not None:
+            self._forget_refusal(task)
         return entry.hold.grant  # type: ignore[return-value]  # the mode of the lock decides which class it has
 
     async def __aexit__(
@@ -250,8 +258,9 @@ class Lock(SharableLock, Generic[G]):
         hold = entry.hold
         loss = hold.find_loss()
         is_ours_alone = entry.has_cancelled and entry.task.uncancel() <= entry.cancelling_before
-        if hold.leave(entry, exc) and hold.session.prepare_release(hold):
-            await hold.session.send_release(hold)
+        must_release = hold.leave(entry, exc) and hold.session.prepare_release(hold)
+        if must_release and not await hold.session.send_release(hold):
+            loss = loss or hold.find_loss_at_release()
         if loss is None:
             return
         if is_ours_alone and isinstance(exc, asyncio.CancelledError):

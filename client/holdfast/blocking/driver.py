@@ -199,7 +199,8 @@ class BlockingDriver:
     def exit_block(self, hold: ClientHold, user: object, error: BaseException | None) -> None:
         """Release `hold` as its `with` block ends, and report a lost lock. If this method raises, call `finish_release`."""
         loss = hold.find_loss()
-        self._release(hold, user, error)
+        if not self._release(hold, user, error):
+            loss = loss or hold.find_loss_at_release()
         if loss is not None:
             hold.report_loss_at_exit(loss, error)
 

@@ -74,7 +74,14 @@ class BlockingLock(SharableLock, Generic[G]):
         entry = entry or (self._list_entry(is_block) if self._is_used else LockEntry(is_block))
         self._is_used = True
         entry.driver, holder = driver_and_holder(self._client)
-        entry.hold = entry.driver.acquire(self._keys, self._options, holder, entry)
+        # Before the acquire, because no call may follow the grant.
+        was_refused = self._refused is not None and self._forget_refusal(self._find_caller())
+        try:
+            entry.hold = entry.driver.acquire(self._keys, self._options, holder, entry)
+        except BaseException:
+            if was_refused:
+                self._note_refusal(self._find_caller())
+            raise
         self._entries[entry] = None
         # No call may follow the grant, not even `cast`: a signal handler that raises in it would strand the lock.
         return entry.hold.grant  # type: ignore[return-value]  # the mode of the lock decides which class it has

@@ -5,7 +5,10 @@ This module maps typed requests to methods and paths, and status codes to respon
 
 from __future__ import annotations
 
+import asyncio
+import socket
 import ssl
+import weakref
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
@@ -87,6 +90,8 @@ class HttpTransport:
         self._is_closed = False
         self._resolver = Resolver()
         self._probed: set[str] = set()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
         self.refresh_headers()
 
     def refresh_headers(self) -> dict[str, str]:
@@ -219,9 +224,23 @@ class HttpTransport:
     async def aclose(self) -> None:
         """Close all connection pools and reject further requests."""
         self._is_closed = True
+        self.close_sockets_of_closed_loop()
         for session in self._sessions.values():
             await session.close()
         self._sessions.clear()
+
+    def close_sockets_of_closed_loop(self) -> None:
+        """Close all sockets if their event loop has closed, because asyncio would leave them to the garbage collector."""
+        if self._loop is not None and self._loop.is_closed():
+            for each in list(self._sockets):
+                each.close()
+
+    def _create_socket(self, address: aiohttp.AddrInfoType) -> socket.socket:
+        family, kind, protocol, _, _ = address
+        created = socket.socket(family, kind, protocol)
+        self._loop = asyncio.get_running_loop()
+        self._sockets.add(created)
+        return created
 
     def _session_for_pool(self, pool: PoolKind) -> aiohttp.ClientSession:
         if self._is_closed:
@@ -234,6 +253,7 @@ class HttpTransport:
                 keepalive_timeout=KEEPALIVE_SECONDS,
                 ssl=self._tls if self._tls is not None else True,
                 resolver=self._resolver,
+                socket_factory=self._create_socket,
             )
             session = self._sessions[pool] = aiohttp.ClientSession(
                 connector=connector,

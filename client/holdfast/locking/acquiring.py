@@ -2,7 +2,7 @@
 
 * A grant reaches the caller only while its session is certainly alive. A lock that is granted too late is released.
 * Cancellation never leaks a lock. This module releases the lock if the task is cancelled before the grant is handed over, and
-  there is no `await` between the handover and the caller's code.
+  there is no `await` between the handover and the caller's code. The cancelled caller waits briefly for the withdrawal.
 * An acquire is admitted (`waiter.py`) before it opens a session or takes a request id, so a queued one has nothing to withdraw.
 * If the session ends during an acquire, the request is retried on a new session.
 """
@@ -214,6 +214,7 @@ class Acquirer:
             wait_until = self._clock.now() + wait  # the length of a batch costs no call its lock
         waiter = Waiter(self._requester, self._holds, holder, keys) if wait else None
         is_granted = False
+        hold = cancelled = None
         try:
             if waiter and not waiter.begin(options, wait_until, is_sent=first is not None):
                 await waiter.wait_for_seat()
@@ -266,11 +267,16 @@ class Acquirer:
                     await self._back_off_before_new_session(
                         replaced, waiter.wait_until if waiter else wait_until
                     )
+        except asyncio.CancelledError:
+            cancelled = hold
+            raise
         finally:
             if waiter is None:
                 admission.places.leave()
             else:
                 waiter.end(is_granted=is_granted)
+            if cancelled is not None:  # only now, because the withdrawal needs a place too
+                await cancelled.session.wait_for_cleanup(cancelled)
 
     def _find_hold_to_enter(
         self,

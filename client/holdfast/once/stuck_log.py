@@ -28,7 +28,7 @@ class StuckLog:
 
     def report(self, key: str, problem: str, detail: str, error: Exception | None = None) -> None:
         """Log that `key` has `problem`. That is a constant, because error trackers group lines by their template."""
-        if (key, problem) in self._logged or not log.isEnabledFor(logging.ERROR):
+        if (key, problem) in self._logged or not log.is_enabled_for(logging.ERROR):
             return
         if (now := boot_seconds()) >= self._minute_ends_at:
             self._minute_ends_at, self._count = now + 60, 0

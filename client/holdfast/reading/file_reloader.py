@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final, Generic, TypeVar
 
 from holdfast.runtime.logs import GuardedLogger
 
-log: Final = GuardedLogger(logging.getLogger(__name__))
+log: Final = GuardedLogger(__name__)
 
 T = TypeVar("T")
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import wire
 from holdfast.connection.admission import FINISHING
@@ -17,6 +17,7 @@ from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.errors import UnknownOutcome, Unreachable
 from holdfast.protocol import bodies
+from holdfast.runtime.background import start_task
 from holdfast.runtime.logs import log
 from holdfast.sessions.lease_keeper import fail_over_and_back_off
 
@@ -24,11 +25,15 @@ if TYPE_CHECKING:
     from holdfast.connection.requester import FirstTry, Requester
     from holdfast.connection.transport import Response
     from holdfast.protocol.requests import Request
+    from holdfast.runtime.clock import Clock
     from holdfast.sessions.hold import ClientHold
 
 
 HOLD_ENDED_CODES: Final = SESSION_GONE_CODES | {wire.Code.NOT_HELD}
 """The error codes that mean nothing is left to release or cancel. All others may be temporary."""
+
+BRIEF_WAIT_SECONDS: Final = 0.4
+"""How long a cancelled caller, or an event loop that ends, waits for the acknowledgement of a release or cancel."""
 
 
 def build_cleanup_request(hold: ClientHold) -> Request | None:
@@ -112,6 +117,21 @@ async def send_until_acknowledged(requester: Requester, request: Request, ttl: f
         if response.code in HOLD_ENDED_CODES:
             return response
         await fail_over_and_back_off(requester, response, ttl)
+
+
+async def wait_briefly(sending: asyncio.Task[Any], clock: Clock) -> bool:
+    """Wait up to `BRIEF_WAIT_SECONDS` for the task `sending`, which goes on in any case. Return whether it has ended.
+
+    The event loop's clock limits the wait too, because a test that cancels a call need not advance its virtual clock.
+    """
+    timer = start_task(clock.sleep_until(clock.now() + BRIEF_WAIT_SECONDS), "timer")
+    try:
+        await asyncio.wait(
+            (sending, timer), timeout=BRIEF_WAIT_SECONDS, return_when=asyncio.FIRST_COMPLETED
+        )
+    finally:
+        timer.cancel()
+    return sending.done()
 
 
 async def send_best_effort(

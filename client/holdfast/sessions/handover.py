@@ -1,14 +1,15 @@
 """The state machine that decides who may release a granted lock: the client's session or the application code (the caller).
 
     requested ----> granted ----> delivered ----> released
-      |   |            |              |
-      |   v            v              v
-      | refused    given back        lost
+      |   |            |              |               |
+      |   v            v              v               |
+      | refused    given back        lost <-----------+
       v
     withdrawn
 
 The session owns a grant until it is delivered, and may give it back at any time. From then on the caller owns it, and the
 session can only declare it lost, which frees nothing. So a key is never freed under a caller that works with it.
+A released lock becomes lost if the store's response to the release shows that it had ended before.
 
 A calling thread, the event loop and a signal handler may all try a transition at once. They cannot share a mutex: a handler may
 run while its thread holds it, and would stop the renewals. Instead each state has one slot for its successor, which
@@ -24,8 +25,8 @@ State: TypeAlias = Literal[
 ]
 """The states of a hand-over. They are strings, because hashing and looking up an enum member costs more than a transition."""
 
-RESPONSE, DELIVERY, END = 2, 3, 4
-"""The slots in a hand-over's path for the successors of `requested`, `granted` and `delivered`."""
+RESPONSE, DELIVERY, END, CORRECTION = 2, 3, 4, 5
+"""The slots in a hand-over's path for the successors of `requested`, `granted`, `delivered` and `released`."""
 
 
 class Handover:
@@ -41,6 +42,11 @@ class Handover:
         """The current state."""
         path = self._path
         return path[len(path)]
+
+    @property
+    def is_lost_at_release(self) -> bool:
+        """Whether only the response to the release has shown that the lock was lost."""
+        return CORRECTION in self._path
 
     def refuse(self) -> bool:
         """Record that the acquire was refused or certainly had no effect. Return False if the acquire was withdrawn first."""
@@ -71,6 +77,11 @@ class Handover:
     def revoke(self) -> bool:
         """Record that the session has ended this acquire. Return True if the application held the lock and has now lost it."""
         return self._end("lost")
+
+    def correct_release(self) -> None:
+        """Record that a released lock had been lost before its release. Do nothing in any other state."""
+        if self._path.get(END) == "released":
+            self._path.setdefault(CORRECTION, "lost")
 
     def _end(self, if_delivered: State) -> bool:
         # In the order of the path: wherever the other side has won, the next slot is tried.

@@ -136,6 +136,9 @@ class HoldSession(Protocol):
     def clean_up(self, hold: ClientHold) -> None:
         """Release the lock of `hold`, or cancel its acquire, in the background. Do nothing if the lock is in use. Idempotent."""
 
+    async def wait_for_cleanup(self, hold: ClientHold) -> None:
+        """Wait briefly until the store has acknowledged the background release or cancel of `hold`."""
+
     async def release(self, hold: ClientHold) -> bool:
         """Release a hold that is no longer in use, and return whether the cluster acknowledged the release."""
 
@@ -189,6 +192,7 @@ class ClientHold(Handover):
         "error_name",
         "error_type",
         "grant",
+        "has_tried_completion",
         "has_worked",
         "holder",
         "hooks",
@@ -220,7 +224,7 @@ class ClientHold(Handover):
         self._path = {1: "requested"}  # as in the base class, without the cost of a call
         self.session: HoldSession = session
         self.lease: Final = lease
-        self.holder: Final = holder
+        self.holder: object = holder
         """The task or thread that cannot go on while the acquire waits."""
         self.caller: object = holder
         """The task or thread that owns the lock. With a blocking client under asyncio, `holder` is this task's thread."""
@@ -260,6 +264,8 @@ class ClientHold(Handover):
         self.on_end: Callable[[ClientHold], None] | None = None
         """The function that ends the span of a traced hold."""
         self.has_worked: bool = False
+        self.has_tried_completion: bool = False
+        """Whether the application has called `complete`, which may have ended the hold even if it raised."""
         self._clock = clock
         self._forks = count_forks()
 
@@ -300,6 +306,8 @@ class ClientHold(Handover):
             if self.outcome not in ("no_effect", "unused") and is_work_failure(error):
                 self.mark_failed()
         users.pop(user, None)
+        if self.grant is None:  # the hold has ended under this user
+            self.drop_references()
         return not users and count_forks() == self._forks
 
     def innermost_user(self) -> object:
@@ -336,6 +344,16 @@ class ClientHold(Handover):
         """Record that the work under the lock has failed, so that the release reports the failure."""
         self.outcome = "unclean" if self.is_unclean_on_error else "failed"
 
+    def drop_references(self) -> None:
+        """Let go of all that refers back to a grant. Call this after the hold is unregistered, when no callback follows.
+
+        A program may keep its grant in a context variable. The context of an acquire then names the previous grant, and so
+        keeps all earlier ones in memory. The grant and the caller's task form cycles, which only the garbage collector frees.
+        """
+        self.grant = self.context = None
+        if not self.users:  # a block that has completed its lock is still found by its caller
+            self.holder = self.caller = None
+
     # -- validity
 
     def lose(self, code: LossCode, reason: str) -> bool:
@@ -344,6 +362,11 @@ class ClientHold(Handover):
             return False
         self._loss = code, reason
         return self.revoke()
+
+    def lose_at_release(self, code: LossCode, reason: str) -> None:
+        """Mark a released lock as lost for `reason`, because the response to its release shows that it had ended before."""
+        self._loss = code, reason
+        self.correct_release()
 
     def remaining(self) -> float:
         """Return the seconds for which the lock is certainly still held, or 0.0."""
@@ -376,6 +399,10 @@ class ClientHold(Handover):
         if END not in self._path:  # read last, so that a caller acts on the newest state
             return loss
         return self._loss if self.state == "lost" else None
+
+    def find_loss_at_release(self) -> Loss | None:
+        """Return the loss that the response to the release has shown, or None."""
+        return self._loss if self.is_lost_at_release else None
 
     def find_loss_code(self) -> LossCode | None:
         """Return the cause for which the session has declared the lock lost, or None."""

@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from holdfast.connection.stream.pending_call import PendingCall
     from holdfast.connection.stream.stream_frames import Entry
     from holdfast.options import LockOptions
-    from holdfast.sessions.hold import TransactionUse
+    from holdfast.sessions.hold import Hooks, TransactionUse
     from holdfast.sessions.holds import HoldRegistry
 
 
@@ -118,8 +118,12 @@ class Session:
         self._registry = registry
         self._background = BackgroundTasks()
         self._holds: dict[ClientHold, None] = {}
-        self._cleaning: set[ClientHold] = set()
-        """The ended holds whose release or cancel is being retried in the background."""
+        self._cleaning: dict[ClientHold, asyncio.Task[None]] = {}
+        """The ended holds whose release or cancel is not acknowledged yet, each with the task that sends it."""
+        self._is_cleanup_overdue = False
+        """Whether a caller on this event loop has waited in vain for such a task, and none has succeeded since."""
+        self._is_ended_by_client = False
+        """Whether the client, rather than the cluster, has ended the session. It then sends releases of its own."""
         self._keeper = LeaseKeeper(self, requester, lease, on_renewed)
         self._try_seconds = min(HEDGED_TRY_SECONDS, request_timeout)
         self.is_open: bool = True
@@ -145,7 +149,8 @@ class Session:
         If the old loop closed inside a `with` block, the holds are lost, and left to expire.
         """
         self.ended = asyncio.get_running_loop().create_future()
-        self._callbacks, self._background, self._cleaning = callbacks, BackgroundTasks(), set()
+        self._callbacks, self._background = callbacks, BackgroundTasks()
+        self._cleaning, self._is_cleanup_overdue = {}, False
         if any(each.users and not each.is_manual for each in self.active_holds()):
             self.end("the event loop was closed while the lock was held")
             return
@@ -397,8 +402,7 @@ class Session:
     def forget(self, hold: ClientHold) -> None:
         """Stop tracking `hold` after its release is acknowledged. Thread-safe. If `is_open` is false, call `mark_ended` next."""
         self._holds.pop(hold, None)
-        # No callback follows, and a reference cycle would wait for the garbage collector.
-        hold.grant = None
+        hold.drop_references()
 
     def clean_up(self, hold: ClientHold) -> None:
         """Release the lock of `hold`, or cancel its acquire, in the background. Do nothing if the lock is in use. Idempotent."""
@@ -414,11 +418,41 @@ class Session:
             give_up_at = self._now() + self.lease.ttl
             work = cleanup.send_best_effort(self._requester, [request], give_up_at)
             self._callbacks.spawn(work, "give back")
+            hold.drop_references()
         elif request is None or hold not in self._holds:
             self._finish(hold)
-        elif hold not in self._cleaning and not self.ended.done():
-            self._cleaning.add(hold)
-            self._background.spawn(self._retry_cleanup(hold, request), "clean up")
+            hold.drop_references()
+        elif not (self._is_being_cleaned_up(hold) or self.ended.done()):
+            retrying = self._retry_cleanup(hold, request)
+            self._cleaning[hold] = self._background.spawn(retrying, "clean up")
+
+    def _is_being_cleaned_up(self, hold: ClientHold) -> bool:
+        return hold in self._cleaning and not self._cleaning[hold].done()
+
+    async def wait_for_cleanup(self, hold: ClientHold) -> None:
+        """Wait briefly until the store has acknowledged the background release or cancel of `hold`.
+
+        A cancelled caller does so, because its event loop may end with it:
+
+            time 0  a wait times out; its cancel request is left to a background task
+            time 1  the program's main task returns, and the loop is closed before that task has run
+            time 2  the store grants the key to nobody, and a `once` key is in doubt when the lease ends
+        """
+        if self._is_being_cleaned_up(hold) and self.ended.get_loop() is find_running_loop():
+            has_ended = await cleanup.wait_briefly(self._cleaning[hold], self._requester.clock)
+            self._is_cleanup_overdue = not has_ended
+
+    async def finish_cleanups(self) -> None:
+        """Give the unacknowledged releases and cancels a last brief wait, because the event loop ends.
+
+        `asyncio.run` has cancelled their tasks by now. They are left to the next loop if the store has just been silent.
+        """
+        if self._is_cleanup_overdue or self.ended.done() or not self._cleaning:
+            return
+        for hold in list(self._cleaning):
+            self.clean_up(hold)
+        sending = self._background.spawn(asyncio.wait(list(self._cleaning.values())), "clean up")
+        await cleanup.wait_briefly(sending, self._requester.clock)
 
     async def _retry_cleanup(self, hold: ClientHold, request: Request) -> None:
         try:
@@ -426,15 +460,17 @@ class Session:
             response = await sending
         except ClientClosed:
             return  # the closing session sends the request
-        self._cleaning.discard(hold)
+        self._is_cleanup_overdue = False
         self.end_if_cluster_ended_it(response)
         self._finish(hold)
+        hold.drop_references()
 
     def _finish(self, hold: ClientHold) -> None:
         # An ended session may still be sending the cancel. A late acquire must not make the cluster forget that request first.
         if not self.ended.done():
             self.ids.mark_settled(hold.request_id)
         self._holds.pop(hold, None)
+        self._cleaning.pop(hold, None)
         if not self.is_open:
             self.end_if_retired_and_idle()
 
@@ -502,6 +538,8 @@ class Session:
                 )
         except BaseException as error:
             self.clean_up(hold)  # a release by token is idempotent, so a retry is always safe
+            if isinstance(error, asyncio.CancelledError):
+                await self.wait_for_cleanup(hold)
             if not isinstance(error, HoldfastError):
                 raise
             self.warn(
@@ -510,23 +548,59 @@ class Session:
                 error,
             )
             return False
+        if response.code is None:
+            self._forget_released(hold)
+            return True
         if response.code in cleanup.HOLD_ENDED_CODES:
-            if decode_problem(response.body).ended != "completed":  # by a cancelled call
-                cause = f"it had ended before its release ({error_from_response(response)})"
-                log_lost_locks([hold], cause)
-        elif response.code is not None:
-            self.warn(
-                "release of token %d was refused: %s", hold.token, error_from_response(response)
-            )
-        if response.code is not None:
-            self.end_if_cluster_ended_it(response)
-        if response.code is None or response.code in cleanup.HOLD_ENDED_CODES:
-            self.forget(hold)
-            if not self.is_open:
-                self.end_if_retired_and_idle()
-        else:
-            self.clean_up(hold)
-        return response.code is None
+            is_first_copy = response is final.response and not final.may_have_acted
+            await self._follow_release_of_ended_hold(hold, response, is_first_copy=is_first_copy)
+            return False
+        self.warn("release of token %d was refused: %s", hold.token, error_from_response(response))
+        self.clean_up(hold)
+        return False
+
+    def _forget_released(self, hold: ClientHold) -> None:
+        self.forget(hold)
+        if not self.is_open:
+            self.end_if_retired_and_idle()
+
+    async def _follow_release_of_ended_hold(
+        self, hold: ClientHold, refusal: Response, *, is_first_copy: bool
+    ) -> None:
+        """Handle the `refusal` of a release whose hold the store no longer has. On evidence, mark the lock as lost."""
+        ended = decode_problem(refusal.body).ended
+        cause = f"it had ended before its release ({error_from_response(refusal)})"
+        if ended != "completed":  # by a cancelled call
+            log_lost_locks([hold], cause)
+        if self._is_evidence_of_loss(hold, ended, is_first_copy=is_first_copy):
+            if ended == "forced":
+                hold.lose_at_release(LossCode.FORCED, ENDED_BY_OPERATOR)
+            else:
+                hold.lose_at_release(LossCode.SESSION_ENDED, cause)
+            self._call_on_lost(hold.hooks, hold.grant, hold.context)
+        self.end_if_cluster_ended_it(refusal)
+        self._forget_released(hold)
+        await asyncio.sleep(0)  # the callbacks begin before the block raises
+
+    def _is_evidence_of_loss(
+        self, hold: ClientHold, ended: str | None, *, is_first_copy: bool
+    ) -> bool:
+        """Return whether a refused release shows that the lock was taken away, rather than ended by its holder or after its work.
+
+        Without evidence the block must end normally, or its caller would repeat finished work:
+
+            time 0  the work is finished, and its release takes effect, but the response is lost
+            time 1  the lease ends, or the store forgets the release
+            time 2  the repeated release is refused
+
+        An attempt of `once` has no need of this, because its completion reports a loss, and its other results must stay.
+        """
+        if hold.is_attempt or ended == "completed":
+            return False
+        if ended == "forced":
+            return True
+        is_own_end = hold.has_tried_completion or self._is_ended_by_client
+        return is_first_copy and not is_own_end and self._now() < self.lease.deadline
 
     # -- checkpoints, marks and results
 
@@ -652,8 +726,15 @@ class Session:
         for stop_body in list(hold.users.values()):
             if stop_body is not None:
                 stop_body()
-        self._callbacks.spawn_callbacks(hold.hooks.on_lost, hold.grant, context=hold.context)
+        self._call_on_lost(hold.hooks, hold.grant, hold.context)
+        hold.context = None
         return True
+
+    def _call_on_lost(self, hooks: Hooks, grant: object, context: Context | None) -> None:
+        if grant is None:
+            return  # a background release of the same hold has just finished
+        if not self._is_passed_to_own_loop(self._call_on_lost, hooks, grant, context):
+            self._callbacks.spawn_callbacks(hooks.on_lost, grant, context=context)
 
     # -- ending
 
@@ -662,6 +743,7 @@ class Session:
         if not (
             self.ended.done() or self._is_passed_to_own_loop(partial(self.end, reason, code=code))
         ):
+            self._is_ended_by_client = True
             lost, requests = self._end_locally(reason, code)
             work = self._clean_up_at_cluster(requests, self.lease.ttl, may_close=not lost)
             self._callbacks.spawn(work, "close")
@@ -675,6 +757,7 @@ class Session:
         """
         if self.ended.done():
             return
+        self._is_ended_by_client = True
         lost, requests = self._end_locally("the client was closed", LossCode.CLOSED)
         kept = set(select_kept(lost))
         for hold in lost:

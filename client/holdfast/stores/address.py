@@ -349,13 +349,13 @@ def create_store_transport(
         from holdfast.stores.memory.store import open_memory_transport
 
         return open_memory_transport(address, clock)
-    from holdfast.stores.transport import StoreTransport
-
     if store == "redis":
         from holdfast.stores.redis.store import RedisStore
+        from holdfast.stores.redis.transport import RedisTransport
 
-        return StoreTransport(RedisStore(address, clock, draw), clock)
+        return RedisTransport(RedisStore(address, clock, draw), clock)
     from holdfast.stores.sql.store import SqlStore
+    from holdfast.stores.transport import StoreTransport
 
     return StoreTransport(SqlStore(address, clock, draw), clock)
 

@@ -4,21 +4,31 @@ The operating system schedules the threads, so a seed fixes only their choices. 
 
 * No two holds of a key overlap, and its tokens increase.
 * No lock is lost, whichever loop took it and whether that loop still runs.
+* A wait that is cancelled as its loop ends has left the store's queue, unless the store was too slow to acknowledge that.
 * The client has at most one session for each thread, and nothing is held at the end.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import holdfast
+from holdfast.runtime.boot_clock import boot_seconds
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
 
 THREADS: Final = 4
 KEYS: Final = 3
+WAIT_SECONDS_MAX: Final = 0.02
+"""The longest time after which a wait is cancelled. Cancellations thus fall before, during and after its request."""
+WITHDRAWAL_SECONDS: Final = 0.4
+"""How long a cancelled caller waits for its withdrawal, according to docs/reference/client.md."""
 PATIENCE_SECONDS: Final = 120.0
 """The lease and the timeout. It is longer than a run, so that no expiry hides a stranded lock."""
 
@@ -26,6 +36,9 @@ PATIENCE_SECONDS: Final = 120.0
 class _Run:
     def __init__(self, address: str, prefix: str) -> None:
         self.client = holdfast.connect(address, ttl=PATIENCE_SECONDS, timeout=PATIENCE_SECONDS)
+        self.blocker = holdfast.connect_sync(
+            address, ttl=PATIENCE_SECONDS, timeout=PATIENCE_SECONDS
+        )
         self.prefix = prefix
         self.violations: list[str] = []
         self.passed_on: deque[holdfast.Grant] = deque()
@@ -67,15 +80,25 @@ class _Run:
         if rng.random() < 0.5:
             await self.client.status()
 
+    async def give_up_waiting(self, key: str, seconds: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds), self.client.lock(key, wait=None):
+                self.violations.append(f"{key} has two holders")
+
+    def cancel_wait_as_loop_ends(self, key: str, rng: random.Random) -> None:
+        with self.blocker.lock(key):
+            began_at = boot_seconds()
+            _run_on_new_loop(self.give_up_waiting(key, rng.random() * WAIT_SECONDS_MAX), rng)
+            was_prompt = boot_seconds() - began_at < WITHDRAWAL_SECONDS
+            if was_prompt and self.blocker.read_lock(key).queue_length:
+                self.violations.append(f"a cancelled wait for {key} was not withdrawn")
+
     def work(self, seed: int, requests: int) -> None:
         rng = random.Random(seed)
-        for _ in range(requests):
-            if rng.random() < 0.5:
-                asyncio.run(self.serve(rng))
-            else:
-                loop = asyncio.new_event_loop()
-                loop.run_until_complete(self.serve(rng))
-                loop.close()
+        for number in range(requests):
+            if rng.random() < 0.2:
+                self.cancel_wait_as_loop_ends(f"waits-of-{self.prefix}{seed}/{number}", rng)
+            _run_on_new_loop(self.serve(rng), rng)
 
     async def finish(self) -> None:
         async with self.client as client:
@@ -86,10 +109,19 @@ class _Run:
                 self.violations.append(f"{THREADS} threads made {cores} cores")
 
 
+def _run_on_new_loop(work: Coroutine[None, None, None], rng: random.Random) -> None:
+    """Run `work` with `asyncio.run`, or on a loop that is closed by hand."""
+    if rng.random() < 0.5:
+        asyncio.run(work)
+        return
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
+        loop.run_until_complete(work)
+
+
 def check_event_loops(address: str, seed: int, requests: int) -> list[str]:
     """Run `requests` loops on each thread against the store at `address`, and return the violations."""
     run = _Run(address, f"event-loops/{seed}/")
-    with ThreadPoolExecutor(THREADS) as pool:
+    with run.blocker, ThreadPoolExecutor(THREADS) as pool:
         list(pool.map(run.work, range(seed * THREADS, (seed + 1) * THREADS), [requests] * THREADS))
     asyncio.run(run.finish())
     return run.violations

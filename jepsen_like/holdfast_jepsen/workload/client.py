@@ -232,6 +232,8 @@ class Client:
                         await body(Hold(self, cast("AsyncGrant", grant), guarantees))
                     finally:
                         self.end_belief(grant.token)
+            if self.recorder.checker is not None and not self.recorder.is_dead:
+                self.recorder.checker.check_normal_exit(token)
         except Unreachable:
             if not is_begun:
                 self._mark_refused(note)

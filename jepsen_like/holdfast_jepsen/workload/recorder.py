@@ -66,6 +66,9 @@ class TryChecker(Protocol):
     def begin_lock_call(self, context: str) -> None:
         """Observe that the lock call labelled `context` has begun."""
 
+    def check_normal_exit(self, token: int) -> None:
+        """Check that the block of `token` was right to end without an exception."""
+
     def end_lock_call(self, context: str, error: BaseException | None) -> None:
         """Observe that the lock call labelled `context` has ended, with `error` if it raised one."""
 

@@ -428,17 +428,17 @@ async def test_release_is_not_retried_after_not_held(kit: Any, step: Any) -> Non
 async def test_a_cancelled_release_is_completed(kit: Any, step: Any) -> None:
     client = kit.client()
     gate = kit.cluster.gate()
-    kit.cluster.script("locks/release", step(acts=False, gate=gate, loses_reply=True))
+    kit.cluster.script("locks/release", step(acts=False, gate=gate, refuse="no_leader"))
     assert await client.acquire_lock("k")
 
     releasing = asyncio.create_task(client.release_lock("k"))
     await until(lambda: kit.cluster.calls("locks/release"))
+    assert "k" in kit.cluster.holds
     releasing.cancel()
     with pytest.raises(asyncio.CancelledError):
         await releasing
-    assert "k" in kit.cluster.holds
-    gate.set()
     await until(lambda: "k" not in kit.cluster.holds)
+    assert len(kit.cluster.calls("locks/release")) == 2
 
 
 async def test_release_returns_false_instead_of_raising(kit: Any, step: Any) -> None:

@@ -180,3 +180,61 @@ async def test_decorator_below_locked_may_enter_the_context_manager_or_pass_it_o
         assert is_held
     assert await client.locked("k")(wraps(asynccontextmanager(enter))(enter_async))() is True
     assert not hf.is_locked("k")
+
+
+def acquire_and_release(lock):
+    lock.acquire()
+    lock.release()
+
+
+def enter_and_leave(lock):
+    with lock:
+        pass
+
+
+@pytest.mark.parametrize("succeed", [acquire_and_release, enter_and_leave])
+def test_refused_thread_releases_for_another_only_after_its_own_later_acquire(
+    hf, holdfast_cluster, succeed
+):
+    lock = hf.lock("k")
+    with ThreadPoolExecutor(1) as starter:
+        starter.submit(lock.acquire).result()
+        with pytest.raises(holdfast.NotAcquired):
+            lock.acquire()
+        with pytest.raises(holdfast.NotAcquired):
+            enter_and_leave(lock)
+        with pytest.raises(RuntimeError, match="nothing to release"):
+            lock.release()
+        assert list(holdfast_cluster.held()) == ["k"]
+        starter.submit(lock.release).result()
+
+        succeed(lock)
+        starter.submit(lock.acquire).result()
+        lock.release()
+
+    assert holdfast_cluster.held() == {}
+
+
+async def test_refused_task_releases_for_another_after_its_own_later_block(
+    client, holdfast_cluster
+):
+    lock = client.lock("k")
+    await asyncio.create_task(enter_in_own_task(lock))
+    with pytest.raises(holdfast.NotAcquired):
+        await lock.acquire()
+    await asyncio.create_task(leave_in_own_task(lock))
+
+    async with lock:
+        pass
+    await asyncio.create_task(enter_in_own_task(lock))
+    await lock.release()
+
+    assert holdfast_cluster.held() == {}
+
+
+async def enter_in_own_task(lock):
+    await lock.acquire()
+
+
+async def leave_in_own_task(lock):
+    await lock.release()

@@ -40,7 +40,9 @@ async def test_lost_lock_is_neither_logged_nor_reported_under_another_request(vi
     await hf.release_lock(await virtual.run(serve("alice", "a")))
     virtual.expire(await virtual.run(serve("bob", "b")))
     with mock.patch.object(
-        logging.getLogger("holdfast"), "error", side_effect=lambda *_: seen.append(tenant.get())
+        logging.getLogger("holdfast"),
+        "error",
+        side_effect=lambda *_, **__: seen.append(tenant.get()),
     ):
         await virtual.run(serve("alice", "a") if noticed_by == "alice" else virtual.sleep(10))
     assert seen == [None, "bob"]

@@ -60,7 +60,7 @@ def test_line_on_standard_error_keeps_its_own_traceback(capsys, is_current):
     try:
         raise ValueError("the callback's fault")
     except ValueError as error:
-        log.error("100%% of %s failed", "it", exc_info=is_current or error)
+        log.error("100%% of %s failed", "it", exc_info=is_current or error)  # noqa: TRY400 - both forms are tested
 
     printed = capsys.readouterr().err
     assert printed.startswith("ERROR holdfast: 100% of it failed (")

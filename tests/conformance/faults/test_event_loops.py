@@ -11,7 +11,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -74,8 +74,9 @@ async def take(client: holdfast.AsyncClient, key: str) -> Any:
     return client.grant_of(key)
 
 
-def count_resources() -> int:
-    gc.collect()
+def count_resources(*, is_collected: bool = True) -> int:
+    if is_collected:
+        gc.collect()
     return threading.active_count() + len(os.listdir("/dev/fd"))  # noqa: PTH208 - only counted
 
 
@@ -199,6 +200,32 @@ def test_short_loops_do_not_accumulate_resources(hf, key, ending):
         loop.close()
     asyncio.run(hf.status())  # discards the last closed loop
     gc.collect()
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # of the loops that it closes by hand
+@pytest.mark.parametrize("has_own_client", [False, True], ids=["one client", "a client each"])
+def test_loops_closed_by_hand_leave_no_descriptors_or_threads_to_the_collector(
+    hf, address, settings, key, has_own_client
+):
+    async def contend() -> None:
+        client = holdfast.connect(address, **settings) if has_own_client else hf
+        await asyncio.gather(hold_briefly(client, key), hold_briefly(client, key))
+
+    def serve(requests: int) -> None:
+        for _ in range(requests):
+            with closing(asyncio.new_event_loop()) as loop:
+                loop.run_until_complete(contend())
+
+    serve(3)
+    before = count_resources()
+    gc.disable()
+    try:
+        serve(20)
+        block_until(lambda: count_resources(is_collected=False) <= before + 12)
+    finally:
+        gc.enable()
+        asyncio.run(hf.status())  # discards the last closed loop
+        gc.collect()
 
 
 UNCLOSED_PROGRAM = """

@@ -481,3 +481,15 @@ async def _held_until_lost(
     if lost.done():
         await lost  # says why
     return lost, await has_it
+
+
+async def test_block_raises_at_its_end_if_redis_has_lost_its_data_since_the_last_renewal(
+    admin: redis.Redis, connect: Connect
+) -> None:
+    lost: list[holdfast.Grant] = []
+
+    with pytest.raises(holdfast.LockLost, match="had ended before its release"):
+        async with connect(ttl=300).lock("k", on_lost=lost.append):
+            admin.flushall()
+
+    assert [each.lost_code for each in lost] == [holdfast.LossCode.SESSION_ENDED]

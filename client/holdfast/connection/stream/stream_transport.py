@@ -157,6 +157,7 @@ class StreamTransport:
     async def aclose(self) -> None:
         """Close all streams and HTTP connections."""
         self._is_closed = True
+        self._plain.close_sockets_of_closed_loop()  # first, because the next steps may need that loop
         await self._leader_tracker.aclose()
         await stop_tasks(*self._opening.values())
         connections = [*self.connections.values(), *self._retired]

@@ -52,6 +52,8 @@ CLIENT_MUTANTS: Final = (
             (Requester, "_conclude", _conclude_without_open_tries), scenario="hedged-locks"),
     _mutant("settles-open-requests", "a client settles request ids whose outcome it does not know",
             (RequestIdAllocator, "settled_before", lambda _, request_id: request_id - 1), scenario="hedged-locks"),
+    _mutant("refused-release-ignored", "a block ends normally although its release is refused as forced",
+            (session.Session, "_is_evidence_of_loss", lambda *_, **__: False), scenario="hedged-locks"),
     _mutant("direct-try-forgotten", "the event loop forgets the unanswered try of a direct stream",
             (driver.BlockingDriver, "_exchange", Edit("return UnansweredTry", "return None if keys else UnansweredTry")),
             scenario="blocking-threads"),

@@ -7,7 +7,7 @@ A try is one transmission of a request to one node. A hedge is an extra try, sen
   client lets the cluster forget its request id. A try that has reached a node is never reported as not sent. Marking a key
   as done succeeds only after the cluster has acknowledged it.
 * Forced releases: the client acknowledges no forced release while the grant is still on its way. Otherwise the holder would
-  never learn of the release.
+  never learn of the release. A block whose release is refused as forced does not end normally.
 * Hedges: a hedge goes to another node, and not before the hedge delay. While responses are fast, it is not late either.
 * Leases: a deadline never exceeds what an acknowledged request justifies, counted from its arrival at the node, with a margin for
   clock drift. Renewals begin on time.
@@ -123,6 +123,8 @@ class ClientRequestChecker:
         """The context of each granted token."""
         self._released_tokens: set[int] = set()
         """The tokens that were released before their grant had arrived."""
+        self._is_release_forced: dict[int, bool] = {}
+        """For each token whose release was answered, whether every answer has said that an operator ended the hold."""
         self._abandoned_at: dict[tuple[Any, Any], float] = {}
         """When the caller left each acquire in doubt, until its cancellation is due."""
         self._admitted_at: dict[tuple[str, str, type], float] = {}
@@ -188,6 +190,11 @@ class ClientRequestChecker:
         if is_abandoned and type(call.request) is ACQUIRE:
             self._abandoned_at[call.request.session, call.request.request_id] = self._now()
 
+    def check_normal_exit(self, token: int) -> None:
+        """Check that the block of `token`, which has just ended without an exception, had no evidence of a loss."""
+        if self._is_release_forced.pop(token, False):
+            self._report(f"the block of token {token} ended normally after a forced release")
+
     def _find_acquire(self, request: Any) -> _Call | None:
         return self._acquires.get(request.session, {}).get(request.request_id)
 
@@ -230,6 +237,10 @@ class ClientRequestChecker:
             call.has_succeeded |= outcome.code is None
             if not call.is_decided and outcome.body.get("token") in self._released_tokens:
                 self._report(f"the forced release of {call} was acknowledged before its grant came")
+        if type(request) is RELEASE and outcome.code not in NO_EFFECT_CODES:
+            was_forced = self._is_release_forced.get(request.token, True)
+            is_forced = outcome.body.get("ended") == "forced"
+            self._is_release_forced[request.token] = was_forced and is_forced
         if type(request) is CANCEL:
             call = self._find_acquire(request)
         if call is not None and sent.may_have_applied and outcome.code != Code.UNKNOWN_OUTCOME:

@@ -22,6 +22,7 @@ from holdfast.once.reconcile import KeyLookup
 from holdfast.once.serialization.errors import FinalErrorCodec
 from holdfast.protocol import bodies
 from holdfast.sessions import cleanup
+from holdfast.sessions.hold import ClientHold
 from holdfast.sessions.lease_keeper import LeaseKeeper
 from holdfast.sessions.session import Session
 from holdfast.table.once import doubts, succession
@@ -160,6 +161,7 @@ PROBES: Final[tuple[Probe, ...]] = (
     Probe("a distrusted stream responds again", StreamTransport, "_reinstate"),
     Probe("a renewal try fails", LeaseKeeper, "_record_renewal_failure"),
     Probe("a lease runs out at the client", Session, "expire_locally"),
+    Probe("only the refusal of a release shows that a lock was lost", ClientHold, "lose_at_release"),
     Probe("an acquire in doubt is cancelled", cleanup, "build_cleanup_request",
           after=lambda request, hold: type(request) is bodies.CancelBody),
     Probe("a grant is given back before its delivery", cleanup, "build_cleanup_request",

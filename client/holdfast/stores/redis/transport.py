@@ -1,0 +1,40 @@
+"""The transport of the Redis store, which chooses the event loop on which the store's connections live."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from holdfast.errors import ClientClosed
+from holdfast.runtime.private_loop import PrivateLoop, needs_private_loop
+from holdfast.stores.transport import StoreTransport
+
+if TYPE_CHECKING:
+    from holdfast.connection.transport import Response
+    from holdfast.protocol.requests import Request
+
+
+class RedisTransport(StoreTransport):
+    """Runs the store on the caller's event loop or, in a program that closes its loops by hand, on a `PrivateLoop`."""
+
+    _has_chosen_loop = False
+    _private_loop: PrivateLoop | None = None
+
+    async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
+        """Execute one request on the store. The first request decides on which loop."""
+        if self._is_closed:
+            raise ClientClosed("the client was closed")
+        if not self._has_chosen_loop:
+            self._private_loop = PrivateLoop() if needs_private_loop() else None
+            self._has_chosen_loop = True
+        sending = super().send_once(endpoint, request, seconds=seconds)
+        if self._private_loop is None:
+            return await sending
+        return await self._private_loop.run(sending)
+
+    async def aclose(self) -> None:
+        """Close the store's connections, and its private loop if it has one."""
+        if self._private_loop is None:
+            await super().aclose()
+        elif not self._is_closed:
+            self._is_closed = True
+            await self._private_loop.close(self._store.aclose())
