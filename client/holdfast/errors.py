@@ -152,8 +152,8 @@ class Deadlock(NotAcquired):
 class LockLost(HoldfastError):
     """The lock was lost while its block ran, and another holder may have it now.
 
-    An asynchronous block was cancelled; a blocking one kept running. Make no further changes, and rely on fencing for
-    writes in flight.
+    An asynchronous block was cancelled, unless only its release revealed the loss; a blocking one kept running. Make no
+    further changes, and rely on fencing for writes in flight.
 
     Attributes:
         keys: The keys that were held.

@@ -167,7 +167,7 @@ class LoopThread:
             try:
                 raise error
             finally:
-                del error  # its traceback refers to this frame
+                del error, call  # both refer to the traceback, which refers to this frame
         result: T = outcome
         return result
 

@@ -87,7 +87,10 @@ def resume_after_error(flow: Flow, error: Exception) -> Step | Finished:
         # A generator replaces a `StopIteration` that passes through it (PEP 479), and the user's code may raise one.
         if not (isinstance(error, StopIteration) and wrapper.__cause__ is error):
             raise
-    raise error
+        stop = error
+    finally:
+        del error  # its traceback refers to this frame, and the cycle would keep the grant in memory
+    raise stop
 
 
 async def run_flow(flow: Flow, client: CoreProvider) -> Any:

@@ -9,6 +9,7 @@ import secrets
 import pytest
 
 import holdfast
+from kit.waiting import block_until
 
 JOBS = 50
 current = contextvars.ContextVar("grant")
@@ -76,3 +77,17 @@ async def test_asynchronous_worker_keeps_only_its_last_grants(
             await (asyncio.create_task(job(hf, number)) if has_own_task else job(hf, number))
 
         assert count_new_grants() <= 2
+
+
+def test_once_calls_that_lose_their_locks_leave_no_grants(options, count_new_grants):
+    with holdfast.connect_sync(**options) as hf:
+
+        @hf.once("jobs/{job}", lock="k")
+        def work(job: int) -> None:
+            hf.force_release("k", reason="seems hung", operator="on-call")
+
+        for job in range(JOBS):
+            with contextlib.suppress(holdfast.LockLost):
+                work(job)
+
+        block_until(lambda: count_new_grants() <= 2)  # callbacks may still be running
