@@ -142,12 +142,16 @@ class PostgresBackend(Backend):
         if url.get_driver_name() == "psycopg" and "prepare_threshold" not in url.query:
             # Prepared statements belong to a session, and a pooler in front may give the next transaction another one.
             arguments["prepare_threshold"] = None
+        # Under gevent, the driver waits on the caller's thread, like the application's own queries. If it yielded instead, one
+        # of those could wait in C for a row that the ledger has locked, and the ledger's greenlet could not commit.
         watchdog = deadlines.Watchdog(timeouts.response_seconds)
         self.engine = engines.open_postgres(url, arguments, watchdog, pool_size=POOL_SIZE)
         if given is not None:
             borrowing.connect_like(self.engine, given)
         elif url.get_driver_name() == "pg8000":
             _watch_pg8000(self.engine, watchdog, timeouts.connect_seconds)
+        else:
+            engines.connect_to_address(self.engine, watchdog.call_driver)
 
         @event.listens_for(self.engine, "begin")
         def on_begin(connection: Connection) -> None:

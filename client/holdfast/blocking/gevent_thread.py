@@ -38,6 +38,8 @@ START_SECONDS: Final = 10.0
 """How long the first call waits for the native thread to create its event loop."""
 DRAIN_SECONDS: Final = 1.0
 """How long a closing client waits for the remaining greenlets of its thread, such as those that close database connections."""
+NATIVE_CALLS_MAX: Final = 32
+"""The size of the hub's pool of native threads: one for each thread of a SQL store, so that no renewal queues, and more for DNS."""
 
 
 class HubResult(Generic[T]):
@@ -189,6 +191,7 @@ class NativeThread:
 
         def prepare_and_run() -> None:
             try:
+                gevent.get_hub().threadpool.maxsize = NATIVE_CALLS_MAX
                 loop = HubEventLoop(callbacks)
                 with contextlib.closing(loop):
                     prepare(loop)

@@ -11,12 +11,13 @@ import asyncio
 import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import Engine, event
 
 from holdfast.errors import Unsuitable
+from holdfast.runtime.native_threads import Caller, call_in_place
 from holdfast.runtime.posix import HAS_POSIX
 from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores.sql.connections import poolers
@@ -33,9 +34,18 @@ _SESSION_SETTINGS: Final = (
 )
 
 
-def connect_like(engine: Engine, given: Engine) -> None:
+def connect_like(engine: Engine, given: Engine, call_driver: Caller = call_in_place) -> None:
     """Make `engine` connect with the settings of the application's engine `given`. On SQLite, only check that the files match."""
     is_checked, open_given = False, build_opener(given)
+    start_deadline = _prepare_deadline(given)
+
+    def open_postgres(dialect: Dialect) -> Any:
+        if given.dialect.is_async:
+            return _open_blocking_twin(dialect, given)
+        with start_deadline():
+            connection = open_given()
+            connection.commit()  # a hook may have left its SET in an open transaction
+        return connection
 
     @event.listens_for(engine, "do_connect")
     def on_connecting(
@@ -44,16 +54,21 @@ def connect_like(engine: Engine, given: Engine) -> None:
         nonlocal is_checked
         if dialect.name == "sqlite":
             if not (is_checked or given.dialect.is_async):
-                _require_same_file(given, arguments[0])
+                call_driver(_require_same_file, given, arguments[0])
             is_checked = True
             return None
-        if given.dialect.is_async:
-            connection = _open_blocking_twin(dialect, given)
-        else:
-            connection = open_given()
-            connection.commit()  # a hook may have left its SET in an open transaction
+        connection = call_driver(open_postgres, dialect)
         _apply_defaults(connection, named)
         return connection
+
+
+def _prepare_deadline(given: Engine) -> Callable[[], AbstractContextManager[object]]:
+    """Return the factory of the context in which `given` connects. Only psycopg2 may ignore the engine's own timeout."""
+    if given.driver != "psycopg2":
+        return nullcontext
+    from holdfast.stores.sql.connections import wait_callbacks  # lazy: it imports psycopg2
+
+    return wait_callbacks.EngineDeadline().start
 
 
 def build_opener(given: Engine) -> Callable[[], Any]:

@@ -103,7 +103,9 @@ class Database:
         self._address = address
         self._shown = address.shown
         self.dialect: Final = DIALECTS[url.get_backend_name()]
-        self.watchdog: Final = deadlines.Watchdog(ROUND_TRIP_SECONDS, self._return_kept)
+        self.watchdog: Final = deadlines.Watchdog(
+            ROUND_TRIP_SECONDS, self._return_kept, self.dialect.call_driver
+        )
         self._returning = threading.Lock()
         self._lost_connections = 0
         self._kept: list[tuple[Connection, _Prepared | None]] = []

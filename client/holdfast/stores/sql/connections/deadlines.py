@@ -7,11 +7,14 @@ The driver then reports a lost connection, and the caller treats it like any oth
 Invariants:
 * Time is counted in the thread's ticks. A process that was paused therefore gets the chance to read a waiting response.
 * The thread shuts down a duplicate of the socket, whose descriptor cannot have been reused for another connection.
+* The ticks are counted on a native thread, because under gevent a driver that waits in C stops all greenlets of its thread. Idle
+  connections are then closed by a greenlet, because that takes gevent's locks and sockets (`runtime/native_threads.py`).
 * The most recently used connection stays open, so that a renewal needs no new one from a server that is at its limit.
 """
 
 from __future__ import annotations
 
+import _socket  # the native socket: gevent replaces the one in `socket`
 import contextlib
 import math
 import socket
@@ -27,6 +30,12 @@ from sqlalchemy.exc import DisconnectionError
 
 from holdfast.runtime.forks import ProcessLocal
 from holdfast.runtime.logs import log
+from holdfast.runtime.native_threads import (
+    Caller,
+    are_threads_greenlets,
+    call_in_place,
+    get_unpatched,
+)
 from holdfast.runtime.threads import ClientThread
 
 if TYPE_CHECKING:
@@ -34,6 +43,9 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Engine
     from sqlalchemy.pool import ConnectionPoolEntry
+
+    _Ticking = Callable[[Callable[[float], None]], None]
+    """The loop of a watchdog's thread. Its argument is the function with which that thread sleeps."""
 
 
 TICK_SECONDS: Final = 0.2
@@ -51,7 +63,9 @@ class SocketWatch:
     def __init__(self, descriptor: int, seconds: float) -> None:
         self.seconds = seconds
         self.has_expired = False
-        self._socket = socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM)
+        self._socket = _socket.socket(
+            socket.AF_INET, socket.SOCK_STREAM, 0, _socket.dup(descriptor)
+        )
         self._depth = 0
         self._ticks_left = 0
 
@@ -79,6 +93,11 @@ class SocketWatch:
         self._socket.close()
 
 
+def _new_native_lock() -> threading.Lock:
+    lock: threading.Lock = get_unpatched("_thread", "allocate_lock")()
+    return lock
+
+
 @dataclass(slots=True)
 class _Watched:
     """The connections of one engine in one process.
@@ -87,7 +106,8 @@ class _Watched:
         on_second: The method that returns connections to the pool which are idle outside it.
         watches: The watch of each open driver connection, by the connection's `id`.
         idle: The tick at which each unused connection returned to the pool, oldest first.
-        running: Held while the thread runs.
+        counting: Held while the thread runs that counts the ticks of round trips.
+        tidying: Held while a greenlet runs that closes idle connections. Without gevent, the counting thread does that too.
         closing: Held while an idle connection is closed or taken.
     """
 
@@ -95,15 +115,23 @@ class _Watched:
     watches: dict[int, SocketWatch] = field(default_factory=dict)
     idle: dict[weakref.ref[ConnectionPoolEntry], int] = field(default_factory=dict)
     ticks: int = 0
-    running: threading.Lock = field(default_factory=threading.Lock)
+    counting: threading.Lock = field(default_factory=_new_native_lock)
+    tidying: threading.Lock = field(default_factory=_new_native_lock)
     closing: threading.RLock = field(default_factory=threading.RLock)
 
 
 class Watchdog:
     """The enforcer of a deadline of `seconds` on each round trip of one engine. Its thread runs while a connection is open."""
 
-    def __init__(self, seconds: float, on_second: Callable[[], None] | None = None) -> None:
+    def __init__(
+        self,
+        seconds: float,
+        on_second: Callable[[], None] | None = None,
+        call_driver: Caller = call_in_place,
+    ) -> None:
+        """Create the watchdog. The engine makes each call of its driver that can wait through `call_driver`."""
         self.seconds = seconds
+        self.call_driver = call_driver
         self._own = ProcessLocal(partial(_Watched, on_second and weakref.WeakMethod(on_second)))
 
     def install(self, engine: Engine) -> None:
@@ -111,7 +139,7 @@ class Watchdog:
         dialect: Any = engine.dialect
         for name in ("do_execute", "do_execute_no_params", "do_executemany"):
             setattr(dialect, name, self._guard_statement(getattr(dialect, name)))
-        for name in ("do_commit", "do_rollback", "set_isolation_level"):
+        for name in ("do_commit", "do_rollback", "get_isolation_level", "set_isolation_level"):
             setattr(dialect, name, self._guard_call(getattr(dialect, name)))
         event.listen(engine, "connect", self._on_connect, insert=True)
         event.listen(engine, "checkout", self._on_checkout)
@@ -124,15 +152,11 @@ class Watchdog:
         own = self._own.get()
         watch = own.watches[id(connection)] = SocketWatch(descriptor, self.seconds)
         weakref.finalize(connection, _forget, own, id(connection)).atexit = False
-        if own.running.acquire(blocking=False):
-            try:
-                ClientThread(partial(_run, own), "holdfast: deadlines").start()
-            except RuntimeError as error:  # as when the interpreter is ending
-                own.running.release()
-                log.warning(
-                    "a database connection has no deadline, because no thread can be started: %s",
-                    error,
-                )
+        if are_threads_greenlets():
+            _ensure_ticking(own, own.counting, [_count_tick], _start_native_thread)
+            _ensure_ticking(own, own.tidying, [_tidy_up], _start_thread)
+        else:
+            _ensure_ticking(own, own.counting, [_count_tick, _tidy_up], _start_thread)
         return watch
 
     def forget(self, connection: object) -> None:
@@ -158,21 +182,21 @@ class Watchdog:
                 else cursor.connection
             )
             if (watch := self._own.get().watches.get(id(driver))) is None:
-                return execute(cursor, *arguments, **named)
+                return self.call_driver(execute, cursor, *arguments, **named)
             if has_context:
                 watch.seconds = context.execution_options.get(DEADLINE_OPTION, self.seconds)
             try:
                 with watch:
-                    return execute(cursor, *arguments, **named)
+                    return self.call_driver(execute, cursor, *arguments, **named)
             finally:
                 watch.seconds = self.seconds
 
         return guarded
 
-    def _guard_call(self, call: Callable[..., None]) -> Callable[..., None]:
-        def guarded(connection: Any, *arguments: Any) -> None:
+    def _guard_call(self, call: Callable[..., object]) -> Callable[..., object]:
+        def guarded(connection: Any, *arguments: Any) -> object:
             with self.get_watch(getattr(connection, "dbapi_connection", connection)):
-                call(connection, *arguments)
+                return self.call_driver(call, connection, *arguments)
 
         return guarded
 
@@ -209,20 +233,50 @@ def _forget(own: _Watched, connection_id: int) -> None:
         watch.close()
 
 
-def _run(own: _Watched) -> None:
-    while True:
-        time.sleep(TICK_SECONDS)  # waiting on a lock is unsafe at a fork (`work_queue.py`)
-        own.ticks += 1
-        _count_tick(own)
-        if not own.watches:
-            own.running.release()
-            if not own.watches or not own.running.acquire(blocking=False):
-                return
+def _ensure_ticking(
+    own: _Watched,
+    running: threading.Lock,
+    steps: list[Callable[[_Watched], None]],
+    start: Callable[[_Ticking], None],
+) -> None:
+    """Run `steps` at each tick while a connection is open, unless the thread that holds `running` already does."""
+
+    def tick(sleep: Callable[[float], None]) -> None:
+        while True:
+            sleep(TICK_SECONDS)  # waiting on a lock is unsafe at a fork (`work_queue.py`)
+            for step in steps:
+                step(own)
+            if not own.watches:
+                running.release()
+                if not own.watches or not running.acquire(blocking=False):
+                    return
+
+    if not running.acquire(blocking=False):
+        return
+    try:
+        start(tick)
+    except RuntimeError as error:  # as when the interpreter is ending
+        running.release()
+        log.warning(
+            "a database connection has no deadline, because no thread can be started: %s", error
+        )
+
+
+def _start_thread(tick: _Ticking) -> None:
+    ClientThread(partial(tick, time.sleep), "holdfast: deadlines").start()
+
+
+def _start_native_thread(tick: _Ticking) -> None:
+    get_unpatched("_thread", "start_new_thread")(tick, (get_unpatched("time", "sleep"),))
 
 
 def _count_tick(own: _Watched) -> None:
     for watch in own.watches.copy().values():
         watch.count_tick()
+
+
+def _tidy_up(own: _Watched) -> None:
+    own.ticks += 1
     if own.ticks % round(1 / TICK_SECONDS) == 0 and (method := own.on_second and own.on_second()):
         method()
     oldest = own.ticks - IDLE_SECONDS / TICK_SECONDS

@@ -24,13 +24,14 @@ from holdfast.errors import Unsuitable
 from holdfast.fencing.statements import require_sqlite_version
 from holdfast.runtime import forks
 from holdfast.runtime.extras import advise_default_driver, missing_driver_error
+from holdfast.runtime.native_threads import Caller, call_in_place
 from holdfast.runtime.posix import HAS_POSIX, explain_missing_posix
 from holdfast.stores.sql.connections import driver_errors, files, pipeline, sqlite_pool
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from sqlalchemy import URL, Connection, Engine
+    from sqlalchemy import URL, Connection, Dialect, Engine
     from sqlalchemy.engine.interfaces import DBAPIConnection
     from sqlalchemy.pool import ConnectionPoolEntry
 
@@ -93,6 +94,8 @@ def open_postgres(
 
     Locks and fences rely on READ COMMITTED: a read after locking a row sees what the previous lock holder committed.
     """
+    if url.get_driver_name() in LIBPQ:
+        options["use_native_hstore"] = False  # saves a catalog query per connection
     engine = create_engine(
         url,
         connect_args=arguments,
@@ -106,12 +109,28 @@ def open_postgres(
     return engine
 
 
+def connect_to_address(engine: Engine, call_driver: Caller) -> None:
+    """Make a PostgreSQL engine connect to its own URL, through `call_driver` and within its `connect_timeout`."""
+
+    @event.listens_for(engine, "do_connect")
+    def on_connecting(
+        dialect: Dialect, _entry: object, arguments: list[Any], named: dict[str, Any]
+    ) -> Any:
+        connect = partial(dialect.connect, *arguments)
+        if dialect.driver != "psycopg2":
+            return call_driver(connect, **named)
+        from holdfast.stores.sql.connections import wait_callbacks  # lazy: it imports psycopg2
+
+        return call_driver(wait_callbacks.connect_in_time, connect, named)
+
+
 def open_sqlite(
     url: URL,
     *,
     lock_ms: int,
     refuse: Callable[[str], Exception],
     on_replaced: Callable[[], object] | None,
+    call_driver: Caller = call_in_place,
     **options: Any,
 ) -> Engine:
     """Create a SQLite engine that commits durably and detects a removed or replaced file.
@@ -136,7 +155,7 @@ def open_sqlite(
     )
     require_sqlite_version(engine.dialect.loaded_dbapi)
     sqlite_pool.track_connections(engine, file)
-    event.listen(engine, "connect", partial(_set_sqlite_pragmas, lock_ms))
+    event.listen(engine, "connect", partial(call_driver, _set_sqlite_pragmas, lock_ms))
     event.listen(engine, "begin", _begin_sqlite_transaction)
     if file is not None:
         _install_sqlite_file_checks(engine, file, refuse, on_replaced)

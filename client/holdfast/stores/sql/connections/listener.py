@@ -62,7 +62,7 @@ class NotificationListener(Listener):
         if self._given is not None:
             with suppress_root_spans():
                 arguments = arguments | await asyncio.to_thread(
-                    read_connection_parameters, self._given
+                    self._watchdog.call_driver, read_connection_parameters, self._given
                 )
         connection = await psycopg.AsyncConnection.connect(**arguments, autocommit=True)
         # psycopg itself reads the notifications that arrive during a query.

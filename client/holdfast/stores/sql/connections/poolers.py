@@ -7,6 +7,7 @@ prepare statements. A timeout is only ever shortened, and `synchronous_commit` i
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import event
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection, Engine
     from sqlalchemy.pool import ConnectionPoolEntry
+
+    from holdfast.runtime.native_threads import Caller
 
 _POOLED: Final = "holdfast_pooled"
 """The key in `Connection.info` of the statement that begins each transaction behind a pooler, or of None."""
@@ -46,7 +49,7 @@ def build_synchronous_commit(*, is_local: bool) -> str:
 
 
 def apply_connection_settings(
-    engine: Engine, timeouts: Mapping[str, int], switched_off: Iterable[str]
+    engine: Engine, timeouts: Mapping[str, int], switched_off: Iterable[str], call_driver: Caller
 ) -> None:
     """Limit `timeouts` to their seconds and turn the other settings off, per connection or per transaction behind a pooler."""
     values = ", ".join(f"('{name}', '{seconds}s')" for name, seconds in timeouts.items())
@@ -59,7 +62,6 @@ def apply_connection_settings(
             f" + length({' || '.join([*texts, build_synchronous_commit(is_local=is_local)])})"
         )
 
-    @event.listens_for(engine, "connect")
     def on_connect(connection: Any, entry: ConnectionPoolEntry) -> None:
         reported_pid = connection.info.backend_pid
         cursor = connection.cursor()
@@ -75,6 +77,7 @@ def apply_connection_settings(
         if not is_direct and hasattr(connection, "prepare_threshold"):
             connection.prepare_threshold = None
 
+    event.listen(engine, "connect", partial(call_driver, on_connect))
     event.listen(engine, "begin", begin_transaction)
 
 

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast.runtime.native_threads import call_on_native_thread
 from holdfast.stores.sql.connections.prebuilt import bind_values, find_row_maker, wrap_error
 from holdfast.stores.sql.dialects.base import LOCK_SECONDS
 
 if TYPE_CHECKING:
     import sqlite3
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from sqlalchemy import Connection, Executable
     from sqlalchemy.exc import DBAPIError
@@ -37,18 +38,21 @@ class SqlitePipeline:
         self.is_idle = False
         for tries_left in range(LOCK_SECONDS * 1000 // BUSY_MS, -1, -1):
             try:
-                rows = self._cursor.execute(compiled.text, ordered).fetchall()
+                rows = call_on_native_thread(self._fetch_rows, compiled.text, ordered)
                 break
             except self._cursor.connection.Error as cause:
                 if not tries_left or "database is locked" not in str(cause):
                     raise wrap_error(connection, cause, is_disconnect=False) from cause
         return rows and list(map(find_row_maker(self._cursor.description), rows))
 
+    def _fetch_rows(self, statement: str, values: Sequence[Any]) -> list[Any]:
+        return self._cursor.execute(statement, values).fetchall()
+
     def run(self, connection: Connection, *, commits: bool = False) -> DBAPIError | None:
         """Commit if `commits`, and return the error if that fails."""
         if commits:
             try:
-                self._cursor.execute("COMMIT")
+                call_on_native_thread(self._cursor.execute, "COMMIT")
             except self._cursor.connection.Error as cause:
                 return wrap_error(connection, cause, is_disconnect=False)
             self.is_idle = True

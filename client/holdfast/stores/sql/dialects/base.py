@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
 
 import sqlalchemy as sa
 
+from holdfast.runtime.native_threads import Caller, call_on_native_thread
 from holdfast.stores.sql.connections.pipeline import Rows, send
 from holdfast.stores.sql.rows import statements
 from holdfast.stores.sql.schema import migration
@@ -43,6 +44,8 @@ class Dialect(ABC):
 
     threads: ClassVar[int] = 8
     """The worker threads of a client, besides those for renewals and the sweep."""
+    call_driver: ClassVar[Caller] = staticmethod(call_on_native_thread)
+    """How to make a call of the driver that can wait. A driver in C must not stop the client's greenlets under gevent."""
     rows_per_batch: ClassVar[int] = 2_000
     """The most rows that one statement of the sweep removes."""
     read_options: ClassVar[Mapping[str, Any]] = {}

@@ -87,20 +87,20 @@ class PostgresDialect(Dialect):
 
     def open_engine(self, address: StoreAddress, watchdog: Watchdog, **pool_options: Any) -> Engine:
         url = sa.make_url(address.url)
-        if url.get_driver_name() == "psycopg":
-            pool_options["use_native_hstore"] = False  # saves a catalog query per connection
         try:
             engine = engines.open_postgres(url, _build_arguments(url), watchdog, **pool_options)
         except ArgumentError as error:
             raise ValueError(f"{address.shown} is not a valid address: {error}") from error
-        poolers.apply_connection_settings(engine, TIMEOUTS, SWITCHED_OFF)
+        poolers.apply_connection_settings(engine, TIMEOUTS, SWITCHED_OFF, watchdog.call_driver)
         if engine.driver == "psycopg":
             from holdfast.stores.sql.connections import libpq_pipeline
 
             if libpq_pipeline.is_supported():
                 pipeline.enable_pipelines(engine, watchdog, libpq_pipeline.LibpqPipeline)
-        if address.engine is not None:
-            borrowing.connect_like(engine, address.engine)
+        if address.engine is None:
+            engines.connect_to_address(engine, watchdog.call_driver)
+        else:
+            borrowing.connect_like(engine, address.engine, watchdog.call_driver)
         return engine
 
     def prepare_listener(self, address: StoreAddress, engine: Engine) -> ListenerFactory | None:

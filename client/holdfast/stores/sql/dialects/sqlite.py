@@ -75,11 +75,12 @@ class SqliteDialect(Dialect):
             on_replaced=lambda: log.warning(
                 "%s was removed or replaced; locks that were held in it may be lost", address.shown
             ),
+            call_driver=watchdog.call_driver,
             **pool_options,
         )
         pipeline.enable_pipelines(engine, watchdog, SqlitePipeline)
         if address.engine is not None:
-            borrowing.connect_like(engine, address.engine)
+            borrowing.connect_like(engine, address.engine, watchdog.call_driver)
         return engine
 
     set_aside = staticmethod(sqlite_pool.pause_use)
