@@ -1,12 +1,16 @@
 """Counts what a process keeps, and finds what grows with the number of calls."""
 
 import asyncio
+import functools
 import gc
 import os
+import sys
 import threading
 from collections import Counter
 
 import holdfast
+
+CACHED_FUNCTION = type(functools.cache(print))
 
 
 def count_resources():
@@ -21,6 +25,7 @@ def count_resources():
 
 def count_objects():
     """Collect the garbage, and count the other objects by type. Leave out bounded caches and what they refer to directly."""
+    clear_bounded_function_caches()
     gc.collect()
     objects = gc.get_objects()
     cached = [each for each in objects if is_in_bounded_cache(each)]
@@ -29,6 +34,15 @@ def count_objects():
     return Counter(
         name for name in names if not name.startswith("hamt")
     )  # the parts of a `Context`
+
+
+def clear_bounded_function_caches():
+    """Empty each `lru_cache` of the client that has a `maxsize`, such as that of the SQL which every new event loop compiles."""
+    modules = [each for name, each in sys.modules.copy().items() if name.startswith("holdfast.")]
+    for module in modules:
+        for value in vars(module).values():
+            if type(value) is CACHED_FUNCTION and value.cache_info().maxsize is not None:
+                value.cache_clear()
 
 
 def is_in_bounded_cache(instance):

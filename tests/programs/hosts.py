@@ -147,7 +147,7 @@ class Host:
 HOSTS = {
     "one_loop": Host(OneLoop),
     "asyncio_run": Host(AsyncioRun),
-    "closed_loop": Host(ClosedLoop, allowed=("ResourceWarning: unclosed",)),
+    "closed_loop": Host(ClosedLoop, allowed=("ResourceWarning: [Uu]nclosed",)),
     "async_to_sync": Host(AsyncToSync),
     "thread_pool": Host(ThreadPool),
     "gevent": Host(Greenlet, python_options=("-m", "gevent.monkey", "--module")),
