@@ -4,24 +4,30 @@ from __future__ import annotations
 
 import os
 import pickle
+import ssl
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from types import SimpleNamespace
 
+import pymysql
 import pytest
+import trustme
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection
 from django.test import override_settings
 from sqlalchemy import create_engine, make_url, text
 
 import holdfast
-from holdfast.contrib._django_client import build_address
+from holdfast.contrib._django_address import build_address
 from holdfast.contrib.django import get_client
 from holdfast.stores.address import parse_store_address
+from holdfast.stores.sql.connections.mysql_options import ConnectionFactory
 from holdfast.testing import check_handler
 from kit.payments import PAID, Shop
 
+CA = "ca.pem"
 EMPTY = dict.fromkeys(("NAME", "USER", "PASSWORD", "HOST", "PORT"), "") | {"OPTIONS": {}}
 
 
@@ -31,8 +37,9 @@ def hf():
     get_client().close()
 
 
-def address_of(vendor, **database):
-    return build_address(SimpleNamespace(vendor=vendor, settings_dict=EMPTY | database))
+def address_of(vendor, driver=None, **database):
+    given = SimpleNamespace(vendor=vendor, settings_dict=EMPTY | database, Database=driver)
+    return build_address(given)
 
 
 def to_settings(address):
@@ -116,11 +123,46 @@ def test_sqlite_store_is_one_file_beside_the_database_under_any_name(hf, tmp_pat
 
 
 @pytest.mark.parametrize(
+    "folder", ["why?", "a?uri=true", "a%2Fb", "100%", "a#b", "mode=memory", ":memory:", "?%3F #&"]
+)
+@pytest.mark.parametrize("spell", [Path, str, lambda file: f"{file.as_uri()}?cache=private"])
+def test_sqlite_store_is_beside_the_database_in_any_folder(
+    hf, tmp_path, monkeypatch, folder, spell
+):
+    (tmp_path / folder).mkdir()
+    monkeypatch.setitem(connection.settings_dict, "NAME", spell(tmp_path / folder / "shop.db"))
+    with hf.lock("a"):
+        assert [each.name for each in tmp_path.iterdir()] == [folder]
+        assert (tmp_path / folder / "shop.db.holdfast").is_file()
+
+
+def test_sqlite_store_follows_the_database_in_the_options(tmp_path):
+    address = address_of(
+        "sqlite", NAME=tmp_path / "unused", OPTIONS={"database": tmp_path / "shop"}
+    )
+    assert address == f"sqlite:///{tmp_path}/shop.holdfast"
+
+
+def test_file_of_a_misread_path_keeps_its_records_with_one_warning(
+    hf, tmp_path, monkeypatch, caplog
+):
+    (tmp_path / "why?").mkdir()
+    with holdfast.connect_sync(f"sqlite:///{tmp_path}/why") as earlier:
+        earlier.once("orders/1")(lambda: "first")()
+    monkeypatch.setitem(connection.settings_dict, "NAME", tmp_path / "why?" / "shop.db")
+    assert [hf.once("orders/1")(lambda: "second")() for _ in range(2)] == ["first", "first"]
+    assert caplog.text.count(f"using {tmp_path}/why instead of") == 1
+    assert not list((tmp_path / "why?").iterdir())
+
+
+@pytest.mark.parametrize(
     ("vendor", "name"),
     [
         ("sqlite", "file:memorydb_default?mode=memory&cache=shared"),
         ("oracle", "xe"),
+        ("sqlite", "file::memory:"),
         ("postgresql", None),
+        ("mysql", ""),
     ],
 )
 def test_database_that_cannot_be_a_store_is_refused(vendor, name):
@@ -141,9 +183,27 @@ def test_database_that_cannot_be_a_store_is_refused(vendor, name):
         ("postgresql", {"OPTIONS": {"sslmode": "verify-full", "pool": True}}, {"sslmode": "verify-full", "pool": None}),
         ("postgresql", {"NAME": "a%20b?c@d", "HOST": "h"}, {"dbname": "a%20b?c@d", "host": "h"}),
         ("postgresql", {"PORT": 1, "OPTIONS": {"port": 2, "user": "u"}}, {"port": 1, "user": "u"}),
+        ("postgresql", {"PORT": 1, "OPTIONS": {"host": "a,b"}}, {"host": "a,b", "port": "1,1"}),
+        ("postgresql", {"HOST": "a,::1", "OPTIONS": {"port": "1,2"}}, {"host": "a,::1", "port": "1,2"}),
+        ("postgresql", {"HOST": "a,", "PORT": "1,"}, {"host": "a,", "port": "1,"}),
+        ("postgresql", {"PORT": "1,2", "OPTIONS": {"hostaddr": "::1,::2"}}, {"hostaddr": "::1,::2", "port": "1,2"}),
+        ("postgresql", {"HOST": "fe80::1%12"}, {"host": "fe80::1%12", "port": None}),
+        ("postgresql", {"HOST": "@abstract"}, {"host": "@abstract"}),
+        ("postgresql", {"HOST": Path("/run/a b")}, {"host": "/run/a b"}),
+        ("postgresql", {"NAME": "a/b#c "}, {"dbname": "a/b#c "}),
+        ("postgresql", {"NAME": None, "HOST": "h"}, {"dbname": "postgres"}),
+        ("postgresql", {"NAME": None, "OPTIONS": {"dbname": "d"}}, {"dbname": "d"}),
+        ("postgresql", {"OPTIONS": {"dbname": "d", "passfile": Path("/a&b")}}, {"dbname": "d", "passfile": "/a&b"}),
+        ("postgresql", {"OPTIONS": {"MAX_CONNS": 4, "use_iam_auth": True}}, {"MAX_CONNS": None, "use_iam_auth": None}),
+        ("postgresql", {"OPTIONS": {"assume_role": "a b", "options": None}}, {"options": r"-c role=a\ b"}),
+        ("mysql", {"PORT": "1", "OPTIONS": {"port": 2, "host": "::1"}}, {"port": 2, "host": "::1"}),
+        ("mysql", {"NAME": "", "OPTIONS": {"db": "d", "passwd": "p@"}}, {"database": "d", "password": "p@"}),
+        ("mysql", {"OPTIONS": {"database": "other"}}, {"database": "shop"}),  # where the store has always been
+        ("mysql", {"HOST": "/missing", "OPTIONS": {"unix_socket": "/s"}}, {"unix_socket": "/s"}),
+        ("mysql", {"OPTIONS": {"ssl": {"unknown": 1}}}, {"sslmode": "require"}),
         ("mysql", {"NAME": "a%20b?c@d", "HOST": "h"}, {"database": "a%20b?c@d", "host": "h"}),
         ("mysql", {"HOST": "/run/my.sock"}, {"unix_socket": "/run/my.sock", "host": None}),
-        ("mysql", {"OPTIONS": {"ssl": {"ca": "/ca"}, "ssl_mode": "VERIFY_CA"}}, {"ssl": {"ca": "/ca"}, "sslmode": "verify-ca"}),
+        ("mysql", {"OPTIONS": {"ssl": {"ca": "/ca"}, "ssl_mode": "VERIFY_CA"}}, {"sslmode": "verify-ca"}),
     ],
 )  # fmt: skip
 def test_settings_of_the_database_reach_the_driver(vendor, database, expected):
@@ -152,15 +212,64 @@ def test_settings_of_the_database_reach_the_driver(vendor, database, expected):
     assert {name: arguments.get(name) for name in expected} == expected
 
 
-def test_store_is_in_the_mariadb_database(mariadb_url):
-    options = {"isolation_level": "repeatable read", "init_command": "SET sql_mode=''"}
-    address = address_of("mysql", **to_settings(mariadb_url), OPTIONS=options)
-    with (
-        holdfast.connect_sync(address) as hf,
-        holdfast.connect_sync(mariadb_url) as other,
-        hf.lock("a"),
-    ):
-        assert other.is_locked("a")
+@pytest.mark.parametrize(
+    ("driver", "options", "expected"),
+    [
+        (None, {"ssl": {"ca": CA}}, (True, False)),
+        (None, {"ssl": {"ca": CA}, "ssl_mode": "VERIFY_IDENTITY"}, (True, True)),
+        (None, {"ssl_mode": "REQUIRED"}, (False, False)),
+        (pymysql, {"ssl": {"ca": CA}}, (True, True)),
+        (pymysql, {"ssl": {"ca": CA}, "ssl_mode": "REQUIRED"}, (True, False)),
+        (pymysql, {"ssl": {"ca": CA, "check_hostname": False, "verify_mode": "none"}}, (False, False)),
+        (pymysql, {"ssl_ca": CA, "ssl_verify_cert": True}, (True, False)),
+        (pymysql, {"ssl_ca": CA, "ssl_verify_identity": True}, (True, True)),
+    ],
+)  # fmt: skip
+def test_mysql_server_name_is_checked_if_djangos_driver_checks_it(
+    driver, options, expected, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    trustme.CA().cert_pem.write_to_path(CA)
+    url = make_url(
+        parse_store_address(address_of("mysql", driver, NAME="shop", OPTIONS=options)).url
+    )
+    context = ConnectionFactory(url).create({"defer_connect": True}).ctx
+    assert (context.verify_mode == ssl.CERT_REQUIRED, context.check_hostname) == expected
+
+
+@pytest.mark.parametrize(("host", "socket"), [("", "/run/my.sock"), ("db", None)])
+def test_option_file_that_pymysql_cannot_parse_is_read_like_mysql_does(tmp_path, host, socket):
+    (tmp_path / "conf.d").mkdir()
+    (tmp_path / "conf.d" / "a.cnf").write_text("[client]\nsocket = /run/my.sock\nuser = early")
+    (tmp_path / "my.cnf").write_text(
+        f"!includedir {tmp_path}/conf.d\n!include {tmp_path}/missing.cnf\n[mysqld]\nport = 1\n"
+        "[client]\nuser = web # a comment\ncompress\npassword = 'p#\\s@'\n[shop]\ndatabase=shop"
+    )
+    options = {"read_default_file": tmp_path / "my.cnf", "read_default_group": "shop"}
+    url = make_url(address_of("mysql", HOST=host, OPTIONS=options))
+    assert (url.username, url.password, url.port, url.database) == ("web", "p# @", None, "shop")
+    assert (url.query.get("unix_socket"), "read_default_file" in url.query) == (socket, False)
+
+
+def test_tls_context_in_the_mysql_options_is_refused_with_a_remedy():
+    with pytest.raises(ImproperlyConfigured, match="Name its files"):
+        address_of("mysql", NAME="shop", OPTIONS={"ssl": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)})
+
+
+def test_store_is_in_the_mariadb_database_wherever_the_settings_name_it(mariadb_url, tmp_path):
+    url = make_url(mariadb_url)
+    login = url.translate_connect_args(username="user")
+    option_file = tmp_path / "my?.cnf"
+    option_file.write_text("\n".join(["[client]", *(f"{k} = {v}" for k, v in login.items())]))
+    for_django = {"isolation_level": "repeatable read", "init_command": "SET sql_mode=''"}
+    with holdfast.connect_sync(mariadb_url) as other:
+        for database in (
+            to_settings(url) | {"OPTIONS": for_django},
+            {"OPTIONS": login},
+            {"OPTIONS": {"read_default_file": option_file}},
+        ):
+            with holdfast.connect_sync(address_of("mysql", **database)) as hf, hf.lock("a"):
+                assert other.is_locked("a")
 
 
 TESTS = """

@@ -1,4 +1,4 @@
-"""The client of a Django project, and the address of its store.
+"""The client of a Django project.
 
 Invariant: the store is chosen for each call, not when the client is made. Django changes its databases after it has imported a
 project's modules:
@@ -10,29 +10,19 @@ project's modules:
 
 from __future__ import annotations
 
-import itertools
-import os
-import re
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import quote, unquote, urlencode, urlsplit
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from holdfast.blocking.client import Client, connect_sync
+from holdfast.contrib._django_address import build_address
 from holdfast.settings import Settings
 
 if TYPE_CHECKING:
     from holdfast.blocking.loop_thread import LoopThread
     from holdfast.runtime.contexts import ThreadHolderIdentity
-
-_NOT_FOR_LIBPQ: Final = re.compile(
-    r"assume_role|autocommit|client_encoding|context|\w+_factory|isolation_level|pool|prepare_threshold|server_side_binding"
-)
-"""The `OPTIONS` of PostgreSQL that concern only Django's own connections."""
-_FOR_MYSQL: Final = re.compile(r"ssl.*|read_default_\w+|unix_socket|host|port|user|password")
-"""The `OPTIONS` of MySQL that say how to reach the server."""
 
 
 class ProjectClient(Client):
@@ -94,50 +84,3 @@ def read_store_settings() -> tuple[Any, dict[str, Any]]:
     address = getattr(settings, "HOLDFAST_ADDRESS", None)
     options = dict(getattr(settings, "HOLDFAST_OPTIONS", {}))
     return address or build_address(connections[DEFAULT_DB_ALIAS]), options
-
-
-def build_address(connection: Any) -> str:
-    """Return the address of the store in, or for SQLite beside, the database that a Django connection names."""
-    database, vendor = connection.settings_dict, connection.vendor
-    name, given = str(database["NAME"] or ""), database["OPTIONS"]
-    if vendor == "sqlite" and name and not re.search(":memory:|mode=memory", name):
-        path = unquote(urlsplit(name).path) if name.startswith("file:") else name
-        return f"sqlite:///{os.path.realpath(path)}.holdfast"
-    if vendor == "postgresql" and (name or "service" in given):
-        options = {key: value for key, value in given.items() if not _NOT_FOR_LIBPQ.fullmatch(key)}
-        for key in ("user", "password", "host", "port"):
-            if database[key.upper()]:  # on PostgreSQL, Django prefers these to its options
-                options.pop(key, None)
-        if role := given.get("assume_role"):
-            escaped = re.sub(r"([\\\s])", r"\\\1", role)
-            options["options"] = f"{given.get('options', '')} -c role={escaped}".lstrip()
-        return _build_url(vendor, database, options)
-    if vendor == "mysql" and name:
-        options = {key: value for key, value in given.items() if _FOR_MYSQL.fullmatch(key)}
-        if isinstance(given.get("ssl"), dict):
-            options |= {f"ssl_{key}": value for key, value in options.pop("ssl").items()}
-        if (database["HOST"] or "").startswith("/"):
-            options["unix_socket"], database = database["HOST"], database | {"HOST": ""}
-        return _build_url(vendor, database, options)
-    raise ImproperlyConfigured(
-        f"Holdfast cannot keep its locks in the default database ({vendor}, NAME={name!r}): it needs the NAME of a SQLite file, "
-        'or of a database in PostgreSQL or MySQL. Otherwise set HOLDFAST_ADDRESS, in a test to "memory://name-of-the-test"'
-    )
-
-
-def _build_url(scheme: str, database: dict[str, Any], options: dict[str, Any]) -> str:
-    user, password, hosts, ports, name = (
-        str(database[each] or "") for each in ("USER", "PASSWORD", "HOST", "PORT", "NAME")
-    )
-    login = f"{quote(user, safe='')}:{quote(password, safe='')}".removesuffix(":")
-    if re.search("[%?@]", name):  # only some versions of SQLAlchemy decode a URL's path
-        name, options = (
-            quote(name),
-            {"dbname" if scheme == "postgresql" else "database": name} | options,
-        )
-    places = []
-    for host, port in zip(hosts.split(","), itertools.cycle(ports.split(","))):
-        is_ipv6 = ":" in host and not host.startswith("/")
-        places.append((f"[{host}]" if is_ipv6 else quote(host, safe="")) + (port and f":{port}"))
-    query = urlencode({key: value for key, value in options.items() if value is not None})
-    return f"{scheme}://{login and f'{login}@'}{','.join(places)}/{name}?{query}".removesuffix("?")

@@ -28,6 +28,7 @@ from holdfast.contrib._statement_watch import (
     is_aborted,
     reports_status,
 )
+from holdfast.stores.sqlite_paths import find_sqlite_file
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -69,7 +70,9 @@ class DjangoTransaction:
     @property
     def sqlite_file(self) -> str | None:
         """The path of the database file, or None if the database is not SQLite."""
-        return str(self.owner.settings_dict["NAME"]) if self.owner.vendor == "sqlite" else None
+        if self.owner.vendor != "sqlite":
+            return None
+        return find_sqlite_file(str(self.owner.settings_dict["NAME"]))
 
     def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
         """Tell `observer` when the transaction ends. Return a function that polls for the end, as Django may skip callbacks."""

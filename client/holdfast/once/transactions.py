@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from holdfast.runtime.functions import function_name, signature_of
 from holdfast.runtime.logs import log
+from holdfast.stores.sqlite_paths import read_sqlite_path
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -247,5 +248,4 @@ def _is_in_transaction(value: Any) -> bool:
 def _is_store_file(name: str | None, settings: Settings) -> bool:
     if not name or settings.store is None or not settings.store.url.startswith("sqlite"):
         return False
-    own = settings.store.url.partition(":///")[2].partition("?")[0]
-    return os.path.realpath(own) == os.path.realpath(name)
+    return os.path.realpath(read_sqlite_path(settings.store.url)) == os.path.realpath(name)

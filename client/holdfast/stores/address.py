@@ -2,6 +2,7 @@
 
 Invariants:
 * Nothing is loaded or opened before it is needed. Reading an address imports neither SQLAlchemy nor redis, and does no I/O.
+  The exception is a SQLite path that must be escaped (`sqlite_paths.py`).
 * The meaning of an address is fixed when the client is made. A relative path becomes absolute then, because a daemon changes its
   folder afterwards.
 * A password in an address is never shown.
@@ -31,6 +32,12 @@ from holdfast.runtime.extras import (
 )
 from holdfast.runtime.posix import HAS_POSIX, explain_missing_posix
 from holdfast.stores import capabilities
+from holdfast.stores.sqlite_paths import (
+    IN_MEMORY,
+    build_sqlite_address,
+    choose_sqlite_file,
+    make_sqlite_address_absolute,
+)
 from holdfast.stores.store_address import (
     SqlEngine,
     SqlUrl,
@@ -147,7 +154,7 @@ def parse_store_address(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> 
         return StoreAddress(url, shown, memory, fence_floor)
     if kind == "sqlite":
         _require_package("sqlalchemy", "sql", shown)
-        if not url.partition(":///")[2].partition("?")[0] or re.search(":memory:|mode=memory", url):
+        if not url.partition(":///")[2].partition("?")[0] or IN_MEMORY.search(url):
             raise ValueError(
                 "sqlite:// needs a file, such as sqlite:///locks.db; for locks in memory use memory://"
             )
@@ -204,12 +211,11 @@ def unpack_sqlalchemy_object(given: SqlUrl | SqlEngine) -> tuple[str, Any]:
         ValueError: Holdfast cannot open its own connections with the engine's settings.
     """
     engine: Any = None if isinstance(given, SqlUrl) else getattr(given, "sync_engine", given)
-    url = (given if isinstance(given, SqlUrl) else given.url).render_as_string(hide_password=False)
+    url = _render_url(given if isinstance(given, SqlUrl) else given.url)
     kind, _, driver = _scheme(url).partition("+")
     rest = _strip_scheme(url)
     if kind == "sqlite":
-        rest = rest.replace("%3A", ":")  # of `:memory:` and `file:`
-        if engine is not None and (rest in ("", "/") or re.search(":memory:|mode=memory", rest)):
+        if engine is not None and (rest in ("", "/") or IN_MEMORY.search(rest)):
             raise ValueError(
                 "this engine's URL names no SQLite file, and Holdfast's own connections cannot reach a database in its "
                 "memory; give the engine a file, or pass an address as text"
@@ -233,6 +239,23 @@ def unpack_sqlalchemy_object(given: SqlUrl | SqlEngine) -> tuple[str, Any]:
         driver = ""
     scheme = kind if driver in ("", *ASYNCIO_DRIVERS) else f"{kind}+{driver}"
     return f"{scheme}://{rest}", engine
+
+
+def _render_url(url: SqlUrl) -> str:
+    """Return a SQLAlchemy URL as text, with its password."""
+    text = url.render_as_string(hide_password=False)
+    if not _scheme(text).startswith("sqlite"):
+        return text
+    address = text.replace(
+        "%3A", ":"
+    )  # SQLAlchemy 2.1 escapes the colons of `:memory:` and `file:`
+    path = getattr(url, "database", None) or ""
+    scheme, is_unescaped, query = text.partition(f":///{path}")  # as SQLAlchemy 2.0 writes a path
+    is_misread = is_unescaped and re.search(r"\?|%3A", path) and not path.startswith("file:")
+    if not is_misread:
+        return address
+    path = choose_sqlite_file(str(Path(path).absolute()), former_address=address)
+    return build_sqlite_address(path, scheme=scheme, query=query.removeprefix("?"))
 
 
 def split_postgres_url(url: str) -> tuple[str, str | None]:
@@ -261,7 +284,9 @@ def check_mysql_url(url: str, engine: object) -> str:
         raise ValueError(
             f"{mask_passwords(url)} names several hosts; give one name that always leads to the primary"
         )
-    if engine is None and (found is None or not found["after"].partition("?")[0].strip("/")):
+    has_name = found is not None and found["after"].partition("?")[0].strip("/")
+    has_option_file = re.search("[?&]read_default_(file|group)=", url)
+    if not (has_name or has_option_file or engine is not None):
         raise ValueError(
             f"{mask_passwords(url)} names no database; write {scheme}://user:password@host/database"
         )
@@ -318,15 +343,7 @@ def normalize_sql_url(url: str) -> str:
         )
     if scheme == "postgresql":  # SQLAlchemy's default driver varies
         url = f"postgresql+{choose_postgres_driver()}://{_strip_scheme(url)}"
-    if kind != "sqlite":
-        return _escape_password(url)
-    before, slashes, path = url.partition(":///")
-    path, question, query = path.partition("?")
-    is_uri = path.startswith("file:") and "uri=true" in query.lower()
-    prefix, name = ("file:", path[len("file:") :]) if is_uri else ("", path)
-    if name and not name.startswith(("/", ":memory:")):
-        name = str(Path.cwd() / name)
-    return before + slashes + prefix + name + question + query
+    return make_sqlite_address_absolute(url) if kind == "sqlite" else _escape_password(url)
 
 
 def _advise_plain_address(url: str) -> str:

@@ -1,0 +1,219 @@
+"""Builds the address of a store from the settings of a Django database, as Django's own backends read them.
+
+Invariant: settings that led to a store in an earlier release lead to the same store, because another would lack its records.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import ssl
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import quote, urlencode
+
+from django.core.exceptions import ImproperlyConfigured
+
+from holdfast.contrib._mysql_option_files import read_if_pymysql_cannot
+from holdfast.stores.sqlite_paths import build_sqlite_address, choose_sqlite_file, find_sqlite_file
+
+_FOR_POSTGRESQL: Final = re.compile(
+    r"host|hostaddr|port|dbname|database|user|password|passfile|service|servicefile|conninfo|dsn|options|replication"
+    r"|(?:fallback_)?application_name|connect_timeout|tcp_user_timeout|target_session_attrs|load_balance_hosts"
+    r"|channel_binding|\w+_protocol_version|(?:ssl|gss|krb|keepalives|oauth_|scram_)\w*|require(?:_auth|peer|ssl)"
+    r"|schema|direct|fence_floor"
+)
+"""The `OPTIONS` that libpq or a Holdfast address knows. The others belong to Django, or to a backend that wraps Django's."""
+_FOR_MYSQL: Final = re.compile(
+    r"host|port|user|password|unix_socket|bind_address|read_default_(?:file|group)"
+    r"|ssl|ssl[_-]?(?:mode|ca|cert)|ssl[_-](?:capath|key|key_password|cipher|disabled|check_hostname|verify_cert|verify_identity)"
+)
+"""The `OPTIONS` of MySQL that say how to reach the server."""
+_MYSQL_TLS_NAMES: Final = {
+    "ca": "ssl_ca",
+    "capath": "ssl_capath",
+    "cert": "ssl_cert",
+    "key": "ssl_key",
+    "password": "ssl_key_password",
+    "key_password": "ssl_key_password",
+    "cipher": "ssl_cipher",
+    "mode": "ssl_mode",
+    "disabled": "ssl_disabled",
+    "check_hostname": "ssl_check_hostname",
+    "verify_cert": "ssl_verify_cert",
+    "verify_identity": "ssl_verify_identity",
+}
+"""The option of an address for each key of `OPTIONS["ssl"]`. The drivers ignore keys that they do not know."""
+_LOGIN: Final = ("user", "password", "host", "port")
+_PLAIN_NAME: Final = re.compile(r"[\w.$-]*")
+
+
+def build_address(connection: Any) -> str:
+    """Return the address of the store in, or for SQLite beside, the database that a Django connection names.
+
+    Raises:
+        ImproperlyConfigured: The database cannot have a store.
+    """
+    database, vendor = connection.settings_dict, connection.vendor
+    address = None
+    if vendor == "sqlite":
+        address = _build_sqlite_address(database)
+    elif vendor == "postgresql":
+        address = _build_postgresql_address(database)
+    elif vendor == "mysql":
+        address = _build_mysql_address(database, getattr(connection, "Database", None))
+    if address is None:
+        raise ImproperlyConfigured(
+            f"Holdfast cannot keep its locks in the default database ({vendor}, NAME={_to_text(database['NAME'])!r}): it needs the "
+            "NAME of a SQLite file, or of a database in PostgreSQL or MySQL. Otherwise set HOLDFAST_ADDRESS, in a test to "
+            '"memory://name-of-the-test"'
+        )
+    return address
+
+
+def _build_sqlite_address(database: dict[str, Any]) -> str | None:
+    path = _find_store_path(database["OPTIONS"].get("database", database["NAME"]))
+    if path is None:
+        return None
+    if (former := _find_store_path(database["NAME"])) is not None:
+        path = choose_sqlite_file(path, former_address=f"sqlite:///{former}")
+    return build_sqlite_address(path)
+
+
+def _find_store_path(name: object) -> str | None:
+    file = find_sqlite_file(_to_text(name))
+    return None if file is None else f"{os.path.realpath(file)}.holdfast"
+
+
+def _build_postgresql_address(database: dict[str, Any]) -> str | None:
+    given = database["OPTIONS"]
+    options = _select_options(given, _FOR_POSTGRESQL) | _read_login(database)
+    name = options.pop("dbname", None) or database["NAME"]
+    if not (name or "service" in options):
+        # For NAME=None, Django uses the database `postgres`. It also deletes a `service` when it connects, so settings
+        # without a login may have had one, and other processes may still follow it.
+        if name is not None or options.keys().isdisjoint(_LOGIN):
+            return None
+        name = "postgres"
+    if role := given.get("assume_role"):
+        escaped = re.sub(r"([\\\s])", r"\\\1", role)
+        options["options"] = f"{options.get('options', '')} -c role={escaped}".lstrip()
+    hosts = _to_text(options.pop("host", "")).split(",")
+    ports = _to_text(options.pop("port", "")).split(",")
+    if len(hosts) == len(ports) == 1 and _fits_in_url(hosts[0]):
+        options |= {"host": hosts[0], "port": ports[0]}
+        return _build_url("postgresql", _to_text(name), options)
+    # SQLAlchemy wants as many hosts as ports.
+    if len(ports) == 1:
+        ports *= len(hosts)
+    elif len(hosts) == 1:
+        hosts *= len(ports)
+    places = {"host": ",".join(hosts), "port": ",".join(ports) if any(ports) else None}
+    return _build_url("postgresql", _to_text(name), options, in_query=places)
+
+
+def _fits_in_url(host: str) -> bool:
+    """Return whether `host` is a name or an IP address, rather than a socket or an IPv6 address with a zone."""
+    return re.fullmatch(r"[\w.:-]*", host) is not None
+
+
+def _build_mysql_address(database: dict[str, Any], driver: object) -> str | None:
+    given = database["OPTIONS"]
+    login = _read_login(database)
+    if given.get("passwd"):
+        login.setdefault("password", given["passwd"])
+    if _to_text(login.get("host")).startswith("/"):
+        login["unix_socket"] = login.pop("host")
+    options = login | _select_options(given, _FOR_MYSQL)
+    # Django prefers its options to NAME and to a socket in HOST, but earlier releases made their store by those settings.
+    if "unix_socket" in login and Path(login["unix_socket"]).exists():
+        options["unix_socket"] = login["unix_socket"]
+    name = database["NAME"] or given.get("database") or given.get("db")
+    if file := options.get("read_default_file"):
+        in_file = read_if_pymysql_cannot(_to_text(file), options.get("read_default_group"))
+        if in_file is not None:
+            name = name or in_file.get("database")
+            options = _add_file_options(options, in_file)
+    if not (name or "read_default_file" in options or "read_default_group" in options):
+        return None
+    is_pymysql = getattr(driver, "__name__", None) == "pymysql"
+    return _build_url("mysql", _to_text(name), _translate_mysql_tls(options, is_pymysql=is_pymysql))
+
+
+def _add_file_options(options: dict[str, Any], in_file: dict[str, Any]) -> dict[str, Any]:
+    """Return `options` with the content of their option file in place of its name."""
+    defaults = _select_options(in_file, _FOR_MYSQL)
+    if (defaults | options).get("host", "localhost") != "localhost":
+        defaults.pop("unix_socket", None)  # MySQL's library uses it only for localhost
+    return {
+        name: value
+        for name, value in (defaults | options).items()
+        if not name.startswith("read_default_")
+    }
+
+
+def _translate_mysql_tls(given: dict[str, Any], *, is_pymysql: bool) -> dict[str, Any]:
+    """Return the options with `ssl` spelled out, so that the server's name is checked only if Django's driver checks it."""
+    options = dict(given)
+    tls = options.get("ssl")
+    if isinstance(tls, ssl.SSLContext):
+        raise ImproperlyConfigured(
+            'Holdfast cannot use the SSLContext in OPTIONS["ssl"] of the default database. Name its files there instead, '
+            "or set HOLDFAST_ADDRESS"
+        )
+    if isinstance(tls, dict):
+        del options["ssl"]
+        options |= _flatten_mysql_tls(tls)
+        if tls and not any(name.startswith("ssl") for name in options):
+            options["ssl_mode"] = "REQUIRED"
+    # VERIFY_IDENTITY and `ssl_verify_identity` take precedence over `ssl_check_hostname`.
+    checks_name_by_default = is_pymysql and isinstance(tls, dict) and "ssl_mode" not in given
+    has_authority = any(map(options.get, ("ssl_ca", "ssl_capath", "ssl_verify_cert")))
+    if has_authority and not checks_name_by_default:
+        options.setdefault("ssl_check_hostname", False)
+    return options
+
+
+def _flatten_mysql_tls(tls: dict[str, Any]) -> dict[str, Any]:
+    options = {new: tls[old] for old, new in _MYSQL_TLS_NAMES.items() if tls.get(old) is not None}
+    if (mode := tls.get("verify_mode")) is not None:
+        options["ssl_verify_cert"] = str(mode).lower() not in ("none", "0", "false", "no")
+    return options
+
+
+def _read_login(database: dict[str, Any]) -> dict[str, Any]:
+    return {name: database[name.upper()] for name in _LOGIN if database[name.upper()]}
+
+
+def _select_options(given: dict[str, Any], wanted: re.Pattern[str]) -> dict[str, Any]:
+    return {
+        name: value
+        for name, value in given.items()
+        if wanted.fullmatch(name) and value not in (None, "")
+    }
+
+
+def _build_url(
+    scheme: str, name: str, options: dict[str, Any], in_query: dict[str, Any] | None = None
+) -> str:
+    """Return the address of the database `name`. The login in `options` goes before the path, and all else into the query."""
+    user, password, host, port = (_to_text(options.get(each)) for each in _LOGIN)
+    query = {key: value for key, value in options.items() if key not in _LOGIN} | (in_query or {})
+    path = name
+    if not _PLAIN_NAME.fullmatch(name):  # only some versions of SQLAlchemy decode a URL's path
+        path = quote(name, safe="")
+        query["dbname" if scheme == "postgresql" else "database"] = name
+    place = f"[{host}]" if ":" in host else host
+    if port:
+        place += f":{port}"
+    if password:
+        place = f"{quote(user, safe='')}:{quote(password, safe='')}@{place}"
+    elif user:
+        place = f"{quote(user, safe='')}@{place}"
+    encoded = urlencode({key: value for key, value in query.items() if value is not None})
+    return f"{scheme}://{place}/{path}?{encoded}".removesuffix("?")
+
+
+def _to_text(value: object) -> str:
+    """Return a setting as text. It may also be a path, bytes, a number or None."""
+    return os.fsdecode(value) if isinstance(value, bytes | os.PathLike) else str(value or "")
