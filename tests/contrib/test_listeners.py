@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -130,3 +131,31 @@ for given in (session, orm.scoped_session(orm.sessionmaker()), lambda: session, 
         hf.once("o", transaction=given)(lambda db: 1)
 """
     assert list_hooks_after(FRAMEWORKS, old, CLIENT, program) == ["signal", "wrapper"]
+
+
+@pytest.mark.parametrize("place", ["another thread", "the listener"])
+def test_first_declaration_and_call_disturb_no_running_listener_of_sqlalchemy(place):
+    command = [sys.executable, Path(__file__).with_name("late_declarations.py"), place]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)  # noqa: S603 - this Python
+    assert (ended.returncode, ended.stdout) == (0, ""), ended.stderr
+
+
+def test_declaration_inside_djangos_hooks_runs_each_hook_once_and_spares_it(list_hooks_after):
+    program = """
+from django.db import connections
+from django.db.utils import ConnectionHandler
+connections["default"] = ConnectionHandler({"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})["default"]
+connection.vendor, wrappers, seen = "postgresql", connection.execute_wrappers, []
+def on_connection(**_):
+    seen.append("receiver")
+    define_payment()
+def wrapper(execute, *arguments):
+    seen.append("wrapper")
+    define_payment()()
+    return execute(*arguments)
+connection_created.connect(on_connection)
+with connection.execute_wrapper(wrapper), connection.cursor() as cursor:
+    assert cursor.execute("SELECT 1").fetchall() == [(1,)]
+assert seen == ["receiver", "wrapper"] and wrapper not in wrappers
+"""
+    assert list_hooks_after(FRAMEWORKS, CLIENT, program) == ALL_HOOKS

@@ -15,8 +15,14 @@ import inspect
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import event, exc, util
+from sqlalchemy import Dialect, Engine, Pool, exc, util
 
+from holdfast.contrib._sqlalchemy_events import (
+    SharedListeners,
+    ensure_listener,
+    listen_at_one_of,
+    listen_to_object,
+)
 from holdfast.contrib._statement_watch import (
     EARLIER_WRITE,
     SnapshotWatch,
@@ -31,16 +37,18 @@ from holdfast.contrib._statement_watch import (
 from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
-    from sqlalchemy import Connection, Dialect
+    from sqlalchemy import Connection
     from sqlalchemy.engine import ExceptionContext
     from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
+    from holdfast.contrib._sqlalchemy_events import Listener
     from holdfast.contrib._statement_watch import TransactionObserver, Write
 
 
 _INFO_KEY: Final = "holdfast_committing_watches"
 _UNREAD_STATEMENTS_MAX: Final = 32
 _SNAPSHOT_KEY: Final = "holdfast_snapshot_watch"
+_STATEMENT_EVENTS: Final = ("do_execute", "do_executemany", "do_execute_no_params")
 _DATABASES: Final = {"postgresql": "postgresql", "mysql": "mysql", "mariadb": "mysql"}
 
 _await: Final = getattr(util, "await_", None) or util.await_only  # its name before SQLAlchemy 2.1
@@ -50,9 +58,7 @@ _listeners: Final[weakref.WeakKeyDictionary[Connection, weakref.ref[_Listeners]]
 )
 """The listeners of each connection. The values are weak too, or their observers would keep an abandoned connection alive."""
 
-_dialects: Final[weakref.WeakSet[Dialect]] = weakref.WeakSet()
-"""The dialects whose engines already have this module's pool listener. The copies of an engine share its dialect and pool."""
-
+_dialect_listeners: Final = SharedListeners(Dialect)
 
 _statements: Final[weakref.WeakKeyDictionary[Connection, _TransactionWatch]] = (
     weakref.WeakKeyDictionary()
@@ -64,6 +70,7 @@ class _TransactionWatch(StatementWatch):
     """The tracker of one transaction. It reads statements only on demand, because most transactions never meet a Holdfast call."""
 
     def __init__(self, connection: Connection) -> None:
+        _watch_dialect(connection)
         name, transaction = connection.dialect.name, connection.get_transaction()
         sqlite = find_driver_connection(connection) if name == "sqlite" else None
         super().__init__(_DATABASES.get(name, name), sqlite)
@@ -72,7 +79,21 @@ class _TransactionWatch(StatementWatch):
         """The statements and their execution contexts. A statement is added before it runs, and removed if it fails."""
 
 
-def announce_statement(_: object, statement: object, *details: Any) -> None:
+def watch_statements() -> None:
+    """Start watching the statements and the errors of all engines. Call this once."""
+    for name in _STATEMENT_EVENTS:
+        _dialect_listeners.add(name, _announce_statement)
+    _dialect_listeners.add("handle_error", _note_error)
+    if any(map(_dialect_listeners.is_postponed, _STATEMENT_EVENTS)):
+        # An engine that no session uses can take snapshots too.
+        listen_at_one_of(_watch_dialect, (Engine, "begin"), (Engine, "engine_connect"))
+
+
+def _watch_dialect(connection: Connection) -> None:
+    _dialect_listeners.extend_to(connection.dialect)
+
+
+def _announce_statement(_: object, statement: object, *details: Any) -> None:
     """Note a statement that a dialect is about to run."""
     if (context := details[-1]) is None:
         return
@@ -202,14 +223,21 @@ class _Listeners:
     def __init__(self, connection: Connection) -> None:
         self.watches: list[ConnectionWatch] = []
         _listeners[connection] = weakref.ref(self)
-        event.listen(connection, "after_cursor_execute", lambda it, *_: find_watch(it))
-        for suffix in ("", "_twophase"):
-            event.listen(connection, f"begin{suffix}", _note_begin)
-            event.listen(connection, f"commit{suffix}", self._note_commit)
-            event.listen(connection, f"rollback{suffix}", self._note_rollback)
-        if connection.dialect not in _dialects:
-            _dialects.add(connection.dialect)
-            event.listen(connection.engine.pool, "reset", _note_return_to_pool)
+        methods: dict[str, Listener] = {}
+        for suffix in ("_twophase", ""):
+            methods[f"rollback{suffix}"] = self._note_rollback
+            methods[f"commit{suffix}"] = self._note_commit
+            methods[f"begin{suffix}"] = self._note_begin
+        methods["after_cursor_execute"] = self._read_statements
+        listen_to_object(connection, methods, wider=connection.engine)
+        ensure_listener(connection.engine.pool, "reset", _note_return_to_pool, wider=Pool)
+
+    def _read_statements(self, connection: Connection, *_: object) -> None:
+        find_watch(connection)
+
+    def _note_begin(self, connection: Connection, *_: object) -> None:
+        if (driver_connection := find_driver_connection(connection)) is not None:
+            _finish_commit(connection.info.pop(_INFO_KEY, []), driver_connection)
 
     def _note_rollback(self, connection: Connection, *_: object) -> None:
         watches, self.watches = self.watches, []
@@ -252,7 +280,7 @@ def _will_roll_back(connection: Connection) -> bool:
     return False
 
 
-def note_error(context: ExceptionContext) -> None:
+def _note_error(context: ExceptionContext) -> None:
     """Forget a failed statement, and remember the failure if it may have rolled the transaction back."""
     if (connection := context.connection) is None or connection not in _statements:
         return
@@ -266,11 +294,6 @@ def note_error(context: ExceptionContext) -> None:
     is_needed = (listeners and listeners.watches) or not reports_status(driver_connection)
     if is_needed and not has_survived_failure(driver_connection, context.original_exception):
         find_watch(connection).note_failure()
-
-
-def _note_begin(connection: Connection, *_: object) -> None:
-    if (driver_connection := find_driver_connection(connection)) is not None:
-        _finish_commit(connection.info.pop(_INFO_KEY, []), driver_connection)
 
 
 def _note_return_to_pool(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import math
 import operator
 import sys
 import weakref
@@ -11,28 +12,35 @@ from contextlib import nullcontext
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransactionOrigin, sessionmaker
 
 from holdfast.contrib._sqlalchemy_connections import (
     ConnectionWatch,
-    announce_statement,
     ask_postgresql,
     find_driver_connection,
     find_last_write,
     find_watch,
-    note_error,
+    watch_statements,
+)
+from holdfast.contrib._sqlalchemy_events import (
+    SharedListeners,
+    listen_at_one_of,
+    listen_to_object,
+    mutex,
 )
 from holdfast.contrib._statement_watch import NO_WRITE, next_position
 from holdfast.fencing.transactions import is_autocommitting
 from holdfast.locking.flows import Call
 from holdfast.locking.snapshots import find_caller
+from holdfast.stores.sqlite_paths import find_sqlite_file
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from sqlalchemy.orm import SessionTransaction
 
+    from holdfast.contrib._sqlalchemy_events import Listener
     from holdfast.contrib._statement_watch import TransactionObserver, WaitingObserver, Write
 
 T = TypeVar("T")
@@ -48,6 +56,11 @@ _connections: Final[weakref.WeakKeyDictionary[Session, _References[Connection]]]
 )
 """The connections that each session has used since `start_watching`. A session does not list them."""
 
+_commits: Final[weakref.WeakKeyDictionary[Session, _References[SessionCommit]]] = (
+    weakref.WeakKeyDictionary()
+)
+"""The watchers of each session's commits. There are several only if the application has cleared the session's `info`."""
+
 _tracked: Final[_References[SessionTransaction]] = set()
 """The outermost transactions that have begun since `start_watching`, whose connections are therefore all known."""
 
@@ -62,21 +75,56 @@ _reported: Final[weakref.WeakKeyDictionary[SessionTransaction, str]] = weakref.W
 They are remembered because a repeated `book` finds its own uncommitted rows, and makes no new change that could be detected.
 """
 
+_session_listeners: Final = SharedListeners(Session)
 
-@functools.cache
+_first_watched_session: float = math.inf
+"""The `hash_key` from which on sessions are younger than the listeners. SQLAlchemy numbers its sessions in order."""
+
+
 def start_watching() -> None:
     """Start recording the connections and writes of all SQLAlchemy sessions, as a transaction may begin before a `once` call."""
-    event.listen(Session, "after_transaction_create", _note_transaction)
-    event.listen(Session, "after_begin", _note_connection)
-    for name in ("do_execute", "do_executemany", "do_execute_no_params"):
-        event.listen(Engine, name, announce_statement)
-    event.listen(Engine, "handle_error", note_error)
+    global _first_watched_session  # noqa: PLW0603 - the listeners belong to the process
+    if _first_watched_session < math.inf:
+        return
+    with mutex.get():
+        if _first_watched_session == math.inf:
+            _add_listeners()
+            _first_watched_session = Session().hash_key
 
 
-def _note_transaction(_: Session, transaction: SessionTransaction) -> None:
+def _add_listeners() -> None:
+    """Listen to all engines and sessions. Transactions come last, because everything in a tracked transaction must be seen."""
+    watch_statements()
+    _session_listeners.add("after_begin", _note_connection)
+    if _session_listeners.is_postponed("after_begin"):
+        # No other event announces every session before its first connection, so this one cannot be postponed too.
+        event.listen(Session, "after_transaction_create", _note_transaction)
+        return
+    _session_listeners.add("after_transaction_create", _note_transaction)
+    if _session_listeners.is_postponed("after_transaction_create"):
+        listen_at_one_of(_note_use, (Session, "before_attach"), (Session, "after_attach"))
+
+
+def _note_transaction(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
-        for each in (_tracked, _find_own_transactions()):
-            each.add(weakref.ref(transaction, each.discard))
+        _session_listeners.extend_to(session)
+        _add_reference(_tracked, transaction)
+        _add_reference(_find_own_transactions(), transaction)
+
+
+def _note_use(session: Session, *_: object) -> None:
+    """Make up for a postponed `_note_transaction` when a session gets a connection or an object."""
+    _session_listeners.extend_to(session)
+    transaction = session.get_transaction()
+    if transaction is None or weakref.ref(transaction) in _tracked:
+        return
+    _add_reference(_find_own_transactions(), transaction)
+    if session.hash_key >= _first_watched_session:  # an older one may have unseen connections
+        _add_reference(_tracked, transaction)
+
+
+def _add_reference(references: _References[T], item: T) -> None:
+    references.add(weakref.ref(item, references.discard))
 
 
 def _list_alive(references: _References[T]) -> list[T]:
@@ -97,9 +145,13 @@ def list_own_sessions() -> list[Session]:
 
 
 def _note_connection(session: Session, _: SessionTransaction, connection: Connection) -> None:
-    used = _connections.setdefault(session, set())
-    used.add(weakref.ref(connection, used.discard))
+    if _session_listeners.is_postponed("after_transaction_create"):
+        _note_use(session)
+    _add_reference(_connections.setdefault(session, set()), connection)
     find_watch(connection, may_have_written=connection in _list_binds(session))
+    if commits := _commits.get(session):
+        for each in _list_alive(commits):
+            each.watch_connection(connection)
 
 
 def _list_binds(session: Session) -> list[Any]:
@@ -222,8 +274,11 @@ def resolve_session(given: object, *, is_async: bool) -> Session | None:
         return None  # its new session would not be the caller's
     found = given() if callable(given) else given
     if is_async:
-        return found.sync_session if asyncio and isinstance(found, asyncio.AsyncSession) else None
-    return found if isinstance(found, Session) else None
+        found = found.sync_session if asyncio and isinstance(found, asyncio.AsyncSession) else None
+    if not isinstance(found, Session):
+        return None
+    _session_listeners.extend_to(found)  # its transaction may be older than the listeners
+    return found
 
 
 def list_open(session: Session | None) -> list[SessionCommit]:
@@ -246,11 +301,14 @@ class SessionCommit:
         self._waiting: dict[SessionTransaction | None, list[WaitingObserver]] = {}
         self._committed: SessionTransaction | None = None
         self._watch: ConnectionWatch | None = None
-        event.listen(session, "after_begin", self._watch_connection)
-        event.listen(session, "before_commit", self._watch_untracked_connections)
-        event.listen(session, "after_commit", self._note_commit)
-        event.listen(session, "after_rollback", self._end_discarded)
-        event.listen(session, "after_transaction_end", self._end_transaction)
+        methods: dict[str, Listener] = {
+            "after_rollback": self._end_discarded,
+            "before_commit": self._watch_untracked_connections,
+            "after_commit": self._note_commit,
+            "after_transaction_end": self._end_transaction,
+        }
+        listen_to_object(session, methods, wider=Session)
+        _add_reference(_commits.setdefault(session, set()), self)
 
     @property
     def owners(self) -> tuple[object, ...]:
@@ -279,7 +337,9 @@ class SessionCommit:
     def sqlite_file(self) -> str | None:
         """The file path of the session's default database, or None if that database is not SQLite."""
         bind = self._session.bind
-        return bind.engine.url.database if bind and bind.dialect.name == "sqlite" else None
+        if bind is None or bind.dialect.name != "sqlite":
+            return None
+        return find_sqlite_file(bind.engine.url.database or "")
 
     def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
         """Notify `observer` when the transaction ends. Return a function that polls for the end, in case no event is fired."""
@@ -294,12 +354,13 @@ class SessionCommit:
             self._waiting.setdefault(self._find_innermost(), []).append(waiting)
         return watch.has_ended
 
-    def _find_innermost(self) -> SessionTransaction | None:
-        return self._session.get_nested_transaction() or self._session.get_transaction()
-
-    def _watch_connection(self, _: Session, __: SessionTransaction, connection: Connection) -> None:
+    def watch_connection(self, connection: Connection) -> None:
+        """Let the waiting observers also wait for a connection that the session has just begun to use."""
         if self._watch is not None:
             self._watch.attach(connection)
+
+    def _find_innermost(self) -> SessionTransaction | None:
+        return self._session.get_nested_transaction() or self._session.get_transaction()
 
     def _watch_untracked_connections(self, session: Session) -> None:
         if self._watch and weakref.ref(session.get_transaction()) not in _tracked:

@@ -1,0 +1,126 @@
+"""Adds listeners to SQLAlchemy's events while the application may be running queries.
+
+SQLAlchemy calls the listeners of an event by iterating over a list that must not change meanwhile:
+
+    time 0  a request's `after_begin` listener waits for the database
+    time 1  another thread, or that listener itself, declares a `once` function, which adds to the same list
+    time 2  the listener returns, and the request fails with "deque mutated during iteration"
+
+No caller can be waiting inside an empty list. Each event has one list for the class and one for each object, so a listener goes to
+a list that is still empty. SQLAlchemy offers no safe way to add to any other, which therefore is only the last resort.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import threading
+import weakref
+from collections.abc import Callable, Mapping
+from typing import Any, Final, TypeAlias
+
+from sqlalchemy import Connection, event
+
+from holdfast.runtime.forks import ProcessLocal
+
+Listener: TypeAlias = Callable[..., None]
+
+mutex: Final = ProcessLocal(threading.RLock)
+"""Held while a list is chosen and changed. Otherwise two threads could both find it empty."""
+
+_relayed: Final[
+    weakref.WeakKeyDictionary[object, list[tuple[str, weakref.WeakMethod[Listener]]]]
+] = weakref.WeakKeyDictionary()
+"""The events and methods of `listen_to_object` that are called through the list of a wider target."""
+
+
+def has_listeners(target: Any, name: str) -> bool:
+    """Return whether listening to the event `name` of a class or an object would change a list that is not empty."""
+    if isinstance(target, type):
+        if _count_class_listeners(target, name):
+            return True
+        subclasses: list[type] = target.__subclasses__()  # each has a list of its own
+        return any(has_listeners(each, name) for each in subclasses)
+    if not (listeners := getattr(target.dispatch, name)):
+        return False
+    shared = _count_class_listeners(type(target), name)
+    if isinstance(target, Connection):
+        shared += len(getattr(target.engine.dispatch, name))
+    return len(listeners) > shared
+
+
+def _count_class_listeners(owner: type, name: str) -> int:
+    """Count the listeners that all instances of `owner` share. Only an instance shows them, so a blank one is asked."""
+    if inspect.isabstract(owner) or hasattr(owner, "__del__"):  # it can have no blank instance
+        return 0
+    blank: Any = object.__new__(owner)
+    return len(getattr(blank.dispatch, name))
+
+
+def listen_at_one_of(listener: Listener, *places: tuple[Any, str]) -> None:
+    """Add `listener` at the first of `places` whose list is empty, or else at the first. A place is a target and an event."""
+    with mutex.get():
+        target, name = next((each for each in places if not has_listeners(*each)), places[0])
+        event.listen(target, name, listener)
+
+
+def ensure_listener(target: Any, name: str, listener: Listener, *, wider: Any) -> None:
+    """Make the object `target` call `listener`, through its own list or that of `wider`, unless it already does."""
+    if listener not in getattr(target.dispatch, name):
+        with mutex.get():
+            if listener not in getattr(target.dispatch, name):
+                listen_at_one_of(listener, (target, name), (wider, name))
+
+
+def listen_to_object(target: Any, methods: Mapping[str, Listener], *, wider: Any) -> None:
+    """Call the methods of one owner for the events of a session or a connection, and keep that owner alive as long as `target`.
+
+    `wider` is the class or the engine whose listeners also get the events of `target`.
+    """
+    occupied = [name for name in methods if has_listeners(target, name)]
+    if len(occupied) == len(methods):
+        del occupied[0]  # only a method in a list of `target` keeps the owner alive
+    for name, method in methods.items():
+        if name in occupied:
+            _relayed.setdefault(target, []).append((name, weakref.WeakMethod(method)))
+            ensure_listener(target, name, _get_relay(name), wider=wider)
+        else:
+            event.listen(target, name, method)
+
+
+@functools.cache
+def _get_relay(event_name: str) -> Listener:
+    """Return the listener that passes an event on to the methods in `_relayed`. They must tolerate a second call."""
+
+    def relay(target: object, *details: object) -> None:
+        for name, reference in tuple(_relayed.get(target, ())):
+            if name == event_name and (method := reference()) is not None:
+                method(target, *details)
+
+    return relay
+
+
+class SharedListeners:
+    """Listeners for all objects of a class. One whose list at the class is not empty is postponed, and added to each object."""
+
+    def __init__(self, owner: type) -> None:
+        self._owner = owner
+        self._postponed: dict[str, Listener] = {}
+
+    def add(self, name: str, listener: Listener) -> None:
+        """Add `listener` to the class, or postpone it."""
+        with mutex.get():
+            if has_listeners(self._owner, name):
+                # A copy, because other threads iterate over the dictionary.
+                self._postponed = self._postponed | {name: listener}
+            else:
+                event.listen(self._owner, name, listener)
+
+    def is_postponed(self, name: str) -> bool:
+        """Return whether only the objects given to `extend_to` report the event `name`."""
+        return name in self._postponed
+
+    def extend_to(self, target: Any) -> None:
+        """Add the postponed listeners to one object, unless it has them."""
+        for name, listener in self._postponed.items():
+            ensure_listener(target, name, listener, wider=self._owner)
