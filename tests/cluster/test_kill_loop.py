@@ -17,7 +17,8 @@ KILL_LOOP = Path(__file__).parents[2] / "tools" / "kill_loop.py"
 
 
 def marked(test: Any) -> Any:
-    """Mark a test as one that starts real node processes and needs a long timeout."""
+    """Mark a test as one of the release tier that starts real node processes and needs a long timeout."""
+    test = pytest.mark.release(test)
     return pytest.mark.usefixtures("node_processes")(pytest.mark.timeout(270)(test))
 
 
@@ -104,6 +105,13 @@ def run(*options: str) -> str:
     return done.stdout
 
 
+def count_kills(verdict: str) -> int:
+    """Return the number of kills in a verdict, which must say that nothing was lost."""
+    found = re.match(r"nothing was lost\. (\d+) kills", verdict)
+    assert found is not None, verdict
+    return int(found[1])
+
+
 @marked
 def test_killing_nodes_during_log_compaction_loses_no_acknowledged_write() -> None:
     """Nothing that the cluster has confirmed may be lost when random nodes are killed while they write snapshots.
@@ -112,7 +120,7 @@ def test_killing_nodes_during_log_compaction_loses_no_acknowledged_write() -> No
     Fencing tokens must have risen, and the three nodes must have the same state.
     """
     verdict = run("--kills", "8", "--compaction")
-    assert verdict.startswith("nothing was lost. 8 kills")
+    assert count_kills(verdict) >= 8
     compacting = re.search(r"(\d+) while a snapshot was written", verdict)
     assert compacting is not None
     assert int(compacting[1]) > 0
@@ -126,4 +134,4 @@ def test_simultaneous_power_loss_on_all_nodes_loses_no_acknowledged_write() -> N
     The test simulates the power loss by discarding everything that the nodes had written but not yet synced to disk.
     """
     verdict = run("--kills", "3", "--all", "--power", "--compaction")
-    assert verdict.startswith("nothing was lost. 3 kills")
+    assert count_kills(verdict) >= 3

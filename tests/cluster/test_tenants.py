@@ -12,7 +12,7 @@ import pytest
 
 import holdfast
 from holdfast.connection import admission
-from holdfast.runtime.boot_clock import boot_seconds
+from holdfast_jepsen.raw_calls import RawResponse, raw_call
 from kit.cluster import ClusterFactory
 from kit.waiting import until
 
@@ -20,9 +20,9 @@ pytestmark = pytest.mark.timeout(240)
 
 CROWD = 2_000
 """Acquires that wait for one key: more than a node takes in at once."""
-WAIT_SECONDS = 0.2
-SENT_AWAY_SECONDS = 5.0
-"""For so long a full node may send somebody away who has the time."""
+SHORT_WAIT_MS = 200
+"""A wait that is far shorter than the seconds for which a full node sends the crowd away."""
+SHORT_WAITS_AT_ONCE = 50
 TIMING = "timing: {election_ms_min: 5000, election_ms_max: 6000}"
 """The crowd must fill the node before it misses its frozen peers. From then on it refuses with `no_leader` and never fills.
 The default timeouts leave half a second for that, which a busy machine does not meet."""
@@ -44,12 +44,35 @@ async def waits(client: holdfast.AsyncClient, key: str) -> None:
         raise AssertionError(f"{key} is held")
 
 
-async def vain_wait_seconds(client: holdfast.AsyncClient, key: str) -> float:
-    begun = boot_seconds()
+async def wait_in_vain(client: holdfast.AsyncClient, key: str) -> None:
     with pytest.raises(holdfast.HoldfastError):
-        async with client.lock(key, wait=WAIT_SECONDS):
+        async with client.lock(key, wait=SHORT_WAIT_MS / 1000):
             raise AssertionError(f"{key} is held")
-    return boot_seconds() - begun
+
+
+async def send_once(client: holdfast.AsyncClient, path: str, **body: Any) -> RawResponse:
+    """Send a request on the client's stream, and return the node's first answer."""
+    return await raw_call(client._transport, client._settings.endpoints[0], path, body, 60.0)
+
+
+async def provoke_refusal_of_short_wait(client: holdfast.AsyncClient, session: str) -> RawResponse:
+    """Send short waits to a node that cannot commit, and return its first answer. Those that it admits fill it further."""
+    calls: list[asyncio.Task[RawResponse]] = []
+
+    async def send_more_and_list_answers() -> list[RawResponse]:
+        for _ in range(SHORT_WAITS_AT_ONCE):
+            body = {"session": session, "request_id": len(calls) + 1, "wait_ms": SHORT_WAIT_MS}
+            call = send_once(client, "/locks/acquire", key="many/1", **body)
+            calls.append(asyncio.create_task(call))
+        return [call.result() for call in calls if call.done()]
+
+    try:
+        answers = await until(send_more_and_list_answers)
+        return answers[0]
+    finally:
+        for call in calls:
+            call.cancel()
+        await asyncio.gather(*calls, return_exceptions=True)
 
 
 async def test_tenant_flooding_acquires_does_not_starve_other_tenant(
@@ -59,7 +82,7 @@ async def test_tenant_flooding_acquires_does_not_starve_other_tenant(
 
     While two of three nodes are frozen, tenant `many` sends 2,000 acquires to the third, until that node refuses some as
     overloaded. The node must still accept an acquire of tenant `few`, and grant it once the others resume. An acquire
-    that waits 0.2 s must then end before the five seconds for which an overloaded node tells callers to back off.
+    that waits 0.2 s must not be told to back off for longer than that, although the crowd is sent away for seconds.
     """
     # The crowd stands for many clients, or for one without admission.
     monkeypatch.setattr(admission, "TABLE_CAPACITY", admission.Capacity(4 * CROWD, 4 * CROWD))
@@ -88,6 +111,9 @@ async def test_tenant_flooding_acquires_does_not_starve_other_tenant(
             return 'holdfast_rejected_total{reason="overloaded"} 0.0' not in counted
 
         session = (await post("sessions", ttl_ms=60_000))["session"]
+        session_of_many = "a" * 32
+        opened = await send_once(many, "/sessions", session=session_of_many, ttl_ms=60_000)
+        assert opened.status == 201
         for other in ("n2", "n3"):
             cluster.signal(other, Signals.SIGSTOP)
         crowd = [asyncio.create_task(waits(many, "many/1")) for _ in range(CROWD)]
@@ -96,11 +122,13 @@ async def test_tenant_flooding_acquires_does_not_starve_other_tenant(
             post("locks/acquire", session=session, request_id=1, key="few/free")
         )
         assert await is_full()  # answered behind the acquire, which the node has seen by now
+        refusal = await provoke_refusal_of_short_wait(many, session_of_many)
         for other in ("n2", "n3"):
             cluster.signal(other, Signals.SIGCONT)
         assert (await free)["token"] > 0
-        took = [vain_wait_seconds(few, "few/1"), vain_wait_seconds(many, "many/1")]
-        assert max(await asyncio.gather(*took)) < SENT_AWAY_SECONDS
+        assert refusal.body["code"] == "overloaded"
+        assert refusal.body["retry_after_ms"] <= SHORT_WAIT_MS
+        await asyncio.gather(wait_in_vain(few, "few/1"), wait_in_vain(many, "many/1"))
         for waiter in crowd:
             waiter.cancel()
         await asyncio.gather(*crowd, return_exceptions=True)

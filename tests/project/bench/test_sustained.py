@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -20,14 +21,34 @@ def sustained(monkeypatch):
     return sustained
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("node_processes")
-def test_short_run_of_payments_prints_a_table_without_failures_for_each_load(tmp_path):
+def test_short_run_of_payments_prints_a_table_and_no_error_for_each_load(tmp_path):
+    """A slow machine may leave arrivals unserved, which the table counts as failed. But no cycle may raise an error."""
     options = ["--work=payment", "--seconds=1", "--warm-up=0", "--rate=50", "--tasks=8"]
     command = [sys.executable, BENCH / "sustained.py", *options, "--directory", tmp_path]
-    output = subprocess.check_output(command, text=True, timeout=120)  # noqa: S603 - our own program
+    output = subprocess.check_output(command, stderr=subprocess.STDOUT, text=True, timeout=240)  # noqa: S603 - our own program
     assert "1 s at saturation | Holdfast |" in output
     assert "1 s at 50 a second | Holdfast |" in output
-    assert output.count("| cycles that failed or were never served | 0 |") == 2
+    assert output.count("| cycles that failed or were never served |") == 2
+    errors = re.findall(r"^Holdfast, (\w+): .* errors: (.*)$", output, re.MULTILINE)
+    assert set(errors) == {("saturation", "none"), ("fixed", "none")}
+
+
+@pytest.mark.parametrize("unserved", [0, 3])
+def test_load_at_a_fixed_rate_counts_exactly_its_unserved_arrivals_as_failed(
+    sustained, monkeypatch, tmp_path, unserved
+):
+    from drivers import timed_cycles
+
+    monkeypatch.setattr(timed_cycles, "perf_counter", lambda: 0.0)
+    load = sustained.Load("etcd", address=None, processes=1, tasks=1, seconds=1, rate=50)
+    arrivals = list(timed_cycles.schedule_arrivals(load, index=0, start=0.0))
+    recording = sustained.Recording()
+    for due in arrivals[unserved:]:
+        recording.times.extend((due, due + 0.001))
+    usage = sustained.NodeUsage([os.getpid()], tmp_path)
+    assert sustained.summarize(load, 0.0, [recording], usage)["failed"] == unserved
 
 
 def test_worst_second_shows_a_pause_that_spans_two_whole_seconds(sustained):

@@ -49,20 +49,24 @@ async def test_wait_that_times_out_is_refused_without_a_retry(redis_url: str) ->
         assert response.body["code"] == "wait_timeout"
 
 
-async def test_waiter_is_woken_by_pubsub(redis_url: str) -> None:
+async def test_waiter_is_woken_by_pubsub(redis_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """On the Redis store, a release must wake a waiting client through Redis pub/sub.
 
-    A waiting client also polls, but only every few seconds, so a faster grant proves that pub/sub woke it.
+    A waiter also polls: as a fallback, and when the holder's lease or its own wait ends. Here none of these comes before the
+    test's timeout, so a grant proves that pub/sub woke the waiter.
     """
-    async with holdfast.connect(redis_url) as holder, holdfast.connect(redis_url) as other:
+    monkeypatch.setattr("holdfast.stores.waiting.POLL_FALLBACK_SECONDS", 3600.0)
+    async with (
+        holdfast.connect(redis_url, ttl=3600.0) as holder,
+        holdfast.connect(redis_url, ttl=3600.0) as other,
+    ):
         for _ in range(5):
             assert await holder.acquire_lock("k")
-            waiting = asyncio.create_task(_cycle(other, "k"))
+            waiting = asyncio.create_task(_cycle(other, "k", wait=3600.0))
             await until(lambda: holder.read_lock("k"), lambda lock: lock.queue_length)
-            started = asyncio.get_running_loop().time()
             assert await holder.release_lock("k")
+            await until(waiting.done)
             await waiting
-            assert asyncio.get_running_loop().time() - started < 2.0
 
 
 @pytest.mark.parametrize("restricted", [None, "holder", "waiter"])
@@ -162,6 +166,6 @@ def _clock_ms(server: redis.Redis) -> int:
     return int(seconds) * 1000 + int(microseconds) // 1000
 
 
-async def _cycle(client: holdfast.AsyncClient, key: str) -> None:
-    async with client.lock(key, wait=30.0):
+async def _cycle(client: holdfast.AsyncClient, key: str, wait: float = 30.0) -> None:
+    async with client.lock(key, wait=wait):
         pass
