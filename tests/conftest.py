@@ -2,6 +2,7 @@
 
 Rule: neither timing nor earlier tests may influence Hypothesis. Examples therefore have no deadline. Hypothesis also
 must not draw constants from the source of loaded modules, because the tests are distributed differently in each run.
+Every run tries the same examples, here as in CI. `--hypothesis-seed=NUMBER` tries others.
 """
 
 from __future__ import annotations
@@ -25,9 +26,22 @@ pytest_plugins = (
     "kit.cluster",
 )
 
-settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("patient")
 providers._get_local_constants = lambda: providers._local_constants
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    """Load the settings of Hypothesis, before any plugin that may replace them."""
+    settings.register_profile(
+        "patient",
+        # Hypothesis ignores its seed while it is derandomized.
+        derandomize=config.getoption("--hypothesis-seed", default=None) is None,
+        database=None,
+        print_blob=True,
+        deadline=None,
+        suppress_health_check=[HealthCheck.too_slow],
+    )
+    settings.load_profile("patient")
 
 
 @pytest.fixture
