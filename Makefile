@@ -40,7 +40,7 @@ OPTIMIZED_VENV ?= .venv-optimized
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install setup programs demo test test-full test-release test-all quick packaging wheel lowest newest check docs format bench bench-publish bench-harness mutants kill soak sim stories generated-clients torture live day conformance audit clean
+.PHONY: help install setup programs gate-programs demo test test-full test-release test-all quick packaging wheel lowest newest check docs format bench bench-publish bench-harness mutants kill soak sim stories generated-clients torture live day conformance audit clean
 
 help: ## list these targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-17s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -49,8 +49,11 @@ install: $(VENV)/.ready-to-run ## create .venv with the client, the command, the
 
 setup: $(VENV)/.ready-with-servers ## create .venv with the tools for tests and checks, PostgreSQL and Redis
 
-programs: $(VENV)/.ready-with-servers ## install the other programs of the full tier, such as MySQL and Chromium (needs Debian and root)
+programs: $(VENV)/.ready-with-servers ## install the other programs that tests need, such as MySQL, Chromium and RabbitMQ (needs Debian and root)
 	.ci/install-programs
+
+gate-programs: $(VENV)/.ready-with-servers ## install only the programs of the full tier
+	.ci/install-programs --gate
 
 demo: $(VENV)/.ready-to-run ## run payments through `payment` under faults; compare provider and ledger (MESSAGES=file)
 	$(BIN)/holdfast demo $(if $(MESSAGES),--messages "$(MESSAGES)") $(ARGS)
@@ -60,7 +63,7 @@ test: WORKERS = 2
 test: $(VENV)/.ready-to-develop ## run the fast tier: about two minutes on two cores, and only Python (ARGS="-k name" selects tests)
 	$(PYTEST) --tier fast $(ARGS)
 
-test-full: $(VENV)/.ready-with-servers ## run the full tier: clusters, database servers, brokers, a browser, proxies and long sweeps
+test-full: $(VENV)/.ready-with-servers ## run the full tier: clusters, database servers, a browser and the default seeds
 	$(PYTEST) --tier full $(ARGS)
 
 test-release: $(VENV)/.ready-with-servers ## run the release tier: the tests that `.ci/run` leaves out unless it gets --all

@@ -15,6 +15,8 @@ import pytest
 from holdfast_jepsen.live.net.namespaces import unavailable_reason
 from kit.requirements import cannot_run
 
+pytestmark = pytest.mark.release
+
 DAY = Path(__file__).parents[2] / "tools" / "day.py"
 STEPS = 12
 

@@ -56,6 +56,12 @@ WHOLE = ("memory", *CLUSTERS)
 """Those that run the lock table itself, and so have all of it."""
 STYLES_BY_STORE = {"mysql": ("blocking",), "mariadb": ("async",)}
 """The two servers run the same code of the client, so they share the two styles of calling it."""
+VARIANTS = {"mariadb": "mysql", "sharded": "redis", "plain": "cluster"}
+"""Each of these stores shares nearly all code with another, which stands for it in the gate."""
+MODULE_FOR_ALL_VARIANTS = "test_locks.py"
+"""The module that the gate runs on the variants too."""
+SECOND_STYLES = {("postgres", "blocking"), ("cluster", "async")}
+"""The pairs of a server and a style that the gate leaves out, because it has the same style on another server."""
 PATIENCE_SECONDS = 20.0
 TTL_SECONDS = 1.0
 """The shortest that there is: whoever waits for a lease to end waits for so long."""
@@ -72,18 +78,26 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     names = NETWORKED if "proxied" in metafunc.fixturenames else STORES
     names = WHOLE if "whole_table" in metafunc.fixturenames else names
     names = getattr(metafunc.module, "STORES", names)
-    marks = {store: pytest.mark.needs(fixture) for store, fixture in NEEDS.items()}
+
+    def build_marks(store: str, style: str | None = None) -> list[pytest.MarkDecorator]:
+        marks = [pytest.mark.needs(NEEDS[store])] if store in NEEDS else []
+        has_stand_in = VARIANTS.get(store) in names
+        is_spare = has_stand_in and metafunc.definition.path.name != MODULE_FOR_ALL_VARIANTS
+        if is_spare or (store, style) in SECOND_STYLES:
+            marks.append(pytest.mark.release)
+        return marks
+
     if "style" not in metafunc.fixturenames:
         metafunc.parametrize(
             "store",
-            [pytest.param(each, marks=marks.get(each, ())) for each in names],
+            [pytest.param(each, marks=build_marks(each)) for each in names],
             scope="function",
         )
         return
     pairs = [(each, style) for each in names for style in STYLES_BY_STORE.get(each, STYLES)]
     metafunc.parametrize(
         ("store", "style"),
-        [pytest.param(*each, marks=marks.get(each[0], ())) for each in pairs],
+        [pytest.param(*each, marks=build_marks(*each)) for each in pairs],
         scope="function",
     )
 
@@ -255,4 +269,4 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         cells = "".join(f"{row.get(each, '-'):>10}" for each in COLUMNS)
         name = test.removeprefix("test_").replace("_", " ")
         terminalreporter.write_line(f"{name:{width}}{cells}")
-    terminalreporter.write_line("-: the test does not apply to this store")
+    terminalreporter.write_line("-: the test does not apply to this store, or was not selected")

@@ -76,6 +76,7 @@ def test_celery_prefork_workers_sharing_a_module_level_ledger_record_each_charge
     assert_charged_and_booked_once(tmp_path, postgres_url)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("external_programs")
 def test_uwsgi_workers_without_fork_hooks_record_each_charge_once_in_the_ledger(
     tmp_path: Path, postgres_url: str

@@ -135,6 +135,7 @@ async def test_provider_and_ledger_agree_under_every_fault(tmp_path: Path) -> No
     assert names_in(tmp_path) == []
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("node_processes")
 async def test_demo_reports_duplicate_payments_when_deduplication_or_fencing_is_disabled(
     tmp_path: Path,
@@ -168,6 +169,7 @@ async def test_demo_reports_duplicate_payments_when_deduplication_or_fencing_is_
     assert names_in(tmp_path) == ["m.jsonl"]
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("node_processes")
 async def test_demo_fails_without_the_reconciler_because_lost_messages_stay_in_doubt(tmp_path):
     """Without `holdfast reconcile`, the demo must fail, because payments whose messages were lost are never finished.
@@ -191,6 +193,7 @@ async def test_demo_fails_without_the_reconciler_because_lost_messages_stay_in_d
     assert names_in(tmp_path) == ["m.jsonl"]
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("node_processes")
 async def test_sigterm_stops_all_demo_processes_including_frozen_worker(
     tmp_path: Path,
@@ -209,6 +212,7 @@ async def test_sigterm_stops_all_demo_processes_including_frozen_worker(
     assert names_in(tmp_path) == ["m.jsonl"]
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("node_processes")
 def test_stuck_demo_prints_reason_and_keeps_logs(tmp_path, monkeypatch, capfd):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
@@ -257,6 +261,7 @@ async def test_ctrl_c_in_ui_mode_still_returns_report(monkeypatch, tmp_path):
     assert await ended == "the report"
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("node_processes")
 async def test_closed_stdout_interrupts_demo_like_ctrl_c(monkeypatch, tmp_path):
     read_end, write_end = os.pipe()

@@ -37,6 +37,7 @@ def test_no_order_of_careless_tasks_breaks_an_invariant():
     assert run_seed(0) == run_seed(0)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("owner", "name", "mistake", "violation"),
     [

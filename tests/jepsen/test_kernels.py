@@ -147,7 +147,7 @@ def find_failing_steps(rule, **options):
     return [note for note in failure.value.__notes__ if note.startswith("state")]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(("rule", "mistake"), MISTAKES.values(), ids=MISTAKES)
 def test_injected_bug_is_found_with_a_short_reproducer_that_passes_without_the_bug(
     monkeypatch, rule, mistake
@@ -160,7 +160,7 @@ def test_injected_bug_is_found_with_a_short_reproducer_that_passes_without_the_b
     run_program(program)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_shrinking_removes_the_faults_that_a_failure_does_not_need(monkeypatch):
     rule, mistake = MISTAKES["counting a stale write for the entries that replaced its own"]
     plant(monkeypatch, *mistake)

@@ -134,7 +134,7 @@ def test_mutant_counts_as_reached_only_once_execution_could_differ_from_the_orig
         assert recorder.reached == expected
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_code_instrumented_for_mutation_gives_the_same_trace() -> None:
     sources = targets.read_sources()
     chosen = dict(command._sample(command._list_candidates(sources, "", None), sources, 60, 1))
@@ -160,7 +160,7 @@ def what_it_sees(say: Callable[[int], None]) -> str:
     return ""
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @FORKS
 def test_mutant_is_isolated_in_child_process() -> None:
     source = targets.read_sources()[LIMITS]
@@ -211,7 +211,7 @@ def test_child_that_ends_without_a_result_reports_its_messages_and_how_it_ended(
     assert "CPU time limit" in child_process.describe_death(-signal.SIGXCPU)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @FORKS
 def test_simulation_detects_a_harmful_mutant_and_passes_an_equivalent_mutant(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -350,7 +350,7 @@ def test_interrupted_campaign_does_not_pass_and_counts_equivalent_mutants_apart(
     assert "0 mutants, and 1 that make no difference" in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @FORKS
 def test_broken_test_is_reported_and_kills_no_mutant(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

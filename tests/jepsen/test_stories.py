@@ -50,6 +50,7 @@ def test_generated_stories_break_no_guarantee(capsys):
     assert output.endswith("30 of 30 stories have passed\nvalid\n")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("mutant", "rule", "violation"),
     [
@@ -73,6 +74,7 @@ def test_mutant_shrinks_to_a_short_test_that_passes_without_it(capsys, mutant, r
     run_pasted_test(source)
 
 
+@pytest.mark.release
 def test_story_in_the_readme_fails_only_with_its_mutant():
     source = README.read_text().split("```python\n")[1].split("```")[0]
     run_pasted_test(source)
@@ -81,6 +83,7 @@ def test_story_in_the_readme_fails_only_with_its_mutant():
         run_pasted_test(source)
 
 
+@pytest.mark.release
 def test_story_repeats_exactly_and_the_ledger_refuses_its_late_write():
     trace_hash, writes = tell_of_a_stalled_worker()
     assert tell_of_a_stalled_worker() == (trace_hash, writes)
@@ -91,6 +94,7 @@ async def hang(*_, **__):
     await asyncio.Event().wait()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("owner", "name", "bug", "violation"),
     [
@@ -108,6 +112,7 @@ def test_story_fails_on_a_late_write_a_hung_call_or_a_missing_event(
     assert gc.isenabled(), "a failed story must undo its changes to the process"
 
 
+@pytest.mark.release
 def test_shrinking_does_not_change_to_another_failure():
     steps = ("state.heal()", "raise ValueError('first')", "raise ValueError('second')")
     lines = ("state = Story()", "pass", *steps, "state.teardown()")
@@ -124,6 +129,7 @@ def test_finished_story_leaves_no_open_session_that_could_warn_in_a_later_test()
     assert find_open_sessions() <= before
 
 
+@pytest.mark.release
 def test_search_finds_a_ledger_that_ignores_fences(monkeypatch):
     monkeypatch.setattr(ledger, "FencedLedger", ledger.UnfencedLedger)
     assert "the ledger took fence" in str(search.find_failure(30, 0, None, print).error)

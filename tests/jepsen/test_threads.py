@@ -16,6 +16,7 @@ from holdfast_jepsen.threads.network import LOOP_FAULTS, STREAM_FAULTS
 from holdfast_jepsen.threads.workload import FAULTS, SIGNALS, run_seed
 
 SEEDS = range(int(os.environ.get("HOLDFAST_TEST_THREAD_SEEDS", "300")))
+GATE_SEEDS = range(60)
 ERRORS = ("ClientClosed", "LockLost", "NotAcquired", "InDoubt", "UnknownOutcome")
 
 # An interrupt may come after a coroutine or a socket was created, and before it was stored.
@@ -25,6 +26,12 @@ pytestmark = pytest.mark.filterwarnings(
 
 
 @pytest.mark.slow
+def test_first_interleavings_break_no_invariant():
+    for seed in GATE_SEEDS:
+        assert run_seed(seed).violations == [], f"seed {seed}"
+
+
+@pytest.mark.release
 @pytest.mark.timeout(max(300, len(SEEDS)))
 def test_no_interleaving_breaks_an_invariant():
     reached = Counter()
@@ -38,7 +45,7 @@ def test_no_interleaving_breaks_an_invariant():
     assert [each for each in expected if not reached[each]] == []
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_thread_interleaving_is_deterministic_per_seed():
     assert [run_seed(seed) for seed in range(8)] == [run_seed(seed) for seed in range(8)]
 
@@ -98,7 +105,7 @@ def forget_an_interrupted_acquire(monkeypatch):
         (forget_an_interrupted_acquire, "stranded"),
     ],
 )
-@pytest.mark.slow
+@pytest.mark.release
 def test_random_thread_interleavings_expose_each_injected_bug(monkeypatch, plant, violation):
     plant(monkeypatch)
     seeds = range(

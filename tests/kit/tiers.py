@@ -1,4 +1,4 @@
-"""A pytest plugin that divides the tests into three tiers, and names the tests that exceed their tier's budget.
+"""A pytest plugin that divides the tests into three tiers, and reports what a run left out and where its time went.
 
 A test that is marked `release` is in the tier `release`, which `.ci/run` runs only with `--all`. Any other test is in the tier
 `full` if it needs a fixture of `kit.requirements` or is marked `slow`, and otherwise in the tier `fast`.
@@ -9,7 +9,7 @@ A test that is marked `release` is in the tier `release`, which `.ci/run` runs o
 from __future__ import annotations
 
 from collections import Counter
-from typing import Final
+from typing import Any, Final
 
 import pytest
 
@@ -17,7 +17,9 @@ from kit.requirements import find_requirements
 
 BUDGET_SECONDS: Final = {"fast": 8.0, "full": 120.0, "release": 120.0}
 """The time of one test, with its fixtures, while all workers share two cores."""
+SLOWEST_FILES_LISTED: Final = 25
 _PROPERTY: Final = "tier"
+_LEFT_OUT: Final = "left_out_by_tier"
 
 
 def find_tier(item: pytest.Item) -> str:
@@ -33,6 +35,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(BudgetReporter())
+    if config.option.tier:
+        config.pluginmanager.register(TierReporter(config))
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -65,3 +69,38 @@ class BudgetReporter:
         if lines:
             terminalreporter.section("over budget: shorten these tests, or mark a computation slow")
             terminalreporter.write_line("\n".join(lines))
+
+
+class TierReporter:
+    """Lists the slowest files of the selected tier, and counts the tests of the other tiers.
+
+    With xdist only the workers collect tests, so they send their counts to the process that prints the summary.
+    """
+
+    def __init__(self, config: pytest.Config) -> None:
+        self._config = config
+        self._seconds_by_file: Counter[str] = Counter()
+        self._left_out: Counter[str] = Counter()
+
+    def pytest_deselected(self, items: list[pytest.Item]) -> None:
+        tiers = map(find_tier, items)
+        self._left_out.update(tier for tier in tiers if tier != self._config.option.tier)
+
+    def pytest_collection_finish(self) -> None:
+        if hasattr(self._config, "workeroutput"):
+            self._config.workeroutput[_LEFT_OUT] = dict(self._left_out)
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_testnodedown(self, node: Any) -> None:
+        # Every worker has the same counts, except that a crashed one has no output.
+        self._left_out |= Counter(getattr(node, "workeroutput", {}).get(_LEFT_OUT))
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        self._seconds_by_file[report.fspath] += report.duration
+
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        terminalreporter.section(f"tier {self._config.option.tier}: the slowest files")
+        for file, seconds in self._seconds_by_file.most_common(SLOWEST_FILES_LISTED):
+            terminalreporter.write_line(f"{seconds:6.1f} s  {file}")
+        for tier, count in sorted(self._left_out.items()):
+            terminalreporter.write_line(f"left out: {count} of the tier {tier} (--tier {tier})")

@@ -25,7 +25,7 @@ from holdfast.testing import UnsafeHandler, check_handler
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 OTHER_ORDER = "another order"
 PAID = ("COMPLETED", "Authorised", "paid", "confirmed")

@@ -39,9 +39,9 @@ COMMITS: Final = {
 AMOUNT: Final = 5
 WORKER_SECONDS_MAX: Final = 120.0
 STORES: Final = (
-    pytest.param("cluster", marks=pytest.mark.needs("node_processes")),
+    pytest.param("cluster", marks=[pytest.mark.needs("node_processes"), pytest.mark.release]),
     "sqlite",
-    pytest.param("postgres", marks=pytest.mark.needs("postgres_server")),
+    pytest.param("postgres", marks=[pytest.mark.needs("postgres_server"), pytest.mark.release]),
 )
 
 
@@ -265,6 +265,7 @@ async def test_payment_of_0_3_neither_closes_nor_reads_nor_sends_a_contradicted_
         assert "never_paid" in before["payments/finished-declined"]
 
 
+@pytest.mark.release
 async def test_payment_is_refused_during_a_rolling_upgrade_from_0_2_and_works_afterwards(
     node_processes: None, checkout: Callable[[str], Path], tmp_path: Path
 ) -> None:
@@ -311,6 +312,7 @@ async def test_payment_is_refused_during_a_rolling_upgrade_from_0_2_and_works_af
         assert [each.token for each in holders] == [grant.token]
 
 
+@pytest.mark.release
 async def test_rolling_upgrade_from_0_3_lists_due_keys_throughout_and_then_settles_at_the_limit(
     node_processes: None, checkout: Callable[[str], Path], tmp_path: Path
 ) -> None:
@@ -348,6 +350,7 @@ async def test_rolling_upgrade_from_0_3_lists_due_keys_throughout_and_then_settl
             await shop.collect("new", AMOUNT)
 
 
+@pytest.mark.release
 async def test_rolling_upgrade_from_0_4_serves_older_clients_and_then_makes_refusals_final(
     node_processes: None, checkout: Callable[[str], Path], tmp_path: Path
 ) -> None:
@@ -407,6 +410,7 @@ class MixedOnSlowDisk(MixedCluster):
         return (*(self.disk.launcher if name == "n1" else ()), *super().build_command(name))
 
 
+@pytest.mark.release
 async def test_leader_that_loses_commits_it_had_not_stored_is_no_rollback_to_old_or_new_followers(
     node_processes: None, checkout: Callable[[str], Path], tmp_path: Path
 ) -> None:

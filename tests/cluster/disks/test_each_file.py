@@ -24,7 +24,7 @@ from kit.command import run
 from kit.nodes import leader_of
 from kit.waiting import until
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.release, pytest.mark.timeout(300)]
 
 RAFT_STATE = {
     "journal-*.segment": "flipped all running",

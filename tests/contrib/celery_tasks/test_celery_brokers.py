@@ -23,6 +23,8 @@ from kit.rabbitmq import rabbitmq
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+pytestmark = pytest.mark.release
+
 
 WITHIN_SECONDS = 90
 

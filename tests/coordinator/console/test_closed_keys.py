@@ -22,6 +22,7 @@ from coordinator.console.payments import (
 from coordinator.console.scene import HOSTILE
 
 pytestmark = [
+    pytest.mark.release,
     pytest.mark.timeout(240),  # the first one starts the cluster and the browser
     pytest.mark.asyncio(loop_scope="session"),
 ]

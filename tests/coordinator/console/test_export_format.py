@@ -10,7 +10,11 @@ from coordinator.console.scene import HOSTILE
 from coordinator.console.test_closed_keys import download, parse_csv
 from holdfast.cli.closed_keys import closed_csv, decisions
 
-pytestmark = [pytest.mark.timeout(240), pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [
+    pytest.mark.release,
+    pytest.mark.timeout(240),
+    pytest.mark.asyncio(loop_scope="session"),
+]
 
 KEYS = [
     *("=1+1", "+49", "-5", "@sum", "'quoted", "00123", "1e5", "12/2026", "March/12", "März/12"),

@@ -8,6 +8,7 @@ import pytest
 from playwright.async_api import expect
 
 pytestmark = [
+    pytest.mark.release,
     pytest.mark.timeout(240),  # the first one starts the cluster and the browser
     pytest.mark.asyncio(loop_scope="session"),
 ]

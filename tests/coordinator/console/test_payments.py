@@ -16,7 +16,11 @@ from holdfast.cli.closed_keys import closed_csv
 from kit.payments import CHARGEBACK, PAID, STATES, Payment, leave_every_state
 from kit.waiting import until
 
-pytestmark = [pytest.mark.timeout(240), pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [
+    pytest.mark.release,
+    pytest.mark.timeout(240),
+    pytest.mark.asyncio(loop_scope="session"),
+]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")

@@ -9,6 +9,7 @@ from playwright.async_api import expect
 import holdfast
 
 pytestmark = [
+    pytest.mark.release,
     pytest.mark.timeout(240),  # it may start the cluster and the browser
     pytest.mark.asyncio(loop_scope="session"),
 ]

@@ -202,7 +202,7 @@ def _has_misspelled_key(body: Any) -> bool:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("method", "path"),
     [(method.upper(), path) for path, item in DOCUMENT["paths"].items() for method in item],

@@ -60,6 +60,7 @@ async def acquire(http, key: str, **fields) -> tuple[int, bytes]:
         return response.status, await response.read()
 
 
+@pytest.mark.release
 async def test_proxy_forwards_streams_waiting_acquires_and_error_responses_unchanged(
     start_proxy, caller, node
 ):
@@ -88,11 +89,13 @@ async def test_proxy_forwards_streams_waiting_acquires_and_error_responses_uncha
         assert (status, msgspec.json.decode(problem)["code"]) == (504, "unknown_outcome")
 
 
+@pytest.mark.release
 async def test_proxy_routes_requests_to_live_nodes_when_one_node_is_down(start_proxy, caller):
     async with start_proxy(find_free_ports(1)[0], caller.port, caller.port) as http:
         assert [(await acquire(http, f"k/{each}"))[0] for each in range(6)] == [200] * 6
 
 
+@pytest.mark.release
 async def test_proxy_stops_sending_requests_to_a_stalled_node(start_proxy, caller):
     async with (
         serve_faulty_node(STALLED, STALLED) as (port, _),
@@ -106,6 +109,7 @@ async def test_proxy_stops_sending_requests_to_a_stalled_node(start_proxy, calle
         assert in_a_row == 6
 
 
+@pytest.mark.release
 async def test_proxy_passes_a_nodes_503_to_the_client_when_no_node_is_ready(start_proxy):
     async with (
         serve_faulty_node(STALLED, STALLED) as (port, posts),
@@ -116,6 +120,7 @@ async def test_proxy_passes_a_nodes_503_to_the_client_when_no_node_is_ready(star
         assert len(posts) <= 2
 
 
+@pytest.mark.release
 async def test_proxy_does_not_retry_a_request_that_the_node_received_but_never_answered(
     start_proxy,
 ):

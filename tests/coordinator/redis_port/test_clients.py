@@ -66,6 +66,7 @@ def faults(cluster: Cluster, libraries: Libraries) -> Iterator[dict[Story, str]]
             process.kill()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("story", STORIES, ids=str)
 def test_third_party_redis_lock_libraries_work_against_a_holdfast_cluster(
     faults: dict[Story, str], story: Story
@@ -73,6 +74,7 @@ def test_third_party_redis_lock_libraries_work_against_a_holdfast_cluster(
     assert not faults[story]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("version", REDIS_PY_WITH_TESTS)
 def test_redis_py_passes_its_own_tests(
     cluster: Cluster, libraries: Libraries, version: str

@@ -21,6 +21,8 @@ from kit.web_servers import ROOT
 
 from .test_connection import Port
 
+pytestmark = pytest.mark.release
+
 PHP = Path(sys.prefix) / "lib" / "php"
 PROGRAM = Path(__file__).parent / "programs" / "phpredis.php"
 ACQUIRES = ("setnx", "set", "script", "pipeline")

@@ -17,7 +17,7 @@ from kit.web_servers import ROOT, UNPACKED
 
 STREAM_MODULE = UNPACKED / "ngx_stream_module.so"
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.release, pytest.mark.timeout(180)]
 
 
 @pytest.fixture

@@ -127,7 +127,7 @@ def test_unmodified_journal_passes_durability_check() -> None:
     assert run_with(Journal, "is_failed_or_closed", Journal.is_failed_or_closed).verdict == "valid"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_simulator_does_not_mask_a_missing_fsync_after_log_compaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -170,7 +170,7 @@ def test_client_scenario_finds_no_violation_and_is_deterministic(
     assert first.trace_hash == second.trace_hash
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("mutant", "fault_seconds", "violation"),
     [

@@ -90,7 +90,7 @@ def find_reasons(options, fault_seconds):
 _save_evidence = EvidenceFile.save
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("scenario", "owner", "name", "value", "message"),
     [
@@ -126,7 +126,7 @@ def test_checkers_report_a_bug_injected_into_each_storage_component(
     assert message in find_reasons(options, 6 if scenario == "rollbacks" else 2)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_checker_reports_received_database_files_that_are_committed_before_fsync():
     assert "for synced" in find_reasons(BY_NAME["received-store-unsynced"].run_options(), 3)
 

@@ -53,7 +53,7 @@ def test_checker_reports_a_grant_that_ignores_the_previous_holders_crash_policy(
     assert bool(unclean_ends.check(History([asked]), story)) == is_wrong
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_branch_coverage_report_lists_unreached_branches(
     capsys: pytest.CaptureFixture[str],

@@ -99,7 +99,7 @@ def test_checker_reports_a_lock_that_is_lost_too_early_or_without_a_prior_warnin
     assert wrong == []
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_simulation_reports_a_violation_when_the_peer_transport_silently_drops_messages() -> None:
     """The simulator must detect a bug that silently drops messages on an open connection between two nodes.
 

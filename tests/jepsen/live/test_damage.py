@@ -114,7 +114,7 @@ async def test_missing_or_changed_done_record_is_reported_for_its_node():
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("name", [each.name for each in repair_mutants.IN_SCENARIO])
 def test_simulator_detects_planted_bug_in_the_repair(name):
     seed, _ = find_killing_seed(BY_NAME[name], 4, fault_seconds=6.0)

@@ -35,7 +35,7 @@ ARRIVES_SECONDS = 30.0
 """A bound for a busy machine, not a figure."""
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(740)
 @pytest.mark.usefixtures("redis_server")
 def test_checker_finds_a_lock_granted_twice_after_a_redis_failover(tmp_path: Path) -> None:
@@ -53,7 +53,7 @@ def test_checker_finds_a_lock_granted_twice_after_a_redis_failover(tmp_path: Pat
     assert "What no lock would have done" in (tmp_path / "report.html").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(740)
 @pytest.mark.usefixtures("postgres_server")
 def test_checker_finds_no_lost_lock_after_a_postgresql_crash(tmp_path: Path) -> None:
@@ -64,7 +64,7 @@ def test_checker_finds_no_lost_lock_after_a_postgresql_crash(tmp_path: Path) -> 
     assert "faults that fired: kill" in done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(740)
 @pytest.mark.parametrize("store", BOTH)
 def test_workers_charge_nothing_twice_when_mysql_is_killed_under_load(

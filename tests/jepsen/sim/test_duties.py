@@ -21,6 +21,7 @@ from holdfast_jepsen.sim.run import run
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("simulate", "owner", "method", "symptom"),
     [
@@ -36,6 +37,7 @@ def test_library_simulation_reports_a_condition_that_is_never_true(
     assert symptom in violation
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("scenario", "scripts", "owner", "method", "symptom"),
     [

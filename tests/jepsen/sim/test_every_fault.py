@@ -50,7 +50,7 @@ def test_every_fault_kind_fires_within_few_seeds(group: int) -> None:
     assert fires(kinds) == set(kinds)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("workload", [*BASIC_WORKLOADS, *RARE_WORKLOADS, REDIS_PORT])
 def test_snapshot_chunk_loss_fires_under_every_workload(workload: str) -> None:
     assert fires(("lost-chunks",), workload) == {"lost-chunks"}

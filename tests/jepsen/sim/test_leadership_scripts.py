@@ -47,6 +47,7 @@ def test_unmodified_cluster_passes_every_scripted_leadership_fault():
     assert result.fired.keys() >= set(kinds)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("mutant", SCENARIO_MUTANTS + WRITE_MUTANTS, ids=lambda each: each.name)
 def test_each_scripted_leadership_fault_detects_the_mutant_it_targets(mutant):
     kind, symptom = MUTANT_SCRIPTS[mutant.name]
@@ -55,6 +56,7 @@ def test_each_scripted_leadership_fault_detects_the_mutant_it_targets(mutant):
     assert any(symptom in reason for reason in result.reasons), result.reasons
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("owner", "method", "result", "kind", "symptom"),
     [

@@ -40,7 +40,7 @@ def test_founder_dials_again_if_its_connection_is_reset_before_the_dial_returns(
         assert Founding(world, 597).run() == []
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("mutant", "symptom"),
     [
@@ -73,7 +73,7 @@ def test_founding_reports_a_false_refusal_if_a_restart_ends_the_bootstrap():
         assert "refuses the intact data directory" in find_founding_violations()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_client_of_one_follower_starves_if_a_dying_leader_announces_only_stored_commits():
     options = RunOptions(size=3, workload="hot-key", kinds=DYING_DISKS[:1])
     assert run(0, run_options=options, fault_seconds=4.0).reasons == []
@@ -82,7 +82,7 @@ def test_client_of_one_follower_starves_if_a_dying_leader_announces_only_stored_
     assert "alone) got no grant" in str(reasons)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_equally_slow_disks_report_churn_if_every_slow_leader_hands_over():
     def hand_over_if_slow(rule):
         if rule._syncs.has_slow_syncs and not rule._transfer.is_in_progress:
@@ -95,7 +95,7 @@ def test_equally_slow_disks_report_churn_if_every_slow_leader_hands_over():
     assert "terms began on equally slow disks" in str(reasons)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_join_reports_no_leader_if_a_promoted_learner_never_hears_that_it_was_admitted():
     promote = Membership.promote_learner_if_ready
 

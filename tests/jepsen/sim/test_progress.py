@@ -51,6 +51,7 @@ def test_clients_get_events_answers_and_free_keys_while_a_node_is_cut_off_or_fro
     assert all(result.situations[probe.situation] for probe in progress.PROBES)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("mutant", [each.name for each in WATCH_MUTANTS])
 def test_watch_that_stays_on_a_faulty_node_is_reported_during_the_fault(mutant: str) -> None:
     result = run(1, run_options=BY_NAME[mutant].run_options())
@@ -58,12 +59,14 @@ def test_watch_that_stays_on_a_faulty_node_is_reported_during_the_fault(mutant: 
     assert re.search("has lacked the event .* reached the majority", result.reasons[0])
 
 
+@pytest.mark.release
 def test_client_that_stays_on_a_cut_off_node_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Endpoints, "next_after", lambda _, endpoint: endpoint)
     result = run_faults(*(isolate(node, 3 + 9 * node, 8) for node in range(3)))
     assert re.search("has waited for (a free key|an answer) since", result.reasons[0])
 
 
+@pytest.mark.release
 def test_release_without_an_answer_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(AsyncClient, "release_lock", lambda *_: asyncio.Event().wait())
     assert "has waited for an answer since" in run_faults(isolate(0, 3, 8)).reasons[0]
@@ -75,6 +78,7 @@ def test_nothing_is_demanded_without_a_majority() -> None:
     assert not any(result.situations[probe.situation] for probe in progress.PROBES)
 
 
+@pytest.mark.release
 def test_watch_that_never_gets_its_last_event_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     read = WatcherRegistry.read_events_after
 
@@ -92,6 +96,7 @@ def test_watch_that_never_gets_its_last_event_is_reported(monkeypatch: pytest.Mo
     assert f"never got the event 'ended' of {PREFIX}2" in result.reasons[0]
 
 
+@pytest.mark.release
 def test_event_log_that_withholds_the_last_release_of_a_run_is_reported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

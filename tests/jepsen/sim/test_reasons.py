@@ -78,7 +78,7 @@ def test_actions_of_one_live_fault_form_one_band():
     assert (band.begin, band.end) == (5, 17)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("raises", [False, True])
 def test_run_that_stops_at_a_violation_gives_no_further_reason(raises):
     def spoil(cluster):
@@ -104,7 +104,7 @@ def test_final_check_that_uses_up_its_time_is_a_violation(monkeypatch):
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_files_of_a_shrunk_run_agree_with_each_other_and_with_its_replay(tmp_path, capsys):
     options = ["--stock", "--nemesis", "power-all", "--fault-seconds", "2", "--shrink"]
     assert main(["replay", "3", *options, "--out", str(tmp_path)]) == 1

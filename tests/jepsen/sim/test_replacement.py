@@ -15,14 +15,14 @@ def test_clients_whose_address_leads_to_two_clusters_charge_everybody_once():
     assert check_replacements(0) == []
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda each: each.name)
 def test_mistake_in_the_comparison_of_clusters_charges_somebody_twice(mutant):
     with mutant.applied():
         assert "charged 2 times" in check_replacements(0)[0]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("owner", "attribute", "value", "failure"),
     [

@@ -46,7 +46,7 @@ def test_shrinker_stops_at_its_limit_of_runs(monkeypatch) -> None:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_replay_restricted_to_selected_faults_keeps_them_unchanged_and_drops_the_rest() -> None:
     paused = RunOptions(kinds=("pause",))
     whole = run(11, run_options=paused, fault_seconds=3.0).plan

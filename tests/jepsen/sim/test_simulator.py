@@ -55,7 +55,7 @@ def trace_hash_elsewhere(seed: int, hash_seed: str, python: str = sys.executable
     return done.stdout.strip()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_same_seed_gives_same_trace_across_processes_and_interpreters() -> None:
     usable, absent = interpreters()
     print(  # noqa: T201 - an interpreter that is not here must not be taken for one that agreed
@@ -149,7 +149,7 @@ def test_livelock_aborts_simulation(delay: int) -> None:
         world.run(SECOND)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_replay_command_prints_faults_trace_hash_and_verdict_and_writes_the_trace(
     capsys: pytest.CaptureFixture[str], tmp_path
 ) -> None:

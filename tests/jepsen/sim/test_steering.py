@@ -20,6 +20,7 @@ SYMPTOMS = {
 }
 
 
+@pytest.mark.release
 def test_runs_with_scripted_faults_reach_every_rare_raft_scenario_within_three_seeds() -> None:
     """The simulator scripts faults to provoke rare Raft situations, and each situation must really occur.
 
@@ -38,6 +39,7 @@ def test_runs_with_scripted_faults_reach_every_rare_raft_scenario_within_three_s
     assert reached.issuperset(STEERED_KINDS)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("mutant", STEERED_MUTANTS, ids=lambda each: each.name)
 def test_runs_with_scripted_faults_detect_the_mutant_that_each_script_targets(
     mutant: Mutant,

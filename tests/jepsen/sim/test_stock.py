@@ -19,7 +19,7 @@ POWER_FAILS = (Fault(4 * SECOND, "power-all", SECOND // 2, 1),)
 SEED = 3
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_unmodified_pysyncobj_shows_no_violation_without_faults() -> None:
     """The unmodified Raft library pysyncobj must pass a simulation in which no faults are injected.
 
@@ -44,7 +44,7 @@ def shielded() -> RunResult:
     return run(SEED, run_options=RunOptions(plan=POWER_FAILS), fault_seconds=3.0)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_power_loss_causes_a_violation_in_unmodified_pysyncobj_but_not_in_holdfast(
     bare: RunResult, shielded: RunResult
 ) -> None:
@@ -54,7 +54,7 @@ def test_power_loss_causes_a_violation_in_unmodified_pysyncobj_but_not_in_holdfa
     assert any(reason.startswith("key ") for reason in bare.reasons), bare.reasons
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_simulation_of_unmodified_pysyncobj_is_deterministic_and_undoes_its_monkeypatches() -> None:
     """A simulation of the unmodified Raft library pysyncobj must undo its patches of that library when it ends.
 
@@ -74,7 +74,7 @@ def test_simulation_of_unmodified_pysyncobj_is_deterministic_and_undoes_its_monk
     )
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_comparison_table_shows_the_first_failing_seed_and_the_command_to_replay_it(
     bare: RunResult,
     shielded: RunResult,
@@ -93,7 +93,7 @@ def test_comparison_table_shows_the_first_failing_seed_and_the_command_to_replay
     )
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_replay_command_reproduces_a_failing_run_of_unmodified_pysyncobj(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -113,13 +113,13 @@ def test_nemesis_option_expands_groups_and_kinds_in_order() -> None:
         parse_kinds("storm")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_stock_pysyncobj_is_valid_without_faults_when_the_seed_would_pause_long_entries():
     result = run(5, run_options=stock_engine.stock_run_options(plan=()), fault_seconds=8.0)
     assert result.verdict == "valid", result.reasons
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_stock_pysyncobj_is_not_judged_by_the_invariants_of_holdfasts_files():
     options = stock_engine.stock_run_options(
         plan=(), on_start=lambda cluster, _: cluster.servers[0].delay_syncs(1)

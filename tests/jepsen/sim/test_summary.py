@@ -79,7 +79,7 @@ def test_summary_counts_the_code_locations_where_nodes_were_killed_and_paused() 
     assert "pause-at-point: after send 1, after sync 3" in lines
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_sim_command_writes_per_seed_results_and_the_overall_verdict_to_files(
     tmp_path, capsys: pytest.CaptureFixture[str]
 ) -> None:

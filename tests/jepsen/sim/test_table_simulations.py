@@ -30,7 +30,7 @@ def test_simulation_of_raising_old_default_limits_finds_no_violation_in_unmodifi
     assert limit_lift.check_runs(1) == []
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("mutant", TABLE_MUTANTS, ids=lambda each: each.name)
 def test_each_lock_table_simulation_reports_a_mismatch_for_the_mutant_it_targets(mutant):
     with mutant.applied():

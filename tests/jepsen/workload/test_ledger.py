@@ -43,7 +43,7 @@ def test_fencing_prevents_double_capture_under_pauses() -> None:
         assert outcome.verdict == "valid", (seed, outcome.reasons)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(240)  # a bound for a busy machine: on an idle one the first seed shows it
 def test_payment_is_captured_twice_when_fencing_is_disabled() -> None:
     """With fencing tokens switched off, the simulator must detect two workers that book the same payment.

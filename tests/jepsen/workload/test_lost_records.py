@@ -124,7 +124,7 @@ async def test_dropped_tables_charge_nothing_twice_with_payment(tmp_path):
     assert audit.counts["movements"] >= MOVEMENTS_BEFORE_DROP
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("drop", DROPS[:2], ids=str)
 async def test_dropped_tables_charge_twice_without_verify(tmp_path, drop):
     audit = await audit_dropped_tables(tmp_path, UNVERIFIED, *drop)

@@ -256,7 +256,7 @@ def test_provider_and_ledger_agree_under_worker_provider_and_node_faults() -> No
     run_until_seen(run_options, expected)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_seed_replays_with_the_same_worker_faults() -> None:
     first, second = (
         run(1, run_options=RunOptions(workload=ONCE), fault_seconds=3.0) for _ in range(2)
@@ -265,7 +265,7 @@ def test_a_seed_replays_with_the_same_worker_faults() -> None:
     assert (first.trace_hash, first.payments) == (second.trace_hash, second.payments)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_checker_finds_a_double_charge_when_a_plain_lock_replaces_the_run_once_api(
     tmp_path,
 ) -> None:
@@ -278,7 +278,7 @@ def test_checker_finds_a_double_charge_when_a_plain_lock_replaces_the_run_once_a
     assert TWICE in (tmp_path / "report.html").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("mutant", "violation"),
     [

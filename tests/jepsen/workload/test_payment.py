@@ -327,7 +327,7 @@ def test_every_mutant_of_payment_has_an_expected_violation() -> None:
     assert VIOLATIONS.keys() == {each.name for each in PAYMENT_MUTANTS}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("name", VIOLATIONS)
 def test_payment_checker_detects_mutant_in_its_first_two_seeds(name: str) -> None:
     """Each deliberately planted payment bug must be detected within two simulation runs with fixed random seeds.

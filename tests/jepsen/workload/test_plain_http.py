@@ -21,6 +21,7 @@ def finds(text: str, run_options: RunOptions) -> bool:
     return any(text in reason for result in results for reason in result.reasons)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("mutant", "violation"),
     [
@@ -32,6 +33,7 @@ def test_cluster_that_forgets_a_final_answer_is_found(mutant: str, violation: st
     assert finds(violation, BY_NAME[mutant].run_options())
 
 
+@pytest.mark.release
 def test_cluster_that_forgets_a_doubt_executes_a_job_twice() -> None:
     run_options = RunOptions(
         workload=PLAIN_HTTP,

@@ -67,7 +67,7 @@ def test_redis_clients_and_the_library_take_the_same_locks() -> None:
     assert {what for each in answered for _, what in each.reads} == {"value", "ttl"}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_checker_detects_stale_reads_served_over_the_redis_protocol(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -78,7 +78,7 @@ def test_checker_detects_stale_reads_served_over_the_redis_protocol(
     assert "invalid" in verdicts
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("condition", ["is_read_current", "is_listing_current"])
 def test_checker_detects_a_redis_transaction_applied_without_checking_its_preconditions(
     monkeypatch, condition

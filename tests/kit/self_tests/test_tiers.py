@@ -70,3 +70,14 @@ def test_tier_option_selects_tests_by_their_fixtures_and_marks(tmp_path, options
 def test_summary_lists_only_tests_that_exceed_the_time_limit_of_their_speed_tier(tmp_path):
     lines = run_suite(tmp_path, conftest="from kit import tiers\ntiers.BUDGET_SECONDS['fast'] = 0")
     assert sorted(line.partition("::")[2] for line in lines if " allows " in line) == FAST
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [[], ["-p", "xdist.plugin", "-n", "2"]], ids=["alone", "xdist"])
+def test_summary_of_a_tier_lists_its_files_and_counts_the_tests_of_other_tiers(tmp_path, options):
+    lines = run_suite(tmp_path, "--tier=fast", *options)
+    assert any(line.endswith(" s  test_suite.py") for line in lines)
+    assert [line for line in lines if line.startswith("left out")] == [
+        f"left out: {len(FULL)} of the tier full (--tier full)",
+        f"left out: {len(RELEASE)} of the tier release (--tier release)",
+    ]

@@ -63,7 +63,7 @@ async def test_benchmark_round_is_rerun_for_all_compared_systems_when_cpu_steal_
         assert [each[name].cycles for each in measured] == kept
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_disabling_invariant_checks_changes_neither_simulator_events_nor_verdict() -> None:
     from in_process import simulator
 

@@ -9,6 +9,7 @@ import pytest
 BENCH = Path(__file__).parents[3] / "bench"
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("node_processes")
 async def test_small_month_end_ends_with_agreeing_books_and_each_missed_target_is_named(
     tmp_path, monkeypatch

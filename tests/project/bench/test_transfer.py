@@ -9,7 +9,7 @@ import pytest
 BENCH = Path(__file__).parents[3] / "bench"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_transfer_benchmark_moves_its_records_and_reports_time_and_memory(
     tmp_path, monkeypatch, capsys
 ):

@@ -280,7 +280,7 @@ def test_payment_example_without_the_once_decorator_charges_twice_after_a_failur
         check(handler, failure)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("right", "wrong", "finding"),
     [
@@ -302,7 +302,7 @@ def test_checker_detects_a_bug_planted_in_a_payment_example_from_the_docs(
         check(handler, "exception")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("right", "wrong", "finding"),
     [

@@ -18,6 +18,8 @@ import holdfast
 from kit.requirements import cannot_run
 from kit.waiting import until
 
+pytestmark = pytest.mark.release
+
 ROOT = Path(__file__).parents[3]
 KEY = "counter"
 TTL_SECONDS = 4

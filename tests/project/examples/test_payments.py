@@ -235,6 +235,7 @@ def test_concurrent_workers_with_timeouts_move_money_once(
 # -- the checker
 
 
+@pytest.mark.release
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("scenario", ["debit", "capture", "failing-refund"])
 def test_handlers_pass_the_checker(scenario, capsys):
@@ -246,6 +247,7 @@ def test_handlers_pass_the_checker(scenario, capsys):
     assert capsys.readouterr().out == f"passed   {scenario}\n"
 
 
+@pytest.mark.release
 @pytest.mark.timeout(300)
 def test_checker_finds_a_lookup_that_misses_the_charge(monkeypatch):
     check = importlib.import_module("check")

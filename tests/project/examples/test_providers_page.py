@@ -232,6 +232,7 @@ def test_paypal_webhooks_in_any_order_settle_a_pending_capture(paypal, status, o
     assert (paypal.books, paypal.account.writes) == ({"p-1": outcome}, 2)
 
 
+@pytest.mark.release
 def test_paypal_handler_passes_the_checker(paypal):
     from paypalserversdk.exceptions.error_exception import ErrorException
 
@@ -333,6 +334,7 @@ def test_adyen_event_with_a_wrong_signature_account_reference_or_amount_books_no
     assert adyen.books == {}
 
 
+@pytest.mark.release
 def test_adyen_handler_passes_the_checker(adyen):
     def reset():
         adyen.reset()

@@ -83,6 +83,7 @@ def test_published_schema_refuses_an_invalid_acquire(document, mistake):
     assert not validator.is_valid(request | mistake)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("external_programs", "package_index")
 def test_linter_accepts_the_document(tmp_path):
     npx = shutil.which("npx") or cannot_run("lock_clients", "npm is not installed")

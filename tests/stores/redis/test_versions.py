@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[3]
 PROGRAM = Path(__file__).parent / "library_program.py"
 INSTALL_SECONDS = 120
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.release, pytest.mark.timeout(240)]
 
 
 def admitted() -> str:

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+import pytest
 import requests
 
 from holdfast_coordinator.local_cluster import find_free_ports
@@ -13,6 +14,8 @@ from kit.pgbouncer import PgBouncer
 from kit.waiting import WITHIN_SECONDS, block_until
 
 from .rig import EXAMPLE, ROOT, SHORT_LEASE, Customer, Variant, open_shop
+
+pytestmark = pytest.mark.release
 
 DESIGNS = {
     "held lock": Path(__file__).parent / "served" / "held_lock.py",

@@ -208,6 +208,7 @@ def test_books_agree_with_the_store_in_the_shops_database(postgres_url, tmp_path
         play_scenarios(shop, cut_connections)
 
 
+@pytest.mark.release
 def test_books_agree_with_the_store_on_a_cluster(postgres_url, new_cluster, tmp_path):
     def kill_leader():
         status = f"{cluster.url('n1')}/v1/cluster"
