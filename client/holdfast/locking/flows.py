@@ -89,7 +89,9 @@ def resume_after_error(flow: Flow, error: Exception) -> Step | Finished:
             raise
         stop = error
     finally:
-        del error  # its traceback refers to this frame, and the cycle would keep the grant in memory
+        del (
+            error
+        )  # its traceback refers to this frame, and the cycle would keep the grant in memory
     raise stop
 
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
+import logging
 import socket
 import threading
 from pathlib import Path
@@ -493,3 +495,52 @@ async def test_block_raises_at_its_end_if_redis_has_lost_its_data_since_the_last
             admin.flushall()
 
     assert [each.lost_code for each in lost] == [holdfast.LossCode.SESSION_ENDED]
+
+
+async def test_waiter_gets_its_lock_although_a_logging_filter_raises_in_background_tasks(
+    admin: redis.Redis, server: RedisServer, connect: Connect, caplog: Any, capsys: Any
+) -> None:
+    request_id = contextvars.ContextVar[str]("request_id")
+    request_id.set("startup")
+    caplog.set_level(logging.DEBUG)  # at which redis-py logs too
+    admin.execute_command("ACL", "SETUSER", "shop", "on", ">secret", "~*", "resetchannels", "+@all")
+    url = f"redis://shop:secret@127.0.0.1:{server.port}/0"
+    holder, waiter = connect(url, ttl=300), connect(url, ttl=300)
+
+    def read_request_id(_: logging.LogRecord) -> str:
+        return request_id.get()
+
+    caplog.handler.addFilter(read_request_id)
+    try:
+        async with holder.lock("k"):
+            waiting = asyncio.create_task(waiter.acquire_lock("k", wait=PATIENCE_SECONDS))
+            await until(lambda: "Redis pub/sub failed" in capsys.readouterr().err)
+        assert await waiting
+    finally:
+        caplog.handler.removeFilter(read_request_id)
+
+
+async def test_listener_ends_although_redis_py_swallows_its_cancellation(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    subscribe, listeners = redis.asyncio.client.PubSub.subscribe, []
+
+    async def subscribe_and_swallow_cancellation(channels: Any, name: str) -> None:
+        await subscribe(channels, name)
+        if not listeners:
+            listeners.append(asyncio.current_task())
+            listeners[0].cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+
+    monkeypatch.setattr(
+        redis.asyncio.client.PubSub, "subscribe", subscribe_and_swallow_cancellation
+    )
+    assert await connect(ttl=300).acquire_lock("k")
+    waiting = asyncio.create_task(connect(ttl=300).acquire_lock("k", wait=None))
+
+    await until(lambda: listeners and listeners[0].cancelled())
+
+    waiting.cancel()
+    await asyncio.wait([waiting])
+    assert waiting.cancelled()

@@ -9,6 +9,7 @@ Invariants:
 
 from __future__ import annotations
 
+import inspect
 import re
 import ssl
 from typing import TYPE_CHECKING, Any, Final
@@ -127,6 +128,7 @@ def create_pool(url: str) -> ConnectionPool:
         socket_timeout=RESPONSE_TIMEOUT_SECONDS,
         retry=Retry(NoBackoff(), 0),
         **default_settings(url),
+        **_build_maintenance_settings(),
     )
     try:
         pool.connection_class(**pool.connection_kwargs)  # this does not connect
@@ -135,6 +137,19 @@ def create_pool(url: str) -> ConnectionPool:
             f"the Redis address has an unknown option or value; correct or remove it ({error})"
         ) from None
     return pool
+
+
+def _build_maintenance_settings() -> dict[str, Any]:
+    """Return the pool's settings that turn maintenance notifications off, if this version of redis-py has them.
+
+    The client reconnects and retries by itself. redis-py would ask for them on each connection, and log the usual refusal in
+    a task of the client, where a logging filter that raises would fail the connection.
+    """
+    if "maint_notifications_config" not in inspect.signature(ConnectionPool).parameters:
+        return {}
+    from redis.maint_notifications import MaintNotificationsConfig
+
+    return {"maint_notifications_config": MaintNotificationsConfig(enabled=False)}
 
 
 async def get_connection(
