@@ -6,7 +6,6 @@ import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
-from urllib.parse import unquote
 
 import click
 
@@ -26,6 +25,7 @@ from holdfast.connection.credentials import (
 )
 from holdfast.stores.address import mask_passwords, parse_store_address
 from holdfast.stores.capabilities import SQL_STORES
+from holdfast.stores.sqlite_paths import read_sqlite_path
 
 if TYPE_CHECKING:
     from holdfast.stores.sql.schema.presence import Presence
@@ -146,12 +146,7 @@ def find_store_kind(endpoints: str) -> str | None:
 def find_sqlite_file(endpoints: str) -> Path | None:
     """Return the file of a SQLite address, or None for any other address."""
     address = parse_store_address(endpoints) if find_store_kind(endpoints) == "sqlite" else None
-    if address is None:
-        return None
-    name, _, query = address.url.partition(":///")[2].partition("?")
-    is_uri = name.startswith("file:") and "uri=" in query
-    path = Path(name.removeprefix("file:") if is_uri else name)
-    return path if path.exists() else Path(unquote(str(path)))
+    return None if address is None else Path(read_sqlite_path(address.url))
 
 
 def require_existing_store(endpoints: str) -> None:
