@@ -12,7 +12,8 @@ A random node, or with `--all` every node, is killed and restarted. After each r
 * At equal applied indices, the three nodes have equal state hashes.
 
 `--compaction` makes the nodes write a snapshot every second or two, which moves records into the store on disk, and aims half of
-the kills at a node that is writing one. `--power` makes each kill also discard all unsynced writes (it needs `make setup`).
+the kills at a node that is writing one. The loop then continues beyond `--kills` until a kill has hit a snapshot.
+`--power` makes each kill also discard all unsynced writes (it needs `make setup`).
 
 The exit code is 0 if all checks passed, 1 if one failed, and 2 if time ran out. After a failure, the data and logs are kept.
 """
@@ -252,7 +253,7 @@ class KillLoop:
             # A power cut tests the record store only if the node already has one.
             if self._options.compaction and self._options.power:
                 await self._wait_for_snapshots()
-            while self._kills < self._options.kills:
+            while self._needs_another_kill():
                 victims = await self._kill_and_restart()
                 await self._pause_and_verify(self._rng.choice(victims))
                 if not self._options.quiet:
@@ -271,6 +272,10 @@ class KillLoop:
             f"{acked.grants} grants, {acked.releases} releases, {len(acked.closed)} payments, "
             f"{self._api.retries} retries, highest token {acked.highest_token}"
         )
+
+    def _needs_another_kill(self) -> bool:
+        has_missed_all_snapshots = self._options.compaction and not self._snapshot_kills
+        return self._kills < self._options.kills or has_missed_all_snapshots
 
     async def _kill_and_restart(self) -> tuple[str, ...]:
         cluster = self._cluster
