@@ -12,7 +12,7 @@ A random node, or with `--all` every node, is killed and restarted. After each r
 * At equal applied indices, the three nodes have equal state hashes.
 
 `--compaction` makes the nodes write a snapshot every second or two, which moves records into the store on disk, and aims half of
-the kills at a node that is writing one. The loop then continues beyond `--kills` until a kill has hit a snapshot.
+the kills at a node that is writing one. The loop then continues beyond `--kills` until a kill has hit a snapshot, for up to 100 kills.
 `--power` makes each kill also discard all unsynced writes (it needs `make setup`).
 
 The exit code is 0 if all checks passed, 1 if one failed, and 2 if time ran out. After a failure, the data and logs are kept.
@@ -275,7 +275,8 @@ class KillLoop:
 
     def _needs_another_kill(self) -> bool:
         has_missed_all_snapshots = self._options.compaction and not self._snapshot_kills
-        return self._kills < self._options.kills or has_missed_all_snapshots
+        extra_kills = EXTRA_KILLS_MAX if has_missed_all_snapshots else 0
+        return self._kills < self._options.kills + extra_kills
 
     async def _kill_and_restart(self) -> tuple[str, ...]:
         cluster = self._cluster

@@ -23,7 +23,9 @@ def patient(monkeypatch):
 
 
 @pytest.fixture
-def hf(threaded_cluster):
+def hf(threaded_cluster, caplog):
+    # A captured record can keep a closed loop's transport, whose warning would then fail a later test.
+    caplog.set_level("WARNING", "holdfast")
     client = holdfast.connect(threaded_cluster.urls, ttl=120)
     threaded_cluster.take("k")
     yield client
