@@ -12,8 +12,8 @@ A random node, or with `--all` every node, is killed and restarted. After each r
 * At equal applied indices, the three nodes have equal state hashes.
 
 `--compaction` makes the nodes write a snapshot every second or two, which moves records into the store on disk, and aims half of
-the kills at a node that is writing one. The loop then continues beyond `--kills` until a kill has hit a snapshot, for up to 100 kills.
-`--power` makes each kill also discard all unsynced writes (it needs `make setup`).
+the kills at a node that is writing one. The loop then continues beyond `--kills` until a kill has hit a snapshot, up to
+`EXTRA_KILLS_MAX` times. `--power` makes each kill also discard all unsynced writes (it needs `make setup`).
 
 The exit code is 0 if all checks passed, 1 if one failed, and 2 if time ran out. After a failure, the data and logs are kept.
 """
@@ -36,6 +36,7 @@ from long_runs import DAY_MS, CheckFailed, NodeApi, log, now, report_verdict, wa
 
 from holdfast_coordinator.local_cluster import LocalCluster
 
+EXTRA_KILLS_MAX = 100
 CLIENTS = 6
 TTL_MS = 3_600_000
 """A lease that outlasts the run, so that a hold ends only when a client releases it."""
