@@ -4,13 +4,15 @@ A request that the store answers promptly needs a *place*, and an acquire that w
 Renewals, and the opening and closing of sessions, need neither. Admission may delay a call, but never starves or refuses it:
 
 * Overtaking is bounded: a call behind n others gets one of the next `OLDEST_EVERY` * (n + 1) places.
-* Nobody has a place while it waits for a holder or a seat, so a release never waits behind a waiter.
-* A queued call fails only where its request would have failed too. It has then sent nothing.
+* Nobody has a place while it waits for a holder, a seat or a crowded key, so a release never waits behind a waiter.
+  A request that backs off from an overloaded or silent node keeps its place, which is that node's relief.
+* A queued call fails only where its request would have failed too. It has then sent nothing, unless it queues for a retry.
 """
 
 import math
 from collections import OrderedDict
 from collections.abc import Callable
+from itertools import islice
 from typing import Final, NamedTuple
 
 from holdfast.connection.gate import Gate
@@ -23,6 +25,8 @@ NEW: Final = math.inf  # the rank of an acquire under no lock
 
 WAITERS_PER_KEY_MAX: Final = 8
 """The waiters for one key at the store. A few keep the key busy, and each further one slows its hand-over."""
+CROWDED_KEY_PERMITS: Final = 16
+"""The requests that may repeat the refusal of a crowded key at a time (`crowded_keys.py`)."""
 SILENCE_FRACTION: Final = 0.8
 """The part of `timeout` without an answer after which the store counts as down, just before the requests in flight give up."""
 
@@ -49,6 +53,26 @@ class Line(OrderedDict[object, Gate | None]):
     refusal: tuple[float, object, Response | None] = (-math.inf, None, None)
 
 
+class LongTurns:
+    """The waiters that want a long turn, in order of arrival. Only the first `limit` may have one, so other turns stay short."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._waiters: OrderedDict[object, None] = OrderedDict()
+
+    def __len__(self) -> int:
+        return len(self._waiters)
+
+    def request(self, waiter: object) -> bool:
+        """Queue `waiter` unless it is queued already, and return whether it may have a long turn now."""
+        self._waiters.setdefault(waiter)
+        return waiter in islice(self._waiters, self._limit)
+
+    def leave(self, waiter: object) -> None:
+        """Remove `waiter` if it is queued, because it has had its long turn or needs none."""
+        self._waiters.pop(waiter, None)
+
+
 class Admission:
     """The places, seats and lines of one client on one event loop. `timeout` is the client's, in seconds."""
 
@@ -60,7 +84,9 @@ class Admission:
         self.seats: Final = Gate(capacity.seats)  # only for the first waiter of a line
         self.next_seats: Final = Gate(math.ceil(capacity.seats / 4))
         self.holder_seats: Final = Gate(capacity.holders)
-        self.turns: Final = Gate(capacity.places)
+        self.turns: Final = Gate(max(capacity.places, 2))
+        self.long_turns: Final = LongTurns(self.turns.free // 2)
+        self.crowded_key_permits: Final = Gate(CROWDED_KEY_PERMITS)
         self.lines: Final[dict[str, Line]] = {}
         self.held_back: Final[dict[object, dict[Gate, None]]] = {}  # by caller, or `holder_seats`
         self.seated: int = 0
@@ -86,6 +112,7 @@ class Admission:
 
     def fail_all(self, build_error: Callable[[], Exception]) -> None:
         """Fail all queued calls, because the client closes, or has no session and cannot open one."""
-        for gates in ((self.places, self.turns), *self.held_back.values()):
+        shared_gates = (self.places, self.turns, self.crowded_key_permits)
+        for gates in (shared_gates, *self.held_back.values()):
             for gate in gates:
                 gate.fail(build_error)

@@ -13,6 +13,8 @@ from holdfast.errors import UnknownOutcome, Unreachable
 from holdfast.protocol.decoding import decode_problem
 
 BUSY_CODES: Final = frozenset({wire.Code.NO_LEADER, wire.Code.OVERLOADED})
+CROWDED_KEY_DETAIL: Final = "very many ended holds of the key are still being removed"
+"""The text of the lock table's `overloaded` for a crowded key. Nothing else tells that refusal from the overload of a node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +27,8 @@ class RetryableFailure:
     retry_after: float | None = None
     """The delay that the node requested, if it stated one."""
     is_overloaded: bool = False
+    is_key_crowded: bool = False
+    """Whether the refusal concerns only a key of this request (`crowded_keys.py`)."""
     is_lasting: bool = False
     unsent: NotSent | None = None
 
@@ -86,12 +90,14 @@ def classify_outcome(outcome: Response | FailedTry) -> Response | RetryableFailu
     message = f"{endpoint}: {code}: {body.detail}"
     if code in BUSY_CODES:
         after_ms = body.retry_after_ms
+        is_key_crowded = body.detail == CROWDED_KEY_DETAIL
         return RetryableFailure(
             endpoint,
             FailureKind.REFUSED,
             message,
             retry_after=None if after_ms is None else after_ms / wire.MS_PER_SECOND,
-            is_overloaded=code == wire.Code.OVERLOADED,
+            is_overloaded=code == wire.Code.OVERLOADED and not is_key_crowded,
+            is_key_crowded=is_key_crowded,
             # A full or read-only store also changes nothing, but reports that a retry will not help.
             is_lasting=body.lasting,
         )

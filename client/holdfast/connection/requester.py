@@ -6,6 +6,7 @@ id, a token or a client-chosen id. `no_leader` and `overloaded` are retried; oth
 
 Hedges and retries share a budget (`retry.RepeatBudget`). Requests for a lease are exempt. So is a waiting acquire, unless it is
 refused as `overloaded`: it is repeated only after its node has failed, and no answer would show when it may go on.
+The retries for a crowded key have their own bound (`crowded_keys.py`).
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias, cast
 from holdfast import wire
 from holdfast.connection import retry
 from holdfast.connection.admission import Admission
+from holdfast.connection.crowded_keys import CrowdedKeyBackoff
 from holdfast.connection.failures import RetryableFailure, RetryState, classify_outcome
 from holdfast.connection.hedger import RECHECK_SECONDS, Hedger
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS, HEDGED_TRY_SECONDS
@@ -176,6 +178,7 @@ class Requester:
         on_failure: Callable[[str], object] = lambda _: None,
         ended: asyncio.Future[str] | None = None,
         first: FirstTry | None = None,
+        has_place: bool = True,
     ) -> FinalResponse:
         """Retry a request until it has a definite response.
 
@@ -186,6 +189,8 @@ class Requester:
             on_failure: Called with the message of each try that failed or was hedged.
             ended: A future whose completion stops further retries.
             first: A try already made on the fast path.
+            has_place: Whether the caller has a place to leave while a key of the request is crowded. Only a request that
+                names a key needs to say so.
 
         Raises:
             Unreachable: No try took effect.
@@ -193,6 +198,9 @@ class Requester:
         """
         state = RetryState(is_budgeted=not isinstance(request, LEASE_REQUESTS))
         tries = OpenTries(self.clock, state)
+        crowded = CrowdedKeyBackoff(
+            self.admission, self.clock, self.draw, tries, has_place=has_place
+        )
         tries.sent_at = began_at = getattr(first, "sent_at", self.clock.now())
         if isinstance(first, UnansweredTry):
             state.tries, state.may_have_acted = 1, True
@@ -218,6 +226,11 @@ class Requester:
                     seconds, tries.sent_at = min(try_seconds, left), self.clock.now()
                     outcome = classify_outcome(await self._send_once(endpoint, request, seconds))
                 first = None
+                if isinstance(outcome, RetryableFailure) and outcome.is_key_crowded:
+                    give_up_at = await crowded.wait_for_retry(outcome, give_up_at)
+                    if ended is not None and ended.done():
+                        raise state.build_error()
+                    continue
                 if not isinstance(outcome, Response):
                     if ended is not None and ended.done():
                         give_up_at = -math.inf
@@ -234,6 +247,7 @@ class Requester:
                         self.hedger.record_response(request, outcome)
                     return final
         finally:
+            crowded.end()
             tries.cancel_all()
 
     async def send_waiting_acquire(
@@ -252,6 +266,7 @@ class Requester:
         """
         state = RetryState()
         tries = OpenTries(self.clock, state)
+        crowded = CrowdedKeyBackoff(self.admission, self.clock, self.draw, tries, has_place=False)
         endpoint, tries.sent_at = self.endpoints.current, self.clock.now()
         if isinstance(first, UnansweredTry):
             state.tries, state.may_have_acted, first = 1, True, None
@@ -279,7 +294,11 @@ class Requester:
                         )
                 first = None
                 is_resend = outcome is None and hedges == state.hedges
-                if not (isinstance(outcome, Response) or ended.done()):
+                if ended.done():
+                    return None
+                if isinstance(outcome, RetryableFailure) and outcome.is_key_crowded:
+                    give_up_at = await crowded.wait_for_retry(outcome, give_up_at)
+                elif not isinstance(outcome, Response):
                     state.is_budgeted = outcome is not None and outcome.is_overloaded
                     outcome = await self._prepare_retry(
                         tries, outcome, give_up_at, ended, wait_until
@@ -292,6 +311,7 @@ class Requester:
                 endpoints = self.endpoints
                 endpoint = endpoints.next_after(tries.endpoint) if is_resend else endpoints.current
         finally:
+            crowded.end()
             tries.cancel_all()
 
     # -- tries

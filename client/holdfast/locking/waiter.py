@@ -4,8 +4,9 @@
 
 * A waiter is held back only behind earlier waiters for one of its keys. A holder is not, because deadlock detection needs it.
 * It joins its lines in the order of their keys, each from the front of the last, so that waiters cannot block each other here.
-* First waiters without a seat take turns at the store in order of arrival, and ask again after each turn. If the key has a new
-  holder, the next turn is longer, until one outlasts the key's queue.
+* First waiters without a seat take turns at the store, and ask again after each turn. First turns go ahead of later ones.
+* If the key has a new holder, the waiter wants a longer turn, until one outlasts the key's queue. At most half of the turns are
+  long, and a waiter takes short ones until it may have a long one. So half of the turns are passed on every `TURN_SECONDS`.
 * Only the store refuses. A wait that ends in the client makes a last try, unless an equal request has been refused since then.
 * The default wait of `once` and `payment` lasts while the client's queues move, and begins again at the store. Otherwise a batch
   with several payments for each customer would fail as soon as it took longer than that wait.
@@ -15,6 +16,7 @@ import asyncio
 import math
 from dataclasses import replace
 from itertools import islice
+from typing import Final
 
 from holdfast.connection.admission import CONTINUING, Line
 from holdfast.connection.error_responses import error_from_response
@@ -26,6 +28,10 @@ from holdfast.protocol.decoding import decode_problem
 from holdfast.sessions.holds import HoldRegistry
 
 TURN_SECONDS: float = 1.0
+"""The length of a short turn."""
+TURN_GROWTH: Final = 4
+FIRST_TURN: Final = 0.0  # the ranks in the queue for turns
+LATER_TURN: Final = 1.0
 
 
 class Waiter:
@@ -38,7 +44,9 @@ class Waiter:
         self._admission, self._clock = requester.admission, requester.clock
         self._holds, self._holder, self._keys = holds, holder, keys
         self._taken: Gate | None = self._admission.places
-        self._turn_seconds, self._blocker = TURN_SECONDS, 0
+        self._wanted_turn_seconds = TURN_SECONDS
+        self._last_turn_seconds = 0.0
+        self._blocker = 0  # the token of the newest holder that a refusal has named
         self._lines: dict[str, Line] = {}
 
     def begin(self, options: LockOptions, wait_until: float, *, is_sent: bool) -> bool:
@@ -61,16 +69,16 @@ class Waiter:
             known_at = refusal.sent_at if taken is admission.places else self._clock.now()
             line.refusal = known_at, (self._keys, self._mode), refusal
             self._raise_if_refused(line)
-            token = max((it.token for it in decode_problem(refusal.body).holders or ()), default=0)
-            self._turn_seconds *= 4 if 0 < self._blocker < token else 1
-            self._blocker = token or self._blocker
+            self._lengthen_turn_if_key_moved(refusal)
         if taken is admission.places:
             # Not at once: the places then limit how many calls of a burst join a line in one turn of the event loop.
             asyncio.get_running_loop().call_soon(admission.places.leave)
             self._taken = None
         self._leave()
         seats = None if taken is admission.turns else await self._wait_for_front()
-        if seats and await self._enter(seats, math.inf if self._default_wait else self.wait_until):
+        until = math.inf if self._default_wait else self.wait_until
+        rank = LATER_TURN if self._last_turn_seconds else FIRST_TURN
+        if seats and await self._enter(seats, until, rank):
             seats.free += 1
             if seats is admission.turns and self._default_wait:
                 admission.turns_moved_at = self._clock.now()
@@ -83,6 +91,7 @@ class Waiter:
     def end(self, *, is_granted: bool) -> None:
         """Free all that the acquire has taken, and wake the waiters that have reached the front."""
         self._leave()
+        self._admission.long_turns.leave(self)
         for key, line in self._lines.items():
             del line[self]
             if not line:
@@ -91,6 +100,23 @@ class Waiter:
                 line.granted_at = self._clock.now()
             for gate in filter(None, islice(line.values(), self._admission.front)):
                 gate.leave()
+
+    def _lengthen_turn_if_key_moved(self, refusal: Response) -> None:
+        token = max((it.token for it in decode_problem(refusal.body).holders or ()), default=0)
+        if 0 < self._blocker < token:
+            # A short turn that stood in for a long one does not show that the long one is too short.
+            longer = TURN_GROWTH * self._last_turn_seconds
+            self._wanted_turn_seconds = max(self._wanted_turn_seconds, longer)
+        self._blocker = token or self._blocker
+
+    def _begin_turn(self) -> float:
+        """Return the length of the turn that begins now."""
+        wants_long_turn = self._wanted_turn_seconds > TURN_SECONDS
+        if wants_long_turn and self._admission.long_turns.request(self):
+            self._last_turn_seconds = self._wanted_turn_seconds
+        else:
+            self._last_turn_seconds = TURN_SECONDS
+        return self._last_turn_seconds
 
     def _may_skip(self) -> bool:
         # A default wait would begin at the store behind all other holders, so it skips only for deadlock detection.
@@ -131,10 +157,10 @@ class Waiter:
                     del held_back[group]
         return seats if self._default_wait or self._clock.now() < self.wait_until else None
 
-    async def _enter(self, gate: Gate, until: float) -> bool:
+    async def _enter(self, gate: Gate, until: float, rank: float = 0.0) -> bool:
         try:
             async with self._clock.timeout(until - self._clock.now()):
-                await gate.enter()
+                await gate.enter(rank)
         except TimeoutError:
             return False
         return True
@@ -149,12 +175,17 @@ class Waiter:
         self._admission.seated += 1
         if self._default_wait:
             self.wait_until, self._default_wait = self._clock.now() + self._default_wait, 0.0
-        turn = self._turn_seconds if seats is self._admission.turns else math.inf
-        self._taken, self.seated_until = seats, min(self.wait_until, self._clock.now() + turn)
+        self._taken, self.seated_until = seats, self.wait_until
+        if seats is self._admission.turns:
+            self.seated_until = min(self.wait_until, self._clock.now() + self._begin_turn())
+        else:
+            self._admission.long_turns.leave(self)
 
     def _leave(self) -> None:
         if (taken := self._taken) is not None:
             self._admission.seated -= taken is not self._admission.places
+            if taken is self._admission.turns and self._last_turn_seconds > TURN_SECONDS:
+                self._admission.long_turns.leave(self)
             taken.leave()
             for gate in islice(self._admission.held_back.get(taken, ()), max(taken.free, 0)):
                 gate.leave()

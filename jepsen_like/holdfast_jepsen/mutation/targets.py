@@ -25,6 +25,7 @@ AREAS: Final = {
     "sessions": (f"{CLIENT}/sessions/**/*.py",),
     "admission": (
         *(f"{CLIENT}/connection/{name}.py" for name in ("admission", "gate", "silence")),
+        f"{CLIENT}/connection/crowded_keys.py",
         *(f"{CLIENT}/locking/{name}.py" for name in ("acquiring", "waiter")),
     ),
     "once": tuple(

@@ -4,19 +4,26 @@ import asyncio
 
 import holdfast
 from holdfast.connection.admission import Admission, Capacity
+from holdfast.connection.error_responses import response_from_http
 from holdfast.protocol import bodies
+from holdfast.protocol.requests import RenewBody
 
 CAPACITY = Capacity(places=4, seats=36, holders=10)
 TIMEOUT = 15.0
+CROWDED_KEY_DETAIL = "very many ended holds of the key are still being removed"
 
 
 class Shop:
-    """A client with a small admission capacity, whose requests are recorded and take `latency` seconds, and a second client."""
+    """A client with a small admission capacity, whose requests are recorded and take `latency` seconds, and a second client.
+
+    The store refuses the client's requests for `crowded_keys`, and all but its renewals while `is_overloaded` is set.
+    """
 
     def __init__(self, cluster, capacity=CAPACITY, **settings):
         self.cluster, self.latency = cluster, 0.1
         self.hf, self.other = cluster.connect(**settings), cluster.connect()
         self.sent, self.open, self.most_open = [], 0, 0
+        self.crowded_keys, self.is_overloaded = set(), False
         requester = self.hf._core.requester
         requester.admission = self.admission = Admission(capacity, requester.admission.timeout)
         self._inner, requester.transport = requester.transport, self
@@ -27,9 +34,21 @@ class Shop:
         self.most_open = max(self.most_open, self.open)
         try:
             await self.cluster.sleep(self.latency)
+            if detail := self._find_refusal(request):
+                problem = {"code": "overloaded", "detail": detail, "retry_after_ms": 50}
+                return response_from_http(503, problem, self.cluster.now(), endpoint)
             return await self._inner.send_once(endpoint, request, seconds=seconds)
         finally:
             self.open -= 1
+
+    def _find_refusal(self, request):
+        if self.is_overloaded and type(request) is not RenewBody:
+            return "the node is overloaded"
+        if type(request) is bodies.AcquireBody:
+            keys = request.keys or [request.key]
+        else:
+            keys = [request.key] if type(request) is bodies.ForceReleaseBody else []
+        return None if self.crowded_keys.isdisjoint(keys) else CROWDED_KEY_DETAIL
 
     async def aclose(self):
         await self._inner.aclose()
@@ -59,7 +78,14 @@ class Shop:
     def require_all_free(self):
         admission, capacity = self.admission, self.admission.capacity
         idle = Admission(capacity)
-        for name in ("places", "seats", "next_seats", "holder_seats", "turns"):
+        for name in (
+            "places",
+            "seats",
+            "next_seats",
+            "holder_seats",
+            "turns",
+            "crowded_key_permits",
+        ):
             assert getattr(admission, name).free == getattr(idle, name).free
-        assert admission.seated == 0
+        assert admission.seated == len(admission.long_turns) == 0
         assert admission.lines == admission.held_back == admission.places.queued == {}

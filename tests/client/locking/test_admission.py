@@ -268,6 +268,64 @@ async def test_waiter_beyond_the_seats_gets_a_key_that_is_never_free(
     await finish_standbys(shop, keys, waiters)
 
 
+async def start_waiters_with_grown_turns(shop, count):
+    """Start waiters beyond the seats whose keys change hands for a while, and then stay with one holder."""
+
+    async def hold(key, seconds):
+        await shop.other.acquire_lock(key, wait=None)
+        await shop.cluster.sleep(seconds)
+        await shop.other.release_lock(key)
+
+    keys = [f"job{number}" for number in range(count)]
+    holders = await shop.start(hold(key, seconds) for key in keys for seconds in (4, 8, 16, 32))
+    holders += await shop.start(shop.other.acquire_lock(key, wait=None) for key in keys)
+    waiters = await shop.start(shop.cycle(key, wait=None) for key in keys)
+    await shop.run(holders)
+    await shop.cluster.advance(20)
+    return keys, waiters
+
+
+@pytest.mark.parametrize("held_seconds", [0.5, 7])
+async def test_long_turns_of_other_waiters_do_not_keep_a_waiter_from_a_free_key(shop, held_seconds):
+    keys, waiters = await start_standbys(shop, CAPACITY.seats)
+    jobs, job_waiters = await start_waiters_with_grown_turns(shop, CAPACITY.places)
+    await shop.other.acquire_lock("order")
+    waiter = asyncio.create_task(shop.cycle("order", wait=60))
+    await shop.cluster.advance(held_seconds)
+    await shop.other.release_lock("order")
+    error, _ = await shop.cluster.run(waiter, limit=2)
+    assert error is None
+    await finish_standbys(shop, keys + jobs, waiters + job_waiters)
+
+
+async def test_first_turn_comes_within_two_seconds_however_many_waiters_take_later_turns(shop):
+    shop.latency = 0.01
+    keys, waiters = await start_standbys(shop, CAPACITY.seats + 15 * CAPACITY.places)
+    jobs, job_waiters = await start_waiters_with_grown_turns(shop, CAPACITY.places)
+    await shop.other.acquire_lock("order")
+    waiter = asyncio.create_task(shop.cycle("order", wait=60))
+    await shop.cluster.advance(0.1)
+    await shop.other.release_lock("order")
+    error, _ = await shop.cluster.run(waiter, limit=2)
+    assert error is None
+    await finish_standbys(shop, keys + jobs, waiters + job_waiters)
+
+
+async def test_more_waiters_than_long_turns_all_get_their_keys_that_are_never_free(shop):
+    async def contend(key):
+        while not all(each.done() for each in contenders):
+            async with shop.other.lock(key, wait=None):
+                await shop.cluster.sleep(2)
+
+    keys, waiters = await start_standbys(shop, CAPACITY.seats)
+    jobs, job_waiters = await start_waiters_with_grown_turns(shop, 1)
+    hot_keys = [f"hot{number}" for number in range(2 * CAPACITY.places)]
+    contenders = [asyncio.create_task(shop.cycle(key, wait=300)) for key in hot_keys]
+    await shop.run(contend(key) for key in hot_keys for _ in range(3))
+    assert errors(each.result() for each in contenders) == {}
+    await finish_standbys(shop, keys + jobs, waiters + job_waiters)
+
+
 @pytest.mark.parametrize("load", ["reads", "child tasks", "checkpoints"])
 async def test_acquire_is_overtaken_only_a_bounded_number_of_times_by_endless_calls(shop, load):
     is_over = False

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
 import holdfast
-from holdfast.connection import admission, gate
+from holdfast.connection import admission, failures, gate
 from holdfast.connection.admission import Admission, Capacity
 from holdfast.locking import waiter
 from holdfast.testing import Cluster
@@ -181,6 +181,18 @@ class AdmissionMachine(RuleBasedStateMachine):
         for world in self.worlds:
             world.cluster.heal()
 
+    @rule(calls=list_calls(WAITING_KINDS))
+    def crowd_the_hot_keys(self, calls):
+        """While the hot keys are crowded, the small client still serves another key."""
+        self.compare()
+        for world in self.worlds:
+            world.crowded_keys.update(HOT_KEYS)
+        self.start_calls(calls)
+        free = self.small.lock(f"own/{next(self.numbers)}", wait=0)
+        assert self.runner.run(self.small.cluster.run(free, limit=CATCH_UP_SECONDS)) == "granted"
+        for world in self.worlds:
+            world.crowded_keys.clear()
+
     @rule()
     def compare(self):
         """Both clients finish the same calls alike: all but those that wait for a key of the other client."""
@@ -200,8 +212,12 @@ class AdmissionMachine(RuleBasedStateMachine):
         self.in_both(catch_up)
         assert self.small.collect_results() == self.unlimited.collect_results()
         capacity, keys = self.small.admission.capacity, set(waiting.values())
-        if len(keys) <= capacity.seats:
-            self.runner.run(self.small.cluster.run(self.see_waiters(keys), limit=CATCH_UP_SECONDS))
+        seeing = self.see_waiters(keys) if len(keys) <= capacity.seats else self.see_turns(keys)
+        self.runner.run(self.small.cluster.run(seeing, limit=CATCH_UP_SECONDS))
+
+    async def see_turns(self, keys):
+        while keys := {key for key in keys if not self.small.cluster.waiting(key)}:
+            await self.small.cluster.sleep(0.5)
 
     async def see_waiters(self, keys):
         while not all(map(self.small.cluster.waiting, keys)):
@@ -255,8 +271,9 @@ def fail_waiters_in_a_stall(self, *_):
         (gate, "OLDEST_EVERY", UNLIMITED),
         (waiter, "TURN_SECONDS", UNLIMITED),
         (Admission, "note_silence", fail_waiters_in_a_stall),
+        (failures, "CROWDED_KEY_DETAIL", "another text"),
     ],
-    ids=["ranks starve", "turns never end", "a stall fails waiters"],
+    ids=["ranks starve", "turns never end", "a stall fails waiters", "a crowded key keeps places"],
 )
 def test_state_machine_finds_a_planted_mistake(mistake):
     with (

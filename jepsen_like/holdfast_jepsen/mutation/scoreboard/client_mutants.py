@@ -9,7 +9,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.blocking import driver
+from holdfast.connection import failures
 from holdfast.connection.admission import NEW, Admission
+from holdfast.connection.crowded_keys import CrowdedKeyBackoff
 from holdfast.connection.requester import FinalResponse, Requester
 from holdfast.locking import core
 from holdfast.locking.waiter import Waiter
@@ -71,6 +73,10 @@ CLIENT_MUTANTS: Final = (
             (core, "_choose_capacity", lambda _: CAPACITY._replace(places=10_000)), scenario=OVERLOAD),
     _mutant("silence-ignored", "in an outage, each queued call waits for a place and then for its own timeout",
             (Admission, "note_silence", lambda *_: None), scenario=OVERLOAD),
+    _mutant("crowded-key-keeps-places", "the refusal of a crowded key counts as the overload of a node",
+            (failures, "CROWDED_KEY_DETAIL", "another text"), scenario=OVERLOAD),
+    _mutant("crowded-key-keeps-permit", "a call keeps its permit to retry after its crowded key has answered",
+            (CrowdedKeyBackoff, "end", Edit("self._leave_permit()", "pass")), scenario=OVERLOAD),
     _mutant("queue-outlives-session", "in an outage, each queued waiter tries to open a session in its turn",
             (Admission, "fail_all", lambda *_: None), scenario=OVERLOAD),
 )  # fmt: skip

@@ -3,10 +3,11 @@
 * Capacity: the requests in flight fit the places, and the waiting acquires fit the seats.
 * Order: few new acquires overtake a release. `ClientRequestChecker` sees to it that no renewal is late.
 * While all nodes are healthy, calls never stall, none fails, no lock is lost, and a key that nobody else wants is granted.
+* A crowded key may make a call time out, but only one that was itself refused for that key.
 * While no node runs, a queued call ends about one timeout after its lease expires. A call that is queued for a place ends about
   one timeout after its `wait`, even if its lease is still valid.
 * A call that has ended sends no acquire.
-* An idle client has all its places, seats and lines back.
+* An idle client has all its places, seats, permits and lines back.
 
 Times are seconds on the client's clock.
 """
@@ -17,8 +18,9 @@ import math
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import errors
-from holdfast.connection.admission import Admission, Capacity
+from holdfast.connection.admission import CROWDED_KEY_PERMITS, Admission, Capacity
 from holdfast.connection.gate import OLDEST_EVERY
+from holdfast.table import cleanup
 from holdfast_jepsen.sim.checker.client_requests import ClientRequestChecker
 from holdfast_jepsen.workload.recorder import ACQUIRE, RELEASE
 
@@ -32,6 +34,7 @@ CAPACITY: Final = Capacity(places=4, seats=2, holders=1)
 WAITERS_PER_KEY: Final = 2
 OWN_PREFIX: Final = "own/"
 """The prefix of the keys that only one call wants."""
+CROWDED_DETAIL: Final = cleanup._TRY_AGAIN.detail
 POLL_SECONDS: Final = 0.02
 """The interval between two calls of `poll`. It is below the tolerance for a cancel."""
 RECOVERY_SECONDS: Final = 2.0
@@ -90,13 +93,17 @@ class OverloadChecker(ClientRequestChecker):
         """Also check that the call has not failed on a healthy cluster."""
         super().end_lock_call(context, error)
         self._progressed_at = self._now()
-        self._unsent.pop(context, None)
+        was_sent = self._unsent.pop(context, None) is None
         for token in [each for each in self._overtakers if self._contexts[each] == context]:
             del self._overtakers[token]
         is_healthy = self._calls.pop(context) > self._disturbed_at + RECOVERY_SECONDS
         is_forced = isinstance(error, errors.LockLost) and error.code is errors.LossCode.FORCED
+        is_crowded = isinstance(error, errors.HoldfastError) and CROWDED_DETAIL in str(error)
+        if is_crowded and not was_sent:
+            self._report(f"call {context} failed because of another call's crowded key: {error!r}")
         is_denied = isinstance(error, errors.NotAcquired) and error.keys[0].startswith(OWN_PREFIX)
-        if is_healthy and not is_forced and (is_denied or isinstance(error, FAILURES)):
+        has_failed = is_denied or isinstance(error, FAILURES)
+        if is_healthy and has_failed and not (is_forced or is_crowded):
             self._report(f"call {context} failed on a healthy cluster: {error!r}")
 
     def poll(self, *, is_healthy: bool, is_down: bool) -> None:
@@ -135,6 +142,8 @@ class OverloadChecker(ClientRequestChecker):
         cleanups = sum(len(each._cleaning) for each in library._core.sessions._open)
         if not 0 <= admission.capacity.places - admission.places.free <= cleanups:
             self._report(f"an idle client has {admission.places.free} free places")
+        if admission.crowded_key_permits.free != CROWDED_KEY_PERMITS or admission.long_turns:
+            self._report("an idle client has kept a permit for a crowded key, or a long turn")
         if admission.lines or admission.held_back or admission.seated:
             self._report(
                 f"an idle client has {admission.seated} seats taken, and lines {[*admission.lines]}"

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from holdfast.connection.admission import FINISHING, NEW
+from holdfast.connection.crowded_keys import CrowdedKeyBackoff
 from holdfast.connection.gate import OLDEST_EVERY, Gate
 from holdfast.connection.retry import RepeatBudget
 from holdfast.locking.waiter import Waiter
@@ -68,6 +69,8 @@ PROBES: Final[tuple[Probe, ...]] = (
     Probe("a waiter is held back in a line", Waiter, "_choose_seats", after=lambda seats, _: seats is None),
     Probe("a holder skips a line", Waiter, "_sit", before=lambda waiter, seats: seats is waiter._admission.holder_seats),
     Probe("a waiter takes a turn at the store", Waiter, "_sit", before=lambda waiter, seats: seats is waiter._admission.turns),
+    Probe("a call for a crowded key leaves its place to a queued call", CrowdedKeyBackoff, "_leave_place",
+          before=lambda backoff: backoff._needs_place and bool(backoff._admission.places.queued)),
     Probe("queued calls fail because the store is silent", Gate, "fail",
           before=lambda gate, _, ended_by=math.inf: any(each <= ended_by for each in gate.queued.values())),
     Probe("the budget denies a hedge", RepeatBudget, "try_spend",

@@ -1,15 +1,19 @@
 """A workload whose clients start many calls at once, as `asyncio.gather` over a batch does. `sim.checker.overload` checks them.
 
 A burst mixes payments, locks on keys of their own, hot keys, several keys and nested locks. Some of its calls are cancelled.
+Some bursts begin with calls for a crowded key, which the nodes refuse for a while as their lock table would.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from holdfast.table import cleanup
+from holdfast.table.operations import Acquire
 from holdfast_jepsen.sim.checker.overload import OWN_PREFIX, POLL_SECONDS, OverloadChecker
 from holdfast_jepsen.sim.nemesis.requests import intercept_admission
 from holdfast_jepsen.sim.workload.payments import SimProcess
@@ -19,6 +23,7 @@ from holdfast_jepsen.workload.once.worker import Worker
 
 if TYPE_CHECKING:
     from holdfast.table.operations import Operation
+    from holdfast.table.outcomes import Refused
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.client import SimClient
     from holdfast_jepsen.sim.cluster import Cluster
@@ -31,6 +36,11 @@ HOT_KEYS: Final = ("hot/a", "hot/b", "hot/c")
 WAITS_MS: Final = (0, 40, 400, 6_000)
 WORK_MS: Final = (1, 1, 10, 10, 50, 400)
 KINDS: Final = ("payment", "own", "own", "hot", "hot", "several", "own in hot", "hot in own")
+CROWD_EVERY: Final = 3
+"""One burst in so many has calls for a crowded key."""
+CROWD_CALLS: Final = (6, 24)
+CROWDED_SECONDS: Final = (0.5, 2.0)
+"""How long a key stays crowded: less than a client's timeout, or more."""
 CANCEL_CHANCE: Final = 0.15
 CANCEL_SECONDS_MAX: Final = (0.01, 0.1, 1.0)
 
@@ -50,18 +60,24 @@ class BurstWorkload:
         )
         self._worker = Worker(client, self._process)
         self._key_count = 0
+        self._crowded_key = f"crowded/{client.name}"
+        self._crowded_until = 0
 
     def start(self) -> None:
         """Start the bursts and their checker. Both end when the client is crashed."""
         for server in self._cluster.servers:
-            intercept_admission(server, self._record_admission)
+            intercept_admission(server, self._admit_or_refuse)
         self._cluster.clients.append(self._client)
         self._client.start(self._run_bursts)
         self._poll()
 
-    def _record_admission(self, node: str, operation: Operation) -> None:
+    def _admit_or_refuse(self, node: str, operation: Operation) -> Refused | None:
+        is_crowded = self._cluster.world.now < self._crowded_until
+        if is_crowded and isinstance(operation, Acquire) and self._crowded_key in operation.keys:
+            return cleanup._TRY_AGAIN
         if (getattr(operation, "session", None) or "").startswith(f"{self._client.name}-"):
             self._checker.record_admission(node, operation)
+        return None
 
     def _poll(self) -> None:
         if self._client.is_dead:
@@ -76,11 +92,12 @@ class BurstWorkload:
 
     async def _run_bursts(self, client: SimClient) -> None:
         rng = self._rng
-        while True:
+        for number in itertools.count():
             await asyncio.sleep(rng.uniform(*PAUSE_SECONDS))
             self._checker.check_idle()
             kinds = rng.sample(KINDS, rng.choice((1, 3, len(KINDS))))
-            calls = [
+            calls = self._start_crowd() if number % CROWD_EVERY == 1 else []
+            calls += [
                 asyncio.ensure_future(self._call(rng.choice(kinds)))
                 for _ in range(rng.between(*CALLS))
             ]
@@ -92,6 +109,15 @@ class BurstWorkload:
             for call in calls:
                 if not call.cancelled():
                     call.result()
+
+    def _start_crowd(self) -> list[asyncio.Task[None]]:
+        """Make this client's crowded key refuse its acquires for a while, and start more calls for it than there are places."""
+        seconds = self._rng.choice(CROWDED_SECONDS)
+        self._crowded_until = self._cluster.world.now + int(seconds * SECOND)
+        return [
+            asyncio.ensure_future(self._hold((self._crowded_key,)))
+            for _ in range(self._rng.between(*CROWD_CALLS))
+        ]
 
     async def _call(self, kind: str) -> None:
         if kind == "payment":
