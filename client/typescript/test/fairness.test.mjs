@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { Admission } from "../dist/connection/admission.js";
 import { connect } from "../dist/index.mjs";
 import { range } from "./kit.mjs";
 import { HEALTHY, problem, SILENT, startNode } from "./nodes.mjs";
@@ -114,4 +115,151 @@ test("an acquire that is aborted while its grant is in transit is cancelled", as
   const { node, hf, run } = await start(t, (body) => (aborting.abort(), grant(body)));
   assert.equal(await run("k", { ...FOREVER, signal: aborting.signal }), "AbortError");
   assert.deepEqual([node.received("locks/cancel")[0].request_id, await hf.close()], [1, true]);
+});
+
+const overloaded = (detail) => ({ ...problem(503, "overloaded"), detail, retry_after_ms: 50 });
+const CROWDED = overloaded("very many ended holds of the key are still being removed");
+const CROWD = 3 * PLACES;
+
+/** Start a client of a node that refuses the keys in `crowded`, at first only "hot". */
+async function startCrowded(t, options, script) {
+  const crowded = new Set(["hot"]);
+  const acquire = (body) => (body.keys.some((key) => crowded.has(key)) ? CROWDED : grant(body));
+  return { crowded, ...(await start(t, acquire, options, script)) };
+}
+
+for (const [kind, call] of [
+  ["locks without a wait", ({ run }) => run("hot")],
+  ["waiters", ({ hf }, id) => hf.withLock([`k/${id}`, "hot"], () => "ran", FOREVER)],
+  ["once calls", ({ hf }, id) => hf.once("k/{id}", () => "ran", { lock: "hot" })({ id })],
+]) {
+  test(`${kind} for a crowded key delay no other call, and succeed when it clears`, async (t) => {
+    const client = await startCrowded(t);
+    const held = await client.hf.tryLock("held");
+    const crowd = collect(range(CROWD, (index) => call(client, index)));
+    await sleep(1_000);
+    const startedAt = performance.now();
+    assert.equal(await client.run("free"), "ran");
+    await held.release();
+    assert.equal(performance.now(), startedAt);
+    client.crowded.clear();
+    assert.deepEqual(await crowd, ["ran"]);
+    assert.ok(performance.now() - startedAt <= 1_000);
+  });
+}
+
+test("calls for a crowded key retry at a bounded rate, and each makes a last try", async (t) => {
+  const { node, crowded, run } = await startCrowded(t, LONG_LEASE);
+  const crowd = collect(range(CROWD, () => run("hot")));
+  crowded.add("warm");
+  const behindCrowd = run("warm");
+  await sleep(1_900);
+  assert.ok(node.received("locks/acquire").length <= CROWD + 1 + 2 * 64);
+  crowded.delete("warm");
+  assert.deepEqual([await behindCrowd, await crowd], ["ran", ["Unreachable"]]);
+  assert.ok(node.received("locks/acquire").length <= 2 * (CROWD + 1 + 64));
+});
+
+test("calls keep their places while the whole node is overloaded", async (t) => {
+  let refusal = overloaded("the node is overloaded");
+  const { node, run } = await start(t, (body) => refusal ?? grant(body));
+  const calls = collect(range(CROWD, (key) => run(key)));
+  await sleep(1_000);
+  assert.equal(new Set(node.received("locks/acquire").map(({ keys }) => keys[0])).size, PLACES);
+  refusal = undefined;
+  assert.deepEqual(await calls, ["ran"]);
+});
+
+test("an unknown outcome stays unknown although a crowded key refuses the retries", async (t) => {
+  const responses = [problem(504, "unknown_outcome")];
+  const { run } = await start(t, () => responses.pop() ?? CROWDED, LONG_LEASE);
+  assert.equal(await run("hot"), "UnknownOutcome");
+});
+
+test("calls for a crowded key end at once when they are aborted or closed", async (t) => {
+  let [open, mostOpen] = [0, 0];
+  const cancel = async () => {
+    mostOpen = Math.max(mostOpen, ++open);
+    await sleep(10);
+    open--;
+  };
+  const { hf, run } = await startCrowded(t, {}, { "locks/cancel": cancel });
+  const aborting = new AbortController();
+  const aborted = collect(range(CROWD, () => run("hot", { signal: aborting.signal })));
+  const closed = collect(range(CROWD, () => run("hot")));
+  await sleep(1_000);
+  const abortedAt = performance.now();
+  aborting.abort();
+  assert.deepEqual([await aborted, performance.now()], [["AbortError"], abortedAt]);
+  await sleep(1_000);
+  assert.ok(mostOpen > 0 && mostOpen <= PLACES, `${mostOpen} cancels at once`);
+  await hf.close();
+  assert.deepEqual(await closed, ["ClientClosed"]);
+});
+
+test("waiters for a crowded key move to a new session within the places", async (t) => {
+  let [open, mostOpen, firstSession] = [0, 0];
+  const acquire = async (body) => {
+    if (body.session === (firstSession ??= body.session)) return CROWDED;
+    mostOpen = Math.max(mostOpen, ++open);
+    await sleep(10);
+    open--;
+    return grant(body);
+  };
+  const renew = ({ session }) =>
+    session === firstSession ? problem(410, "session_expired") : undefined;
+  const { hf } = await start(t, acquire, {}, { "sessions/renew": renew });
+  const calls = range(CROWD, (id) => hf.withLock([`k/${id}`, "hot"], () => "ran", FOREVER));
+  assert.deepEqual(await collect(calls), ["ran"]);
+  assert.ok(mostOpen <= PLACES + PLACES / 2, `${mostOpen} acquires at once`);
+});
+
+/** Run an admission with one kept seat and four turns, whose keys are held until `freeAt` says. */
+function startTurns(freeAt = {}) {
+  const admission = new Admission(15_000, { places: 4, keptSeats: 1 });
+  const turns = [];
+  let token = 0;
+  const wait = (key) =>
+    admission.acquire({ keys: [key], waitMs: Infinity }, [], async ({ seatedUntil }) => {
+      const askedAt = performance.now();
+      if (seatedUntil) turns.push({ key, askedAt, ms: seatedUntil - askedAt });
+      const grantedAt = freeAt[key] ?? Infinity;
+      const endsAt = Math.max(askedAt, Math.min(seatedUntil, grantedAt));
+      await sleep(endsAt - askedAt);
+      if (grantedAt <= endsAt) return { hold: key };
+      const holders = [{ token: key.startsWith("moving") ? ++token : 1 }];
+      return { problem: { code: "held", holders } };
+    });
+  wait("kept");
+  return { wait, turns };
+}
+
+for (const heldMs of [500, 7_000]) {
+  test(`long turns do not keep a waiter from a key that is free after ${heldMs} ms`, async () => {
+    const freeAt = {};
+    const { wait } = startTurns(freeAt);
+    range(4, (index) => wait(`moving/${index}`));
+    await sleep(100_000);
+    freeAt.order = performance.now() + heldMs;
+    await wait("order");
+    assert.ok(performance.now() - freeAt.order <= 2_000);
+  });
+}
+
+test("a first turn goes ahead of any number of later turns", async () => {
+  const { wait, turns } = startTurns();
+  range(60, (index) => wait(`standby/${index}`));
+  await sleep(30_000);
+  const startedAt = performance.now();
+  wait("order");
+  await sleep(2_000);
+  assert.ok(turns.find(({ key }) => key === "order")?.askedAt - startedAt <= 2_000);
+});
+
+test("more waiters than long turns all get longer and longer turns", async () => {
+  const { wait, turns } = startTurns();
+  range(8, (index) => wait(`moving/${index}`));
+  await sleep(100_000);
+  const grown = turns.filter(({ ms }) => ms === 16_000);
+  assert.equal(new Set(grown.map(({ key }) => key)).size, 8);
 });

@@ -4,8 +4,11 @@
 //
 //     a place --> asks without waiting --> held --> the front of its line --> a seat --> waits at the cluster
 //
-// Invariants: nobody has a place while it waits in a line or for a seat. A wait that ends in the client makes a last try.
-// A queued call fails only where its request would have failed too.
+// Invariants: nobody has a place while it waits in a line, for a seat or for a crowded key. A wait that ends in the client
+// makes a last try. A queued call fails only where its request would have failed too.
+//
+// Waiters without a kept seat take turns, and first turns go ahead of later ones. At most half of the turns are long, and a
+// waiter takes short ones until it may have a long one. So half of the turns are passed on every `TURN_MS`.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { AcquireCall } from "../once.js";
@@ -18,14 +21,26 @@ import { Gate, type Signals } from "./gate.js";
 const CAPACITY = { places: 128, keptSeats: 512 };
 /** The waiters of one line at the cluster: enough that a release always finds a successor there. */
 const FRONT = 8;
-/** The first turn. Each new holder of the key makes the next turn longer, until one outlasts the key's queue. */
+/** A short turn. Each new holder of the key makes a waiter want a longer one, until one outlasts the key's queue. */
 const TURN_MS = 1_000;
+const TURN_GROWTH = 4;
+const TURN_RANK = { first: 0, later: 1 };
+/** The requests that may repeat the refusal of a crowded key at a time. */
+const CROWDED_KEY_PERMITS = 16;
 
 /** The order in which requests get a place. A read is `continuing`, and an acquire under `n` locks has the rank `new - n`. */
 export const RANK = { finishing: 0, continuing: 4, new: 5 };
 
-/** One try, which waits at the cluster until `seatedUntil`. If `isBusy`, its keys were found held, so silence is expected. */
-export type AskTerms = { seatedUntil: number; timeoutFrom: number; isBusy?: boolean };
+/**
+ * One try, which waits at the cluster until `seatedUntil`, or else has a `place`.
+ * If `isBusy`, its keys were found held, so silence is expected.
+ */
+export type AskTerms = {
+  seatedUntil: number;
+  timeoutFrom: number;
+  isBusy?: boolean;
+  place?: Place;
+};
 export type Ask<T> = (terms: AskTerms) => Promise<{ hold?: T; problem?: Problem }>;
 
 /** The waiters for the same keys. A line moves with each grant, and while a waiter at its front queues for a first seat. */
@@ -34,14 +49,87 @@ class Line extends Gate {
   unseated = 0;
 }
 
+/** The place that a call has taken from `gate`. The call leaves it for a while if its key is crowded. */
+export class Place {
+  #isTaken = true;
+
+  constructor(
+    private readonly admission: Admission,
+    private readonly gate: Gate,
+  ) {}
+
+  get isTaken(): boolean {
+    return this.#isTaken;
+  }
+
+  /** Free the place, unless it is free already. */
+  leave(): void {
+    if (!this.#isTaken) return;
+    this.#isTaken = false;
+    this.gate.leave();
+  }
+
+  /** Queue for a place again, for a request whose timeout counts from `timeoutFrom`. */
+  async retake(signals: Signals, rank: number, timeoutFrom: number): Promise<void> {
+    await this.admission.enter(signals, rank, timeoutFrom - now(), this.gate);
+    this.#isTaken = true;
+  }
+}
+
+/** The lengths of one waiter's turns. `longTurns` has the waiters that want a long turn, of which the first `limit` may. */
+class Turns {
+  #wantedMs = TURN_MS;
+  #lastMs = 0;
+  /** The token of the newest holder that a refusal has named. */
+  #blocker = Infinity;
+
+  constructor(
+    private readonly longTurns: Set<Turns>,
+    private readonly limit: number,
+  ) {}
+
+  /** Return the length of the turn that begins now. */
+  begin(): number {
+    const isLong = this.#wantedMs > TURN_MS && this.#requestLongTurn();
+    this.#lastMs = isLong ? this.#wantedMs : TURN_MS;
+    return this.#lastMs;
+  }
+
+  /** End a turn that `refusal` has followed, and want a longer one if the key has a new holder. */
+  end(refusal: Problem | undefined): void {
+    if (this.#lastMs > TURN_MS) this.withdraw();
+    const token = Math.max(0, ...(refusal?.holders ?? []).map((each) => each.token));
+    // A short turn that stood in for a long one does not show that the long one is too short.
+    if (token > this.#blocker)
+      this.#wantedMs = Math.max(this.#wantedMs, TURN_GROWTH * this.#lastMs);
+    this.#blocker = token || this.#blocker;
+  }
+
+  /** Leave the queue for long turns. */
+  withdraw(): void {
+    this.longTurns.delete(this);
+  }
+
+  #requestLongTurn(): boolean {
+    let ahead = 0;
+    for (const each of this.longTurns.add(this)) {
+      if (each === this || ahead >= this.limit) break;
+      ahead++;
+    }
+    return ahead < this.limit;
+  }
+}
+
 export class Admission {
   readonly places = new Gate(() => this.capacity.places);
   /** Background retries do not keep the process alive, so no call may wait for their places. */
   readonly backgroundPlaces = new Gate(() => this.capacity.places / 4);
+  readonly crowdedKeyPermits = new Gate(() => CROWDED_KEY_PERMITS);
   /** For how long calls have queued without any response. A blocked event loop adds only one step of `#watch`. */
   silentMs = 0;
   readonly #seats = new Gate(() => this.capacity.keptSeats + this.capacity.places);
   readonly #lines = new Map<string, Line>();
+  readonly #longTurns = new Set<Turns>();
   readonly #holder = new AsyncLocalStorage<{ rank: number }>();
   readonly #countFront = () => (4 * this.#keptSeats < this.capacity.keptSeats ? FRONT : 1);
   #keptSeats = 0;
@@ -63,8 +151,10 @@ export class Admission {
 
   /** Admit an acquire, and `ask` until it is granted, is refused for good, or has waited for `waitMs`. */
   async acquire<T>(call: AcquireCall, signals: Signals, ask: Ask<T>): ReturnType<Ask<T>> {
-    const askOnce = (timeoutFrom: number) =>
-      ask({ seatedUntil: 0, timeoutFrom }).finally(() => this.places.leave());
+    const askOnce = (timeoutFrom: number) => {
+      const place = new Place(this, this.places);
+      return ask({ seatedUntil: 0, timeoutFrom, place }).finally(() => place.leave());
+    };
     const start = await this.enter(signals, call.rank, call.waitMs);
     if (call.waitMs === 0) return askOnce(start);
 
@@ -92,7 +182,8 @@ export class Admission {
 
   /** Fail all queued calls, because the client has no session and cannot open one. */
   failAll(reason: string): void {
-    for (const gate of [this.places, this.#seats, ...this.#lines.values()]) gate.fail(reason);
+    const gates = [this.places, this.#seats, this.crowdedKeyPermits, ...this.#lines.values()];
+    for (const gate of gates) gate.fail(reason);
   }
 
   /** Run work under a lock, so that its acquires precede new ones. That slows every promise, so it is done only under congestion. */
@@ -120,18 +211,19 @@ export class Admission {
     const graceMs = call.hasDefaultWait ? call.waitMs : -Infinity;
     const findEnd = () => Math.max(until, (line.unseated ? now() : line.movedAt) + graceMs);
     if (!line.tryEnter() && !(await line.enter(signals, { findEnd }))) return undefined;
+    const turns = new Turns(this.#longTurns, this.capacity.places / 2);
     try {
       if (!seats.tryEnter()) {
         line.unseated++;
-        if (!(await seats.enter(signals, { findEnd }).finally(() => line.unseated--)))
-          return undefined;
+        const entering = seats.enter(signals, { rank: TURN_RANK.first, findEnd });
+        if (!(await entering.finally(() => line.unseated--))) return undefined;
         line.movedAt = now();
       }
       until = Math.max(until, now() + graceMs);
-      let [turnMs, blocker] = [TURN_MS, Infinity];
       do {
         const kept = this.#keptSeats < this.capacity.keptSeats ? 1 : 0;
-        const seatedUntil = kept ? until : Math.min(until, now() + turnMs);
+        if (kept) turns.withdraw();
+        const seatedUntil = kept ? until : Math.min(until, now() + turns.begin());
         const terms = { seatedUntil, timeoutFrom: until };
         this.#keptSeats += kept;
         let outcome = await ask(terms).finally(() => ((this.#keptSeats -= kept), seats.leave()));
@@ -139,11 +231,11 @@ export class Admission {
           outcome = await ask({ seatedUntil: 0, timeoutFrom: until });
         if (outcome.hold) line.movedAt = now();
         if (terms.seatedUntil === until || !isKeyBusy(outcome.problem)) return outcome;
-        const token = Math.max(0, ...(outcome.problem?.holders ?? []).map((each) => each.token));
-        [turnMs, blocker] = [turnMs * (token > blocker ? 4 : 1), token || blocker];
-      } while (await seats.enter(signals, { findEnd: () => until }));
+        turns.end(outcome.problem);
+      } while (await seats.enter(signals, { rank: TURN_RANK.later, findEnd: () => until }));
       return undefined;
     } finally {
+      turns.withdraw();
       line.leave();
       if (line.taken === 0) this.#lines.delete(name);
     }

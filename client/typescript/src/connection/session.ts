@@ -141,7 +141,7 @@ export class Session {
   async acquire(
     { keys, attempt }: AcquireCall,
     signals: Signals,
-    { seatedUntil, timeoutFrom, isBusy }: AskTerms,
+    { seatedUntil, timeoutFrom, isBusy, place }: AskTerms,
   ): Promise<Hold | wire.Problem | undefined> {
     if (attempt && this.#isForeign) {
       await this.retire(); // the next call checks again
@@ -158,6 +158,7 @@ export class Session {
     try {
       response = await this.transport.post("locks/acquire", body, {
         isAdmitted: true,
+        place,
         timeoutFrom,
         silenceMs: isBusy ? SILENCE_MS_MAX : SILENCE_MS,
         signals: [...signals, this.#ended.signal],
@@ -166,7 +167,9 @@ export class Session {
       if (error === this.#ended.signal.reason) return undefined;
       // The lock may have been granted. After an abort the cluster is probably there, so the caller waits for the cancel.
       const isAborted = signals.some((each) => each?.aborted);
-      await this.#withdraw(id, isAborted ? SILENCE_MS : 0);
+      // Calls for a crowded key have left their places, so a whole batch of them would send its cancels at once.
+      const hasLeftPlace = place?.isTaken === false;
+      await this.#withdraw(id, isAborted && !hasLeftPlace ? SILENCE_MS : 0);
       throw error;
     }
     this.#unsettled.delete(id);

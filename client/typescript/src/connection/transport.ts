@@ -9,9 +9,10 @@ import { createSecureContext, type SecureContextOptions } from "node:tls";
 import { isDeepStrictEqual } from "node:util";
 import { UnknownOutcome, Unreachable } from "../errors.js";
 import type { Problem } from "../wire.js";
-import { Admission, RANK } from "./admission.js";
+import { Admission, Place, RANK } from "./admission.js";
 import { now } from "./clock.js";
 import { keepLastValue, type TlsOptions } from "./credentials.js";
+import { CrowdedKeyBackoff, isKeyCrowded } from "./crowded.js";
 import { onAbort, type Signals } from "./gate.js";
 import type { Target } from "./standby.js";
 
@@ -40,6 +41,8 @@ export interface PostOptions {
   rank?: number;
   /** Whether the request needs no place, or its caller has one. Waiting for a second place could deadlock. */
   isAdmitted?: boolean;
+  /** The place of an admitted request that names keys. The request leaves it while one of them is crowded. */
+  place?: Place | undefined;
   /** Only a renewal has `Infinity`. Its repeats are free, and its responses say nothing about admitted requests. */
   timeoutMs?: number;
   /** The time from which an admitted request's timeout counts, such as the end of its caller's wait. */
@@ -110,10 +113,14 @@ export class Transport {
     options: PostOptions = {},
   ): Promise<Response<T>> {
     const { rank = RANK.continuing, signals = [], timeoutFrom = now() } = options;
+    // An acquire has left its place if its former session ended while its key was crowded.
+    if (options.place?.isTaken === false)
+      await options.place.retake(signals, RANK.new, timeoutFrom);
     if (options.isAdmitted) return this.#tryNodes(path, body, timeoutFrom, options);
     const gate = options.isBackground ? this.admission.backgroundPlaces : this.admission.places;
     const start = await this.admission.enter(signals, rank, 0, gate);
-    return this.#tryNodes<T>(path, body, start, options).finally(() => gate.leave());
+    const place = new Place(this.admission, gate);
+    return this.#tryNodes<T>(path, body, start, { ...options, place }).finally(() => place.leave());
   }
 
   /** Try one node after another until a response is definite. Silent tries stay open meanwhile. */
@@ -140,9 +147,17 @@ export class Transport {
     const wake = () => resume?.();
     const isUncertain = () => mayHaveActed || [...open].some((each) => each.isSent);
 
+    const abandon = (exchange: Exchange) => {
+      mayHaveActed ||= exchange.isSent;
+      open.delete(exchange);
+      exchange.request.destroy();
+    };
+    const crowded = new CrowdedKeyBackoff(this.admission, options.place, signals);
+
     const stopListening = onAbort(signals, wake);
     try {
       for (;;) {
+        let crowdedKeyRefusal: Problem | undefined;
         for (const [exchange, { data, problem, error }] of ended.splice(0)) {
           if (!open.delete(exchange)) continue;
           if (!error && (!problem || isDefinite(problem, isUncertain()))) {
@@ -163,6 +178,11 @@ export class Transport {
           cause = new Error(`${this.#endpoints[exchange.node]?.origin}: ${reason}`, {
             cause: error,
           });
+          if (isKeyCrowded(problem)) {
+            this.#preferred = exchange.node; // every node would answer the same
+            crowdedKeyRefusal = problem;
+            continue;
+          }
           const backoff = Math.min(
             BACKOFF_MS * 2 ** Math.floor(failures++ / count),
             BACKOFF_MS_MAX,
@@ -170,6 +190,15 @@ export class Transport {
           nextTryAt = now() + (problem?.retry_after_ms ?? 0) + backoff * Math.random();
         }
         for (const signal of signals) signal?.throwIfAborted();
+        if (crowdedKeyRefusal) {
+          open.forEach(abandon); // nobody would read their responses, and the retry learns their outcome
+          if (!(await crowded.waitForRetry(crowdedKeyRefusal, timeoutFrom, deadline)))
+            throw buildFailure(path, mayHaveActed, cause);
+          // The retry begins like a first try: at once, at the preferred node, and outside the budget of repeats.
+          latest = undefined;
+          nextTryAt = 0;
+          continue;
+        }
         const [oldest] = open;
         let giveUpAt = deadline;
         // To cut off a try that has had no time for its response would turn `Unreachable` into `UnknownOutcome`.
@@ -187,11 +216,7 @@ export class Transport {
             silenceMs = Math.min(2 * silenceMs, SILENCE_MS_MAX);
             needsNewConnection = true;
           }
-          if (oldest && open.size >= OPEN_TRIES_MAX) {
-            mayHaveActed ||= oldest.isSent;
-            open.delete(oldest);
-            oldest.request.destroy();
-          }
+          if (oldest && open.size >= OPEN_TRIES_MAX) abandon(oldest);
           const node = latest ? (latest.node + 1) % count : this.#preferred;
           // Whatever has broken or silenced one connection, such as a balancer's failover, has hit the idle ones too.
           if (needsNewConnection) closeIdleSockets(this.#agents[node]);
@@ -209,6 +234,7 @@ export class Transport {
       }
     } finally {
       stopListening();
+      crowded.leavePermit();
       for (const { request } of open) request.destroy();
     }
   }
