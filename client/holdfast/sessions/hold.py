@@ -6,6 +6,7 @@ caller cannot know which of its changes took effect.
 
 from __future__ import annotations
 
+from asyncio import Task
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
@@ -351,8 +352,13 @@ class ClientHold(Handover):
         keeps all earlier ones in memory. The grant and the caller's task form cycles, which only the garbage collector frees.
         """
         self.grant = self.context = None
-        if not self.users:  # a block that has completed its lock is still found by its caller
-            self.holder = self.caller = None
+        if self.users:
+            return  # a block that has completed its lock is still found by its caller
+        # A thread's identity stays. It has no context, and that thread may be reading it from this hold right now.
+        if isinstance(self.holder, Task):
+            self.holder = None
+        if isinstance(self.caller, Task):
+            self.caller = None
 
     # -- validity
 
