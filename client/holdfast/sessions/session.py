@@ -322,9 +322,10 @@ class Session:
                 build, wait_until=until[0], give_up_at=give_up_at, ended=self.ended, first=first
             )
         ended = self.ended if until[1] > now else None
+        has_place = until[0] == -math.inf  # otherwise it has a seat, whose wait has just ended
         try:
             return await requester.send_and_retry(
-                build(0), give_up_at=give_up_at, ended=ended, first=first
+                build(0), give_up_at=give_up_at, ended=ended, first=first, has_place=has_place
             )
         except (Unreachable, UnknownOutcome):
             if ended is None or not ended.done():

@@ -163,6 +163,19 @@ async def test_calls_for_a_crowded_key_keep_their_places_when_the_node_becomes_o
     assert count_errors(await shop.run(crowd)) == {"NoneType": CALLS}
 
 
+async def test_waiter_whose_wait_ended_before_its_request_leaves_no_place_that_it_never_had():
+    async with Cluster() as cluster:
+        shop = Shop(cluster)
+        shop.crowded_keys.add("hot")
+        call = asyncio.create_task(shop.cycle("hot", wait=shop.latency / 2))  # opens the session
+        for _ in range(40):
+            await cluster.advance(0.05)
+            assert shop.admission.places.free <= CAPACITY.places
+        shop.crowded_keys.clear()
+        shop.latency = 0.0
+        assert (await cluster.run(call))[0] is None
+
+
 async def test_cancelled_calls_for_a_crowded_key_free_their_places_and_permits(shop):
     crowd = await shop.start(shop.cycle("hot") for _ in range(CALLS))
     await shop.cluster.advance(1)

@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from holdfast.connection.admission import LongTurns
 from holdfast.locking.waiter import Waiter
 from holdfast.payments.flow import PaymentCall
 from holdfast_coordinator.node.cleanup_driver import CleanupDriver
@@ -38,6 +39,12 @@ def test_library_simulation_reports_a_condition_that_is_never_true(
 
 
 @pytest.mark.release
+def test_library_simulation_reports_long_turns_without_a_limit(monkeypatch):
+    monkeypatch.setattr(LongTurns, "request", lambda *_: True)
+    (violation,) = check_runs(run_batch, 0, 100)
+    assert "behind long turns" in violation
+
+
 @pytest.mark.parametrize(
     ("scenario", "scripts", "owner", "method", "symptom"),
     [

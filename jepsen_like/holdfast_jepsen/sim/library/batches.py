@@ -69,6 +69,7 @@ class _Batch:
             self._share_one_key,
             self._wait_for_many_keys,
             self._wait_for_busy_key,
+            self._wait_behind_long_turns,
             self._close_cycles,
             self._pay_for_few_customers,
             self._keep_places_busy,
@@ -149,6 +150,27 @@ class _Batch:
         await self._take_all_seats()
         await self._start(*(keep_busy() for _ in range(3)))
         self._require_by(self._now() + 20, await self._lock("busy", wait=20), "a busy key")
+
+    async def _wait_behind_long_turns(self) -> None:
+        """Check that waiters whose turns have grown, and who want all turns, do not keep another waiter from a free key."""
+
+        async def change_hands(key: str) -> None:
+            for seconds in (3, 6, 12, LONG):
+                await self._start(hold(key, seconds), lead=3 * LATENCY_SECONDS)
+            await self._start(self._lock(key, wait=LONG))
+
+        async def hold(key: str, seconds: float) -> None:
+            async with self._rival.lock(key, wait=LONG):
+                await asyncio.sleep(seconds)
+
+        await self._take_all_seats()
+        for number in range(self._capacity.places):
+            await change_hands(f"moving/{number}")
+        await asyncio.sleep(25)
+        free_at = await self._occupy("a", self._rng.choice((0.5, 4)))
+        granted_at = await self._lock("a", wait=LONG)
+        round_seconds = (self._capacity.places + 1) * TURN
+        self._require_by(free_at + round_seconds + PROMPTLY, granted_at, "a key behind long turns")
 
     async def _close_cycles(self) -> None:
         """Check that holders skip the lines as soon as they have seats, so that the store sees their deadlock."""
