@@ -24,6 +24,8 @@ import pytest
 
 THIS_TREE: Final = Path(__file__).resolve().parents[1]
 SOURCE_ROOTS: Final = ("client", "coordinator", "jepsen_like")
+PLUGINS: Final = ("kit.requirements", "kit.cluster", "kit.redis")
+"""What the matrix needs of tests/conftest.py. That file is not loaded, because it imports private modules of this version."""
 WORKERS: Final = 4
 """Four keep two cores busy, because many cases wait for timers."""
 PASSED: Final = "passed"
@@ -59,6 +61,7 @@ def run_matrix(tree: Path, pytest_options: Sequence[str], scratch: Path) -> Outc
         "HOLDFAST_TEST_PROGRAMS_TREE": str(tree),
     }
     command = [sys.executable, "-m", "pytest", "tests/programs", "--quiet", "--tb=no", "-rN"]
+    command += ["--confcutdir=tests/programs", *(f"-p{name}" for name in PLUGINS)]
     command += [f"--junitxml={report}", *pytest_options]
     status = subprocess.run(command, cwd=THIS_TREE, env=environment, check=False).returncode  # noqa: S603 - our tests
     if status == pytest.ExitCode.NO_TESTS_COLLECTED:

@@ -19,12 +19,15 @@ TWO_CASES = "memory-lock_object-f-string or once-one_loop-no_event-sqlite"
 
 
 def make_checkout(folder, addition):
-    """Make a checkout that links to this tree's modules, and whose client has `addition` at its end."""
+    """Make a checkout that links to this tree's modules, and whose client has `addition` at its end.
+
+    It lacks `__main__.py`, which tests/conftest.py imports, as an earlier release may lack any private module.
+    """
     for root, package in (("client", holdfast), ("coordinator", holdfast_coordinator)):
         source, copy = THIS_TREE / root / package.__name__, folder / root / package.__name__
         copy.mkdir(parents=True)
         for each in source.iterdir():
-            if each.name not in ("__init__.py", "__pycache__"):
+            if each.name not in ("__init__.py", "__pycache__", "__main__.py"):
                 (copy / each.name).symlink_to(each)
         text = (source / "__init__.py").read_text()
         (copy / "__init__.py").write_text(text + (addition if package is holdfast else ""))
