@@ -68,15 +68,19 @@ async def lose_quorum(scene):
         await disrupt_store(scene)
         return
     worker = scene.worker
+
+    def list_warnings():
+        return [text for text in worker.heard if text.startswith("WARNING holdfast")]
+
     async with scene.waiting_call(), scene.store.disrupt():
-        await worker.read_until(lambda: worker.heard or worker.outcomes, "warning of the outage")
+        await worker.read_until(lambda: list_warnings() or worker.outcomes, "warning of the outage")
         check(not worker.outcomes, f"the observer ended with {worker.outcomes}")
     await scene.expect_step("begin")
     worker.send("resume")
     await scene.expect_outcome(True, has_worked=True)
-    is_one_warning = len(worker.heard) == 1 and worker.heard[0].startswith("WARNING holdfast")
-    check(is_one_warning, "the observer did not warn exactly once", "\n".join(worker.heard))
-    worker.heard.clear()
+    warnings = list_warnings()
+    check(len(warnings) == 1, f"the observer warned {len(warnings)} times", "\n".join(warnings))
+    worker.heard.remove(warnings[0])
 
 
 @dataclass(frozen=True)
@@ -110,7 +114,7 @@ EVENTS = {
     "short_outage": Event(
         disrupt_store, repeats=6, allowed=("WARNING holdfast: Redis pub/sub failed",)
     ),
-    "quorum_loss": Event(lose_quorum),
+    "quorum_loss": Event(lose_quorum, repeats=24),
     "forced_release": Event(
         release_by_force, needs_lock=True, allowed=("ERROR holdfast: lost the lock on",)
     ),

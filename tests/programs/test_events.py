@@ -28,7 +28,8 @@ from .usages import USAGES
 from .worker_process import start_worker
 
 SCALE = int(os.environ.get("HOLDFAST_TEST_PROGRAMS_SCALE", "1"))
-SERIES_MAX = 3
+SERIES_MAX = 6
+"""After a disruption, the number of open connections may rise a few times in a row before it falls again."""
 OBSERVER_TIMEOUT = 5
 """The `timeout` of an observer in a loss of quorum, which must outlast it."""
 
