@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import unicodedata
-from dataclasses import replace
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 from uuid import UUID
 
 from holdfast.fencing import checked_fence, checked_keys
-from holdfast.fencing.lookups import NO_MATCH, convert_to_lookup_text
+from holdfast.fencing.lookups import convert_to_lookup_text
 from holdfast_ledger.schema import AMOUNT_MINOR_MAX, CURRENCY_CHARACTERS, NAME_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-
-    from holdfast_ledger.schema import Payment
 
 
 @runtime_checkable
@@ -58,20 +55,6 @@ def convert_to_lookup_id(field: str, value: object) -> str:
     elif isinstance(value, date):
         value = value.isoformat()
     return convert_to_lookup_text(field, value)
-
-
-def validate_after(after: Payment) -> Payment:
-    """Return the last booking of a page with its ids as text. An application may have rebuilt it from a saved position."""
-    payment = convert_to_lookup_id("after", after.payment)
-    if payment == NO_MATCH and after.payment != NO_MATCH:  # the pages would begin again
-        raise ValueError(f"after: no booking can have the id {after.payment!r}")
-    return replace(
-        after,
-        payment=payment,
-        action=convert_to_lookup_id("after", after.action),
-        capture_id=convert_to_lookup_id("after", after.capture_id or NO_MATCH),
-        refund_id=convert_to_lookup_id("after", after.refund_id or NO_MATCH),
-    )
 
 
 def validate_id(field: str, value: str | UUID) -> str:

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import func, insert, select, true
 
+from holdfast.fencing.lookups import NO_MATCH
 from holdfast.runtime.logs import log
+from holdfast_ledger.arguments import convert_to_lookup_id
 from holdfast_ledger.backends import BACKENDS
 from holdfast_ledger.database import HAS_TIMES_OPTION
 from holdfast_ledger.errors import Duplicate, NotBooked
@@ -122,7 +124,7 @@ def read_bookings(connection: Connection, payment: str) -> tuple[Payment, ...]:
 
 def read_page(connection: Connection, after: Payment | None, limit: int) -> tuple[Payment, ...]:
     """Return up to `limit` bookings that follow `after` in the order of the primary key."""
-    position = _START if after is None else tuple(_identify(after).values())
+    position = _START if after is None else _find_position(after)
     return _read_after(
         connection, _select_bookings(connection), tuple(payments.primary_key), position, limit
     )
@@ -146,10 +148,10 @@ def read_page_since(
     page: tuple[Payment, ...] = ()
     start: Sequence[object] = (since, *_START)
     if after is None or (after.booked_at and after.booked_at >= since):
-        position = start if after is None else (after.booked_at, *_identify(after).values())
+        position = start if after is None else (after.booked_at, *_find_position(after))
         page = read(_BOOKINGS, payments.c.booked_at, position, limit)
     elif after.reversed_at and after.reversed_at >= since:
-        start = (after.reversed_at, *_identify(after).values())
+        start = (after.reversed_at, *_find_position(after))
     else:
         raise ValueError(
             f"after: this booking was neither made nor reversed since {since}; pass the same `since` for every page"
@@ -219,6 +221,14 @@ def _identify(row: Payment) -> dict[str, str]:
         "action": row.action,
         "booking_id": row.booking_id or NO_BOOKING_ID,
     }
+
+
+def _find_position(after: Payment) -> tuple[str, ...]:
+    """Return the primary key of a page's last booking as text. An application may have rebuilt it from a saved position."""
+    position = tuple(convert_to_lookup_id("after", each) for each in _identify(after).values())
+    if position[0] == NO_MATCH and after.payment != NO_MATCH:  # the pages would begin again
+        raise ValueError(f"after: no booking can have the id {after.payment!r}")
+    return position
 
 
 def _warn_if_booked_under_other_keys(

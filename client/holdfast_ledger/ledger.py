@@ -24,7 +24,6 @@ from holdfast.runtime.logs import log
 from holdfast_ledger.arguments import (
     convert_to_lookup_id,
     resolve_keys_and_fence,
-    validate_after,
     validate_amount,
     validate_currency,
     validate_id,
@@ -490,8 +489,6 @@ class Ledger:
             Unsuitable: `since` is given, but the tables have no times yet, and this role cannot add them now.
         """
         validate_limit(limit)
-        if after is not None:
-            after = validate_after(after)
         if since is None:
             return self._database.read_txn(lambda db: read_page(db, after, limit))
         start = validate_since(since)

@@ -187,6 +187,8 @@ def test_database_that_cannot_be_a_store_is_refused(vendor, name):
         ("postgresql", {"HOST": "a,::1", "OPTIONS": {"port": "1,2"}}, {"host": "a,::1", "port": "1,2"}),
         ("postgresql", {"HOST": "a,", "PORT": "1,"}, {"host": "a,", "port": "1,"}),
         ("postgresql", {"PORT": "1,2", "OPTIONS": {"hostaddr": "::1,::2"}}, {"hostaddr": "::1,::2", "port": "1,2"}),
+        ("postgresql", {"PORT": "1,2", "OPTIONS": {"service": "s"}}, {"host": None, "port": 1}),
+        ("postgresql", {"NAME": None, "USER": "u", "OPTIONS": {"service": "s"}}, {"dbname": "postgres", "service": None}),
         ("postgresql", {"HOST": "fe80::1%12"}, {"host": "fe80::1%12", "port": None}),
         ("postgresql", {"HOST": "@abstract"}, {"host": "@abstract"}),
         ("postgresql", {"HOST": Path("/run/a b")}, {"host": "/run/a b"}),
@@ -201,6 +203,7 @@ def test_database_that_cannot_be_a_store_is_refused(vendor, name):
         ("mysql", {"OPTIONS": {"database": "other"}}, {"database": "shop"}),  # where the store has always been
         ("mysql", {"HOST": "/missing", "OPTIONS": {"unix_socket": "/s"}}, {"unix_socket": "/s"}),
         ("mysql", {"OPTIONS": {"ssl": {"unknown": 1}}}, {"sslmode": "require"}),
+        ("mysql", {"OPTIONS": {"ssl": {"ca": None}}}, {"sslmode": None}),
         ("mysql", {"NAME": "a%20b?c@d", "HOST": "h"}, {"database": "a%20b?c@d", "host": "h"}),
         ("mysql", {"HOST": "/run/my.sock"}, {"unix_socket": "/run/my.sock", "host": None}),
         ("mysql", {"OPTIONS": {"ssl": {"ca": "/ca"}, "ssl_mode": "VERIFY_CA"}}, {"sslmode": "verify-ca"}),
@@ -221,6 +224,7 @@ def test_settings_of_the_database_reach_the_driver(vendor, database, expected):
         (pymysql, {"ssl": {"ca": CA}}, (True, True)),
         (pymysql, {"ssl": {"ca": CA}, "ssl_mode": "REQUIRED"}, (True, False)),
         (pymysql, {"ssl": {"ca": CA, "check_hostname": False, "verify_mode": "none"}}, (False, False)),
+        (pymysql, {"ssl": {"ca": CA, "verify_mode": 0}}, (True, True)),
         (pymysql, {"ssl_ca": CA, "ssl_verify_cert": True}, (True, False)),
         (pymysql, {"ssl_ca": CA, "ssl_verify_identity": True}, (True, True)),
     ],
@@ -249,6 +253,26 @@ def test_option_file_that_pymysql_cannot_parse_is_read_like_mysql_does(tmp_path,
     url = make_url(address_of("mysql", HOST=host, OPTIONS=options))
     assert (url.username, url.password, url.port, url.database) == ("web", "p# @", None, "shop")
     assert (url.query.get("unix_socket"), "read_default_file" in url.query) == (socket, False)
+
+
+@pytest.mark.parametrize(
+    ("line", "checks_name"),
+    [
+        ("ssl-verify-server-cert", True),
+        ("loose-ssl-verify-server-cert = on", True),
+        ("ssl_verify_server_cert=0", False),
+        ("ssl = 1", False),
+        ("ssl = 0", False),
+    ],
+)
+def test_switches_of_an_option_file_apply_to_tls(tmp_path, monkeypatch, line, checks_name):
+    monkeypatch.chdir(tmp_path)
+    trustme.CA().cert_pem.write_to_path(CA)
+    (file := tmp_path / "my.cnf").write_text(f"[client]\nssl-ca = {CA}\n[client]\n{line}")
+    address = address_of("mysql", NAME="shop", OPTIONS={"read_default_file": file})
+    factory = ConnectionFactory(make_url(parse_store_address(address).url))
+    context = factory.create({"defer_connect": True}).ctx
+    assert (context.verify_mode, context.check_hostname) == (ssl.CERT_REQUIRED, checks_name)
 
 
 def test_tls_context_in_the_mysql_options_is_refused_with_a_remedy():

@@ -6,6 +6,7 @@ import enum
 from dataclasses import replace
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -112,6 +113,8 @@ def test_page_follows_a_saved_position_whose_ids_are_integers(ledger: Ledger) ->
     ]
     numbers: dict[str, Any] = {"payment": 17, "capture_id": 10}
     assert ledger.bookings(after=replace(booked[1], **numbers)) == tuple(booked[2:])
+    saved: Any = SimpleNamespace(payment="17", action="capture", booking_id="10")
+    assert ledger.bookings(after=saved) == tuple(booked[2:])
     with pytest.raises(ValueError, match="after: no booking can have the id"):
         ledger.bookings(after=replace(booked[1], payment="17\0"))
 

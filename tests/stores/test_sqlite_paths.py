@@ -8,6 +8,7 @@ from sqlalchemy.orm import Session
 
 import holdfast
 from holdfast.cli.connection import find_sqlite_file
+from holdfast.stores.sqlite_paths import build_sqlite_address
 from holdfast_ledger import Ledger
 
 RELATIVE = [
@@ -35,6 +36,12 @@ def test_relative_address_names_a_file_in_the_working_directory(folder, address)
 def test_relative_address_of_a_ledger_names_a_file_in_the_working_directory(folder):
     with Ledger("sqlite:///books.db"):
         assert (folder / "books.db").is_file()
+
+
+@pytest.mark.parametrize("name", ["100%", "a#b"])
+def test_address_that_needs_no_escaping_keeps_its_form(tmp_path, name):
+    path = f"{tmp_path}/{name}/locks.db"
+    assert build_sqlite_address(path, query="mode=ro") == f"sqlite:///{path}?mode=ro"
 
 
 @pytest.mark.parametrize("name", ["why?", "a%2Fb%3A"])

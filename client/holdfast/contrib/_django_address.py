@@ -89,17 +89,20 @@ def _build_postgresql_address(database: dict[str, Any]) -> str | None:
     given = database["OPTIONS"]
     options = _select_options(given, _FOR_POSTGRESQL) | _read_login(database)
     name = options.pop("dbname", None) or database["NAME"]
-    if not (name or "service" in options):
-        # For NAME=None, Django uses the database `postgres`. It also deletes a `service` when it connects, so settings
-        # without a login may have had one, and other processes may still follow it.
-        if name is not None or options.keys().isdisjoint(_LOGIN):
-            return None
+    # For NAME=None, Django uses the database `postgres`, and deletes a `service` from the settings when it connects. The store
+    # must not change at that moment. Settings without a login may have had a service, which other processes still follow.
+    if name is None and not options.keys().isdisjoint(_LOGIN):
         name = "postgres"
+        options.pop("service", None)
+    if not (name or "service" in options):
+        return None
     if role := given.get("assume_role"):
         escaped = re.sub(r"([\\\s])", r"\\\1", role)
         options["options"] = f"{options.get('options', '')} -c role={escaped}".lstrip()
     hosts = _to_text(options.pop("host", "")).split(",")
     ports = _to_text(options.pop("port", "")).split(",")
+    if len(hosts) == 1 and "hostaddr" not in options:
+        del ports[1:]  # the other hosts are in a service or in PGHOST, which a list would replace
     if len(hosts) == len(ports) == 1 and _fits_in_url(hosts[0]):
         options |= {"host": hosts[0], "port": ports[0]}
         return _build_url("postgresql", _to_text(name), options)
@@ -164,7 +167,8 @@ def _translate_mysql_tls(given: dict[str, Any], *, is_pymysql: bool) -> dict[str
     if isinstance(tls, dict):
         del options["ssl"]
         options |= _flatten_mysql_tls(tls)
-        if tls and not any(name.startswith("ssl") for name in options):
+        has_setting = any(value is not None for value in tls.values())
+        if has_setting and not any(name.startswith("ssl") for name in options):
             options["ssl_mode"] = "REQUIRED"
     # VERIFY_IDENTITY and `ssl_verify_identity` take precedence over `ssl_check_hostname`.
     checks_name_by_default = is_pymysql and isinstance(tls, dict) and "ssl_mode" not in given
@@ -176,7 +180,7 @@ def _translate_mysql_tls(given: dict[str, Any], *, is_pymysql: bool) -> dict[str
 
 def _flatten_mysql_tls(tls: dict[str, Any]) -> dict[str, Any]:
     options = {new: tls[old] for old, new in _MYSQL_TLS_NAMES.items() if tls.get(old) is not None}
-    if (mode := tls.get("verify_mode")) is not None:
+    if isinstance(mode := tls.get("verify_mode"), bool | str):  # PyMySQL ignores other types
         options["ssl_verify_cert"] = str(mode).lower() not in ("none", "0", "false", "no")
     return options
 

@@ -17,6 +17,9 @@ if TYPE_CHECKING:
 INCLUDE_DEPTH_MAX: Final = 10
 """As in MySQL's client library, which ignores deeper includes."""
 
+_OPTION: Final = re.compile(r"(?P<name>[\w-]+)\s*(?:=(?P<value>.*)|#.*)?")
+_SWITCHES: Final = {"ssl": "ssl", "ssl_verify_server_cert": "ssl_verify_identity"}
+"""The options of MariaDB that need no value, and their names in an address."""
 _VALUE: Final = re.compile(
     r"""\s*(?:"(?P<double>.*?)"|'(?P<single>.*?)'|(?P<bare>[^#]*?))\s*(?:#.*)?"""
 )
@@ -57,9 +60,14 @@ def _iterate_options(path: Path, groups: set[str], depth: int) -> Iterator[tuple
                 yield from _iterate_options(each, groups, depth + 1)
         elif heading := re.match(r"\[(.*?)\]", line):
             is_wanted = heading[1].strip().lower() in groups
-        elif is_wanted and (option := re.fullmatch(r"([\w-]+)\s*=(.*)", line)):
-            name = option[1].replace("-", "_")
-            yield ("unix_socket" if name == "socket" else name), _parse_value(option[2])
+        elif is_wanted and (option := _OPTION.fullmatch(line)):
+            name = option["name"].replace("-", "_").removeprefix("loose_")
+            value = _parse_value(option["value"] or "")
+            if name in _SWITCHES:
+                is_on = value.lower() not in ("0", "off", "false")
+                yield _SWITCHES[name], "true" if is_on else ""  # off leaves it to the other options
+            elif option["value"] is not None:
+                yield ("unix_socket" if name == "socket" else name), value
 
 
 def _parse_value(text: str) -> str:

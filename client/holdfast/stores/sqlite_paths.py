@@ -45,8 +45,9 @@ def read_sqlite_path(address: str) -> str:
 def build_sqlite_address(path: str, *, scheme: str = "sqlite", query: str = "") -> str:
     """Return an address that leads to the file at the absolute `path`, whichever characters that has."""
     has_uri_option = _URI_OPTION in query.lower()
-    if not (has_uri_option or _SPECIAL.search(path)):
-        return _join(scheme, path, query)
+    plain = _join(scheme, path, query)
+    if read_sqlite_path(plain) == path and not (has_uri_option or IN_MEMORY.search(path)):
+        return plain  # a URI would give a meaning to options that SQLite has ignored so far
     escaped = _SPECIAL.sub(lambda found: quote(found[0]), path)
     if has_uri_option:
         if _decodes_addresses():  # and SQLite then decodes the URI
