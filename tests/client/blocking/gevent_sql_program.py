@@ -21,14 +21,17 @@ if "preloaded" in OPTIONS:
 monkey.patch_all()
 
 import contextlib
+import logging.handlers
 import sqlite3
+import threading
 from typing import Any
 
+import gevent
 import pytest
 from gevent.event import Event
 from gevent.socket import wait_read, wait_write
 from psycopg2 import extensions
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, event
 from sqlalchemy.exc import OperationalError
 
 import holdfast
@@ -122,6 +125,26 @@ def give_up_connecting() -> None:
 def take_a_lock() -> None:
     with holdfast.connect_sync(build_target(), timeout=PATIENCE_SECONDS) as hf:
         assert hf.acquire_lock("held")
+
+
+def connect_through_a_hook() -> None:
+    """The hook holds a lock while it waits, as for a token. That is safe only among the greenlets of one native thread."""
+    engine, mutex, threads = create_engine(ADDRESS), threading.Lock(), set()
+    lines = logging.handlers.BufferingHandler(capacity=100)
+    logging.getLogger("holdfast").addHandler(lines)
+
+    @event.listens_for(engine, "do_connect")
+    def fetch_token(*_: object) -> None:
+        threads.add(threading.get_native_id())
+        with mutex:
+            gevent.idle()
+
+    with holdfast.connect_sync(engine, timeout=PATIENCE_SECONDS) as hf:
+        calls = [gevent.spawn(hf.acquire_lock, f"keys/{number}") for number in range(8)]
+        assert all(each.get() for each in calls)
+    assert len(threads) == 1
+    warnings = sum("use psycogreen" in each.getMessage() for each in lines.buffer)
+    assert warnings == (0 if "callback" in OPTIONS else 1)
 
 
 if __name__ == "__main__":

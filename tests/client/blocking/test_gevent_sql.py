@@ -122,6 +122,14 @@ async def test_client_passes_over_a_silent_host_under_a_wait_callback(
     await run_scenario("take_a_lock", address, ["callback"])
 
 
+@pytest.mark.parametrize("options", ["", "callback"])
+async def test_hook_that_holds_a_lock_stays_on_the_thread_of_the_client(
+    postgres_url: str, options: str
+) -> None:
+    address = postgres_url.replace("+psycopg:", "+psycopg2:")
+    await run_scenario("connect_through_a_hook", address, options.split())
+
+
 async def test_pymysql_repeats_a_call_when_the_open_connections_are_silent(
     mariadb_url: str,
 ) -> None:

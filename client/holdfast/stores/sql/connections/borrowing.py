@@ -37,7 +37,8 @@ _SESSION_SETTINGS: Final = (
 def connect_like(engine: Engine, given: Engine, call_driver: Caller = call_in_place) -> None:
     """Make `engine` connect with the settings of the application's engine `given`. On SQLite, only check that the files match."""
     is_checked, open_given = False, build_opener(given)
-    start_deadline = _prepare_deadline(given)
+    call_given = choose_caller(given, call_driver)
+    start_deadline = _prepare_deadline(given, is_on_client_thread=call_given is not call_driver)
 
     def open_postgres(dialect: Dialect) -> Any:
         if given.dialect.is_async:
@@ -54,21 +55,35 @@ def connect_like(engine: Engine, given: Engine, call_driver: Caller = call_in_pl
         nonlocal is_checked
         if dialect.name == "sqlite":
             if not (is_checked or given.dialect.is_async):
-                call_driver(_require_same_file, given, arguments[0])
+                call_given(_require_same_file, given, arguments[0])
             is_checked = True
             return None
-        connection = call_driver(open_postgres, dialect)
+        connection = call_given(open_postgres, dialect)
         _apply_defaults(connection, named)
         return connection
 
 
-def _prepare_deadline(given: Engine) -> Callable[[], AbstractContextManager[object]]:
+def choose_caller(given: Engine, call_driver: Caller) -> Caller:
+    """Return the way to connect with `given`: in place if the application's own code supplies the login or the connection.
+
+    Such code often holds a lock while it fetches a token. Under gevent, native threads of a pool can wait for that lock forever.
+    An engine does not show its `creator`, but one that has a `creator` usually has an empty URL.
+    """
+    dialect: Any = given.dialect
+    url = given.url
+    has_hook = bool(dialect.dispatch.do_connect) or not (url.host or url.database or url.query)
+    return call_in_place if has_hook and not dialect.is_async else call_driver
+
+
+def _prepare_deadline(
+    given: Engine, *, is_on_client_thread: bool
+) -> Callable[[], AbstractContextManager[object]]:
     """Return the factory of the context in which `given` connects. Only psycopg2 may ignore the engine's own timeout."""
     if given.driver != "psycopg2":
         return nullcontext
     from holdfast.stores.sql.connections import wait_callbacks  # lazy: it imports psycopg2
 
-    return wait_callbacks.EngineDeadline().start
+    return wait_callbacks.EngineDeadline(is_on_client_thread=is_on_client_thread).start
 
 
 def build_opener(given: Engine) -> Callable[[], Any]:

@@ -15,7 +15,7 @@ import psycopg
 
 from holdfast.runtime.logs import log
 from holdfast.runtime.root_spans import suppress_root_spans
-from holdfast.stores.sql.connections.borrowing import read_connection_parameters
+from holdfast.stores.sql.connections.borrowing import choose_caller, read_connection_parameters
 from holdfast.stores.sql.connections.notify import CHANNEL
 from holdfast.stores.waiting import Listener, WaiterWakeups
 
@@ -60,9 +60,10 @@ class NotificationListener(Listener):
         """Deliver notifications until nobody waits or the connection breaks. Behind a pooler, give up for good."""
         arguments = self._arguments
         if self._given is not None:
+            call_given = choose_caller(self._given, self._watchdog.call_driver)
             with suppress_root_spans():
                 arguments = arguments | await asyncio.to_thread(
-                    self._watchdog.call_driver, read_connection_parameters, self._given
+                    call_given, read_connection_parameters, self._given
                 )
         connection = await psycopg.AsyncConnection.connect(**arguments, autocommit=True)
         # psycopg itself reads the notifications that arrive during a query.

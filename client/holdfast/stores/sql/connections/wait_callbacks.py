@@ -18,6 +18,7 @@ import psycopg2  # type: ignore[import-untyped]
 from psycopg2 import extensions
 
 from holdfast.runtime.logs import log
+from holdfast.runtime.native_threads import are_threads_greenlets
 from holdfast.runtime.threads import is_patched_by_gevent
 
 if TYPE_CHECKING:
@@ -85,12 +86,18 @@ def connect_in_time(connect: Callable[..., Any], named: dict[str, Any]) -> Any:
 class EngineDeadline:
     """The deadline for connecting with one psycopg2 engine of the application."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_on_client_thread: bool) -> None:
+        self._is_on_client_thread = is_on_client_thread
         self._has_warned = False
 
     def start(self) -> AbstractContextManager[object]:
         """Return the context in which to connect. Warn once if nothing can end a wait in it."""
         if extensions.get_wait_callback() is None:
+            if self._is_on_client_thread and are_threads_greenlets():
+                self._warn_once(
+                    "this engine has its own code for connecting, so under gevent psycopg2 stops renewals and on_lost while it "
+                    "connects; use psycogreen, or give the engine a connect_timeout well below the lease"
+                )
             return nullcontext()  # the engine's `connect_timeout` applies
         if is_patched_by_gevent():
             import gevent
@@ -98,10 +105,13 @@ class EngineDeadline:
             late = psycopg2.OperationalError(_TIMEOUT_MESSAGE)
             timeout: AbstractContextManager[object] = gevent.Timeout(ENGINE_CONNECT_SECONDS, late)
             return timeout
+        self._warn_once(
+            "psycopg2 ignores connect_timeout while a wait callback is set, so connecting with this engine can hang; "
+            "pass engine.url, or the address as text, instead of the engine"
+        )
+        return nullcontext()
+
+    def _warn_once(self, message: str) -> None:
         if not self._has_warned:
             self._has_warned = True
-            log.warning(
-                "psycopg2 ignores connect_timeout while a wait callback is set, so connecting with this engine can hang; "
-                "pass engine.url, or the address as text, instead of the engine"
-            )
-        return nullcontext()
+            log.warning(message)
