@@ -472,6 +472,7 @@ class StreamConnection:
         self._pending_max = 0
         if self._timer is not None:
             self._timer.cancel()
+            self._timer = None  # it has a copy of the context of a request
         text = f"the stream to {self.endpoint} ended: {reason}"
         for number, each in self._pending.items():
             if not each.future.done():
