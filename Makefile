@@ -25,7 +25,7 @@ NEWEST_TESTS := tests/client tests/interruption tests/testing -k "not mariadb_ur
   --ignore tests/client/test_types.py --ignore tests/client/test_import_cycles.py \
   --ignore tests/testing/test_checker_verdicts.py --ignore tests/testing/test_checker_providers.py
 # `make newest` also runs the framework integration tests, except those that start brokers, clusters, MySQL or web servers.
-NEWEST_CONTRIB_TESTS := tests/contrib -k "not mysql and not mariadb" \
+NEWEST_CONTRIB_TESTS := tests/contrib tests/programs/test_duplicates.py -k "not mysql and not mariadb" \
   $(foreach name,celery_tasks/test_celery_brokers celery_tasks/test_celery_prefork test_examples test_forking_servers,--ignore tests/contrib/$(name).py)
 # `make newest` runs the tests of the snapshot's fork even with `--tier fast`, because Python versions differ in how they fork.
 NEWEST_FORK_TESTS := tests/cluster/test_forked_snapshots.py tests/coordinator/raft/snapshot/test_forking.py -k "not sandbox"
