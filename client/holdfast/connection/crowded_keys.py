@@ -13,10 +13,13 @@ So the request leaves its place while it backs off. The places then no longer bo
                    ^                                     |
                    +------ refused: keeps the permit during the pause
 
+A retry that waits at the store for a holder gets no response, so it passes its permit on after a pause.
+
 A request that has no permit shortly before its deadline makes a last try without one. So it fails only if its own key is still
 crowded then, however many requests are ahead of it.
 """
 
+import asyncio
 import contextlib
 from collections.abc import Callable
 from typing import Final
@@ -25,6 +28,7 @@ from holdfast.connection.admission import CONTINUING, NEW, Admission
 from holdfast.connection.failures import RetryableFailure
 from holdfast.connection.open_tries import OpenTries
 from holdfast.errors import Unreachable
+from holdfast.runtime.background import start_task
 from holdfast.runtime.clock import Clock
 
 PAUSE_SECONDS_MIN: Final = 0.25
@@ -52,6 +56,7 @@ class CrowdedKeyBackoff:
         self._needs_place = has_place
         self._has_left_place = False
         self._has_permit = False
+        self._permit_timer: asyncio.Task[None] | None = None
 
     async def wait_for_retry(self, refusal: RetryableFailure, give_up_at: float) -> float:
         """Block until the request may be sent again. Return the deadline for its further tries.
@@ -63,6 +68,7 @@ class CrowdedKeyBackoff:
             UnknownOutcome: The same, but a try may have taken effect.
         """
         admission, state = self._admission, self._tries.state
+        self._stop_permit_timer()
         admission.answered_at = self._clock.now()
         state.record_failure(refusal)
         while self._tries:  # nobody would read their responses, and the retry learns their outcome
@@ -78,10 +84,13 @@ class CrowdedKeyBackoff:
             await self._queue_for_place(timeout_from=give_up_at - admission.timeout)
         except Unreachable as error:  # the admission says "not sent", which is untrue of a retry
             raise state.build_error() from error
+        if self._has_permit and not self._needs_place:
+            self._permit_timer = start_task(self._leave_permit_after_pause(), "permit")
         return max(give_up_at, self._clock.now() + response_seconds)
 
     def end(self) -> None:
         """Pass the permit on. If the request has left its place, take one even beyond the limit, because its caller frees one."""
+        self._stop_permit_timer()
         self._leave_permit()
         if self._has_left_place:
             self._admission.places.free -= 1
@@ -99,6 +108,15 @@ class CrowdedKeyBackoff:
             async with self._clock.timeout(last_try_at - self._clock.now()):
                 await self._admission.crowded_key_permits.enter()
                 self._has_permit = True
+
+    async def _leave_permit_after_pause(self) -> None:
+        await self._clock.sleep_until(self._clock.now() + PAUSE_SECONDS_MIN)
+        self._leave_permit()
+
+    def _stop_permit_timer(self) -> None:
+        if self._permit_timer is not None:
+            self._permit_timer.cancel()
+            self._permit_timer = None
 
     def _leave_permit(self) -> None:
         if self._has_permit:

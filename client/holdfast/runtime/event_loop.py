@@ -27,7 +27,6 @@ from holdfast.errors import ClientClosed
 from holdfast.runtime import forks
 from holdfast.runtime.background import find_running_loop, start_task
 from holdfast.runtime.logs import log
-from holdfast.runtime.private_loop import note_loop_closed_by_hand
 from holdfast.runtime.threads import SharedExecutor
 
 if TYPE_CHECKING:
@@ -145,7 +144,6 @@ class EventLoopBinding:
 
     def discard_closed_loop(self) -> None:
         """End the tasks and connections of a loop that was closed without running them. Its sessions resume or expire."""
-        note_loop_closed_by_hand()
         self._sessions.warn_about_held_locks()
         for task in filter(_is_own_task, asyncio.all_tasks(self.current)):
             with _allow_closed_loop():

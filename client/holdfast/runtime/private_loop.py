@@ -6,7 +6,7 @@ asyncio closes a connection only on the loop that opened it, and redis-py does n
     time 1  the next loop discards the old connections, but closing them raises "Event loop is closed"
     time 2  their sockets stay open until a full garbage collection, which a large process rarely runs
 
-So once a process has closed a loop under a client, such connections are opened on a `PrivateLoop`.
+So once a process has closed a loop under such connections, further ones are opened on a `PrivateLoop`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _closes_loops_by_hand = False
 
 
 def note_loop_closed_by_hand() -> None:
-    """Record that this process has closed an event loop without letting a client close its connections."""
+    """Record that this process has closed an event loop on which such connections were still open."""
     global _closes_loops_by_hand  # noqa: PLW0603 - a program may create a new client for each loop
     _closes_loops_by_hand = True
 

@@ -33,7 +33,7 @@ HOLD_ENDED_CODES: Final = SESSION_GONE_CODES | {wire.Code.NOT_HELD}
 """The error codes that mean nothing is left to release or cancel. All others may be temporary."""
 
 BRIEF_WAIT_SECONDS: Final = 0.4
-"""How long a cancelled caller, or an event loop that ends, waits for the acknowledgement of a release or cancel."""
+"""How long a cancelled caller waits for the acknowledgement of its release or cancel, and an ending event loop for the next one."""
 
 
 def build_cleanup_request(hold: ClientHold) -> Request | None:
@@ -119,8 +119,8 @@ async def send_until_acknowledged(requester: Requester, request: Request, ttl: f
         await fail_over_and_back_off(requester, response, ttl)
 
 
-async def wait_briefly(sending: asyncio.Task[Any], clock: Clock) -> bool:
-    """Wait up to `BRIEF_WAIT_SECONDS` for the task `sending`, which goes on in any case. Return whether it has ended.
+async def wait_briefly(sending: asyncio.Task[Any], clock: Clock) -> None:
+    """Wait up to `BRIEF_WAIT_SECONDS` for the task `sending`, which goes on in any case.
 
     The event loop's clock limits the wait too, because a test that cancels a call need not advance its virtual clock.
     """
@@ -131,7 +131,6 @@ async def wait_briefly(sending: asyncio.Task[Any], clock: Clock) -> bool:
         )
     finally:
         timer.cancel()
-    return sending.done()
 
 
 async def send_best_effort(

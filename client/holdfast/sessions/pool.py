@@ -226,7 +226,7 @@ class SessionPool:
         session.ended.add_done_callback(lambda _: self._on_session_ended(session))
 
     async def suspend(self) -> None:
-        """End all background tasks, because the event loop ends. Releases and cancels get a last brief wait."""
+        """End all background tasks, because the event loop ends. Releases and cancels may finish first."""
         waits = [start_task(each.finish_cleanups(), "clean up") for each in self._open]
         await asyncio.gather(*waits)
         groups = [self._background, *(each.background for each in self._open)]

@@ -18,7 +18,7 @@ import asyncio
 import math
 from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import msgspec
 
@@ -120,8 +120,9 @@ class Session:
         self._holds: dict[ClientHold, None] = {}
         self._cleaning: dict[ClientHold, asyncio.Task[None]] = {}
         """The ended holds whose release or cancel is not acknowledged yet, each with the task that sends it."""
-        self._is_cleanup_overdue = False
-        """Whether a caller on this event loop has waited in vain for such a task, and none has succeeded since."""
+        self._acknowledged_cleanups = 0
+        self._is_store_silent = False
+        """Whether no such task has succeeded during the last wait for one on this event loop, or since."""
         self._is_ended_by_client = False
         """Whether the client, rather than the cluster, has ended the session. It then sends releases of its own."""
         self._keeper = LeaseKeeper(self, requester, lease, on_renewed)
@@ -150,7 +151,7 @@ class Session:
         """
         self.ended = asyncio.get_running_loop().create_future()
         self._callbacks, self._background = callbacks, BackgroundTasks()
-        self._cleaning, self._is_cleanup_overdue = {}, False
+        self._cleaning, self._is_store_silent = {}, False
         if any(each.users and not each.is_manual for each in self.active_holds()):
             self.end("the event loop was closed while the lock was held")
             return
@@ -440,20 +441,26 @@ class Session:
             time 2  the store grants the key to nobody, and a `once` key is in doubt when the lease ends
         """
         if self._is_being_cleaned_up(hold) and self.ended.get_loop() is find_running_loop():
-            has_ended = await cleanup.wait_briefly(self._cleaning[hold], self._requester.clock)
-            self._is_cleanup_overdue = not has_ended
+            await self._wait_briefly(self._cleaning[hold])
 
     async def finish_cleanups(self) -> None:
-        """Give the unacknowledged releases and cancels a last brief wait, because the event loop ends.
+        """Wait for the remaining releases and cancels while the store keeps acknowledging them, because the event loop ends.
 
-        `asyncio.run` has cancelled their tasks by now. They are left to the next loop if the store has just been silent.
+        `asyncio.run` has cancelled their tasks by now. What a silent store has not acknowledged is left to the next loop.
         """
-        if self._is_cleanup_overdue or self.ended.done() or not self._cleaning:
+        if self._is_store_silent or self.ended.done() or not self._cleaning:
             return
         for hold in list(self._cleaning):
             self.clean_up(hold)
         sending = self._background.spawn(asyncio.wait(list(self._cleaning.values())), "clean up")
+        while not (sending.done() or self._is_store_silent):
+            await self._wait_briefly(sending)
+
+    async def _wait_briefly(self, sending: asyncio.Task[Any]) -> None:
+        acknowledged_before = self._acknowledged_cleanups
         await cleanup.wait_briefly(sending, self._requester.clock)
+        if not sending.done() and self._acknowledged_cleanups == acknowledged_before:
+            self._is_store_silent = True
 
     async def _retry_cleanup(self, hold: ClientHold, request: Request) -> None:
         try:
@@ -461,7 +468,8 @@ class Session:
             response = await sending
         except ClientClosed:
             return  # the closing session sends the request
-        self._is_cleanup_overdue = False
+        self._acknowledged_cleanups += 1
+        self._is_store_silent = False
         self.end_if_cluster_ended_it(response)
         self._finish(hold)
         hold.drop_references()

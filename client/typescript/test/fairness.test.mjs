@@ -160,6 +160,29 @@ test("calls for a crowded key retry at a bounded rate, and each makes a last try
   assert.ok(node.received("locks/acquire").length <= 2 * (CROWD + 1 + 64));
 });
 
+test("waiters that queue behind holders after a crowded key has cleared keep no permits", async (t) => {
+  const crowded = new Set(["hot"]);
+  const acquire = (body) => {
+    if (body.keys.some((key) => crowded.has(key))) return CROWDED;
+    return body.keys.includes("hot") ? SILENT : grant(body);
+  };
+  const { hf, run } = await start(t, acquire, LONG_LEASE);
+  const wait = (id) => hf.withLock([`k/${id}`, "hot"], () => "ran", FOREVER);
+  const waiters = collect(range(20, (id) => wait(id).catch(({ name }) => name)));
+  await sleep(500);
+  crowded.clear();
+  await sleep(1_500);
+  crowded.add("warm");
+  const startedAt = performance.now();
+  const call = run("warm");
+  await sleep(100);
+  crowded.clear();
+  assert.equal(await call, "ran");
+  assert.ok(performance.now() - startedAt <= 1_000);
+  await hf.close();
+  assert.deepEqual(await waiters, ["ClientClosed"]);
+});
+
 test("calls keep their places while the whole node is overloaded", async (t) => {
   let refusal = overloaded("the node is overloaded");
   const { node, run } = await start(t, (body) => refusal ?? grant(body));

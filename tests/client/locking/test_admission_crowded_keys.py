@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 import holdfast
-from holdfast.connection.admission import CROWDED_KEY_PERMITS
+from holdfast.connection.admission import CROWDED_KEY_PERMITS, TABLE_CAPACITY
 from holdfast.connection.crowded_keys import PAUSE_SECONDS_MIN
 from holdfast.protocol import bodies
 from holdfast.settings import TTL_SECONDS
@@ -237,3 +237,29 @@ async def test_unanswered_try_before_the_refusals_of_a_crowded_key_leaves_the_ou
     assert type(error) is holdfast.UnknownOutcome
     await shop.cluster.advance(5)
     assert "hot" not in shop.cluster.held()
+
+
+async def test_waiters_that_queue_behind_holders_after_their_key_has_cleared_keep_no_permits():
+    async with Cluster() as cluster:
+        shop = Shop(cluster, TABLE_CAPACITY)
+        shop.latency = 0.0
+        keys = [f"held/{number}" for number in range(CROWDED_KEY_PERMITS + 2)]
+        holder = cluster.connect()
+        for key in keys:
+            assert await holder.acquire_lock(key)
+        shop.crowded_keys.update(keys)
+        waiters = [asyncio.create_task(shop.hf.acquire_lock(key, wait=None)) for key in keys]
+        await cluster.advance(1)
+        shop.crowded_keys.clear()
+        await cluster.advance(2)
+        assert [cluster.waiting(key) for key in keys] == [1] * len(keys)
+
+        shop.crowded_keys.add("warm")
+        call = asyncio.create_task(shop.hf.acquire_lock("warm", wait=None))
+        await cluster.advance(0.5)
+        shop.crowded_keys.clear()
+        await cluster.advance(1)
+
+        assert call.result() is True
+        await holder.aclose()
+        assert await cluster.run(asyncio.gather(*waiters)) == [True] * len(keys)

@@ -108,6 +108,38 @@ def test_unacknowledged_withdrawal_is_sent_later(hf, threaded_cluster, step, run
     block_until(lambda: not threaded_cluster.waiters)
 
 
+async def test_ending_loop_waits_for_a_backlog_of_withdrawals_while_they_are_acknowledged(
+    kit, step, monkeypatch
+):
+    hf, keys = kit.client(), ["a", "b", "c", "d"]
+    gates = [kit.cluster.gate() for _ in keys]
+    kit.cluster.script(CANCEL, *[step(gate=gate) for gate in gates])
+    for key in keys:
+        kit.cluster.take(key)
+    waiters = [asyncio.create_task(hf.acquire_lock(key, wait=None)) for key in keys]
+    await until(lambda: len(kit.cluster.waiters) == len(keys))
+    session = hf._core.sessions._shared
+
+    async def acknowledge_one(*_):
+        """Stand for a brief wait in which the store acknowledges a single withdrawal."""
+        if gates:
+            gates.pop().set()
+        await until(lambda: len(session._cleaning) == len(gates))
+        await asyncio.sleep(0)
+
+    for each in waiters:
+        each.cancel()
+    await asyncio.sleep(0)
+    for each in waiters:
+        each.cancel()  # as `asyncio.run` does
+    await asyncio.wait(waiters)
+    monkeypatch.setattr(cleanup, "wait_briefly", acknowledge_one)
+
+    await session.finish_cleanups()
+
+    assert (gates, session.is_idle) == ([], True)
+
+
 async def cancel_waiter_of_partitioned_client(cluster):
     hf = cluster.connect()
     assert await cluster.connect().acquire_lock("k")

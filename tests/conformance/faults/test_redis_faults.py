@@ -497,6 +497,22 @@ async def test_block_raises_at_its_end_if_redis_has_lost_its_data_since_the_last
     assert [each.lost_code for each in lost] == [holdfast.LossCode.SESSION_ENDED]
 
 
+async def test_block_raises_at_its_end_if_redis_has_lost_only_the_key_of_its_lock(
+    admin: redis.Redis, connect: Connect
+) -> None:
+    second = connect(ttl=300)
+    lock = connect(ttl=300).lock(["k", "other"])
+    await lock.acquire()
+    assert admin.delete(f"{PREFIX}k:k") == 1
+    assert await second.acquire_lock("k")
+
+    with pytest.raises(holdfast.LockLost, match="had ended before its release"):
+        await lock.release()
+
+    assert await second.acquire_lock("other")
+    assert await second.release_lock("k")
+
+
 async def test_waiter_gets_its_lock_although_a_logging_filter_raises_in_background_tasks(
     admin: redis.Redis, server: RedisServer, connect: Connect, caplog: Any, capsys: Any
 ) -> None:

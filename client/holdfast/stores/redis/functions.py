@@ -107,14 +107,17 @@ local function wake(keys)
     if first and not (own and redis.pcall('PUBLISH', own, first) == 1) then redis.pcall('PUBLISH', P .. 'wake', first) end
   end
 end
--- End a hold. Return those of its keys that have waiters, and all of them; or nothing if the session has no such hold.
+-- End a hold. Return those of its keys that have waiters, all of them, and whether Redis still had the hold on each.
+-- Return nothing if the session has no such hold.
 local function end_hold(sid, token, ended)
   local raw = call('HGET', P .. 'sh:' .. sid, token)
   if not raw then return end
   local waited, keys = {{}}, cjson.decode(raw)
+  local is_whole = true
   call('HDEL', P .. 'sh:' .. sid, token)
   for _, key in ipairs(keys) do
     local last = call('HGET', P .. 'k:' .. key, 'token')
+    if last ~= token then is_whole = false end
     if not last or last == token then
       call('HSET', P .. 'k:' .. key, 'token', token, 'ended', ended)
       call('ZADD', P .. 'ended', token, key)
@@ -130,7 +133,7 @@ local function end_hold(sid, token, ended)
     call('DEL', P .. 'k:' .. oldest[1])
     call('SET', P .. 'horizon', oldest[2])
   end
-  return waited, keys
+  return waited, keys, is_whole
 end
 local function end_session(sid, ended)
   local changed, released = {{}}, {{}}

@@ -248,15 +248,15 @@ local function store_outcome(key, token, outcome)
     if before[1] == token then call('HSET', P .. 'k:' .. key, 'token', before[2], 'ended', before[3]) end
   end
 end
--- Release a hold, and return whether the session had it.
+-- Release a hold, and return whether the session had it on all its keys. Redis may have lost one of them.
 local function release(sid, token, outcome)
-  local waited, keys = end_hold(sid, token, 'released')
+  local waited, keys, is_whole = end_hold(sid, token, 'released')
   if not keys then return false end
   for _, key in ipairs(outcome ~= '' and keys or {{}}) do store_outcome(key, token, outcome) end
-  call('ZADD', P .. 'sr:' .. sid, token, token)
+  if is_whole then call('ZADD', P .. 'sr:' .. sid, token, token) end
   call('ZREMRANGEBYRANK', P .. 'sr:' .. sid, '0', '-{base.RELEASES_REMEMBERED + 1}')
   wake(waited)
-  return true
+  return is_whole
 end
 """
 

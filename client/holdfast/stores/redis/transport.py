@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING
 
 from holdfast.errors import ClientClosed
-from holdfast.runtime.private_loop import PrivateLoop, needs_private_loop
+from holdfast.runtime.private_loop import PrivateLoop, needs_private_loop, note_loop_closed_by_hand
 from holdfast.stores.transport import StoreTransport
 
 if TYPE_CHECKING:
@@ -16,16 +17,16 @@ if TYPE_CHECKING:
 class RedisTransport(StoreTransport):
     """Runs the store on the caller's event loop or, in a program that closes its loops by hand, on a `PrivateLoop`."""
 
-    _has_chosen_loop = False
+    _callers_loop: asyncio.AbstractEventLoop | None = None
     _private_loop: PrivateLoop | None = None
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Execute one request on the store. The first request decides on which loop."""
         if self._is_closed:
             raise ClientClosed("the client was closed")
-        if not self._has_chosen_loop:
+        if self._callers_loop is None:
             self._private_loop = PrivateLoop() if needs_private_loop() else None
-            self._has_chosen_loop = True
+            self._callers_loop = asyncio.get_running_loop()
         sending = super().send_once(endpoint, request, seconds=seconds)
         if self._private_loop is None:
             return await sending
@@ -33,6 +34,8 @@ class RedisTransport(StoreTransport):
 
     async def aclose(self) -> None:
         """Close the store's connections, and its private loop if it has one."""
+        if self._callers_loop is not None and self._callers_loop.is_closed():
+            note_loop_closed_by_hand()
         if self._private_loop is None:
             await super().aclose()
         elif not self._is_closed:

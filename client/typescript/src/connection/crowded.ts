@@ -7,6 +7,8 @@
 //                    ^                                     |
 //                    +------ refused: keeps the permit during the pause
 //
+// A retry that waits at the cluster for a holder gets no response, so it passes its permit on after a pause.
+//
 // A request that has no permit at its deadline makes a last try without one. So it fails only if its own key is still crowded.
 
 import { Unreachable } from "../errors.js";
@@ -27,6 +29,7 @@ export function isKeyCrowded(problem: Problem | undefined): boolean {
 /** Paces the retries of one request. A waiter in a seat has no `place`. Call `leavePermit` however the request ends. */
 export class CrowdedKeyBackoff {
   #hasPermit = false;
+  #permitTimer: ReturnType<typeof setTimeout> | undefined;
 
   constructor(
     private readonly admission: Admission,
@@ -36,6 +39,7 @@ export class CrowdedKeyBackoff {
 
   /** Wait until the request may be sent again. Return false if it must fail: no time is left, or the cluster is down. */
   async waitForRetry(refusal: Problem, timeoutFrom: number, deadline: number): Promise<boolean> {
+    clearTimeout(this.#permitTimer);
     this.admission.silentMs = 0;
     if (now() >= deadline) return false;
     this.place?.leave();
@@ -54,10 +58,13 @@ export class CrowdedKeyBackoff {
       if (error instanceof Unreachable) return false; // its "not sent" is untrue of a retry
       throw error;
     }
+    if (this.#hasPermit && !this.place)
+      this.#permitTimer = setTimeout(() => this.leavePermit(), PAUSE_MS_MIN);
     return true;
   }
 
   leavePermit(): void {
+    clearTimeout(this.#permitTimer);
     if (!this.#hasPermit) return;
     this.#hasPermit = false;
     this.admission.crowdedKeyPermits.leave();
