@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from holdfast import election
 from holdfast.connection.admission import LongTurns
 from holdfast.locking.waiter import Waiter
 from holdfast.payments.flow import PaymentCall
@@ -14,6 +15,7 @@ from holdfast_coordinator.node.cleanup_driver import CleanupDriver
 from holdfast_coordinator.node.node import Node
 from holdfast_jepsen.nemesis.generators import draw_scripts
 from holdfast_jepsen.sim.library.batches import run_batch
+from holdfast_jepsen.sim.library.observers import observe_election
 from holdfast_jepsen.sim.library.payment_walk import walk_payment
 from holdfast_jepsen.sim.library.store import check_runs
 from holdfast_jepsen.sim.reach import SCENARIOS
@@ -61,3 +63,13 @@ def test_scenario_reports_a_node_that_neglects_a_duty(
     options = replace(SCENARIOS[scenario], more_faults=faults, also_check=lambda seed: [])
     reasons = run(1, run_options=options, fault_seconds=2).reasons
     assert any(symptom in reason for reason in reasons), reasons
+
+
+def test_observer_reports_every_leader_through_outages_and_cancelled_reads():
+    assert check_runs(observe_election, 0, 50) == []
+
+
+def test_observer_workload_reports_an_observer_that_raises_in_an_outage(monkeypatch):
+    monkeypatch.setattr(election, "_may_pass", lambda _: False)
+    (violation,) = check_runs(observe_election, 0, 50)
+    assert "the observer ended with Unreachable" in violation
