@@ -6,7 +6,6 @@ caller cannot know which of its changes took effect.
 
 from __future__ import annotations
 
-from asyncio import Task
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
@@ -355,9 +354,9 @@ class ClientHold(Handover):
         if self.users:
             return  # a block that has completed its lock is still found by its caller
         # A thread's identity stays. It has no context, and that thread may be reading it from this hold right now.
-        if isinstance(self.holder, Task):
+        if not hasattr(self.holder, "thread"):
             self.holder = None
-        if isinstance(self.caller, Task):
+        if self.caller is not self.holder:
             self.caller = None
 
     # -- validity
