@@ -85,6 +85,7 @@ async def test_correct_program_excludes_duplicates_and_hears_nothing(
     address, program, caplog, recwarn
 ):
     gc.collect()  # the garbage of earlier tests
+    gc.freeze()  # late in a run, each further collection would take seconds
     caplog.clear()
     recwarn.clear()
     await run_with_duplicates(program, address)

@@ -28,7 +28,7 @@ from testing.fake_shop import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.release, pytest.mark.slow]
 
 TWICE = "moves money twice"
 BOOKS_TWICE = "books twice"

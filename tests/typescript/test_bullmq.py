@@ -4,9 +4,12 @@ import asyncio
 import json
 import os
 
+import pytest
 from aiohttp.test_utils import TestServer
 
 from kit.stripe_provider import StripeProvider, build_order
+
+pytestmark = pytest.mark.release
 
 
 async def test_worker_finishes_its_jobs_on_sigterm_and_uses_up_no_attempt(

@@ -265,6 +265,7 @@ def fail_waiters_in_a_stall(self, *_):
     self.fail_all(lambda: holdfast.Unreachable("silence"))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "mistake",
     [

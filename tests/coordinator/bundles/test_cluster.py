@@ -30,6 +30,8 @@ from kit.command import holdfast_command, run_for_json
 from kit.providers import PaymentProvider
 from kit.waiting import block_until, is_listening, until
 
+pytestmark = pytest.mark.release
+
 README = (Path(__file__).parents[3] / "README.md").read_text()
 NAMES = ("n1", "n2", "n3", "n4")
 CHECKS_OF_THE_MACHINE = {"disk", "disk space", "clocks", "stalls", "timeouts", "leader changes"}

@@ -27,7 +27,7 @@ from holdfast_jepsen.workload.once.provider import PENDING_LIFETIMES_MAX, Behavi
 from holdfast_jepsen.workload.once.worker import Worker
 from kit.waiting import until
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.release, pytest.mark.timeout(300)]
 TWICE = "the provider moved the money 2 times"
 FOUND = "the lookup of a first attempt finds the work"
 MOVEMENTS_BEFORE_DROP = 4
@@ -124,7 +124,6 @@ async def test_dropped_tables_charge_nothing_twice_with_payment(tmp_path):
     assert audit.counts["movements"] >= MOVEMENTS_BEFORE_DROP
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("drop", DROPS[:2], ids=str)
 async def test_dropped_tables_charge_twice_without_verify(tmp_path, drop):
     audit = await audit_dropped_tables(tmp_path, UNVERIFIED, *drop)

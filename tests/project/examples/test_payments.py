@@ -31,7 +31,7 @@ from holdfast.testing import UnsafeHandler
 from holdfast_coordinator.local_cluster import find_free_ports
 from kit.waiting import block_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.release, pytest.mark.slow]
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "payments"
 PROGRAMS = {"python": sys.executable, "holdfast": str(Path(sys.executable).with_name("holdfast"))}
@@ -235,7 +235,6 @@ def test_concurrent_workers_with_timeouts_move_money_once(
 # -- the checker
 
 
-@pytest.mark.release
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("scenario", ["debit", "capture", "failing-refund"])
 def test_handlers_pass_the_checker(scenario, capsys):
@@ -247,7 +246,6 @@ def test_handlers_pass_the_checker(scenario, capsys):
     assert capsys.readouterr().out == f"passed   {scenario}\n"
 
 
-@pytest.mark.release
 @pytest.mark.timeout(300)
 def test_checker_finds_a_lookup_that_misses_the_charge(monkeypatch):
     check = importlib.import_module("check")

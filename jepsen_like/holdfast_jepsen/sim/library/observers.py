@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import HoldfastError
@@ -42,7 +42,7 @@ class _WatchLink(Link):
 
     async def open_feed(
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
-    ) -> EventFeed:
+    ) -> Any:  # the base class promises its own kind of feed
         await asyncio.sleep(self.latency)
         if self.is_down:
             raise NotSent("the store is down")

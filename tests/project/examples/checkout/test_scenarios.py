@@ -19,7 +19,7 @@ from kit.waiting import WITHIN_SECONDS, block_until
 
 from .rig import SHORT_LEASE, Clerk, Customer, open_shop, run_python
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.release, pytest.mark.slow]
 
 
 def submit_the_rendered_forms(shop):
@@ -208,7 +208,6 @@ def test_books_agree_with_the_store_in_the_shops_database(postgres_url, tmp_path
         play_scenarios(shop, cut_connections)
 
 
-@pytest.mark.release
 def test_books_agree_with_the_store_on_a_cluster(postgres_url, new_cluster, tmp_path):
     def kill_leader():
         status = f"{cluster.url('n1')}/v1/cluster"
