@@ -7,6 +7,7 @@ native thread with its own hub.
 Invariants:
 * A gevent object is used only by the thread that created it. The exception is `send` of an async watcher, which is thread-safe.
 * A watcher is closed by its own hub, after the last `send`.
+* The thread has left its hub before the interpreter ends, because the process could crash otherwise (`runtime/native_threads.py`).
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ from gevent.event import Event
 from gevent.selectors import GeventSelector
 
 from holdfast.runtime import forks
+from holdfast.runtime.boot_clock import boot_seconds
+from holdfast.runtime.native_threads import destroy_hub
 from holdfast.runtime.threads import CALLBACK_EXECUTOR, QUEUED_CALLS_MAX
 
 if TYPE_CHECKING:
@@ -38,6 +41,12 @@ START_SECONDS: Final = 10.0
 """How long the first call waits for the native thread to create its event loop."""
 DRAIN_SECONDS: Final = 1.0
 """How long a closing client waits for the remaining greenlets of its thread, such as those that close database connections."""
+LATE_DRAIN_SECONDS: Final = 15.0
+"""How long those greenlets may go on after that. It outlasts the deadlines of a silent database connection."""
+EXIT_CHECK_SECONDS: Final = 0.05
+"""The interval at which the thread checks meanwhile whether the process is exiting."""
+HALT_SECONDS: Final = 5.0
+"""The longest wait for a thread that only has to leave its hub."""
 NATIVE_CALLS_MAX: Final = 32
 """The size of the hub's pool of native threads: one for each thread of a SQL store, so that no renewal queues, and more for DNS."""
 
@@ -176,6 +185,8 @@ class NativeThread:
     def __init__(self) -> None:
         self._joiners: list[HubResult[None]] = []
         self._has_ended = False
+        self._is_process_exiting = False
+        self._cleaning_up = monkey.get_original("_thread", "allocate_lock")()
 
     def start(
         self, prepare: Callable[[asyncio.AbstractEventLoop], None], run: Callable[[], None]
@@ -230,17 +241,38 @@ class NativeThread:
         with contextlib.suppress(Empty):
             ended.get(timeout=timeout)
 
+    def halt(self) -> None:
+        """Make a thread that is still cleaning up leave its hub, and wait for that, because the process is exiting."""
+        self._is_process_exiting = True
+        if self._cleaning_up.acquire(timeout=HALT_SECONDS):
+            self._cleaning_up.release()
+
     def _clean_up(self, callbacks: HubInbox | None) -> None:
         """Release the thread's hub and its file descriptors, and wake the joiners."""
         if callbacks is not None:
             callbacks.close()
         try:
-            hub = gevent.get_hub()
-            if not hub.join(DRAIN_SECONDS):
-                self._wake_joiners()  # `destroy` waits for a DNS lookup that hangs
-            hub.destroy(destroy_loop=True)
+            with self._cleaning_up:
+                hub = gevent.get_hub()
+                if self._drain(hub):
+                    destroy_hub(hub, HALT_SECONDS)
         finally:
             self._wake_joiners()
+
+    def _drain(self, hub: Any) -> bool:
+        """Run the remaining greenlets until `hub` can be destroyed. Return False if the process begins to exit first."""
+        if hub.join(DRAIN_SECONDS):
+            return True
+        self._wake_joiners()
+        give_up_at = boot_seconds() + LATE_DRAIN_SECONDS
+        while not self._is_process_exiting:
+            if hub.join(EXIT_CHECK_SECONDS):
+                return True
+            # Destroying the hub would wait for a native call, such as a DNS lookup, without a check for the exit.
+            has_native_calls = len(hub.threadpool) > 0
+            if boot_seconds() >= give_up_at and not has_native_calls:
+                return True
+        return False
 
     def _wake_joiners(self) -> None:
         self._has_ended = True

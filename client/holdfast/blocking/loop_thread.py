@@ -198,6 +198,11 @@ class LoopThread:
         if self.begin_stop() and threading.current_thread() is not self._runs_on:
             self._thread.join(seconds)
 
+    def halt(self) -> None:
+        """Under gevent, end the work that the thread continues after `stop`, because the process is exiting."""
+        if self.is_in_this_process and not isinstance(self._thread, threading.Thread):
+            self._thread.halt()
+
     def begin_stop(self) -> bool:
         """Start closing the client without waiting, and return False in a forked child. Finalizers may call this."""
         if not self.is_in_this_process:
@@ -412,6 +417,7 @@ def _close_all_clients_at_exit() -> None:
         each.begin_stop()
     for each in threads:
         each.stop(max(give_up_at - clock.now(), 0.0))
+        each.halt()
 
 
 # The first finalizer registers an exit handler that disables all others. Ours must run before it, or sockets would stay open.

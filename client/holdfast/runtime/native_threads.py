@@ -8,23 +8,41 @@ There the client's threads are greenlets of one native thread, and a call that w
 
 So such a call goes to a native thread, while its greenlet waits. Only the call goes there: the locks and sockets of gevent, on
 which SQLAlchemy's pool and PyMySQL then depend, are not reliable across native threads.
+
+A call that yields to gevent stays in its greenlet, because it would give the native thread a hub of its own. No thread may be
+inside a hub when the interpreter ends:
+
+    time 0  a native thread switches to its hub, which replaces a part of that thread's stack
+    time 1  the interpreter begins to end, and stops each other thread as soon as that asks for the GIL
+    time 2  the C library unwinds the replaced stack, and the process dies of a segmentation fault
 """
 
 from __future__ import annotations
 
 import importlib
 import sys
+import weakref
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+
+from holdfast.runtime.boot_clock import boot_seconds
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 T = TypeVar("T")
 
+WORKER_POLL_SECONDS: Final = 0.001
+"""The interval at which `destroy_hub` checks whether the threads of the hub's pool have finished."""
+
+_workers: Final[weakref.WeakKeyDictionary[object, weakref.WeakSet[Any]]] = (
+    weakref.WeakKeyDictionary()
+)
+"""For each hub, the greenlets of the pool threads that have run a call."""
+
 
 class Caller(Protocol):
-    """A way to make a call that may wait in C: `call_in_place` or `call_on_native_thread`."""
+    """A way to make a call that may wait in C, either in place or on a native thread."""
 
     def __call__(self, work: Callable[..., T], /, *arguments: Any, **named: Any) -> T:
         """Call `work` with the arguments, and return its result or raise its error."""
@@ -48,6 +66,19 @@ def call_in_place(work: Callable[..., T], /, *arguments: Any, **named: Any) -> T
     return work(*arguments, **named)
 
 
+def build_caller(waits_in_c: Callable[[], bool]) -> Caller:
+    """Return a caller that uses a native thread under gevent, but only for calls before which `waits_in_c` returns True."""
+    if not are_threads_greenlets():
+        return call_in_place
+
+    def call(work: Callable[..., T], /, *arguments: Any, **named: Any) -> T:
+        if waits_in_c():
+            return call_on_native_thread(work, *arguments, **named)
+        return work(*arguments, **named)
+
+    return call
+
+
 def call_on_native_thread(work: Callable[..., T], /, *arguments: Any, **named: Any) -> T:
     """Call `work` in the caller's context, and let other greenlets run even while it waits in C.
 
@@ -57,22 +88,39 @@ def call_on_native_thread(work: Callable[..., T], /, *arguments: Any, **named: A
         return work(*arguments, **named)
     import gevent
 
-    pool = gevent.get_hub().threadpool
+    hub = gevent.get_hub()
+    pool = hub.threadpool
     if not _ensure_thread(pool):
         return work(*arguments, **named)
     results: list[T] = []
     errors: list[BaseException] = []
 
-    def run() -> None:
+    def run() -> object:
         try:
             results.append(work(*arguments, **named))
         except BaseException as error:  # noqa: BLE001 - raised below; the pool would also print it
             errors.append(error)
+        return gevent.getcurrent()
 
-    pool.spawn(copy_context().run, run).get()
+    worker = pool.spawn(copy_context().run, run).get()
+    _workers.setdefault(hub, weakref.WeakSet()).add(worker)
     if errors:
         raise errors.pop()
     return results.pop()
+
+
+def destroy_hub(hub: Any, seconds: float) -> None:
+    """Destroy the current thread's `hub`, and wait up to `seconds` until the threads of its pool have finished.
+
+    A call may have given such a thread a hub, for example in a hook of the application. The thread enters that hub once more to
+    destroy it, and gevent does not wait for that.
+    """
+    hub.destroy(destroy_loop=True)
+    sleep = get_unpatched("time", "sleep")
+    give_up_at = boot_seconds() + seconds
+    for worker in list(_workers.pop(hub, ())):
+        while not worker.dead and boot_seconds() < give_up_at:
+            sleep(WORKER_POLL_SECONDS)
 
 
 def _ensure_thread(pool: Any) -> bool:

@@ -20,10 +20,12 @@ if "preloaded" in OPTIONS:
     import psycopg  # noqa: F401
 monkey.patch_all()
 
+import atexit
 import contextlib
 import logging.handlers
 import sqlite3
 import threading
+import traceback
 from typing import Any
 
 import gevent
@@ -33,6 +35,15 @@ from gevent.socket import wait_read, wait_write
 from psycopg2 import extensions
 from sqlalchemy import create_engine, event
 from sqlalchemy.exc import OperationalError
+
+
+@atexit.register  # before Holdfast's handler, so that it runs after that one
+def check_that_no_other_thread_is_in_a_hub() -> None:
+    """Such a thread crashes the ending interpreter, but only if it wakes at the wrong moment."""
+    for frame in sys._current_frames().values():
+        stack = traceback.extract_stack(frame)
+        assert not any(each.filename == gevent.hub.__file__ for each in stack), stack
+
 
 import holdfast
 from holdfast.stores.sql.connections import database, sqlite_pipeline, wait_callbacks
@@ -145,6 +156,35 @@ def connect_through_a_hook() -> None:
     assert len(threads) == 1
     warnings = sum("use psycogreen" in each.getMessage() for each in lines.buffer)
     assert warnings == (0 if "callback" in OPTIONS else 1)
+
+
+def exit_while_a_pool_thread_destroys_its_hub() -> None:
+    """A hook that yields gives its native thread a hub, and that thread is slow to destroy it, as on a busy machine."""
+    engine = create_engine(ADDRESS)
+    never_set = monkey.get_original("_thread", "allocate_lock")()
+    never_set.acquire()
+
+    class SlowResolver:
+        def close(self) -> None:
+            never_set.acquire(timeout=1.0)
+
+    @event.listens_for(engine, "connect")
+    def use_hub(*_: object) -> None:
+        gevent.get_hub().resolver = SlowResolver()
+
+    with holdfast.connect_sync(engine, timeout=PATIENCE_SECONDS) as hf:
+        assert hf.acquire_lock("held")
+
+
+def close_during_a_silent_call() -> None:
+    """The call outlasts the closing, and its deadline then frees the client's threads."""
+    database.ROUND_TRIP_SECONDS = 9.0
+    with holdfast.connect_sync(ADDRESS, ttl=600.0, timeout=PATIENCE_SECONDS) as hf:
+        assert hf.acquire_lock("held")
+        ask_for_silence()
+    with gevent.Timeout(PATIENCE_SECONDS):
+        while len(sys._current_frames()) > 1:
+            gevent.sleep(0.05)
 
 
 if __name__ == "__main__":

@@ -89,17 +89,42 @@ async def test_work_goes_on_when_the_open_connections_are_silent(
         await run_scenario(scenario, address, options, proxy.freeze)
 
 
+@pytest.mark.parametrize(
+    "setup",
+    [
+        "psycopg2 engine",
+        "psycopg2 callback",
+        pytest.param("psycopg", marks=pytest.mark.release),
+        pytest.param("psycopg preloaded", marks=pytest.mark.release),
+    ],
+)
 async def test_holder_is_told_and_exits_when_new_connections_are_silent_too(
-    postgres_url: str,
+    postgres_url: str, setup: str
 ) -> None:
+    driver, *options = setup.split()
     async with Proxy(make_url(postgres_url).port) as proxy:
 
         def silence() -> None:
             for after in range(REQUESTS_MAX):
                 proxy.interrupt(after, "request", "freeze")
 
-        address = build_address(postgres_url, "psycopg2", proxy.port)
-        await run_scenario("lose_the_lock", address, ["engine"], silence)
+        address = build_address(postgres_url, driver, proxy.port)
+        await run_scenario("lose_the_lock", address, options, silence)
+
+
+async def test_exit_waits_for_a_pool_thread_that_destroys_its_hub(postgres_url: str) -> None:
+    address = postgres_url.replace("+psycopg:", "+psycopg2:")
+    await run_scenario("exit_while_a_pool_thread_destroys_its_hub", address, [])
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+async def test_client_that_closes_during_a_silent_call_leaves_no_thread(
+    postgres_url: str, driver: str
+) -> None:
+    async with Proxy(make_url(postgres_url).port) as proxy:
+        address = build_address(postgres_url, driver, proxy.port)
+        await run_scenario("close_during_a_silent_call", address, [], proxy.freeze)
 
 
 @pytest.mark.slow

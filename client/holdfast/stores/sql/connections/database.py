@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import threading
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, TypeVarTuple, cast
 
 from sqlalchemy import Connection, event
@@ -28,6 +29,7 @@ from sqlalchemy.util import memoized_property
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
 from holdfast.runtime.logs import log
+from holdfast.runtime.native_threads import build_caller
 from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores import base
 from holdfast.stores.base import Refusal
@@ -103,8 +105,9 @@ class Database:
         self._address = address
         self._shown = address.shown
         self.dialect: Final = DIALECTS[url.get_backend_name()]
+        call_driver = build_caller(partial(self.dialect.waits_in_c, url.get_driver_name()))
         self.watchdog: Final = deadlines.Watchdog(
-            ROUND_TRIP_SECONDS, self._return_kept, self.dialect.call_driver
+            ROUND_TRIP_SECONDS, self._return_kept, call_driver
         )
         self._returning = threading.Lock()
         self._lost_connections = 0

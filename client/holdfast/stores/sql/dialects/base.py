@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
 
 import sqlalchemy as sa
 
-from holdfast.runtime.native_threads import Caller, call_on_native_thread
 from holdfast.stores.sql.connections.pipeline import Rows, send
 from holdfast.stores.sql.rows import statements
 from holdfast.stores.sql.schema import migration
@@ -44,8 +43,6 @@ class Dialect(ABC):
 
     threads: ClassVar[int] = 8
     """The worker threads of a client, besides those for renewals and the sweep."""
-    call_driver: ClassVar[Caller] = staticmethod(call_on_native_thread)
-    """How to make a call of the driver that can wait. A driver in C must not stop the client's greenlets under gevent."""
     rows_per_batch: ClassVar[int] = 2_000
     """The most rows that one statement of the sweep removes."""
     read_options: ClassVar[Mapping[str, Any]] = {}
@@ -72,6 +69,10 @@ class Dialect(ABC):
         return self._built[name] if name in self._built else self._built.setdefault(name, build())
 
     # -- connections
+
+    @abstractmethod
+    def waits_in_c(self, driver: str) -> bool:
+        """Return whether a call of `driver` would now wait without yielding to gevent, in a program that gevent has patched."""
 
     @abstractmethod
     def open_engine(self, address: StoreAddress, watchdog: Watchdog, **pool_options: Any) -> Engine:

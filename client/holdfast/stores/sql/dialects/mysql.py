@@ -26,7 +26,6 @@ from holdfast.connection.transport import NotSent
 from holdfast.errors import Unsuitable
 from holdfast.runtime.clock import BootClock
 from holdfast.runtime.logs import log
-from holdfast.runtime.native_threads import call_in_place
 from holdfast.stores.fence_recovery import FENCES_PER_MS
 from holdfast.stores.sql.connections import driver_errors, engines, pipeline
 from holdfast.stores.sql.connections.pipeline import Rows, first_value, send
@@ -87,13 +86,14 @@ _REVIEWED_AT: Final = "holdfast_reviewed_at"
 class MysqlDialect(Dialect):
     """The particulars of MySQL and MariaDB."""
 
-    # Under gevent PyMySQL yields by itself, and its socket belongs to the thread that opened it.
-    call_driver = staticmethod(call_in_place)
     has_token_rows = True
     required_tables = frozenset(each.name for each in mysql_tables.TABLES)
     loss_of_new_store = Loss(
         "missing_tables", "the store is new, or all its tables were dropped", True, 0
     )
+
+    def waits_in_c(self, driver: str) -> bool:
+        return False  # PyMySQL uses Python's sockets
 
     def open_engine(self, address: StoreAddress, watchdog: Watchdog, **pool_options: Any) -> Engine:
         from holdfast.stores.sql.connections.mysql import open_mysql, takes_batches

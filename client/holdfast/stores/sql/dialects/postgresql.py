@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
@@ -84,6 +85,14 @@ class PostgresDialect(Dialect):
         read=True, key_share=True, of=sessions
     )
     row_writer = sa.literal_column("CAST(xmin AS text)", sa.Text)
+
+    def waits_in_c(self, driver: str) -> bool:
+        if driver == "psycopg2":  # the application may set a callback at any time
+            return sys.modules["psycopg2.extensions"].get_wait_callback() is None
+        if driver == "psycopg":  # it chooses `wait_c` if it is imported before gevent's patches
+            waiting = sys.modules["psycopg.waiting"]
+            return waiting.wait is getattr(waiting, "wait_c", None)
+        return False  # pg8000 uses Python's sockets, which belong to the thread that opened them
 
     def open_engine(self, address: StoreAddress, watchdog: Watchdog, **pool_options: Any) -> Engine:
         url = sa.make_url(address.url)

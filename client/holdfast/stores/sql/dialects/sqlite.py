@@ -67,6 +67,9 @@ class SqliteDialect(Dialect):
     threads = 2
     rows_per_batch = 1_000
 
+    def waits_in_c(self, driver: str) -> bool:
+        return True
+
     def open_engine(self, address: StoreAddress, watchdog: Watchdog, **pool_options: Any) -> Engine:
         engine = engines.open_sqlite(
             sa.make_url(address.url),
