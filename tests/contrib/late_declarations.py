@@ -206,7 +206,40 @@ def declare_with_idle_listeners_everywhere(_target, _name):
     assert app.read_state("own-listeners") == "done"
 
 
+def use_sessions_from_before_the_declaration(target, names):
+    app = Application()
+    for name in names.split():
+        event.listen(app.find_target(target), name, lambda *_: None)
+    reading, begun = app.sessionmaker(), app.sessionmaker()
+    changing = app.sessionmaker(expire_on_commit=False)
+    order = Order()
+    changing.add(order)
+    changing.commit()
+    begun.begin()
+    app.hf.once("first")(lambda: 1)
+
+    reading.execute(text("SELECT 1"))
+    app.pay("only-read", transaction=reading)
+    assert app.read_state("only-read") == "done"
+
+    begun.execute(INSERT)
+    app.pay("rolled-back", transaction=begun)
+    begun.execute(text("ROLLBACK"))
+    begun.commit()
+    assert app.read_state("rolled-back") == "in_doubt"
+
+    with pytest.raises(TypeError, match="not flushed"):
+        app.pay("unflushed", lambda: changing.delete(order))
+
+
 def list_cases(kind):
+    if kind == "older sessions":
+        events = ("after_begin", "after_transaction_create", "after_begin after_transaction_create")
+        return [
+            (use_sessions_from_before_the_declaration, target, names)
+            for target in ("Session", "sessionmaker")
+            for names in events
+        ]
     places = [(target, name) for target, names in EVENTS.items() for name in names.split()]
     if kind == "another thread":
         return [(declare_on_another_thread, *each) for each in places]

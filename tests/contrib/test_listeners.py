@@ -133,11 +133,19 @@ for given in (session, orm.scoped_session(orm.sessionmaker()), lambda: session, 
     assert list_hooks_after(FRAMEWORKS, old, CLIENT, program) == ["signal", "wrapper"]
 
 
-@pytest.mark.parametrize("place", ["another thread", "the listener"])
-def test_first_declaration_and_call_disturb_no_running_listener_of_sqlalchemy(place):
-    command = [sys.executable, Path(__file__).with_name("late_declarations.py"), place]
+def check_late_declarations(kind):
+    command = [sys.executable, Path(__file__).with_name("late_declarations.py"), kind]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)  # noqa: S603 - this Python
     assert (ended.returncode, ended.stdout) == (0, ""), ended.stderr
+
+
+@pytest.mark.parametrize("place", ["another thread", "the listener"])
+def test_first_declaration_and_call_disturb_no_running_listener_of_sqlalchemy(place):
+    check_late_declarations(place)
+
+
+def test_sessions_from_before_the_first_declaration_are_watched_beside_class_listeners():
+    check_late_declarations("older sessions")
 
 
 def test_declaration_inside_djangos_hooks_runs_each_hook_once_and_spares_it(list_hooks_after):

@@ -13,6 +13,7 @@ a list that is still empty. SQLAlchemy offers no safe way to add to any other, w
 from __future__ import annotations
 
 import functools
+import gc
 import inspect
 import threading
 import weakref
@@ -37,16 +38,22 @@ _relayed: Final[
 def has_listeners(target: Any, name: str) -> bool:
     """Return whether listening to the event `name` of a class or an object would change a list that is not empty."""
     if isinstance(target, type):
-        if _count_class_listeners(target, name):
-            return True
-        subclasses: list[type] = target.__subclasses__()  # each has a list of its own
-        return any(has_listeners(each, name) for each in subclasses)
+        # Each subclass has a list of its own.
+        return any(_count_class_listeners(each, name) for each in _list_with_subclasses(target))
     if not (listeners := getattr(target.dispatch, name)):
         return False
     shared = _count_class_listeners(type(target), name)
     if isinstance(target, Connection):
         shared += len(getattr(target.engine.dispatch, name))
     return len(listeners) > shared
+
+
+def _list_with_subclasses(owner: type) -> list[type]:
+    classes = [owner]
+    subclasses: list[type] = owner.__subclasses__()
+    for subclass in subclasses:
+        classes += _list_with_subclasses(subclass)
+    return classes
 
 
 def _count_class_listeners(owner: type, name: str) -> int:
@@ -124,3 +131,14 @@ class SharedListeners:
         """Add the postponed listeners to one object, unless it has them."""
         for name, listener in self._postponed.items():
             ensure_listener(target, name, listener, wider=self._owner)
+
+    def extend_to_existing(self) -> None:
+        """Add the postponed listeners to the objects that exist now, except those that `gc.freeze` has hidden.
+
+        SQLAlchemy has no public list of them, so this asks the garbage collector, which visits every object of the process.
+        """
+        if not self._postponed:
+            return
+        for each in gc.get_referrers(*_list_with_subclasses(self._owner)):
+            if issubclass(type(each), self._owner):  # `isinstance` would evaluate a lazy proxy
+                self.extend_to(each)

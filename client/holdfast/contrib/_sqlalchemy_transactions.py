@@ -50,6 +50,8 @@ _References: TypeAlias = set[weakref.ref[T]]
 
 _INFO_KEY: Final = "holdfast_commit_callbacks"
 _QUOTED_CHARACTERS_MAX: Final = 300
+_FIRST_SESSION: Final = 1
+"""The `hash_key` of the first session of a process."""
 
 _connections: Final[weakref.WeakKeyDictionary[Session, _References[Connection]]] = (
     weakref.WeakKeyDictionary()
@@ -89,7 +91,10 @@ def start_watching() -> None:
     with mutex.get():
         if _first_watched_session == math.inf:
             _add_listeners()
-            _first_watched_session = Session().hash_key
+            next_session = Session().hash_key
+            if next_session > _FIRST_SESSION:
+                _session_listeners.extend_to_existing()
+            _first_watched_session = next_session
 
 
 def _add_listeners() -> None:
