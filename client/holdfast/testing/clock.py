@@ -26,13 +26,21 @@ class _VirtualTimer:
     clock: VirtualClock
     loop: asyncio.AbstractEventLoop
     fire: Callable[[], object]
-    is_in_vain: bool = False
+
+    @property
+    def is_due(self) -> bool:
+        return not self.clock.is_still and self.instant <= self.clock.now()
+
+
+@dataclass(frozen=True, slots=True)
+class _LostMessageTimer(_VirtualTimer):
+    clock: ClientClock
 
     @property
     def is_due(self) -> bool:
         if self.clock.is_still:
             return False
-        return self.instant <= self.clock.now() or (self.is_in_vain and self.clock.has_run_ahead)
+        return self.clock.has_run_ahead or self.instant <= self.clock.now()
 
 
 class VirtualTime:
@@ -113,26 +121,11 @@ class VirtualClock:
 
     def __init__(self, time: VirtualTime) -> None:
         self._time = time
-        self._ahead_at = -math.inf
         self.is_still: bool = False
 
     def now(self) -> float:
         """Return the current virtual time in seconds, which advances even while the clock is paused."""
-        return max(self._time.now(), self._ahead_at)
-
-    @property
-    def has_run_ahead(self) -> bool:
-        """Whether `run_ahead` was called."""
-        return self._ahead_at > -math.inf
-
-    def run_ahead(self, seconds: float) -> None:
-        """Advance this clock alone, and fire its timers that are due. From now on, sleeps that are in vain end at once.
-
-        Args:
-            seconds: How far to advance.
-        """
-        self._ahead_at = self.now() + seconds
-        self._time.fire_due_alarms()
+        return self._time.now()
 
     def stop(self) -> None:
         """Pause the clock, so that none of its timers fire."""
@@ -143,13 +136,15 @@ class VirtualClock:
         self.is_still = False
         self._time.fire_due_alarms()
 
-    async def sleep_until(self, instant: float, *, is_in_vain: bool = False) -> None:
+    async def sleep_until(self, instant: float) -> None:
         """Sleep until a virtual time.
 
         Args:
             instant: The earliest time to wake, in seconds.
-            is_in_vain: Whether the sleeper waits for a message that was dropped.
         """
+        await self._sleep(_VirtualTimer, instant)
+
+    async def _sleep(self, timer_class: type[_VirtualTimer], instant: float) -> None:
         loop = asyncio.get_running_loop()
         woken = loop.create_future()
 
@@ -157,7 +152,7 @@ class VirtualClock:
             if not woken.done():
                 woken.set_result(None)
 
-        number = self._time.add_alarm(_VirtualTimer(instant, self, loop, fire, is_in_vain))
+        number = self._time.add_alarm(timer_class(instant, self, loop, fire))
         if number is None:
             return
         try:
@@ -191,3 +186,29 @@ class VirtualClock:
             finally:
                 if number is not None:
                     self._time.remove_alarm(number)
+
+
+class ClientClock(VirtualClock):
+    """The clock of a simulated cluster's client. It can run ahead of the shared timeline while the client closes (`closing.py`)."""
+
+    def __init__(self, time: VirtualTime) -> None:
+        super().__init__(time)
+        self._ahead_at = -math.inf
+
+    def now(self) -> float:
+        """Return the time of the shared timeline, or the later time to which this clock has run ahead."""
+        return max(super().now(), self._ahead_at)
+
+    @property
+    def has_run_ahead(self) -> bool:
+        """Whether `run_ahead` was called."""
+        return self._ahead_at > -math.inf
+
+    def run_ahead(self, seconds: float) -> None:
+        """Advance this clock alone, and fire its timers that are due."""
+        self._ahead_at = self.now() + seconds
+        self._time.fire_due_alarms()
+
+    async def wait_for_lost_message(self, give_up_at: float) -> None:
+        """Sleep until `give_up_at`, or until the clock has run ahead, because a dropped message must not delay the closing."""
+        await self._sleep(_LostMessageTimer, give_up_at)

@@ -19,7 +19,7 @@ from holdfast.options import build_hooks
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
-from holdfast.testing.clock import START_SECONDS, VirtualClock, VirtualTime
+from holdfast.testing.clock import START_SECONDS, ClientClock, VirtualClock, VirtualTime
 from holdfast.testing.closing import SimulatedAsyncClient, SimulatedClient, run_clocks_ahead
 from holdfast.testing.link import REQUEST_TYPES, FaultInjectingTransport, LinkState, ScheduledLoss
 from holdfast.wire import MS_PER_SECOND
@@ -86,7 +86,7 @@ class Cluster:
         hooks = build_hooks(on_at_risk, on_lost)
         settings = settings_of(ENDPOINTS, ttl=ttl, owner=owner, timeout=timeout, hooks=hooks)
         settings = replace(settings, known_cluster=None)  # all test clusters have these endpoints
-        link = LinkState(VirtualClock(self._time), losses=self._losses)
+        link = LinkState(ClientClock(self._time), losses=self._losses)
         client = SimulatedAsyncClient(settings, self._build_client_dependencies(link), [link])
         self._link_states[client] = link
         return client
@@ -115,7 +115,7 @@ class Cluster:
         hooks = build_hooks(wrap_threaded_callback(on_at_risk), wrap_threaded_callback(on_lost))
         settings = settings_of(ENDPOINTS, ttl=ttl, owner=owner, timeout=timeout, hooks=hooks)
         settings = replace(settings, known_cluster=None)  # all test clusters have these endpoints
-        link = LinkState(VirtualClock(self._time), losses=self._losses)
+        link = LinkState(ClientClock(self._time), losses=self._losses)
         client = SimulatedClient(settings, lambda: self._build_client_dependencies(link), [link])
         self._link_states[client] = link
         return client

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from holdfast.connection.transport import ByteStream, EventFeed, Response
     from holdfast.protocol.requests import Request
     from holdfast.results.records import Record
-    from holdfast.testing.clock import VirtualClock
+    from holdfast.testing.clock import ClientClock
 
 CallName = Literal[
     "open",
@@ -62,7 +62,7 @@ class ScheduledLoss:
 class LinkState:
     """The simulated faults of one client: partition, pause and message losses."""
 
-    clock: VirtualClock
+    clock: ClientClock
     is_cut: bool = False
     losses: list[ScheduledLoss] = field(default_factory=list)
     """The scheduled message losses, shared by all clients of a cluster."""
@@ -204,5 +204,5 @@ class FaultInjectingFeed:
 
 async def simulate_timeout(endpoint: str, link: LinkState, give_up_at: float) -> NoReturn:
     """Sleep until the deadline, then raise `NoResponse`."""
-    await link.clock.sleep_until(give_up_at, is_in_vain=True)
+    await link.clock.wait_for_lost_message(give_up_at)
     raise NoResponse(f"{endpoint} did not respond in time")
