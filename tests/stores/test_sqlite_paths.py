@@ -7,7 +7,7 @@ from sqlalchemy import URL, create_engine, text
 from sqlalchemy.orm import Session
 
 import holdfast
-from holdfast.cli.connection import find_sqlite_file
+from holdfast.cli.connection import find_store_file
 from holdfast.stores.sqlite_paths import build_sqlite_address
 from holdfast_ledger import Ledger
 
@@ -30,7 +30,7 @@ def folder(request, tmp_path, monkeypatch):
 def test_relative_address_names_a_file_in_the_working_directory(folder, address):
     with holdfast.connect_sync(address) as hf, hf.lock("a"):
         assert (folder / "locks.db").is_file()
-    assert find_sqlite_file(address) == folder / "locks.db"
+    assert find_store_file(address) == folder / "locks.db"
 
 
 def test_relative_address_of_a_ledger_names_a_file_in_the_working_directory(folder):

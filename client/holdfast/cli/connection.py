@@ -143,7 +143,7 @@ def find_store_kind(endpoints: str) -> str | None:
     return None if address is None else address.capabilities.store
 
 
-def find_sqlite_file(endpoints: str) -> Path | None:
+def find_store_file(endpoints: str) -> Path | None:
     """Return the file of a SQLite address, or None for any other address."""
     address = parse_store_address(endpoints) if find_store_kind(endpoints) == "sqlite" else None
     return None if address is None else Path(read_sqlite_path(address.url))
@@ -151,7 +151,7 @@ def find_sqlite_file(endpoints: str) -> Path | None:
 
 def require_existing_store(endpoints: str) -> None:
     """Exit if `endpoints` names a SQL store that does not exist or lacks tables. Connecting would otherwise create them."""
-    if (file := find_sqlite_file(endpoints)) is not None and not file.exists():
+    if (file := find_store_file(endpoints)) is not None and not file.exists():
         fail(
             f"--endpoints: there is no file {file}; check the path (an absolute one has four slashes: sqlite:////var/locks.db)",
             exit_codes.USAGE,
@@ -172,7 +172,7 @@ def require_existing_store(endpoints: str) -> None:
 
 def announce_new_store(endpoints: str) -> None:
     """Print a notice if `endpoints` names a SQL store that is about to be created, because the address may be mistyped."""
-    if (file := find_sqlite_file(endpoints)) is not None and not file.exists():
+    if (file := find_store_file(endpoints)) is not None and not file.exists():
         print_notice(f"there is no file {file} yet; creating a new store")
     elif (store := probe_store(endpoints)) and not store.found:
         print_notice(f"there is no store in {mask_passwords(endpoints)} yet; creating a new one")
@@ -186,7 +186,7 @@ def probe_store(endpoints: str) -> Presence | None:
     try:
         from holdfast.stores.sql.schema import presence
 
-        return presence.probe_store(address, find_sqlite_file(endpoints))
+        return presence.probe_store(address, find_store_file(endpoints))
     except (ModuleNotFoundError, ValueError):  # `connect` explains these
         return None
 

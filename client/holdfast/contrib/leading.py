@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from holdfast.errors import AlreadyDone, BadRequest, HoldfastError, InDoubt, LockLost, NotAllowed
+from holdfast.runtime.background import raise_if_cancelled
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.logs import log
 from holdfast.runtime.mistakes import AlwaysTrue
@@ -119,7 +120,7 @@ async def lead(
         except HoldfastError as error:
             log.warning("could not campaign for leadership: %s", error)
             seconds = CAMPAIGN_RETRY_SECONDS
-        _raise_if_cancelled()
+        raise_if_cancelled()
         if seconds:
             await pause(seconds)
 
@@ -130,19 +131,12 @@ async def _run_work(work: Work, grant: AsyncGrant) -> bool:
         await work(grant)
     except (Exception, asyncio.CancelledError) as error:
         if isinstance(error, asyncio.CancelledError):
-            _raise_if_cancelled()  # otherwise the work has awaited a task that was cancelled
+            raise_if_cancelled()  # otherwise the work has awaited a task that was cancelled
         log.exception("the leader's work failed; giving up leadership")
         grant.mark_failed()
         return False
-    _raise_if_cancelled()
+    raise_if_cancelled()
     return True
-
-
-def _raise_if_cancelled() -> None:
-    """Raise a cancellation of the current task that was suppressed or replaced by another error."""
-    task = asyncio.current_task()
-    if task is not None and task.cancelling():
-        raise asyncio.CancelledError
 
 
 async def stop(leading: asyncio.Task[None], *, seconds: Duration = STOP_SECONDS) -> None:

@@ -90,7 +90,7 @@ def export_records(file: Path, prefix: str, force: bool, endpoints: str, as_json
     """
     connection.require_existing_store(endpoints)
     is_stdout = file == streams.STANDARD_OUTPUT
-    database = connection.find_sqlite_file(endpoints)
+    database = connection.find_store_file(endpoints)
     if database is not None and file.exists() and database.samefile(file):
         fail(f"{file} is the store itself; choose another name", exit_codes.USAGE)
     try:

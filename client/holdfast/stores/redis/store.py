@@ -26,6 +26,7 @@ from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.protocol.views import HolderView, LockState
+from holdfast.runtime.background import raise_if_cancelled
 from holdfast.runtime.logs import log
 from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores import base
@@ -372,7 +373,8 @@ class Subscriber(Listener):
                 await server.publish(CHANNEL, 0)
             await channels.subscribe(CHANNEL)
             while not self._is_closed and node == self._route.node:
-                _raise_if_cancelled()
+                # On Python 3.11, redis-py swallows a cancellation that arrives just as a write ends.
+                raise_if_cancelled()
                 try:
                     message = await channels.get_message(timeout=LISTEN_SECONDS)
                 except NoPermissionError:
@@ -386,15 +388,6 @@ class Subscriber(Listener):
                         self._note_attempt(is_listening=True)
                     case {"type": "message", "data": number} if number.isdecimal():
                         self._wakes.wake(int(number))
-
-
-def _raise_if_cancelled() -> None:
-    """Raise a cancellation that redis-py has swallowed, as `asyncio.wait_for` of Python 3.11 does if its write has just ended.
-
-    Otherwise the listener would go on, and `asyncio.run` would wait for it.
-    """
-    if (task := asyncio.current_task()) is not None and task.cancelling():
-        raise asyncio.CancelledError
 
 
 def _parse_acquire_result(
