@@ -122,13 +122,18 @@ async def send_until_acknowledged(requester: Requester, request: Request, ttl: f
 async def wait_briefly(sending: asyncio.Task[Any], clock: Clock) -> None:
     """Wait up to `BRIEF_WAIT_SECONDS` for the task `sending`, which goes on in any case.
 
-    The event loop's clock limits the wait too, because a test that cancels a call need not advance its virtual clock.
+    The wait has two halves. If other code blocks the event loop throughout the first, the request still has time in the second.
     """
-    timer = start_task(clock.sleep_until(clock.now() + BRIEF_WAIT_SECONDS), "timer")
+    await _wait_for_task(sending, clock, BRIEF_WAIT_SECONDS / 2)
+    if not sending.done():
+        await _wait_for_task(sending, clock, BRIEF_WAIT_SECONDS / 2)
+
+
+async def _wait_for_task(task: asyncio.Task[Any], clock: Clock, seconds: float) -> None:
+    # The event loop's clock limits the wait too, because a test that cancels a call need not advance its virtual clock.
+    timer = start_task(clock.sleep_until(clock.now() + seconds), "timer")
     try:
-        await asyncio.wait(
-            (sending, timer), timeout=BRIEF_WAIT_SECONDS, return_when=asyncio.FIRST_COMPLETED
-        )
+        await asyncio.wait((task, timer), timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
     finally:
         timer.cancel()
 

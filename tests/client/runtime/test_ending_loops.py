@@ -74,6 +74,26 @@ def test_wait_is_withdrawn_before_its_loop_ends(hf, threaded_cluster, run, progr
 
 @pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("run", [asyncio.run, run_and_close_by_hand])
+def test_stall_of_the_loop_does_not_use_up_the_wait_for_a_withdrawal(
+    hf, threaded_cluster, step, run
+):
+    threaded_cluster.script(CANCEL, *[step(acts=False, refuse="no_leader")] * 4)
+
+    async def cancel_and_stall():
+        (waiter := await start_waiting(hf, threaded_cluster)).cancel()
+        await until(lambda: threaded_cluster.calls(CANCEL))
+        loop = asyncio.get_running_loop()
+        read_time = loop.time
+        loop.time = lambda: read_time() + cleanup.BRIEF_WAIT_SECONDS
+        await asyncio.wait([waiter])
+
+    run(cancel_and_stall())
+
+    assert threaded_cluster.waiters == []
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize("run", [asyncio.run, run_and_close_by_hand])
 def test_cancelled_release_is_repeated_before_its_loop_ends(hf, threaded_cluster, step, run):
     silent = step(acts=False, gate=threaded_cluster.gate(), refuse="no_leader")
     threaded_cluster.script("locks/release", silent)
