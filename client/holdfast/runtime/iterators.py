@@ -67,7 +67,14 @@ class ResumableIterator(AsyncGenerator[T, None]):
         self._guard = _ConnectionGuard()
 
     async def __anext__(self) -> T:
-        if not await self.wait_for_item():
+        try:
+            has_item = await self.wait_for_item()
+        except asyncio.CancelledError as cancellation:
+            # A cancelled task keeps this traceback, which must not keep the iterator and its connection.
+            cancellation.__traceback__ = None
+            del self
+            raise
+        if not has_item:
             raise StopAsyncIteration
         return self.take_item()
 

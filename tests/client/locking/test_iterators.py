@@ -288,6 +288,24 @@ async def test_observer_frees_its_watch_after_a_break_or_aclose(holdfast_cluster
 
 
 @pytest.mark.usefixtures("without_collector")
+async def test_cancelled_observer_frees_its_watch_although_its_task_is_kept(
+    holdfast_cluster, closed_feeds
+):
+    election, leaders = holdfast_cluster.connect().election("k"), []
+
+    async def follow():
+        async for leader in election.observe():
+            leaders.append(leader)  # noqa: PERF401 - the loop never finishes
+
+    following = asyncio.create_task(follow())
+    await until(lambda: leaders)
+    following.cancel()
+
+    await until(lambda: len(closed_feeds) == 1)
+    assert following.cancelled()
+
+
+@pytest.mark.usefixtures("without_collector")
 def test_blocking_observer_frees_its_watch_after_a_break_or_close(holdfast_cluster, closed_feeds):
     election = holdfast_cluster.connect_sync().election("k")
     for _ in election.observe():
