@@ -20,6 +20,7 @@ import atexit
 import contextlib
 import threading
 from concurrent import futures
+from contextvars import copy_context
 from sys import get_asyncgen_hooks
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -89,7 +90,9 @@ class EventLoopBinding:
     def bind(self, loop: asyncio.AbstractEventLoop) -> None:
         """Bind a free core to `loop`. Only the first loop may be one that does not run yet."""
         if any(each.is_free for each in list(_watching.get())):
-            futures.wait([_discarding.submit(_discard_closed_loops)], DISCARD_SECONDS)
+            # In the caller's context, because asyncio logs each new loop, and a filter may need the caller's variables.
+            discarded = _discarding.submit(copy_context().run, _discard_closed_loops)
+            futures.wait([discarded], DISCARD_SECONDS)
         is_first = self.current is None
         self._transport.connect(loop, is_first=is_first)
         self.run_marker, self.current, self.has_ended = self, loop, False

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import dataclasses
 import gc
+import logging
 import os
 import pickle
 import subprocess
@@ -202,6 +204,25 @@ def test_short_loops_do_not_accumulate_resources(hf, key, ending):
     gc.collect()
 
 
+@pytest.fixture
+def _filter_that_needs_the_context(caplog):
+    """Make asyncio's debug line about a new loop raise in every context but that of the test."""
+    request_id, logger = contextvars.ContextVar("request_id"), logging.getLogger("asyncio")
+    request_id.set("startup")
+
+    def read_request_id(record):
+        if record.levelno > logging.DEBUG:
+            return True
+        request_id.get()
+        return False
+
+    caplog.set_level(logging.DEBUG, "asyncio")
+    logger.addFilter(read_request_id)
+    yield
+    logger.removeFilter(read_request_id)
+
+
+@pytest.mark.usefixtures("_filter_that_needs_the_context")
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # of the loops that it closes by hand
 @pytest.mark.parametrize("has_own_client", [False, True], ids=["one client", "a client each"])
 def test_loops_closed_by_hand_leave_no_descriptors_or_threads_to_the_collector(

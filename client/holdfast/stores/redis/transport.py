@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextvars import Context, copy_context
 from typing import TYPE_CHECKING
 
 from holdfast.errors import ClientClosed
@@ -12,20 +13,28 @@ from holdfast.stores.transport import StoreTransport
 if TYPE_CHECKING:
     from holdfast.connection.transport import Response
     from holdfast.protocol.requests import Request
+    from holdfast.runtime.clock import Clock
+    from holdfast.stores.base import Store
 
 
 class RedisTransport(StoreTransport):
     """Runs the store on the caller's event loop or, in a program that closes its loops by hand, on a `PrivateLoop`."""
 
-    _callers_loop: asyncio.AbstractEventLoop | None = None
-    _private_loop: PrivateLoop | None = None
+    def __init__(self, store: Store, clock: Clock) -> None:
+        super().__init__(store, clock)
+        self._callers_loop: asyncio.AbstractEventLoop | None = None
+        self._private_loop: PrivateLoop | None = None
+        self._creators_context = copy_context()
+        """Kept until the first request. asyncio logs each new loop, and a logging filter may need these variables."""
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Execute one request on the store. The first request decides on which loop."""
         if self._is_closed:
             raise ClientClosed("the client was closed")
         if self._callers_loop is None:
-            self._private_loop = PrivateLoop() if needs_private_loop() else None
+            if needs_private_loop():
+                self._private_loop = self._creators_context.run(PrivateLoop)
+            self._creators_context = Context()
             self._callers_loop = asyncio.get_running_loop()
         sending = super().send_once(endpoint, request, seconds=seconds)
         if self._private_loop is None:
