@@ -19,7 +19,7 @@ import {
   untilAborted,
 } from "./connection/gate.js";
 import { type KnownCluster, recallCluster } from "./connection/known.js";
-import { Hold, Session, type Withdrawals } from "./connection/session.js";
+import { Hold, resendWithdrawals, Session, type Withdrawals } from "./connection/session.js";
 import { Transport } from "./connection/transport.js";
 import {
   ClientClosed,
@@ -297,7 +297,7 @@ export class Client {
     );
     await Promise.race([Promise.allSettled(this.#running), timeout]);
     clearTimeout(timer);
-    await Promise.all([...this.#withdrawals].map((resend) => resend()));
+    await resendWithdrawals(this.#withdrawals);
     await this.#session?.retire();
     this.#transport.disconnect();
     return this.#running.size === 0 && this.#unreleasedCount === 0;

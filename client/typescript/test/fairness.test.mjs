@@ -206,7 +206,7 @@ test("calls for a crowded key end at once when they are aborted or closed", asyn
     await sleep(10);
     open--;
   };
-  const { hf, run } = await startCrowded(t, {}, { "locks/cancel": cancel });
+  const { hf, node, run } = await startCrowded(t, {}, { "locks/cancel": cancel });
   const aborting = new AbortController();
   const aborted = collect(range(CROWD, () => run("hot", { signal: aborting.signal })));
   const closed = collect(range(CROWD, () => run("hot")));
@@ -218,6 +218,9 @@ test("calls for a crowded key end at once when they are aborted or closed", asyn
   assert.ok(mostOpen > 0 && mostOpen <= PLACES, `${mostOpen} cancels at once`);
   await hf.close();
   assert.deepEqual(await closed, ["ClientClosed"]);
+  assert.ok(mostOpen <= PLACES + 32, `${mostOpen} cancels at once while closing`);
+  const cancelled = new Set(node.received("locks/cancel").map((body) => body.request_id));
+  assert.equal(cancelled.size, 2 * CROWD);
 });
 
 test("waiters for a crowded key move to a new session within the places", async (t) => {

@@ -36,6 +36,8 @@ const UNSETTLED_IDS_MAX = 1_000;
 const RETRY_PAUSE_MS = 200;
 /** The time for which the end of a client, or of its process, waits for a withdrawal. It lets a second node answer for a silent one. */
 const WITHDRAWAL_MS = 2 * SILENCE_MS;
+/** The withdrawals that a closing client sends at a time. Each takes a connection, but no place. */
+const WITHDRAWAL_SENDERS = 32;
 /** The time allowed for a request that opens a session to reach the lock table. */
 const TRANSIT_MS = 1_000;
 const FOREIGN_CLUSTER: wire.Problem = {
@@ -45,8 +47,19 @@ const FOREIGN_CLUSTER: wire.Problem = {
     "this process has used another cluster at this address, whose records this one lacks, so finished work could happen again. Do not restart this worker: the nodes are too old to refuse the next one. If data is missing, start the nodes on their earlier data, or restore it. If this is the right cluster, end the block with `holdfast verification start --reason TEXT --operator NAME`",
 };
 
-/** The withdrawals of one client that the cluster has not acknowledged. Each function sends its request once more. */
-export type Withdrawals = Set<() => Promise<void>>;
+/** The withdrawals of one client that the cluster has not acknowledged. Each function sends its request once more, and returns whether that succeeded. */
+export type Withdrawals = Set<() => Promise<boolean>>;
+
+/** Send `withdrawals` once more, a few at a time. Each sender stops at its first failure, so a silent cluster costs one timeout. */
+export async function resendWithdrawals(withdrawals: Withdrawals): Promise<void> {
+  const unsent = withdrawals.values();
+  const sendUntilFailure = async () => {
+    for (const resend of unsent) {
+      if (!(await resend())) return;
+    }
+  };
+  await Promise.all(Array.from({ length: WITHDRAWAL_SENDERS }, sendUntilFailure));
+}
 
 export class Session {
   readonly id = randomBytes(16).toString("hex");
@@ -207,7 +220,9 @@ export class Session {
       const [sent] = await Promise.allSettled([
         this.transport.post("locks/cancel", () => body, options),
       ]);
-      if (sent.status === "fulfilled" && !sent.value.problem) forget();
+      const isAcknowledged = sent.status === "fulfilled" && !sent.value.problem;
+      if (isAcknowledged) forget();
+      return isAcknowledged;
     };
     this.withdrawals.add(resend);
     await this.cleanUp("locks/cancel", body, { timeoutMs, isAdmitted: true }, forget);
