@@ -103,6 +103,7 @@ class OnceCall:
         "has_written",
         "hold",
         "is_declined",
+        "keeps_user_error",
         "kept",
         "keys",
         "options",
@@ -137,9 +138,10 @@ class OnceCall:
         self.keys: tuple[str, ...] = keys
         self.options: AttemptOptions = options
         self.user_error: Exception | None = None
-        """The exception that the body or `recover` has raised."""
+        """The exception that the body or `recover` has raised, if `keeps_user_error` is set."""
+        self.keeps_user_error: bool = False
         self.is_declined: bool = False
-        """Whether `user_error` is a `final` error, which is stored as the key's result now or after the commit."""
+        """Whether the user's code has raised a `final` error, which is stored as the key's result now or after the commit."""
 
     def copy_for_own_key(self, options: AttemptOptions) -> OnceCall:
         """Return a copy of this call that locks only its `once` key, without the `lock=` keys, and waits for no transaction."""
@@ -302,11 +304,17 @@ class OnceCall:
         yield from commits.complete_now_or_after_commit(self, text)
         return result
 
+    def _note_user_error(self, raised: Exception, reported_as: type[BaseException]) -> None:
+        self.hold.error_name = reported_as.__name__
+        # Its traceback refers to this call, and that cycle keeps the grant in memory until a garbage collection.
+        if self.keeps_user_error:
+            self.user_error = raised
+
     def _record_error(self, raised: Exception) -> Flow:
         """Store `raised` if `final=` lists it, or mark the key as pending if it is `Pending`. Return the error's `ErrorKind`."""
         function, key = self.function, self.keys[0]
         kind, error = function.classify_error(raised)
-        self.user_error, self.hold.error_name = raised, type(error).__name__
+        self._note_user_error(raised, type(error))
         if self.has_written and (kind != "final" or isinstance(error, Pending)):
             commits.keep_without_result(self, raised)
         if isinstance(error, Pending):
@@ -322,7 +330,8 @@ class OnceCall:
                 raise
             if error is not raised:  # a framework's wrapper, which stays
                 return None
-            self.user_error = marked = copy.copy(error)  # the original may be raised for other keys
+            marked = copy.copy(error)  # the original may be raised for other keys
+            self._note_user_error(marked, type(error))
             marked.key = key
             raise marked.with_traceback(error.__traceback__) from error.__cause__
         if kind == "final":

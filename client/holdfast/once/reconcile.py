@@ -125,6 +125,7 @@ class KeyLookup:
         wait = 0.0 if self._options.concurrency == 1 else CONCURRENT_WAIT_SECONDS
         for restored in self._calls:
             self._call = call = restored.call
+            call.keeps_user_error = True  # for `report_error`
             call.options = replace(call.options, wait=wait, has_default_wait=False)
             if not self._adopt_session():
                 return self._report("busy", "another lookup uses its session; pass a scoped one")

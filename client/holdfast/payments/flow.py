@@ -101,7 +101,6 @@ class PaymentCall(OnceCall):
     function: PaymentDefinition
     options: AttemptOptions
     has_run_body: bool
-    user_error: Exception | None
 
     _open_report: tuple[KeyOutcome, str]
     """Why the key stays open, if the flow ends without an exception and without finishing it."""
@@ -317,7 +316,7 @@ class PaymentCall(OnceCall):
         try:
             return (yield from commits.call_and_note_writes(self, call))
         except Exception as error:
-            self.user_error, self.hold.error_name = error, type(error).__name__
+            self._note_user_error(error, type(error))
             raise
 
     def _require_outcome(self, value: object, source: str, otherwise: str) -> None:
@@ -330,7 +329,7 @@ class PaymentCall(OnceCall):
             )
         handled = take_handled_error(value)
         if handled is not None and (cause := find_swallowed_undecided_error(handled)) is not None:
-            self.user_error, self.hold.error_name = handled, type(handled).__name__
+            self._note_user_error(handled, type(handled))
             handled.add_note(
                 f"{source} returned {value!r} while it handled {type(cause).__name__}, after which money may have moved, "
                 f"so {self.keys[0]!r} has no outcome; catch only the provider's definite refusal, and let other errors pass"

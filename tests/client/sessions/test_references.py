@@ -91,3 +91,23 @@ def test_once_calls_that_lose_their_locks_leave_no_grants(options, count_new_gra
                 work(job)
 
         block_until(lambda: count_new_grants() <= 2)  # callbacks may still be running
+
+
+@pytest.mark.parametrize("kind", ["once", "payment"])
+def test_calls_whose_body_raises_leave_no_grants(options, count_new_grants, kind):
+    def work(job: int):
+        raise ConnectionError(job)
+
+    with holdfast.connect_sync(**options) as hf:
+        if kind == "once":
+            call = hf.once("jobs/{job}")(work)
+        else:
+            call = hf.payment(
+                "jobs/{job}", find=None, book=lambda job, outcome: None, resend_for=0
+            )(work)
+
+        for job in range(JOBS):
+            with contextlib.suppress(ConnectionError):
+                call(job)
+
+        assert count_new_grants() <= 2
