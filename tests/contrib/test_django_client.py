@@ -215,6 +215,14 @@ def test_settings_of_the_database_reach_the_driver(vendor, database, expected):
     assert {name: arguments.get(name) for name in expected} == expected
 
 
+def test_service_that_django_ignores_is_named_in_one_warning(caplog):
+    for _ in range(2):
+        address_of("postgresql", NAME=None, USER="u", OPTIONS={"service": "ignored"})
+        address_of("postgresql", NAME="", USER="u", OPTIONS={"service": "used"})
+    (warning,) = caplog.messages
+    assert "ignore the service 'ignored'" in warning
+
+
 @pytest.mark.parametrize(
     ("driver", "options", "expected"),
     [

@@ -5,6 +5,7 @@ Invariant: settings that led to a store in an earlier release lead to the same s
 
 from __future__ import annotations
 
+import functools
 import os
 import re
 import ssl
@@ -15,6 +16,7 @@ from urllib.parse import quote, urlencode
 from django.core.exceptions import ImproperlyConfigured
 
 from holdfast.contrib._mysql_option_files import read_if_pymysql_cannot
+from holdfast.runtime.logs import log
 from holdfast.stores.sqlite_paths import build_sqlite_address, choose_sqlite_file, find_sqlite_file
 
 _FOR_POSTGRESQL: Final = re.compile(
@@ -93,7 +95,8 @@ def _build_postgresql_address(database: dict[str, Any]) -> str | None:
     # must not change at that moment. Settings without a login may have had a service, which other processes still follow.
     if name is None and not options.keys().isdisjoint(_LOGIN):
         name = "postgres"
-        options.pop("service", None)
+        if service := options.pop("service", None):
+            _warn_of_ignored_service(_to_text(service))
     if not (name or "service" in options):
         return None
     if role := given.get("assume_role"):
@@ -113,6 +116,15 @@ def _build_postgresql_address(database: dict[str, Any]) -> str | None:
         hosts *= len(ports)
     places = {"host": ",".join(hosts), "port": ",".join(ports) if any(ports) else None}
     return _build_url("postgresql", _to_text(name), options, in_query=places)
+
+
+@functools.cache
+def _warn_of_ignored_service(service: str) -> None:
+    log.warning(
+        "NAME=None makes Django ignore the service %r, so the store is in the database postgres; if an earlier release has kept "
+        "records in the database of that service, set HOLDFAST_ADDRESS to it",
+        service,
+    )
 
 
 def _fits_in_url(host: str) -> bool:
