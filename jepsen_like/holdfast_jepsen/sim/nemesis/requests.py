@@ -129,3 +129,23 @@ class RequestNemesis:
         for socket in list(cluster.tcp.sockets.get(node, ())):
             if socket.peer == client:
                 socket.shut_down()
+
+
+class VerificationNemesis(RequestNemesis):
+    """A `RequestNemesis` for a restored cluster, which also loses the first response to every attempt that may verify.
+
+    Few attempts begin while records may be missing, so random faults alone rarely make a client repeat one.
+    """
+
+    def _inject(self, client: str, node: str, operation: Operation) -> Code | None:
+        if not (isinstance(operation, Acquire) and self._is_first_verifying_try(operation)):
+            return super()._inject(client, node, operation)
+        self._hedge_refusals[operation.session, operation.request_id] = None
+        self._cluster.world.note(f"{client} {node} request fault: reset")
+        self._reset_connections(client, node)
+        return None
+
+    def _is_first_verifying_try(self, acquire: Acquire) -> bool:
+        attempt = acquire.terms.attempt
+        is_retry = (acquire.session, acquire.request_id) in self._hedge_refusals
+        return attempt is not None and attempt.verify and not is_retry

@@ -30,7 +30,7 @@ from holdfast.table.rules import holder_rules, lock_rules, repeats
 from holdfast.wire import Code
 from holdfast_jepsen.history.payments import PREFIX
 from holdfast_jepsen.nemesis.schedule import Fault
-from holdfast_jepsen.sim.nemesis.requests import RequestNemesis
+from holdfast_jepsen.sim.nemesis.requests import RequestNemesis, VerificationNemesis
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.probes import Probe
 from holdfast_jepsen.sim.replacement import check_replacements
@@ -214,7 +214,7 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         workload=ONCE,
         parameters=_payment_parameters,
         older_backup_share=1.0,
-        on_restore=RequestNemesis,
+        on_restore=VerificationNemesis,
         also_check=check_replacements,
     ),
     "hedged-locks": replace(
