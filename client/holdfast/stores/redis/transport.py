@@ -14,13 +14,13 @@ if TYPE_CHECKING:
     from holdfast.connection.transport import Response
     from holdfast.protocol.requests import Request
     from holdfast.runtime.clock import Clock
-    from holdfast.stores.base import Store
+    from holdfast.stores.redis.store import RedisStore
 
 
 class RedisTransport(StoreTransport):
     """Runs the store on the caller's event loop or, in a program that closes its loops by hand, on a `PrivateLoop`."""
 
-    def __init__(self, store: Store, clock: Clock) -> None:
+    def __init__(self, store: RedisStore, clock: Clock) -> None:
         super().__init__(store, clock)
         self._callers_loop: asyncio.AbstractEventLoop | None = None
         self._private_loop: PrivateLoop | None = None
