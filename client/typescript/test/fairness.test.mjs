@@ -223,6 +223,16 @@ test("calls for a crowded key end at once when they are aborted or closed", asyn
   assert.equal(cancelled.size, 2 * CROWD);
 });
 
+test("closing waits at most three seconds for withdrawals that a slow node acknowledges", async (t) => {
+  const { hf, run } = await startCrowded(t, LONG_LEASE, { "locks/cancel": () => sleep(900) });
+  const calls = collect(range(2 * CROWD, () => run("hot")));
+  await sleep(1_000);
+  const closedAt = performance.now();
+  await hf.close();
+  assert.ok(performance.now() - closedAt <= 3_000, `${performance.now() - closedAt} ms`);
+  assert.deepEqual(await calls, ["ClientClosed"]);
+});
+
 test("waiters for a crowded key move to a new session within the places", async (t) => {
   let [open, mostOpen, firstSession] = [0, 0];
   const acquire = async (body) => {

@@ -47,18 +47,20 @@ const FOREIGN_CLUSTER: wire.Problem = {
     "this process has used another cluster at this address, whose records this one lacks, so finished work could happen again. Do not restart this worker: the nodes are too old to refuse the next one. If data is missing, start the nodes on their earlier data, or restore it. If this is the right cluster, end the block with `holdfast verification start --reason TEXT --operator NAME`",
 };
 
-/** The withdrawals of one client that the cluster has not acknowledged. Each function sends its request once more, and returns whether that succeeded. */
-export type Withdrawals = Set<() => Promise<boolean>>;
+/** The withdrawals of one client that the cluster has not acknowledged. Each function sends its request once more. */
+export type Withdrawals = Set<(timeoutMs: number) => Promise<void>>;
 
-/** Send `withdrawals` once more, a few at a time. Each sender stops at its first failure, so a silent cluster costs one timeout. */
+/** Send `withdrawals` once more, a few at a time. None begins after `WITHDRAWAL_MS`. */
 export async function resendWithdrawals(withdrawals: Withdrawals): Promise<void> {
   const unsent = withdrawals.values();
-  const sendUntilFailure = async () => {
+  const giveUpAt = now() + WITHDRAWAL_MS;
+  const sendUntilDeadline = async () => {
     for (const resend of unsent) {
-      if (!(await resend())) return;
+      if (now() >= giveUpAt) return;
+      await resend(giveUpAt - now());
     }
   };
-  await Promise.all(Array.from({ length: WITHDRAWAL_SENDERS }, sendUntilFailure));
+  await Promise.all(Array.from({ length: WITHDRAWAL_SENDERS }, sendUntilDeadline));
 }
 
 export class Session {
@@ -214,15 +216,13 @@ export class Session {
       this.withdrawals.delete(resend);
       this.#unsettled.delete(id);
     };
-    const resend = async () => {
-      const options = { timeoutMs: WITHDRAWAL_MS, isAdmitted: true };
+    const resend = async (remainingMs: number) => {
+      const options = { timeoutMs: remainingMs, isAdmitted: true };
       // If this fails, the background retries continue.
       const [sent] = await Promise.allSettled([
         this.transport.post("locks/cancel", () => body, options),
       ]);
-      const isAcknowledged = sent.status === "fulfilled" && !sent.value.problem;
-      if (isAcknowledged) forget();
-      return isAcknowledged;
+      if (sent.status === "fulfilled" && !sent.value.problem) forget();
     };
     this.withdrawals.add(resend);
     await this.cleanUp("locks/cancel", body, { timeoutMs, isAdmitted: true }, forget);
