@@ -207,6 +207,7 @@ def declare_with_idle_listeners_everywhere(_target, _name):
 
 
 def use_sessions_from_before_the_declaration(target, names):
+    _other_tenants = [orm.sessionmaker() for _ in range(100)]
     app = Application()
     for name in names.split():
         event.listen(app.find_target(target), name, lambda *_: None)

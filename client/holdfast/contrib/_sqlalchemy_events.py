@@ -26,6 +26,9 @@ from holdfast.runtime.forks import ProcessLocal
 
 Listener: TypeAlias = Callable[..., None]
 
+_CLASSES_PER_SEARCH: Final = 32
+"""A search for objects stops all threads, for longer with each class. Every `sessionmaker` has a class of its own."""
+
 mutex: Final = ProcessLocal(threading.RLock)
 """Held while a list is chosen and changed. Otherwise two threads could both find it empty."""
 
@@ -139,6 +142,9 @@ class SharedListeners:
         """
         if not self._postponed:
             return
-        for each in gc.get_referrers(*_list_with_subclasses(self._owner)):
-            if issubclass(type(each), self._owner):  # `isinstance` would evaluate a lazy proxy
-                self.extend_to(each)
+        classes = _list_with_subclasses(self._owner)
+        for start in range(0, len(classes), _CLASSES_PER_SEARCH):
+            # Not `get_objects`, whose list would break a tuple that another thread is still building.
+            for each in gc.get_referrers(*classes[start : start + _CLASSES_PER_SEARCH]):
+                if issubclass(type(each), self._owner):  # `isinstance` would evaluate a lazy proxy
+                    self.extend_to(each)
