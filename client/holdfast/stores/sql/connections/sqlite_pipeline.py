@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.runtime.native_threads import call_on_native_thread
+from holdfast.runtime.native_threads import Caller, call_in_place, call_on_native_thread
 from holdfast.stores.sql.connections.prebuilt import bind_values, find_row_maker, wrap_error
 from holdfast.stores.sql.dialects.base import LOCK_SECONDS
 
@@ -36,13 +36,17 @@ class SqlitePipeline:
         """Run a statement and return its rows."""
         compiled, ordered = bind_values(statement, connection.dialect, None, values)
         self.is_idle = False
+        # A writer waits for the file when its transaction begins, so under gevent only that is worth a native thread.
+        has_begun = self._cursor.connection.in_transaction
+        call: Caller = call_in_place if has_begun else call_on_native_thread
         for tries_left in range(LOCK_SECONDS * 1000 // BUSY_MS, -1, -1):
             try:
-                rows = call_on_native_thread(self._fetch_rows, compiled.text, ordered)
+                rows = call(self._fetch_rows, compiled.text, ordered)
                 break
             except self._cursor.connection.Error as cause:
                 if not tries_left or "database is locked" not in str(cause):
                     raise wrap_error(connection, cause, is_disconnect=False) from cause
+                call = call_on_native_thread
         return rows and list(map(find_row_maker(self._cursor.description), rows))
 
     def _fetch_rows(self, statement: str, values: Sequence[Any]) -> list[Any]:
