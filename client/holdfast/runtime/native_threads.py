@@ -115,6 +115,9 @@ def destroy_hub(hub: Any, seconds: float) -> None:
     A call may have given such a thread a hub, for example in a hook of the application. The thread enters that hub once more to
     destroy it, and gevent does not wait for that.
     """
+    # A hub that is destroyed before its loop has returned stays in memory, and with it the client.
+    hub.threadpool.size = 0
+    hub.join(WORKER_POLL_SECONDS)
     hub.destroy(destroy_loop=True)
     sleep = get_unpatched("time", "sleep")
     give_up_at = boot_seconds() + seconds

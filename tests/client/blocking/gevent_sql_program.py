@@ -22,6 +22,7 @@ monkey.patch_all()
 
 import atexit
 import contextlib
+import gc
 import logging.handlers
 import sqlite3
 import threading
@@ -184,6 +185,18 @@ def close_during_a_silent_call() -> None:
         ask_for_silence()
     with gevent.Timeout(PATIENCE_SECONDS):
         while len(sys._current_frames()) > 1:
+            gevent.sleep(0.05)
+
+
+def close_several_clients() -> None:
+    def count_databases() -> int:
+        gc.collect()
+        return sum(type(each) is database.Database for each in gc.get_objects())
+
+    for _ in range(4):
+        take_a_lock()
+    with gevent.Timeout(PATIENCE_SECONDS):
+        while count_databases() > 1:
             gevent.sleep(0.05)
 
 

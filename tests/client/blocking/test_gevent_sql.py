@@ -128,6 +128,11 @@ async def test_client_that_closes_during_a_silent_call_leaves_no_thread(
 
 
 @pytest.mark.slow
+async def test_closed_clients_that_have_used_native_threads_leave_memory(tmp_path: Path) -> None:
+    await run_scenario("close_several_clients", f"sqlite:///{tmp_path}/locks.db", [])
+
+
+@pytest.mark.slow
 async def test_holder_is_told_while_sqlite_waits_for_a_busy_file(tmp_path: Path) -> None:
     await run_scenario("lose_the_lock_on_a_busy_file", f"sqlite:///{tmp_path}/locks.db", [])
 
