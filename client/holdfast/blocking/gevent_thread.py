@@ -7,7 +7,7 @@ native thread with its own hub.
 Invariants:
 * A gevent object is used only by the thread that created it. The exception is `send` of an async watcher, which is thread-safe.
 * A watcher is closed by its own hub, after the last `send`.
-* The thread has left its hub before the interpreter ends, because the process could crash otherwise (`runtime/native_threads.py`).
+* A closed client's thread leaves its hub before the interpreter ends, which could crash otherwise (`runtime/native_threads.py`).
 """
 
 from __future__ import annotations
@@ -231,6 +231,15 @@ class NativeThread:
             ) from None
         finally:
             accepted.put(is_prepared)
+
+    @staticmethod
+    def forget_finished_greenlets() -> None:
+        """Yield once, because gevent wakes the joiner of a greenlet before it removes that greenlet from `threading.enumerate`.
+
+        A closing client would take such a greenlet for a running holder, and leave its locks to expire.
+        """
+        if gevent.getcurrent() is not gevent.get_hub():
+            gevent.sleep(0)
 
     def join(self, timeout: float) -> None:
         """Wait up to `timeout` seconds for the thread to finish, while other greenlets run."""

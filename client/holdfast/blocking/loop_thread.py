@@ -78,6 +78,7 @@ class LoopThread:
         self._end_reason = CLOSED_MESSAGE
         self._runs_on: threading.Thread | None = None
         self._thread: threading.Thread | NativeThread
+        self._gevent_thread: NativeThread | None = None
         self._new_queue: Callable[[], ResultQueue] = SimpleQueue
         prepare = functools.partial(self._create_client, settings, ports)
         if is_patched_by_gevent():
@@ -122,7 +123,7 @@ class LoopThread:
         from holdfast.blocking import gevent_thread
 
         self._new_queue = gevent_thread.HubResult
-        self._thread = gevent_thread.NativeThread()
+        self._thread = self._gevent_thread = gevent_thread.NativeThread()
         self._thread.start(prepare, self._run_loop)
         forks.register_for_fork_reset(self)
 
@@ -195,13 +196,18 @@ class LoopThread:
 
     def stop(self, seconds: float = SHUTDOWN_SECONDS) -> None:
         """Close the client and wait up to `seconds` for the thread to end. This is safe to repeat, or to call after a fork."""
-        if self.begin_stop() and threading.current_thread() is not self._runs_on:
+        try:
+            if self._gevent_thread is not None and not self.is_stopped:
+                self._gevent_thread.forget_finished_greenlets()
+        finally:  # the caller may be killed while it yields
+            is_stopping = self.begin_stop()
+        if is_stopping and threading.current_thread() is not self._runs_on:
             self._thread.join(seconds)
 
     def halt(self) -> None:
         """Under gevent, end the work that the thread continues after `stop`, because the process is exiting."""
-        if self.is_in_this_process and not isinstance(self._thread, threading.Thread):
-            self._thread.halt()
+        if self._gevent_thread is not None and self.is_in_this_process:
+            self._gevent_thread.halt()
 
     def begin_stop(self) -> bool:
         """Start closing the client without waiting, and return False in a forked child. Finalizers may call this."""

@@ -179,6 +179,20 @@ def close_ends_calls_and_frees_descriptors(hf: Client) -> None:
         wait_until(lambda: count_descriptors() <= before)
 
 
+def close_releases_the_lock_of_a_finished_greenlet(hf: Client) -> None:
+    never_set = monkey.get_original("_thread", "allocate_lock")()
+    never_set.acquire()
+
+    def take(client: Client) -> bool:
+        # This stalls the hub after it has woken the joiner, so that the client's thread comes first.
+        gevent.getcurrent().rawlink(lambda _: never_set.acquire(timeout=0.3))
+        return client.acquire_lock(key("finished"))
+
+    with holdfast.connect_sync(ADDRESS, ttl=60.0) as other:
+        assert gevent.spawn(take, other).get()
+    assert not hf.is_locked(key("finished"))
+
+
 def failed_start_raises(_: Client) -> None:
     with holdfast.connect_sync(ADDRESS) as hf:
         with mock.patch(
@@ -203,6 +217,7 @@ SCENARIOS = [
     signal_handler_in_the_hub,
     fork_with_a_waiting_greenlet,
     close_ends_calls_and_frees_descriptors,
+    close_releases_the_lock_of_a_finished_greenlet,
     failed_start_raises,
     exit_releases_locks,
 ]
