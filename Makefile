@@ -21,7 +21,7 @@ ARGS ?=
 WORKERS ?= 3
 PYTEST = $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal
 # `make newest` runs the client's tests, except static checks of the source, the handler checker's long scenarios, and MariaDB.
-NEWEST_TESTS := tests/client tests/interruption tests/testing -k "not mariadb_url" \
+NEWEST_TESTS := tests/client tests/interruption tests/testing -k "not mariadb" \
   --ignore tests/client/test_types.py --ignore tests/client/test_import_cycles.py \
   --ignore tests/testing/test_checker_verdicts.py --ignore tests/testing/test_checker_providers.py
 # `make newest` also runs the framework integration tests, except those that start brokers, clusters, MySQL or web servers.

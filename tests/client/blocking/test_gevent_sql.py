@@ -160,7 +160,7 @@ async def test_hook_that_holds_a_lock_stays_on_the_thread_of_the_client(
     await run_scenario("connect_through_a_hook", address, options.split())
 
 
-async def test_pymysql_repeats_a_call_when_the_open_connections_are_silent(
+async def test_call_on_mariadb_is_repeated_when_the_open_connections_are_silent(
     mariadb_url: str,
 ) -> None:
     url = make_url(mariadb_url)
