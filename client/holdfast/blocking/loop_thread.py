@@ -197,7 +197,7 @@ class LoopThread:
     def stop(self, seconds: float = SHUTDOWN_SECONDS) -> None:
         """Close the client and wait up to `seconds` for the thread to end. This is safe to repeat, or to call after a fork."""
         try:
-            if self._gevent_thread is not None and not self.is_stopped:
+            if self._gevent_thread is not None and self.is_in_this_process and not self.is_stopped:
                 self._gevent_thread.forget_finished_greenlets()
         finally:  # the caller may be killed while it yields
             is_stopping = self.begin_stop()
