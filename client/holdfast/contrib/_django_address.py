@@ -1,6 +1,7 @@
 """Builds the address of a store from the settings of a Django database, as Django's own backends read them.
 
 Invariant: settings that led to a store in an earlier release lead to the same store, because another would lack its records.
+The exception is a `service` that Django ignores, which earlier releases followed only until Django connected.
 """
 
 from __future__ import annotations
