@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+LOOP_END_SECONDS: Final = 1.0
+"""How long `destroy_hub` waits for the hub's loop to return. An idle loop returns at once, unless the machine is busy."""
 WORKER_POLL_SECONDS: Final = 0.001
 """The interval at which `destroy_hub` checks whether the threads of the hub's pool have finished."""
 
@@ -117,7 +119,7 @@ def destroy_hub(hub: Any, seconds: float) -> None:
     """
     # A hub that is destroyed before its loop has returned stays in memory, and with it the client.
     hub.threadpool.size = 0
-    hub.join(WORKER_POLL_SECONDS)
+    hub.join(LOOP_END_SECONDS)
     hub.destroy(destroy_loop=True)
     sleep = get_unpatched("time", "sleep")
     give_up_at = boot_seconds() + seconds
