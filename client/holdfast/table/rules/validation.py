@@ -49,41 +49,49 @@ def check_open_session(operation: operations.OpenSession, limits: Limits) -> Ref
 
 
 def check_acquire(operation: Acquire, limits: Limits) -> Refused | None:
-    """Return a refusal for the first invalid field of an acquire, or None."""
-    keys = operation.keys
+    """Return a refusal for the first invalid field of an acquire, or None.
+
+    Every acquire passes here, so a field's check is called only if the field may be invalid.
+    """
+    request_id = operation.request_id
+    is_plain_id = type(request_id) is int and 0 <= request_id <= wire.INTEGER_MAX
+    context = operation.context or ""
+    is_plain_context = len(context) <= CONTEXT_CHARS_WITHIN_BYTE_LIMIT and context.isprintable()
+    settled = operation.settled
+
+    refusal = _check_keys(operation.keys, limits)
+    if refusal is None and not 0 <= operation.wait_ms <= limits.wait_ms_max:
+        refusal = _check_range("wait_ms", operation.wait_ms, 0, limits.wait_ms_max)
+    if refusal is None and operation.ttl_ms is not None:
+        refusal = _check_ttl(operation.ttl_ms, limits)
+    if refusal is None and request_id is not None and not is_plain_id:
+        refusal = _check_request_id(request_id)
+    if refusal is None and settled is not None and not 0 <= settled <= wire.INTEGER_MAX:
+        refusal = _check_range("settled", settled, 0, wire.INTEGER_MAX)
+    if refusal is None and operation.terms is not DEFAULT_TERMS:
+        refusal = _check_lock_options(operation.terms, operation.keys[0])
+    if refusal is None and operation.owner is not None:
+        refusal = _check_text("owner", operation.owner, wire.OWNER_BYTES_MAX)
+    if refusal is None and not is_plain_context:
+        refusal = _check_text("context", context, wire.CONTEXT_BYTES_MAX)
+    return refusal
+
+
+def _check_keys(keys: tuple[str, ...], limits: Limits) -> Refused | None:
+    """Return a refusal if an acquire has no keys or too many, an invalid key, or the same key twice."""
     count = len(keys)
     if not 0 < count <= limits.keys_per_acquire_max:
         return bad_request("keys", f"expected 1 to {limits.keys_per_acquire_max} keys, not {count}")
     for key in keys:
         is_plain = 0 < len(key) <= KEY_CHARS_WITHIN_BYTE_LIMIT and key.isprintable()
-        if not is_plain and (refusal := check_key(key)):
+        if is_plain:
+            continue
+        refusal = check_key(key)
+        if refusal is not None:
             return refusal
     if count > 1 and len(set(keys)) != count:
         return bad_request("keys", "a key is listed twice")
-    if not 0 <= operation.wait_ms <= limits.wait_ms_max:
-        return _check_range("wait_ms", operation.wait_ms, 0, limits.wait_ms_max)
-    if operation.ttl_ms is not None and (refusal := _check_ttl(operation.ttl_ms, limits)):
-        return refusal
-    request_id = operation.request_id
-    is_plain = type(request_id) is int and 0 <= request_id <= wire.INTEGER_MAX
-    if not is_plain and request_id is not None and (refusal := _check_request_id(request_id)):
-        return refusal
-    if operation.settled is not None and not 0 <= operation.settled <= wire.INTEGER_MAX:
-        return _check_range("settled", operation.settled, 0, wire.INTEGER_MAX)
-    if operation.terms is not DEFAULT_TERMS and (
-        refusal := _check_lock_options(operation.terms, keys[0])
-    ):
-        return refusal
-    if (owner := operation.owner) is not None and (
-        refusal := _check_text("owner", owner, wire.OWNER_BYTES_MAX)
-    ):
-        return refusal
-    context = operation.context
-    if context is None or (
-        len(context) <= CONTEXT_CHARS_WITHIN_BYTE_LIMIT and context.isprintable()
-    ):
-        return None
-    return _check_text("context", context, wire.CONTEXT_BYTES_MAX)
+    return None
 
 
 def _check_lock_options(terms: Terms, first_key: str) -> Refused | None:
@@ -241,13 +249,28 @@ def _check_portable_doubt(doubt: PortableDoubt, *, has_digest: bool) -> Refused 
         return bad_request("digest", "the doubt of an attempt needs a digest")
     if doubt.note and doubt.check_after_ms is None:
         return bad_request("note", "a doubt with a note is pending, and needs check_after_ms")
-    later = ("later_attempts", "later_age_ms", "later_wall_ms")
-    for field in ("age_ms", "ended_wall_ms", *later, "first_age_ms"):
-        if refusal := _check_range(field, getattr(doubt, field) or 0, 0, IMPORTED_TIME_MS_MAX):
+    return _check_numbers_of_doubt(doubt) or _check_texts_of_doubt(doubt)
+
+
+def _check_numbers_of_doubt(doubt: PortableDoubt) -> Refused | None:
+    for field, value, maximum in (
+        ("age_ms", doubt.age_ms, IMPORTED_TIME_MS_MAX),
+        ("ended_wall_ms", doubt.ended_wall_ms, IMPORTED_TIME_MS_MAX),
+        ("later_attempts", doubt.later_attempts, IMPORTED_TIME_MS_MAX),
+        ("later_age_ms", doubt.later_age_ms, IMPORTED_TIME_MS_MAX),
+        ("later_wall_ms", doubt.later_wall_ms, IMPORTED_TIME_MS_MAX),
+        ("first_age_ms", doubt.first_age_ms, IMPORTED_TIME_MS_MAX),
+        ("check_after_ms", doubt.check_after_ms, wire.CHECK_AFTER_MS_MAX),
+    ):
+        refusal = _check_range(field, value or 0, 0, maximum)
+        if refusal is not None:
             return refusal
+    return None
+
+
+def _check_texts_of_doubt(doubt: PortableDoubt) -> Refused | None:
     return (
-        _check_range("check_after_ms", doubt.check_after_ms or 0, 0, wire.CHECK_AFTER_MS_MAX)
-        or _check_text("owner", doubt.owner, wire.OWNER_BYTES_MAX)
+        _check_text("owner", doubt.owner, wire.OWNER_BYTES_MAX)
         or _check_text("context", doubt.context, wire.CONTEXT_BYTES_MAX)
         or _check_text("error", doubt.error, wire.ERROR_BYTES_MAX)
         or _check_text("later_error", doubt.later_error, wire.ERROR_BYTES_MAX)
