@@ -36,38 +36,59 @@ def record_hold_end(
 
     `completed` lists the keys that a completed hold marks as done.
     """
-    history, keys = state.history, hold.keys
-    is_unfinished = ending.failed or ending.ended in UNCLEAN
-    by_key: dict[str, Previous] | None = None
-    is_key_kept = (
+    keys = hold.keys
+    leaves_first_key_as_found = (
         hold.terms.attempt is not None
         and not completed
         and doubts.leaves_key_as_found(state, hold, outcome)
     )
+    by_key = _build_records_by_key(state, hold, ending, outcome, completed)
+    if leaves_first_key_as_found:
+        if by_key is None:
+            by_key = dict.fromkeys(keys, ending)
+        by_key.pop(keys[0], None)
+    state.history.record_hold_end(
+        hold.token, hold.session, keys, ending.ended, ending.floor, by_key
+    )
+    if state.checkpoints and outcome != "unused" and not leaves_first_key_as_found:
+        _keep_or_drop_checkpoints(state, hold, ending)
+
+
+def _build_records_by_key(
+    state: State,
+    hold: Hold,
+    ending: Previous,
+    outcome: ReleaseOutcome | None,
+    completed: tuple[str, ...],
+) -> dict[str, Previous] | None:
+    """Return the `previous` record for each key of an ended hold, or None if all keys get the same clean record.
+
+    A key that is left out keeps the record that it has.
+    """
+    keys = hold.keys
     if outcome == "unused":
-        by_key = {key: ending for key in keys if not history.is_unfinished(key)}
-    elif is_unfinished:
-        by_key = {
+        return {key: ending for key in keys if not state.history.is_unfinished(key)}
+    is_unfinished = ending.failed or ending.ended in UNCLEAN
+    if is_unfinished:
+        return {
             key: _build_unfinished_hold_record(state, hold, key, ending, outcome) for key in keys
         }
-    elif completed and len(completed) < len(keys):
+    if completed and len(completed) < len(keys):
         released = Previous(hold.token, "released")
-        by_key = {key: ending if key in completed else released for key in keys}
-    if is_key_kept:
-        by_key = dict.fromkeys(keys, ending) if by_key is None else by_key
-        by_key.pop(keys[0], None)
-    history.record_hold_end(hold.token, hold.session, keys, ending.ended, ending.floor, by_key)
-    if (
-        state.checkpoints
-        and hold.terms.mode == "exclusive"
-        and outcome != "unused"
-        and not is_key_kept
-    ):
-        for key in keys_receiving_result(hold):
-            if is_unfinished:
-                keep_checkpoint_for_next_holder(state, key, evictable=ending.failed)
-            else:
-                drop_checkpoint(state, key)
+        return {key: ending if key in completed else released for key in keys}
+    return None
+
+
+def _keep_or_drop_checkpoints(state: State, hold: Hold, ending: Previous) -> None:
+    """Keep the checkpoints of an exclusive hold for the next holder if its work is unfinished, or else drop them."""
+    if hold.terms.mode != "exclusive":
+        return
+    is_unfinished = ending.failed or ending.ended in UNCLEAN
+    for key in keys_receiving_result(hold):
+        if is_unfinished:
+            keep_checkpoint_for_next_holder(state, key, evictable=ending.failed)
+        else:
+            drop_checkpoint(state, key)
 
 
 def predict_hold_end(state: State, hold: Hold, key: str, ended: Ended) -> Previous | None:

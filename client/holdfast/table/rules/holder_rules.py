@@ -41,42 +41,65 @@ def complete(state: State, origin: Origin, operation: Complete, out: OutcomeList
     if refusal is not None or hold is None:
         out.append((origin, refusal or _answer_retried_complete(state, operation)))
         return None
-    attempt, keys = hold.terms.attempt, keys_receiving_result(hold)
-    refusal = _check_hold_is_exclusive(hold)
-    if refusal is None and type(operation) is CompleteKeys:
-        if not operation.keys or not set(operation.keys).issubset(keys):
-            refusal = field_conflict_refusal(
-                "keys", "keys must belong to this hold; an attempt can complete only its first key"
-            )
+    keys = keys_receiving_result(hold)
+    if type(operation) is CompleteKeys:
         keys = tuple([key for key in keys if key in operation.keys])
-    if refusal is None and attempt is None:
-        refusal = check_result_capacity(
-            state, len(keys), len(keys) * len(operation.result.encode())
-        )
+    refusal = _check_hold_is_exclusive(hold) or _check_keys_to_complete(
+        state, hold, operation, keys
+    )
     if refusal is not None:
         out.append((origin, refusal))
         return None
-    if state.first_done_ms is None and attempt is not None and state.level >= STRAY_CLIENTS_LEVEL:
+    digest = doubts.read_attempt_digest(hold)
+    _end_completed_hold(state, hold, keys, operation.result)
+    out.append((origin, Completed(hold.token, operation.retain_ms)))
+    closures = _store_result(state, hold.token, operation, keys, digest)
+    if not state.queues:
+        return None
+    return run_first_steps(_send_result_and_grant_waiters(state, hold, closures, out))
+
+
+def _check_keys_to_complete(
+    state: State, hold: Hold, operation: Complete, keys: tuple[str, ...]
+) -> Refused | None:
+    """Return a refusal if `operation` selects no key or one outside `keys`, or if a plain lock's results do not fit."""
+    if type(operation) is CompleteKeys:
+        selected = set(operation.keys)
+        if not selected or not selected.issubset(keys):
+            return field_conflict_refusal(
+                "keys", "keys must belong to this hold; an attempt can complete only its first key"
+            )
+    if hold.terms.attempt is not None:
+        return None
+    return check_result_capacity(state, len(keys), len(keys) * len(operation.result.encode()))
+
+
+def _end_completed_hold(state: State, hold: Hold, keys: tuple[str, ...], result: str) -> None:
+    """End a hold that has completed `keys`, together with its session if that is implicit."""
+    is_first_done_attempt = state.first_done_ms is None and hold.terms.attempt is not None
+    if is_first_done_attempt and state.level >= STRAY_CLIENTS_LEVEL:
         state.first_done_ms = state.cluster_time_ms
     session = state.sessions[hold.session]
-    result, digest = operation.result, doubts.read_attempt_digest(hold)
     hold.error = wire.stored_error_name(result)
     end_hold(state, session, hold, "completed", completed=keys)
     doubts.erase_kept_arguments(state, hold)
     if session.implicit:
         remove_session(state, session, "completed")
-    out.append((origin, Completed(hold.token, operation.retain_ms)))
+
+
+def _store_result(
+    state: State, token: int, operation: Complete, keys: tuple[str, ...], digest: str | None
+) -> list[Closure]:
+    """Mark `keys` as done with the result of `operation`, and return their new records."""
     deadline_ms = state.cluster_time_ms + operation.retain_ms
-    closures = [
-        Closure(key, "done", hold.token, "completed", deadline_ms, result, digest) for key in keys
-    ]
-    for closure in closures:
+    closures = []
+    for key in keys:
+        closure = Closure(key, "done", token, "completed", deadline_ms, operation.result, digest)
         register_closed_key(state, closure)
         if state.records.is_enabled:
-            state.history.record_completed_key(hold.token, closure.key)
-    if not state.queues:
-        return None
-    return run_first_steps(_send_result_and_grant_waiters(state, hold, closures, out))
+            state.history.record_completed_key(token, key)
+        closures.append(closure)
+    return closures
 
 
 def _send_result_and_grant_waiters(
