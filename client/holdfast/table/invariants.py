@@ -55,6 +55,8 @@ def check_invariants(machine: Machine, *, reads_store: bool = True) -> None:
     _check_redis_keys(state)
     _check_closed_keys(state)
     _check_doubts(state)
+    _check_attempt_progress(state)
+    _check_generations(state)
     _check_verification(state)
     _check_waiters(state)
     _check_no_grantable_waiter(state)
@@ -181,7 +183,7 @@ def _check_closed_keys(state: State) -> None:
 
 
 def _check_doubts(state: State) -> None:
-    """Check the invariants of in-doubt and delayed keys, of the progress of `once` attempts, and of idempotency key versions."""
+    """Check the invariants of in-doubt and delayed keys."""
     has_details = state.level >= DOUBT_DETAILS_LEVEL
     for closure in (*state.closures.values(), *state.recoveries.values()):
         details = closure.details
@@ -213,6 +215,11 @@ def _check_doubts(state: State) -> None:
             closure.digest is not None or not has_attempts,
             "a key that no attempt closed has the details of one",
         )
+
+
+def _check_attempt_progress(state: State) -> None:
+    """Check the marks, errors and recorded outcomes of running `once` attempts, and that other holds have none."""
+    has_details = state.level >= DOUBT_DETAILS_LEVEL
     for token, hold in state.holds.items():
         is_marked = hold.stage is not None or hold.check_at_ms is not None
         _assert_invariant(
@@ -225,6 +232,11 @@ def _check_doubts(state: State) -> None:
             _assert_invariant(is_payment, f"hold {token} has a recorded outcome but is no payment")
         if hold.doubt is not None and hold.doubt.is_pending:
             _assert_invariant(hold.stage == "lookup", "a body may run although its work is pending")
+
+
+def _check_generations(state: State) -> None:
+    """Check the invariants of idempotency key versions."""
+    has_details = state.level >= DOUBT_DETAILS_LEVEL
     before_ms = 0
     for generation, deadline_ms in state.generations.values():
         is_issued = has_details and generation <= state.last_token

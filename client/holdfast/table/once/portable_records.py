@@ -88,33 +88,59 @@ def decide_import(
 def _decide_on_doubt(
     present: Closure, closure: Closure | None, *, is_new_generation: bool
 ) -> ImportDecision:
+    """Decide how the imported record `closure` changes `present`, an existing record without a result."""
     details = cast("DoubtDetails", present.details)
-    is_settled = closure is not None and closure.result is not None
-    # No attempt takes over the doubt of a plain lock, because `recover` knows nothing of its work. A digest would allow that.
-    gains_digest = closure is not None and closure.digest is not None and present.digest is None
-    notes = {present.note, None if closure is None else closure.note} - {None, ""}
-    is_decisive = is_settled or is_new_generation or gains_digest or len(notes) > 1
+    is_decisive = is_new_generation or (closure is not None and _overrules_doubt(closure, present))
     if is_decisive and not details.is_imported:
         return ImportDecision("other_attempt")
     if closure is None:
         return ImportDecision("updated" if is_new_generation else "unchanged")
     digest = present.digest or closure.digest
-    if (offered := closure.details) is None:
+    offered = closure.details
+    if offered is None:  # the imported key is done
         return ImportDecision("updated", replace(closure, digest=digest))
-    merged = replace(
-        details,
-        arguments=details.arguments or offered.arguments or details.arguments,
-        check_at_ms=offered.check_at_ms if details.check_at_ms is None else details.check_at_ms,
-        note=offered.note or details.note or (offered.note if details.note == "" else None),
-    )
-    is_same = (merged, digest) == (details, present.digest) and not is_new_generation
-    # The body may have run again in the other store, so the age counts from the later end.
-    merged = doubts.restart_age(merged, max(details.body_ended_ms, offered.body_ended_ms))
-    if details.began_ms is not None or offered.began_ms is not None:
-        merged = replace(merged, began_ms=min(map(doubts.read_first_time, (details, offered))))
+    merged = _merge_progress(details, offered)
+    is_same = merged == details and digest == present.digest and not is_new_generation
+    merged = _merge_ages(merged, offered)  # a new age alone is not reported as an update
     return ImportDecision(
         "unchanged" if is_same else "updated", replace(present, digest=digest, details=merged)
     )
+
+
+def _overrules_doubt(imported: Closure, present: Closure) -> bool:
+    """Return whether `imported` would settle the doubt `present`, open it to attempts, or replace its recorded outcome."""
+    is_settled = imported.result is not None
+    # No attempt takes over the doubt of a plain lock, because `recover` knows nothing of its work. A digest would allow that.
+    gains_digest = imported.digest is not None and present.digest is None
+    both_have_notes = bool(imported.note and present.note)
+    return is_settled or gains_digest or (both_have_notes and imported.note != present.note)
+
+
+def _merge_progress(present: DoubtDetails, offered: DoubtDetails) -> DoubtDetails:
+    """Return `present` with the merged note, and with the offered arguments and time of the next lookup where it has none."""
+    merged = replace(present, note=_merge_notes(present.note, offered.note))
+    if offered.arguments and not present.arguments:
+        merged = replace(merged, arguments=offered.arguments)
+    if present.check_at_ms is None:
+        merged = replace(merged, check_at_ms=offered.check_at_ms)
+    return merged
+
+
+def _merge_notes(present: str | None, offered: str | None) -> str | None:
+    """Return the note of a merged doubt. An empty note says that only payments used the key, which must be true in both stores."""
+    if present == "" and offered == "":
+        return ""
+    return offered or present or None
+
+
+def _merge_ages(present: DoubtDetails, offered: DoubtDetails) -> DoubtDetails:
+    """Return `present` with the later end of the two doubts and, for a payment, the earlier start."""
+    # The body may have run again in the other store, so the age counts from the later end.
+    merged = doubts.restart_age(present, max(present.body_ended_ms, offered.body_ended_ms))
+    if present.began_ms is None and offered.began_ms is None:
+        return merged
+    began_ms = min(doubts.read_first_time(present), doubts.read_first_time(offered))
+    return replace(merged, began_ms=began_ms)
 
 
 def _build_closure(record: PortableRecord, token: int, now_ms: int) -> Closure | None:
