@@ -288,13 +288,38 @@ class GrantWithCheckpointsEntry(ShortGrantEntry):
 
 _ATTEMPT_START: Final = len(GrantWithCheckpointsEntry.__struct_fields__)
 _ATTEMPT_FIELDS: Final = [(each.name, each.type, each.default) for each in fields(AttemptDetails)]
+
+_SENT_WITH_NEXT_FIELD: Final = frozenset(
+    {
+        "generation",
+        "doubt_age_ms",
+        "doubt_later_attempts",
+        "doubt_check_after_ms",
+        "doubt_first_age_ms",
+    }
+)
+"""The attempt fields with which no grant entry ends, because fields that entered the protocol together are sent together.
+
+There are two such groups: `generation` to `verification`, and `doubt_first_age_ms` with `doubt_note`.
+"""
+
+
+def _list_attempt_field_counts() -> list[int]:
+    """Return the numbers of attempt fields that a grant entry may have, in ascending order."""
+    counts = [0]
+    for count, name in enumerate(AttemptDetails.__struct_fields__, start=1):
+        if name not in _SENT_WITH_NEXT_FIELD:
+            counts.append(count)
+    return counts
+
+
 _GRANT_ENTRY_TYPES: Final[dict[int, Any]] = {
     count: defstruct(
         "GrantEntry", _ATTEMPT_FIELDS[:count], bases=(GrantWithCheckpointsEntry,), module=__name__
     )
-    for count in (0, 1, 6, 7, *range(9, len(_ATTEMPT_FIELDS) + 1))
+    for count in _list_attempt_field_counts()
 }
-"""The grant entries by their number of attempt fields. Fields that entered the protocol together are sent together."""
+"""The grant entries by their number of attempt fields."""
 
 if TYPE_CHECKING:
     GrantEntry = GrantWithCheckpointsEntry
