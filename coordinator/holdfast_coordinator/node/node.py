@@ -36,7 +36,7 @@ from holdfast.table.formats.levels import (
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Acquire, Barrier, Operation, Origin, RenewSession
-from holdfast.table.outcomes import Detached, Passed, Queued, Refused, TableOutcome
+from holdfast.table.outcomes import Detached, Passed, Refused, TableOutcome
 from holdfast_coordinator.node import peer_levels
 from holdfast_coordinator.node.admission import AdmissionController
 from holdfast_coordinator.node.applied_table import STEPS_PER_TURN, LockTableReplica
@@ -488,13 +488,10 @@ class Node:
 
     def _apply_in_steps(self, index: int, payload: bytes) -> Steps:
         """Apply one entry to the lock table in steps, then deliver its outcomes to this node's callers."""
-        entry, own = decode_entry(payload), self._levels.supported
-        if entry is EMPTY_ENTRY or not own.lowest <= entry.level <= own.highest:
-            # The entry passed its checksums, so a newer version wrote it. Skipping it would make this replica diverge.
-            why_not = explain_unsupported_entry(payload, own) or (
-                "cannot be read by this version; start the newer version of holdfast that wrote it"
-            )
-            raise EngineFailure(f"log entry {index} {why_not}")
+        entry = decode_entry(payload)
+        supported = self._levels.supported
+        if entry is EMPTY_ENTRY or not supported.lowest <= entry.level <= supported.highest:
+            raise self._build_unsupported_entry_failure(index, payload)
         level = self._table.level
         outcomes: list[tuple[Origin, TableOutcome]] = []
         yield from self._table.apply_entry_in_steps(entry, outcomes)
@@ -507,36 +504,43 @@ class Node:
             self._batcher.batch_delay.expect_follow_up_requests(outcomes)
         if self.hooks.on_outcomes is not None:
             self.hooks.on_outcomes(outcomes)
-        awaiting_peers = self._awaiting_peers = set()
-        name, boot, pending = self.name, 0, self._submissions
-        for number, (origin, outcome) in enumerate(outcomes):
-            if origin.node != name:
-                awaiting_peers.add(origin.node)
-                continue
-            boot = boot or self.engine.boot_number
-            if origin.boot == boot:
-                submission = pending.outstanding.get(origin.sequence)
-                if (
-                    submission is None
-                    or submission.is_answered
-                    or submission.abandoned
-                    or type(outcome) is Queued
-                ):
-                    is_takeover = type(outcomes[number - 1][1]) is Detached
-                    orphan = pending.record_outcome(
-                        origin.sequence, outcome, is_takeover=is_takeover
-                    )
-                    if orphan is not None:
-                        self._orphans.release_or_withdraw(orphan)
-                else:  # the usual case of `record_outcome`, inlined: the caller awaits its first outcome
-                    del pending.outstanding[origin.sequence]
-                    submission.respond(outcome)
-                if number >= RESPONSES_BEFORE_YIELD:
-                    yield
-        if state.is_behind and self.leader == name:
+        yield from self._deliver_outcomes(outcomes)
+        if state.is_behind and self.leader == self.name:
             self._cleanup.schedule()
         for callback in self._apply_callbacks.values():
             callback()
+
+    def _build_unsupported_entry_failure(self, index: int, payload: bytes) -> EngineFailure:
+        """Return the error that stops this node at a log entry that it cannot apply.
+
+        The entry passed its checksums, so a newer version wrote it. Skipping it would make this replica diverge.
+        """
+        why_not = explain_unsupported_entry(payload, self._levels.supported) or (
+            "cannot be read by this version; start the newer version of holdfast that wrote it"
+        )
+        return EngineFailure(f"log entry {index} {why_not}")
+
+    def _deliver_outcomes(self, outcomes: list[tuple[Origin, TableOutcome]]) -> Steps:
+        """Deliver an entry's outcomes to this node's callers, and note the peers whose callers await the others."""
+        self._awaiting_peers = set()
+        boot = 0  # looked up only if the entry has an outcome for this node
+        for number, (origin, outcome) in enumerate(outcomes):
+            if origin.node != self.name:
+                self._awaiting_peers.add(origin.node)
+                continue
+            boot = boot or self.engine.boot_number
+            if origin.boot != boot:
+                continue  # submitted before this node restarted
+            # A retry that takes over a waiter directly follows the earlier try's `Detached`.
+            _, preceding_outcome = outcomes[number - 1]
+            is_takeover = type(preceding_outcome) is Detached
+            orphan = self._submissions.record_outcome(
+                origin.sequence, outcome, is_takeover=is_takeover
+            )
+            if orphan is not None:
+                self._orphans.release_or_withdraw(orphan)
+            if number >= RESPONSES_BEFORE_YIELD:
+                yield
 
     def use_attachments(self, directory: Path) -> None:
         """Read stored results and event history from `directory`, which holds the RocksDB files of the newest snapshot."""
