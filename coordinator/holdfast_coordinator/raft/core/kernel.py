@@ -407,15 +407,9 @@ class Kernel:
                 if message.entries and not self._raft.is_leader:
                     self._is_tick_due = was_tick_due
             case messages.Ack():
-                is_accepted = message.success and message.term == self._raft.term
-                # The newest stamp stands in for the clock; a leader creates one with every heartbeat.
-                age = (self._replica.stamp - message.stamp) / 1_000_000
-                if age > self._timeouts.slow_response_seconds:
-                    self._on_late_ack(peer, message, age)
-                    is_accepted = False
-                self._replication.on_ack(peer, message)
-                if is_accepted and message.next_index - 1 <= self._raft.commit_index:
-                    return False  # a quorum has already acknowledged these entries
+                needs_tick = self._on_ack(peer, message)
+                if not needs_tick:
+                    return False
             case messages.VoteRequest():
                 self._election.on_vote_request(peer, message)
             case messages.Vote():
@@ -665,6 +659,20 @@ class Kernel:
         if has_messages and (ready := self._writes.take_sendable_messages()):
             is_valid = self._follower.is_valid_to_send
             _deliver_by_peer([item for item in ready if is_valid(*item)], deliver)
+
+    def _on_ack(self, peer: str, ack: messages.Ack) -> bool:
+        """Handle an acknowledgement, and return whether a tick is needed. A timely one for committed entries needs none."""
+        is_accepted = ack.success and ack.term == self._raft.term
+        # The newest stamp stands in for the clock; a leader creates one with every heartbeat.
+        age = (self._replica.stamp - ack.stamp) / 1_000_000
+        is_late = age > self._timeouts.slow_response_seconds
+        if is_late:
+            self._on_late_ack(peer, ack, age)
+        self._replication.on_ack(peer, ack)
+        if is_late or not is_accepted:
+            return True
+        acknowledged_index = ack.next_index - 1
+        return acknowledged_index > self._raft.commit_index
 
     def _on_late_ack(self, peer: str, ack: messages.Ack, age: float) -> None:
         self._timeouts.record_response_time(peer, age)

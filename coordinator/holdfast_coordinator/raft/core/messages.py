@@ -351,58 +351,40 @@ def decode(raw: object, entry_bytes_max: int) -> Message:
     """Validate an unpacked msgpack array and return its Raft message, or raise `MessageError`."""
     if not isinstance(raw, list) or not raw or type(raw[0]) is not int:
         raise MessageError("a message must be an array that starts with its kind")
-    kind, fields = raw[0], raw[1:]
-    match kind:
-        case 0:
-            return _decode_append(fields, entry_bytes_max)
-        case 1:
-            if len(fields) != 5 or type(fields[2]) is not bool or type(fields[3]) is not bool:
-                raise MessageError("an acknowledgement must have five fields, two of them booleans")
-            term, next_index, success, reset, stamp = fields
-            _validate_numbers((term, next_index, stamp))
-            if next_index < 1 or (success and reset):
-                raise MessageError(
-                    "an acknowledgement must have next_index >= 1, and not both success and reset"
-                )
-            return Ack(term, next_index, success, reset, stamp)
-        case 2:
-            if len(fields) != 4 or type(fields[3]) is not bool:
-                raise MessageError("a vote request must have four fields, the last a boolean")
-            term, last_index, last_term = _validate_numbers(fields[:3])
-            return VoteRequest(term, last_index, last_term, fields[3])
-        case 3:
-            return Vote(*_validate_number_fields(fields, 1))
-        case 4:
-            return TermNotice(*_validate_number_fields(fields, 1))
-        case 5:
-            return PreVoteRequest(*_validate_number_fields(fields, 3))
-        case 6:
-            return PreVote(*_validate_number_fields(fields, 1))
-        case 7:
-            return TimeoutNow(*_validate_number_fields(fields, 1))
-        case 8:
-            return LeadershipTransferRequest(*_validate_number_fields(fields, 1))
-        case 9:
-            if len(fields) != 2:
-                raise MessageError("a directory admission request must have two fields")
-            return AdmitDirectoryRequest(
-                _validate_node_name(fields[0]), _validate_directory_id(fields[1])
-            )
-        case 13:
-            return _decode_admitted_directories(fields)
-        case 10:
-            return _decode_snapshot_offer(fields)
-        case 11:
-            return _decode_snapshot_chunk(fields)
-        case 12:
-            if len(fields) != 5 or type(fields[4]) is not bool:
-                raise MessageError("a snapshot response must have five fields, the last a boolean")
-            term, stamp, index, received = _validate_numbers(fields[:4])
-            return SnapshotResponse(term, stamp, index, received, fields[4])
-        case 14 | 15 | 16:
-            return _decode_membership_message(kind, fields)
-        case 17:
-            return RepairRequest(*_validate_number_fields(fields, 2))
+    kind = raw[0]
+    fields = raw[1:]
+    if kind == _APPEND:
+        return _decode_append(fields, entry_bytes_max)
+    if kind == _ACK:
+        return _decode_ack(fields)
+    if kind == _VOTE_REQUEST:
+        return _decode_vote_request(fields)
+    if kind == _VOTE:
+        return Vote(*_validate_number_fields(fields, 1))
+    if kind == _TERM_NOTICE:
+        return TermNotice(*_validate_number_fields(fields, 1))
+    if kind == _PRE_VOTE_REQUEST:
+        return PreVoteRequest(*_validate_number_fields(fields, 3))
+    if kind == _PRE_VOTE:
+        return PreVote(*_validate_number_fields(fields, 1))
+    if kind == _TIMEOUT_NOW:
+        return TimeoutNow(*_validate_number_fields(fields, 1))
+    if kind == _LEADERSHIP_TRANSFER_REQUEST:
+        return LeadershipTransferRequest(*_validate_number_fields(fields, 1))
+    if kind == _ADMIT_REQUEST:
+        return _decode_admit_directory_request(fields)
+    if kind == _ADMISSIONS:
+        return _decode_admitted_directories(fields)
+    if kind == _SNAPSHOT_OFFER:
+        return _decode_snapshot_offer(fields)
+    if kind == _SNAPSHOT_CHUNK:
+        return _decode_snapshot_chunk(fields)
+    if kind == _SNAPSHOT_RESPONSE:
+        return _decode_snapshot_response(fields)
+    if kind in (_MEMBERS, _CHANGE_REQUEST, _CHANGE_RESPONSE):
+        return _decode_membership_message(kind, fields)
+    if kind == _REPAIR_REQUEST:
+        return RepairRequest(*_validate_number_fields(fields, 2))
     raise MessageError(f"unknown message kind {kind}")
 
 
@@ -434,6 +416,25 @@ def _decode_append(fields: list[Any], entry_bytes_max: int) -> Append:
     )
 
 
+def _decode_ack(fields: list[Any]) -> Ack:
+    if len(fields) != 5 or type(fields[2]) is not bool or type(fields[3]) is not bool:
+        raise MessageError("an acknowledgement must have five fields, two of them booleans")
+    term, next_index, success, reset, stamp = fields
+    _validate_numbers((term, next_index, stamp))
+    if next_index < 1 or (success and reset):
+        raise MessageError(
+            "an acknowledgement must have next_index >= 1, and not both success and reset"
+        )
+    return Ack(term, next_index, success, reset, stamp)
+
+
+def _decode_vote_request(fields: list[Any]) -> VoteRequest:
+    if len(fields) != 4 or type(fields[3]) is not bool:
+        raise MessageError("a vote request must have four fields, the last a boolean")
+    term, last_index, last_term = _validate_numbers(fields[:3])
+    return VoteRequest(term, last_index, last_term, fields[3])
+
+
 def _decode_snapshot_offer(fields: list[Any]) -> SnapshotOffer:
     if len(fields) != 6 or type(fields[5]) is not bytes or len(fields[5]) != DIGEST_BYTES:
         raise MessageError("a snapshot offer must have six fields, the last of them a SHA-256")
@@ -450,6 +451,19 @@ def _decode_snapshot_chunk(fields: list[Any]) -> SnapshotChunk:
         raise MessageError(f"a snapshot chunk must have 1 to {SNAPSHOT_CHUNK_BYTES} bytes")
     term, stamp, index, offset = _validate_numbers(fields[:4])
     return SnapshotChunk(term, stamp, index, offset, fields[4])
+
+
+def _decode_snapshot_response(fields: list[Any]) -> SnapshotResponse:
+    if len(fields) != 5 or type(fields[4]) is not bool:
+        raise MessageError("a snapshot response must have five fields, the last a boolean")
+    term, stamp, index, received = _validate_numbers(fields[:4])
+    return SnapshotResponse(term, stamp, index, received, fields[4])
+
+
+def _decode_admit_directory_request(fields: list[Any]) -> AdmitDirectoryRequest:
+    if len(fields) != 2:
+        raise MessageError("a directory admission request must have two fields")
+    return AdmitDirectoryRequest(_validate_node_name(fields[0]), _validate_directory_id(fields[1]))
 
 
 def _decode_admitted_directories(fields: list[Any]) -> AdmittedDirectories:

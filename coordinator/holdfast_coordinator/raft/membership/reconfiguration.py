@@ -62,6 +62,10 @@ class _CatchUpRound:
     goal: int
     since: float
 
+    def belongs_to(self, term: int, learner: str, admission: int) -> bool:
+        """Return whether this round began in `term`, for this learner and this admission of its data directory."""
+        return self.term == term and self.learner == learner and self.admission == admission
+
 
 class Membership:
     """Component that tracks the cluster's members from the log and, on the leader, changes them.
@@ -222,39 +226,62 @@ class Membership:
 
     def promote_learner_if_ready(self) -> None:
         """Admit the learner's data directory, track its catch-up, and promote it when it is ready."""
-        replica, raft = self._replica, self._replica.raft
         learner = self._history[-1].learner
-        if learner is None or not raft.is_leader:
+        if learner is None or not self._replica.raft.is_leader:
             return
         name = learner.name
-        if name not in replica.connected:
-            directory = None if self._registry is None else self._registry.newcomers.get(name)
-            if directory is not None and self._find_change_blocker() is None:
-                self._admission.propose_admission(name, directory)
+        if name not in self._replica.connected:
+            self._admit_directory_of_learner(name)
             return
-        match = raft.match_index[replica.peers[name]]
-        known = None if self._registry is None else self._registry.known.get(name)
-        admission = 0 if known is None else known.admission
-        if admission > replica.journal.durable_index:
-            return  # a learner of an older release cannot be told yet that its admission is committed
-        attempt = raft.term, name, admission
-        current = self._catch_up_round
-        is_new = current is None or (current.term, current.learner, current.admission) != attempt
-        if (
-            current and not is_new and match < current.goal
-        ) or self._find_change_blocker() is not None:
-            return
-        now, last = replica.clock(), message_filter.last_index(replica.journal)
-        if current is None or is_new:
-            # The learner must acknowledge one entry sent after its admission committed, so that it may vote once promoted.
-            self._catch_up_round = _CatchUpRound(
-                *attempt, replica.append_internal_entry(messages.ENTRY_NO_OP), now
-            )
-        elif now - current.since > replica.config.election_s[0] and match < last:
-            self._catch_up_round = _CatchUpRound(*attempt, last, now)
-        elif is_majority(self._reachable_nodes(), self._history[-1].voters | {name}):
+        has_caught_up = self._advance_catch_up(name)
+        if has_caught_up and is_majority(
+            self._reachable_nodes(), self._history[-1].voters | {name}
+        ):
             self._catch_up_round = None
             self._append_members_entry(self._next_configuration().with_promoted_learner(name))
+
+    def _admit_directory_of_learner(self, name: str) -> None:
+        """Propose to admit the data directory that the learner has presented, if any, unless a change is blocked."""
+        if self._registry is None:
+            return
+        directory = self._registry.newcomers.get(name)
+        if directory is not None and self._find_change_blocker() is None:
+            self._admission.propose_admission(name, directory)
+
+    def _advance_catch_up(self, name: str) -> bool:
+        """Start the learner's next catch-up round if one is due. Return whether it has caught up and no change is blocked."""
+        replica = self._replica
+        term = replica.raft.term
+        match_index = replica.raft.match_index[replica.peers[name]]
+        admission = self._find_admission_index(name)
+        if admission > replica.journal.durable_index:
+            # A learner of an older release cannot be told yet that its admission is committed.
+            return False
+        current = self._catch_up_round
+        if current is not None and not current.belongs_to(term, name, admission):
+            current = None
+        is_round_running = current is not None and match_index < current.goal
+        if is_round_running or self._find_change_blocker() is not None:
+            return False
+        now = replica.clock()
+        if current is None:
+            # The learner must acknowledge one entry sent after its admission committed, so that it may vote once promoted.
+            goal = replica.append_internal_entry(messages.ENTRY_NO_OP)
+            self._catch_up_round = _CatchUpRound(term, name, admission, goal, now)
+            return False
+        last_index = message_filter.last_index(replica.journal)
+        was_round_slow = now - current.since > replica.config.election_s[0]
+        if was_round_slow and match_index < last_index:
+            self._catch_up_round = _CatchUpRound(term, name, admission, last_index, now)
+            return False
+        return True
+
+    def _find_admission_index(self, name: str) -> int:
+        """Return the index of the log entry that admitted a node's data directory, or 0 if there is none."""
+        if self._registry is None:
+            return 0
+        known = self._registry.known.get(name)
+        return 0 if known is None else known.admission
 
     # Safety checks.
 
