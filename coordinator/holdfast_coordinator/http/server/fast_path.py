@@ -125,6 +125,22 @@ def _sets_unsupported_field(route: _FastPathRoute, body: object) -> bool:
     )
 
 
+def _is_complete_plain_post(message: RawRequestMessage, body: StreamReader) -> bool:
+    """Return whether a request is a keep-alive POST whose whole body has arrived, and whose headers need no special handling."""
+    headers = message.headers
+    return (
+        message.method == hdrs.METH_POST
+        and message.version == HttpVersion11
+        and not message.should_close
+        and not message.upgrade
+        and body.is_eof()
+        and body.total_bytes > 0
+        and hdrs.ORIGIN not in headers
+        and hdrs.EXPECT not in headers
+        and hdrs.CONTENT_ENCODING not in headers
+    )
+
+
 def _build_route(path: str) -> _FastPathRoute:
     """Derive a route's decoder and fast-path guard from its request body type."""
     definition = CALLS[path]
@@ -181,24 +197,17 @@ class HttpFastPath:
             A request to submit, an encoded 503 response if the node is overloaded, or None to use the general path.
         """
         transport = connection.transport
-        if (
-            not isinstance(message, RawRequestMessage)
-            or (route := self._routes.get(message.path)) is None
-            or message.method != hdrs.METH_POST
-            or message.version != HttpVersion11
-            or message.should_close
-            or message.upgrade
-            or transport is None
-            or not body.is_eof()
-            or not body.total_bytes
-            or self.in_flight.count >= self.in_flight.count_max
-        ):
+        if transport is None or not isinstance(message, RawRequestMessage):
+            return None
+        route = self._routes.get(message.path)
+        if route is None or not _is_complete_plain_post(message, body):
+            return None
+        if self.in_flight.count >= self.in_flight.count_max:
             return None
         headers = message.headers
-        if hdrs.ORIGIN in headers or hdrs.EXPECT in headers or hdrs.CONTENT_ENCODING in headers:
-            return None
         identity = UNRESTRICTED_IDENTITY
-        if (registry := self._access.registry) is not None:
+        registry = self._access.registry
+        if registry is not None:
             authorization = headers.getall(hdrs.AUTHORIZATION, [])
             found = find_identity(registry, authorization, transport.get_extra_info("peercert"))
             if found is None:
@@ -214,23 +223,38 @@ class HttpFastPath:
                 after_ms = node.overload_retry_after_ms(identity.name or "")
                 if after_ms is not None:
                     return self._reject_as_overloaded(after_ms, chunks[0], is_msgpack=is_msgpack)
-            decoded = route.decode(chunks[0], msgpack=is_msgpack)
-            if _sets_unsupported_field(route, decoded):
-                return None
-            operation = route.definition.operation(
-                decoded, self.context.new_session, self.context.machine_limits
+            operation = self._decode_and_authorize(
+                route, identity, chunks[0], is_msgpack=is_msgpack
             )
-            keys = operation.keys if type(operation) is Acquire else None
-            if keys is not None and self._rates.has_rates:
-                return None
-            if identity is not UNRESTRICTED_IDENTITY:
-                authorize(identity, route.name, keys)
         except Problem:
             return None  # the general path reports the same error
+        if operation is None:
+            return None
         wants_msgpack = media.wants_msgpack(headers.get(hdrs.ACCEPT))
         return FastPathRequest(
             self, connection, route, identity, operation, wants_msgpack=wants_msgpack
         )
+
+    def _decode_and_authorize(
+        self, route: _FastPathRoute, identity: Identity, data: bytes, *, is_msgpack: bool
+    ) -> Operation | None:
+        """Return the operation that a request body asks for, or None if only the general path can serve it.
+
+        Raises:
+            Problem: The body is invalid, or `identity` has no right to the operation.
+        """
+        decoded = route.decode(data, msgpack=is_msgpack)
+        if _sets_unsupported_field(route, decoded):
+            return None
+        operation = route.definition.operation(
+            decoded, self.context.new_session, self.context.machine_limits
+        )
+        keys = operation.keys if type(operation) is Acquire else None
+        if keys is not None and self._rates.has_rates:
+            return None
+        if identity is not UNRESTRICTED_IDENTITY:
+            authorize(identity, route.name, keys)
+        return operation
 
     def _reject_as_overloaded(self, after_ms: int, data: bytes, *, is_msgpack: bool) -> bytes:
         after_ms = _cap_retry_delay(after_ms, data, is_msgpack=is_msgpack)
