@@ -15,6 +15,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from holdfast import wire
 from holdfast.table.entities import Hold
 from holdfast.table.operations import KEEP_TTL, Acquire, CloseSession, ReplaceHold, SetLease
@@ -37,35 +39,69 @@ def translate_transaction(
     state: State, transaction: RedisTransaction, new_session: Callable[[], str]
 ) -> Operation | None:
     """Return the one older operation that has the effect of a transaction, or None if there is none."""
-    writes, reads = transaction.writes, transaction.reads
-    last_key = writes[-1].key
-    if len(writes) == 2 and writes[0].value is None and is_unlock_latch(last_key):
-        writes, reads = writes[:1], tuple([read for read in reads if read.key != last_key])
-    first, keys = writes[0], tuple([write.key for write in writes])
-    hold = state.occupants.get(first.key)
-    is_one_lock = all(
-        (write.value, write.ttl_ms) == (first.value, first.ttl_ms)
-        and state.occupants.get(write.key) is hold
-        for write in writes
-    )
-    if not is_one_lock or any(read.key not in keys for read in reads):
+    transaction = _without_latch_of_final_unlock(transaction)
+    if not _covers_exactly_one_lock(state, transaction):
         return None
-    if type(hold) is Hold and set(hold.keys) != set(keys):
+    occupant = state.occupants.get(transaction.writes[0].key)
+    if type(occupant) is Hold:
+        return _translate_write_to_hold(state, transaction, occupant, new_session)
+    return _translate_write_to_free_keys(state, transaction, new_session)
+
+
+def _without_latch_of_final_unlock(transaction: RedisTransaction) -> RedisTransaction:
+    """Return Redisson's final unlock without the read and write of its latch, and any other transaction unchanged."""
+    if len(transaction.writes) != 2:
+        return transaction
+    unlock, latch = transaction.writes
+    if unlock.value is not None or not is_unlock_latch(latch.key):
+        return transaction
+    reads = tuple([read for read in transaction.reads if read.key != latch.key])
+    return replace(transaction, writes=(unlock,), reads=reads)
+
+
+def _covers_exactly_one_lock(state: State, transaction: RedisTransaction) -> bool:
+    """Return whether a transaction makes the same write to all keys of one lock, held or new, and reads no other key."""
+    first = transaction.writes[0]
+    occupant = state.occupants.get(first.key)
+    for write in transaction.writes:
+        is_same_write = write.value == first.value and write.ttl_ms == first.ttl_ms
+        if not is_same_write or state.occupants.get(write.key) is not occupant:
+            return False
+    keys = {write.key for write in transaction.writes}
+    if type(occupant) is Hold and set(occupant.keys) != keys:
+        return False
+    return all(read.key in keys for read in transaction.reads)
+
+
+def _translate_write_to_free_keys(
+    state: State, transaction: RedisTransaction, new_session: Callable[[], str]
+) -> Acquire | None:
+    write = transaction.writes[0]
+    if write.value is None:
         return None
-    if first.value is None:
-        return CloseSession(hold.session) if type(hold) is Hold else None
-    before = convert_legacy_hold(state, hold, first.key) if type(hold) is Hold else None
-    ttl_ms = _choose_lease_ms(state, first, None if before is None else before.deadline_ms)
-    labels = _encode_value(first.value, transaction.owner)
+    ttl_ms = _choose_lease_ms(state, write, None)
+    labels = _encode_value(write.value, transaction.owner)
     if ttl_ms is None or labels is None:
         return None
-    if type(hold) is not Hold or before is None:
+    owner, context = labels
+    keys = tuple([each.key for each in transaction.writes])
+    return Acquire(keys, SESSION_PREFIX + new_session(), ttl_ms, owner=owner, context=context)
+
+
+def _translate_write_to_hold(
+    state: State, transaction: RedisTransaction, hold: Hold, new_session: Callable[[], str]
+) -> CloseSession | ReplaceHold | SetLease | None:
+    write = transaction.writes[0]
+    if write.value is None:
+        return CloseSession(hold.session)
+    before = convert_legacy_hold(state, hold, write.key)
+    ttl_ms = _choose_lease_ms(state, write, before.deadline_ms)
+    labels = _encode_value(write.value, transaction.owner)
+    if ttl_ms is None or labels is None:
+        return None
+    if before.value != write.value:
         session = SESSION_PREFIX + new_session()
-        return Acquire(keys, session, ttl_ms, owner=labels[0], context=labels[1])
-    if before.value != first.value:
-        return ReplaceHold(
-            hold.session, hold.token, SESSION_PREFIX + new_session(), ttl_ms, *labels
-        )
+        return ReplaceHold(hold.session, hold.token, session, ttl_ms, *labels)
     return SetLease(hold.session, hold.token, ttl_ms, state.sessions[hold.session].deadline_ms)
 
 
