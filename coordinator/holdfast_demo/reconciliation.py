@@ -52,47 +52,66 @@ def reconcile(
 ) -> list[ReconciledOrder]:
     """Compare the provider's `statement` with the ledger entries `booked`. Return a result for each charge or refund."""
     ordered = {each.order: replace(each, refund_id=each.order.refund_id) for each in messages}
-    at_provider, in_ledger = _group_by_order(statement.movements), _group_by_order(booked)
+    at_provider = _group_by_order(statement.movements)
+    in_ledger = _group_by_order(booked)
     declined = {each.order for each in statement.declined}
-    refundable: Counter[str] = Counter()
-    for entries in in_ledger.values():
-        for entry in entries:
-            sign = 1 if entry.message.action == "collect" else -1
-            refundable[entry.message.payment] += (
-                0 if entry.reversed else sign * entry.message.amount
-            )
+    refundable = _sum_refundable_amounts(in_ledger)
     findings = []
     for order in sorted({*ordered, *at_provider, *in_ledger}):
         message = ordered.get(order)
-        provider, ledger = at_provider.get(order, []), in_ledger.get(order, [])
-        # A refund is booked before the provider is called, and gets its reference afterwards.
-        confirmed = [each for each in ledger if each.reference is not None]
-        if len(provider) > 1 or len(ledger) > 1:
-            status = Status.REPEATED
-        elif (
-            message is None
-            or len(confirmed) > len(provider)
-            or any(each.message != message for each in provider + ledger)
-        ):
-            status = Status.MISMATCH
-        elif order.key in keys_in_doubt:
+        provider = at_provider.get(order, [])
+        ledger = in_ledger.get(order, [])
+        is_in_doubt = order.key in keys_in_doubt
+        if provider or ledger:
+            status = _compare_entries(message, provider, ledger, is_in_doubt=is_in_doubt)
+        elif is_in_doubt:
             status = Status.IN_DOUBT
-        elif provider and provider[0].reversed and not ledger:
-            status, provider = Status.BOUNCED_UNBOOKED, []  # neither side has any money to compare
-        elif provider != ledger:
-            status = Status.MISMATCH
-        elif provider:
-            status = Status.BOUNCED if provider[0].reversed else Status.ONCE
         elif order in declined:
             status = Status.DECLINED
-        elif order.action == "refund" and message.amount > refundable[order.payment]:
+        elif order.action == "refund" and ordered[order].amount > refundable[order.payment]:
             status = Status.NOTHING_TO_REFUND
         else:
             status = Status.LOST
+        if status is Status.BOUNCED_UNBOOKED:
+            provider = []  # neither side has any money to compare
         findings.append(
             ReconciledOrder(message or (provider + ledger)[0].message, status, provider, ledger)
         )
     return findings
+
+
+def _sum_refundable_amounts(in_ledger: dict[Order, list[Entry]]) -> Counter[str]:
+    """Return each payment's booked charges minus its booked refunds, leaving out reversed entries."""
+    refundable: Counter[str] = Counter()
+    for entries in in_ledger.values():
+        for entry in entries:
+            if entry.reversed:
+                continue
+            sign = 1 if entry.message.action == "collect" else -1
+            refundable[entry.message.payment] += sign * entry.message.amount
+    return refundable
+
+
+def _compare_entries(
+    message: Message | None, provider: list[Entry], ledger: list[Entry], *, is_in_doubt: bool
+) -> Status:
+    """Return the status of an order that has an entry on at least one side. `message` is None if nobody asked for the order."""
+    if len(provider) > 1 or len(ledger) > 1:
+        return Status.REPEATED
+    if any(each.message != message for each in provider + ledger):
+        return Status.MISMATCH
+    # A refund is booked before the provider is called, and gets its reference afterwards.
+    confirmed = [each for each in ledger if each.reference is not None]
+    if len(confirmed) > len(provider):
+        return Status.MISMATCH
+    if is_in_doubt:
+        return Status.IN_DOUBT
+    has_bounced = any(each.reversed for each in provider)
+    if has_bounced and not ledger:
+        return Status.BOUNCED_UNBOOKED
+    if provider != ledger:
+        return Status.MISMATCH
+    return Status.BOUNCED if has_bounced else Status.ONCE
 
 
 @dataclass(slots=True)

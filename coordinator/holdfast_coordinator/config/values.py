@@ -81,14 +81,12 @@ def mark_ambiguous_integer(literal: str, value: int) -> int | AmbiguousInteger:
 
 def normalize_value(value: Any, hint: Any, where: str) -> Any:
     """Normalize a parsed YAML value for conversion to the type `hint`, or raise `InvalidSettingValue`."""
-    origin, inner = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    inner = get_args(hint)
     if origin is Annotated:
         return normalize_value(value, inner[0], where)
     if origin in {Union, types.UnionType}:
-        others = [each for each in inner if each is not types.NoneType]
-        return (
-            value if value is None or len(others) > 1 else normalize_value(value, others[0], where)
-        )
+        return _normalize_union(value, inner, where)
     if isinstance(hint, type) and issubclass(hint, msgspec.Struct):
         return _normalize_section(value, hint, where) if isinstance(value, dict) else value
     if origin is list and isinstance(value, list):
@@ -102,16 +100,7 @@ def normalize_value(value: Any, hint: Any, where: str) -> Any:
         }
     if origin is Literal and isinstance(value, str):
         return _normalize_enum(value, inner, where)
-    if hint is str:
-        return _check_string(value, where)
-    if isinstance(value, AmbiguousInteger):
-        raise InvalidSettingValue(where, value.remedy)
-    if hint is int and isinstance(value, str | float):
-        if isinstance(value, str):
-            _check_string(value, where)
-        detail = f"Expected `int`, got `{type(value).__name__}`: {format_value(where, value)}"
-        raise InvalidSettingValue(where, detail + suggest_integer_spelling(where, value))
-    return value
+    return _check_scalar(value, hint, where)
 
 
 def suggest_integer_spelling(where: str, value: object) -> str:
@@ -148,6 +137,14 @@ def format_value(where: str, value: object) -> str:
     return text if len(text) <= _SHOWN_CHARS_MAX else text[:_SHOWN_CHARS_MAX] + "..."
 
 
+def _normalize_union(value: Any, members: tuple[Any, ...], where: str) -> Any:
+    """Normalize the value of an optional setting. A choice between several types is left to the conversion."""
+    choices = [each for each in members if each is not types.NoneType]
+    if value is None or len(choices) > 1:
+        return value
+    return normalize_value(value, choices[0], where)
+
+
 def _normalize_section(
     value: dict[Any, Any], struct: type[msgspec.Struct], where: str
 ) -> dict[Any, Any]:
@@ -175,6 +172,20 @@ def _normalize_enum(value: str, known: tuple[str, ...], where: str) -> str:
             where, f"Invalid enum value {format_value(where, value)}; it may be {', '.join(known)}"
         )
     return word
+
+
+def _check_scalar(value: Any, hint: Any, where: str) -> Any:
+    """Return `value`, or raise `InvalidSettingValue` if it is a string or number with a common mistake."""
+    if hint is str:
+        return _check_string(value, where)
+    if isinstance(value, AmbiguousInteger):
+        raise InvalidSettingValue(where, value.remedy)
+    if hint is int and isinstance(value, str | float):
+        if isinstance(value, str):
+            _check_string(value, where)
+        detail = f"Expected `int`, got `{type(value).__name__}`: {format_value(where, value)}"
+        raise InvalidSettingValue(where, detail + suggest_integer_spelling(where, value))
+    return value
 
 
 def _check_string(value: Any, where: str) -> Any:

@@ -88,20 +88,14 @@ def init(
       1  the folder is not empty, or a file cannot be read or written
       2  invalid arguments or configuration
     """
-    if renews and (hosts or adds):
-        raise click.UsageError("--renew takes no HOST and no --add; --add renews all nodes too")
-    if not renews and not hosts:
-        raise click.UsageError("name the machines, as in: holdfast init HOST HOST HOST")
-    if name is not None and (adds or renews):
-        raise click.UsageError("--name is only for a new cluster; leave it out")
-    if not (adds or renews) and hosts[0] in ("add", "renew"):
-        raise click.UsageError(f"{hosts[0]!r} is an option: holdfast init --{hosts[0]}")
+    _check_usage(hosts, name, adds=adds, renews=renews)
     from holdfast_coordinator.bundles import directory as bundles
 
     now = datetime.now(UTC)  # certificates are valid by the wall clock
     request = bundles.Request(directory, hosts, now, days, _read_wheel(wheel))
+    is_update = adds or renews
     try:
-        if adds or renews:
+        if is_update:
             written = bundles.write_update(request)
         else:
             cluster = CLUSTER_NAME_DEFAULT if name is None else name
@@ -112,9 +106,21 @@ def init(
     if as_json:
         print_json(_summarize(written))
         return
-    steps = _list_update_steps(written, wheel) if adds or renews else _list_first_steps(written)
+    steps = _list_update_steps(written, wheel) if is_update else _list_first_steps(written)
     for line in (*_list_node_bundles(written), *steps):
         print_line(line)
+
+
+def _check_usage(hosts: tuple[str, ...], name: str | None, *, adds: bool, renews: bool) -> None:
+    """Raise `click.UsageError` unless the arguments ask for exactly one of a new cluster, an addition and a renewal."""
+    if renews and (hosts or adds):
+        raise click.UsageError("--renew takes no HOST and no --add; --add renews all nodes too")
+    if not renews and not hosts:
+        raise click.UsageError("name the machines, as in: holdfast init HOST HOST HOST")
+    if name is not None and (adds or renews):
+        raise click.UsageError("--name is only for a new cluster; leave it out")
+    if not (adds or renews) and hosts[0] in ("add", "renew"):
+        raise click.UsageError(f"{hosts[0]!r} is an option: holdfast init --{hosts[0]}")
 
 
 def _read_wheel(wheel: Path | None) -> dict[str, bytes]:
