@@ -3,8 +3,9 @@
 import { hostname } from "node:os";
 import { inspect } from "node:util";
 import { KeyedLocks } from "./callers.js";
-import type { Ask, AskTerms } from "./connection/admission.js";
-import { now } from "./connection/clock.js";
+import type { Ask, AskTerms } from "./connection/ask.js";
+import type { AcquireCall } from "./connection/call.js";
+import { now, TIMER_MS_MAX } from "./connection/clock.js";
 import { runDetached } from "./connection/context.js";
 import {
   followEnvironmentTls,
@@ -12,12 +13,7 @@ import {
   keepLastValue,
   type TlsOptions,
 } from "./connection/credentials.js";
-import {
-  createLastingController,
-  type Signals,
-  TIMER_MS_MAX,
-  untilAborted,
-} from "./connection/gate.js";
+import { createLastingController, type Signals, untilAborted } from "./connection/signals.js";
 import { type KnownCluster, recallCluster } from "./connection/known.js";
 import { Hold, resendWithdrawals, Session, type Withdrawals } from "./connection/session.js";
 import { Transport } from "./connection/transport.js";
@@ -30,7 +26,6 @@ import {
 } from "./errors.js";
 import { type Attempt, type Grant, Lock } from "./grant.js";
 import {
-  type AcquireCall,
   type Arguments,
   type CallOptions,
   type Core,
@@ -320,7 +315,12 @@ export class Client {
     return call;
   }
 
-  /** Start a call. A large batch starts in one synchronous step, which its digests would stretch beyond the lease, so they wait. */
+  /**
+   * Start a call of a `once` function or a payment.
+   *
+   * Preparing a call computes a digest of its arguments. For a large batch, that would block the event loop beyond the lease.
+   * So while all places are taken, a call only copies its arguments, if they can be copied, and is prepared once it has a place.
+   */
   #start<T>(
     definition: Definition,
     step: "run" | "settle",
@@ -328,22 +328,21 @@ export class Client {
     options: CallOptions = {},
   ): Promise<T> {
     const { admission } = this.#transport;
-    const mayWait = admission.places.free <= 0 && isPlainObject(given) && isPlainObject(options);
-    const snapshot = mayWait ? copyPlainData(given as Arguments) : undefined;
-    if (snapshot) [given, options] = [{ ...(given as object) }, { ...options }];
-    const start = () =>
-      OnceCall.prepare(this.#core, definition, given, options, snapshot)[step]() as Promise<T>;
-    if (!snapshot) return start();
-    const signals = [options.signal, this.#closed.signal];
-    return admission.enter(signals, undefined, definition.chooseWaitMs(options)).then(() => {
-      // The call's acquire takes this place again in the same step. If it does not, the next call gets it.
-      admission.places.taken--;
-      try {
-        return start();
-      } finally {
-        admission.places.leave(0);
-      }
-    });
+    const mayDefer = !admission.places.hasRoom() && isPlainObject(given) && isPlainObject(options);
+    const snapshot = mayDefer ? copyPlainData(given as Arguments) : undefined;
+    const prepareAndStart = (args: unknown, callOptions: CallOptions) => {
+      const call = OnceCall.prepare(this.#core, definition, args, callOptions, snapshot);
+      return call[step]() as Promise<T>;
+    };
+    if (!snapshot) return prepareAndStart(given, options);
+
+    const argsCopy = { ...(given as object) };
+    const optionsCopy = { ...options };
+    const signals = [optionsCopy.signal, this.#closed.signal];
+    const waitMs = definition.chooseWaitMs(optionsCopy);
+    return admission.places
+      .take(signals, admission.rankAcquire(), waitMs)
+      .then((place) => place.leaveSoon(() => prepareAndStart(argsCopy, optionsCopy)));
   }
 
   #reconcile(functions: object, settings: Settings, signal?: AbortSignal, everyMs?: number) {
@@ -460,7 +459,7 @@ export class Client {
       if (!(cause instanceof UnknownOutcome || cause instanceof Unreachable)) throw cause;
       const reason = `no session could be opened: ${(cause.cause as Error | undefined)?.message ?? "no node responded in time"}`;
       // While the lease of a full session lasts, this may be only a stall, so a waiter tries again.
-      if (!this.#session?.remainingMs()) this.#transport.admission.failAll(reason);
+      if (!this.#session?.remainingMs()) this.#transport.admission.failQueued(reason);
       else if (now() < waitUntil) return this.#session;
       throw wasRequested
         ? new UnknownOutcome(

@@ -5,7 +5,8 @@
 // result or that there was no effect. So no failure here can cause a second run.
 
 import { inspect } from "node:util";
-import { untilAborted } from "./connection/gate.js";
+import type { AcquireCall } from "./connection/call.js";
+import { untilAborted } from "./connection/signals.js";
 import type { Hold } from "./connection/session.js";
 import type { Transport } from "./connection/transport.js";
 import { computeDigest } from "./digest.js";
@@ -122,16 +123,6 @@ export type Arguments = Record<string, unknown>;
 
 /** @internal The keys come from `snapshot`, like the digest. */
 export type PreparedOptions = CallOptions & { snapshot?: Arguments; hasDefaultWait?: boolean };
-
-/** @internal */
-export interface AcquireCall {
-  keys: readonly string[];
-  waitMs: number;
-  hasDefaultWait?: boolean;
-  signal?: AbortSignal;
-  rank?: number;
-  attempt?: OnceAttempt;
-}
 
 /** @internal What a call needs from its client. */
 export interface Core {

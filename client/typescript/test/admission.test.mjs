@@ -249,7 +249,7 @@ for (const seed of range(20, (index) => index + 1)) {
         assert.ok(++load[kind] <= capacity.places + (seatedUntil ? capacity.keptSeats : 0));
         await sleep(Math.max(draw(200), Math.min(seatedUntil, freeAt[key]) - performance.now()));
         load[kind]--;
-        admission.silentMs = 0;
+        admission.places.recordResponse();
         return performance.now() >= freeAt[key] ? { hold: true } : HELD;
       };
       const call = draw(2)

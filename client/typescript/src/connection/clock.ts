@@ -2,6 +2,8 @@
 
 import { uptime } from "node:os";
 
+/** The longest time that `setTimeout` accepts. */
+export const TIMER_MS_MAX = 2 ** 31 - 1;
 /** `uptime()` reads a file, so it is consulted at most this often. */
 const CHECK_INTERVAL_MS = 2;
 /** Above the 10 ms resolution of `uptime()`. */

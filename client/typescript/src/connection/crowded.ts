@@ -1,7 +1,8 @@
 // The retries of a request that is refused because its key is crowded: a node is still removing very many ended holds of it.
 //
 // The refusal has the code `overloaded`, but it comes from the lock table, so the node is alive and serves other keys. The
-// request therefore leaves its place while it backs off. The places then no longer bound the retries, and permits do that:
+// request therefore leaves its place while it backs off. The places then no longer bound the retries. So a retry also
+// needs a *permit*, from a small gate that all crowded keys share:
 //
 //     refused --> a pause --> a permit --> a place --> the retry --> answered: the next request gets the permit at once
 //                    ^                                     |
@@ -13,9 +14,10 @@
 
 import { Unreachable } from "../errors.js";
 import type { Problem } from "../wire.js";
-import { type Admission, type Place, RANK } from "./admission.js";
+import type { Admission } from "./admission.js";
 import { now } from "./clock.js";
-import { onAbort, type Signals } from "./gate.js";
+import { type Place, RANK } from "./places.js";
+import { onAbort, type Signals, throwIfAborted } from "./signals.js";
 
 /** Nothing but this text tells the lock table's refusal from the overload of a node. */
 const CROWDED_KEY_DETAIL = "very many ended holds of the key are still being removed";
@@ -40,12 +42,10 @@ export class CrowdedKeyBackoff {
   /** Wait until the request may be sent again. Return false if it must fail: no time is left, or the cluster is down. */
   async waitForRetry(refusal: Problem, timeoutFrom: number, deadline: number): Promise<boolean> {
     clearTimeout(this.#permitTimer);
-    this.admission.silentMs = 0;
+    this.admission.places.recordResponse();
     if (now() >= deadline) return false;
     this.place?.leave();
-    const ownPauseMs = this.#hasPermit ? PAUSE_MS_MIN * (1 + Math.random()) : 0;
-    const pauseMs = Math.max(refusal.retry_after_ms ?? 0, ownPauseMs);
-    await this.#pause(Math.min(pauseMs, deadline - now()));
+    await this.#pause(Math.min(this.#choosePauseMs(refusal), deadline - now()));
     this.leavePermit();
     try {
       const permits = this.admission.crowdedKeyPermits;
@@ -54,11 +54,12 @@ export class CrowdedKeyBackoff {
       const rank = this.#hasPermit ? RANK.continuing : RANK.new;
       await this.place?.retake(this.signals, rank, timeoutFrom);
     } catch (error) {
-      for (const signal of this.signals) signal?.throwIfAborted();
+      throwIfAborted(this.signals);
       if (error instanceof Unreachable) return false; // its "not sent" is untrue of a retry
       throw error;
     }
-    if (this.#hasPermit && !this.place)
+    const waitsAtCluster = this.place === undefined;
+    if (this.#hasPermit && waitsAtCluster)
       this.#permitTimer = setTimeout(() => this.leavePermit(), PAUSE_MS_MIN);
     return true;
   }
@@ -68,6 +69,12 @@ export class CrowdedKeyBackoff {
     if (!this.#hasPermit) return;
     this.#hasPermit = false;
     this.admission.crowdedKeyPermits.leave();
+  }
+
+  /** Return the pause that the node asks for. A request that has a permit pauses longer, which bounds the rate of retries. */
+  #choosePauseMs(refusal: Problem): number {
+    const ownPauseMs = this.#hasPermit ? PAUSE_MS_MIN * (1 + Math.random()) : 0;
+    return Math.max(refusal.retry_after_ms ?? 0, ownPauseMs);
   }
 
   /** Wait for `ms`, or until a signal aborts. */

@@ -1,117 +1,176 @@
-// A counter of places with a queue, and the cheap way to listen to a signal that many calls share.
+// A gate lets a limited number of callers in at a time, and queues the others. It is a semaphore with priorities.
+//
+// Each queued caller has a *rank*. When there is room, the lowest rank goes first, and equal ranks go in order of arrival.
+// That alone could starve the high ranks. So every eighth caller taken from the queue is the oldest, whatever its rank.
+//
+// Contract: a caller for which `tryEnter` or `enter` has given true is inside, and calls `leave` or `leaveSoon` exactly once.
+// Any other caller is not inside, and calls neither.
 
 import { Unreachable } from "../errors.js";
-import { now } from "./clock.js";
+import { now, TIMER_MS_MAX } from "./clock.js";
+import { onAbort, type Signals, throwIfAborted } from "./signals.js";
 
-export type Signals = readonly (AbortSignal | undefined)[];
-
-/** The longest time that `setTimeout` accepts. */
-export const TIMER_MS_MAX = 2 ** 31 - 1;
-/** One place in so many goes to the oldest caller. The others suffice to finish payments faster than new ones begin. */
+/** The other seven in eight suffice to finish payments faster than new ones begin. */
 const OLDEST_EVERY = 8;
 
-type Caller = { waitUntil: number; end(outcome: boolean | Promise<never>): void };
-/** Callers in order of arrival. `head` is kept, because a new iterator would pass all deleted entries again. */
-type Queue = Set<Caller> & { head?: Iterator<Caller> };
+export interface EnterOptions {
+  /** A small whole number. The default is 0, which goes first. */
+  rank?: number;
+  /** Returns the time at which the caller gives up. It is asked again at that time, and may then name a later one. */
+  findEnd?: () => number;
+  /** The end of the caller's wait for its lock. Only `failQueued` reads it. */
+  waitUntil?: number;
+}
 
-/** A limited number of places. A freed one goes to the first caller of the lowest rank, or to the oldest, in O(1). */
+interface QueuedCaller {
+  waitUntil: number;
+  /** Remove the caller from the queue, and give its `enter` this result. */
+  finish(result: boolean | Promise<never>): void;
+}
+
 export class Gate {
-  taken = 0;
-  readonly #all: Queue = new Set();
+  #taken = 0;
+  /** Each queued caller is both in `#byArrival` and in the queue of its rank. */
+  readonly #byArrival = new Queue();
   readonly #byRank: (Queue | undefined)[] = [];
-  #admitted = 0;
+  #admittedFromQueue = 0;
 
-  constructor(private readonly countPlaces: () => number) {}
+  /** `findLimit` returns how many callers may be inside now. If the limit shrinks, those inside stay. */
+  constructor(private readonly findLimit: () => number) {}
 
-  get free(): number {
-    return this.countPlaces() - this.taken;
+  /** The number of callers inside. */
+  get taken(): number {
+    return this.#taken;
   }
 
-  /** Take a place if that overtakes nobody. */
+  hasRoom(): boolean {
+    return this.#taken < this.findLimit();
+  }
+
+  /** Enter if that needs no wait and overtakes nobody. Return whether the caller is inside. */
   tryEnter(): boolean {
-    this.leave(0); // the number of places may have grown
-    return this.free > 0 && ++this.taken > 0;
+    this.#admitQueued(); // the limit may have grown
+    if (!this.hasRoom()) return false;
+    this.#taken++;
+    return true;
   }
 
-  /** Take a place and return true, or return false at the time `findEnd`, which may move. An abort rejects with its reason. */
-  enter(signals: Signals, { rank = 0, waitUntil = 0, findEnd = (): number => Infinity } = {}) {
-    return new Promise<boolean>((resolve) => {
-      for (const signal of signals) signal?.throwIfAborted();
-      if (this.free > 0) return resolve(++this.taken > 0);
-      const queues: Queue[] = [this.#all, (this.#byRank[rank] ??= new Set())];
-      let timer: NodeJS.Timeout | undefined;
-      const end: Caller["end"] = (outcome) => {
-        clearTimeout(timer);
-        stopListening();
-        for (const each of queues) if (each.delete(caller) && !each.size) each.head = undefined;
-        resolve(outcome);
-      };
-      const endIfDue = () => {
-        const waitMs = findEnd() - now();
-        if (waitMs <= 0) end(false);
-        else if (waitMs < TIMER_MS_MAX) timer = setTimeout(endIfDue, Math.ceil(waitMs));
-      };
-      const caller = { waitUntil, end };
-      const stopListening = onAbort(signals, (reason) => end(Promise.reject(reason)));
-      for (const each of queues) each.add(caller);
-      endIfDue();
+  /**
+   * Enter at once if there is room, and queue otherwise. Return true once inside, or false at the time `findEnd`.
+   *
+   * Rejects with the reason of a signal that aborts before that, or with `Unreachable` through `failQueued`.
+   */
+  enter(signals: Signals, options: EnterOptions = {}): Promise<boolean> {
+    return new Promise((resolve) => {
+      throwIfAborted(signals);
+      if (this.hasRoom()) {
+        this.#taken++;
+        resolve(true);
+      } else {
+        this.#enqueue(signals, options, resolve);
+      }
     });
   }
 
-  /** Free `places`, and hand all free ones to queued callers. */
-  leave(places = 1): void {
-    for (this.taken -= places; this.free > 0 && this.#all.size > 0; this.taken++) {
-      const isByRank = ++this.#admitted % OLDEST_EVERY > 0;
-      const queue = (isByRank && this.#byRank.find((each) => each?.size)) || this.#all;
-      (queue.head ??= queue.values()).next().value.end(true);
+  /** Leave, and let queued callers in while there is room. */
+  leave(): void {
+    this.#taken--;
+    this.#admitQueued();
+  }
+
+  /** Leave, but run the synchronous `step` before any queued caller is let in. An `enter` within `step` thus finds room. */
+  leaveSoon<T>(step: () => T): T {
+    this.#taken--;
+    try {
+      return step();
+    } finally {
+      this.#admitQueued();
     }
   }
 
-  /** Throw `Unreachable` in each queued caller whose `waitUntil` is not after `endedBy`. */
-  fail(reason: string, endedBy = Infinity): void {
+  /** Throw `Unreachable` in each queued caller whose `waitUntil` is not after `waitEndedBy`. Those inside are not affected. */
+  failQueued(reason: string, waitEndedBy = Infinity): void {
     const message = `the request was not sent, because ${reason}; check the endpoints and the cluster`;
-    for (const { waitUntil, end } of this.#all)
-      if (waitUntil <= endedBy) end(Promise.reject(new Unreachable(message)));
-  }
-}
-
-type Listener = (reason: unknown) => void;
-const listenersOfSignal = new WeakMap<AbortSignal, Set<Listener>>();
-
-function notifyListeners(this: AbortSignal): void {
-  for (const listener of listenersOfSignal.get(this) ?? []) listener(this.reason);
-}
-
-/** Listen to signals until the returned function is called. `addEventListener` alone takes linear time, and warns from 11 listeners. */
-export function onAbort(signals: Signals, listener: Listener): () => void {
-  for (const signal of signals) {
-    if (!signal) continue;
-    const listeners = listenersOfSignal.get(signal) ?? new Set();
-    if (listeners.size === 0) signal.addEventListener("abort", notifyListeners);
-    listenersOfSignal.set(signal, listeners.add(listener));
-  }
-  return () => {
-    for (const signal of signals) {
-      const listeners = signal && listenersOfSignal.get(signal);
-      if (listeners?.delete(listener) && listeners.size === 0)
-        signal?.removeEventListener("abort", notifyListeners);
+    for (const caller of this.#byArrival) {
+      if (caller.waitUntil <= waitEndedBy) caller.finish(Promise.reject(new Unreachable(message)));
     }
-  };
+  }
+
+  #enqueue(signals: Signals, options: EnterOptions, resolve: QueuedCaller["finish"]): void {
+    const { rank = 0, waitUntil = 0, findEnd = () => Infinity } = options;
+    this.#byRank[rank] ??= new Queue();
+    const sameRank = this.#byRank[rank];
+    let timer: NodeJS.Timeout | undefined;
+
+    const caller: QueuedCaller = {
+      waitUntil,
+      finish: (result) => {
+        clearTimeout(timer);
+        stopListening();
+        this.#byArrival.delete(caller);
+        sameRank.delete(caller);
+        resolve(result);
+      },
+    };
+    const giveUpWhenDue = () => {
+      const remainingMs = findEnd() - now();
+      if (remainingMs <= 0) caller.finish(false);
+      else if (remainingMs < TIMER_MS_MAX)
+        timer = setTimeout(giveUpWhenDue, Math.ceil(remainingMs));
+    };
+
+    const stopListening = onAbort(signals, (reason) => caller.finish(Promise.reject(reason)));
+    this.#byArrival.add(caller);
+    sameRank.add(caller);
+    giveUpWhenDue();
+  }
+
+  #admitQueued(): void {
+    while (this.hasRoom() && !this.#byArrival.isEmpty()) {
+      this.#taken++;
+      this.#admittedFromQueue++;
+      const caller = this.#chooseQueue().takeFirst();
+      caller.finish(true);
+    }
+  }
+
+  /** Return the queue whose first caller is next. At least one caller must be queued. */
+  #chooseQueue(): Queue {
+    const isOldestDue = this.#admittedFromQueue % OLDEST_EVERY === 0;
+    if (isOldestDue) return this.#byArrival;
+    return this.#byRank.find((queue) => queue && !queue.isEmpty()) as Queue;
+  }
 }
 
-/** Stop waiting for work that goes on. */
-export function untilAborted<T>(work: T | Promise<T>, signal: AbortSignal | undefined): Promise<T> {
-  return new Promise((resolve, reject) => {
-    if (signal?.aborted) reject(signal.reason);
-    Promise.resolve(work)
-      .then(resolve, reject)
-      .finally(onAbort([signal], reject));
-  });
-}
+/** Callers in order of arrival. Adding or removing any of them takes constant time. */
+class Queue {
+  readonly #callers = new Set<QueuedCaller>();
+  /** Stands before the first caller. It is kept, because a new iterator would pass all deleted entries again. */
+  #head: Iterator<QueuedCaller> | undefined;
 
-/** Return a controller whose signal is cheap to listen to for each request, because its one event listener stays. */
-export function createLastingController(): AbortController {
-  const controller = new AbortController();
-  onAbort([controller.signal], () => {});
-  return controller;
+  isEmpty(): boolean {
+    return this.#callers.size === 0;
+  }
+
+  add(caller: QueuedCaller): void {
+    this.#callers.add(caller);
+  }
+
+  /** Remove `caller` if it is queued. */
+  delete(caller: QueuedCaller): void {
+    this.#callers.delete(caller);
+    if (this.isEmpty()) this.#head = undefined;
+  }
+
+  /** Remove and return the first caller. The queue must not be empty. */
+  takeFirst(): QueuedCaller {
+    this.#head ??= this.#callers.values();
+    const first: QueuedCaller = this.#head.next().value;
+    this.delete(first);
+    return first;
+  }
+
+  [Symbol.iterator](): Iterator<QueuedCaller> {
+    return this.#callers.values();
+  }
 }

@@ -6,12 +6,13 @@
 import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 import { errorFromProblem, HoldfastError, LockLost, UnknownOutcome, warn } from "../errors.js";
-import type { AcquireCall } from "../once.js";
 import * as wire from "../wire.js";
-import { type AskTerms, RANK } from "./admission.js";
+import type { AskTerms } from "./ask.js";
+import { RANK } from "./places.js";
+import type { AcquireCall } from "./call.js";
 import { now } from "./clock.js";
 import { runDetached } from "./context.js";
-import { createLastingController, type Signals } from "./gate.js";
+import { createLastingController, type Signals } from "./signals.js";
 import type { KnownCluster } from "./known.js";
 import { armStandby, collectStandbyRenewals, disarmStandby } from "./standby.js";
 import {

@@ -9,11 +9,12 @@ import { createSecureContext, type SecureContextOptions } from "node:tls";
 import { isDeepStrictEqual } from "node:util";
 import { UnknownOutcome, Unreachable } from "../errors.js";
 import type { Problem } from "../wire.js";
-import { Admission, Place, RANK } from "./admission.js";
+import { Admission } from "./admission.js";
 import { now } from "./clock.js";
 import { keepLastValue, type TlsOptions } from "./credentials.js";
 import { CrowdedKeyBackoff, isKeyCrowded } from "./crowded.js";
-import { onAbort, type Signals } from "./gate.js";
+import { type Place, RANK } from "./places.js";
+import { onAbort, type Signals } from "./signals.js";
 import type { Target } from "./standby.js";
 
 /** The time after which a silent node's request also goes to the next node. It doubles each time. */
@@ -117,10 +118,12 @@ export class Transport {
     if (options.place?.isTaken === false)
       await options.place.retake(signals, RANK.new, timeoutFrom);
     if (options.isAdmitted) return this.#tryNodes(path, body, timeoutFrom, options);
-    const gate = options.isBackground ? this.admission.backgroundPlaces : this.admission.places;
-    const start = await this.admission.enter(signals, rank, 0, gate);
-    const place = new Place(this.admission, gate);
-    return this.#tryNodes<T>(path, body, start, { ...options, place }).finally(() => place.leave());
+    const { places } = this.admission;
+    const place = options.isBackground
+      ? await places.takeInBackground(signals, rank)
+      : await places.take(signals, rank);
+    const responding = this.#tryNodes<T>(path, body, place.timeoutFrom, { ...options, place });
+    return responding.finally(() => place.leave());
   }
 
   /** Try one node after another until a response is definite. Silent tries stay open meanwhile. */
@@ -162,7 +165,7 @@ export class Transport {
           if (!open.delete(exchange)) continue;
           if (!error && (!problem || isDefinite(problem, isUncertain()))) {
             [this.#preferred, this.#hasResponded] = [exchange.node, true];
-            if (timeoutMs !== Infinity) this.admission.silentMs = 0;
+            if (timeoutMs !== Infinity) this.admission.places.recordResponse();
             const { sentAt } = exchange;
             if (now() < sentAt + SILENCE_MS)
               this.#promptTrySentAt = Math.max(this.#promptTrySentAt, sentAt);

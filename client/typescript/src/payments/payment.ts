@@ -9,7 +9,7 @@
 
 import { inspect, isDeepStrictEqual } from "node:util";
 import { now } from "../connection/clock.js";
-import { untilAborted } from "../connection/gate.js";
+import { untilAborted } from "../connection/signals.js";
 import {
   HoldfastError,
   InDoubt,

@@ -7,9 +7,9 @@
 //   time 5    the lookup no longer holds up other handlers
 //   time 10   it hangs: that counts as a failure, and A goes on with its next key
 
-import { RANK } from "../connection/admission.js";
 import { now } from "../connection/clock.js";
-import { onAbort, type Signals } from "../connection/gate.js";
+import { RANK } from "../connection/places.js";
+import { onAbort, type Signals } from "../connection/signals.js";
 import { ClientClosed, HoldfastError, warn } from "../errors.js";
 import type { Core, Definition } from "../once.js";
 import type { ClosedKey } from "../wire.js";

@@ -1,0 +1,118 @@
+// A *place* is the right to have one request in flight that the cluster answers promptly: a release, a read, or an acquire
+// that does not wait for its keys. The request keeps its place through its retries.
+
+import { now } from "./clock.js";
+import { Gate } from "./gate.js";
+import { OutageWatch } from "./outage.js";
+import type { Signals } from "./signals.js";
+
+/** The order in which queued requests get a place, lowest first. Work that has begun goes before new work. */
+export const RANK = {
+  /** A release, a cancel, or a record of the work under a lock. */
+  finishing: 0,
+  /** A read, a reconciler's acquire, or a further try of an acquire. */
+  continuing: 4,
+  /** An acquire under no lock. Each enclosing lock lowers the rank by one, down to 1: see `Admission.runAsHolder`. */
+  new: 5,
+};
+
+/** The places of one client. */
+export class Places {
+  /** Without this gate, a `Promise.all` of 10,000 locks would flood the nodes, and starve its own releases and renewals. */
+  readonly #gate: Gate;
+  /**
+   * Background retries of releases and cancels have their own places, because they do not keep the process alive. Without
+   * this gate, a script whose next call queued behind them would starve, and exit with that call unfinished.
+   */
+  readonly #backgroundGate: Gate;
+  readonly #outage: OutageWatch;
+
+  constructor(
+    readonly count: number,
+    timeoutMs: number,
+  ) {
+    this.#gate = new Gate(() => count);
+    this.#backgroundGate = new Gate(() => count / 4);
+    this.#outage = new OutageWatch(this.#gate, timeoutMs);
+  }
+
+  get taken(): number {
+    return this.#gate.taken;
+  }
+
+  hasRoom(): boolean {
+    return this.#gate.hasRoom();
+  }
+
+  /**
+   * Queue for a place, however long that takes. Only an abort or an outage (outage.ts) ends the queuing, with an error.
+   *
+   * @param waitMs How long the call may wait for its lock. It bears an outage for that much longer.
+   */
+  take(signals: Signals, rank: number, waitMs = 0): Promise<Place> {
+    return new Place(this.#gate, this.#outage).take(signals, rank, waitMs);
+  }
+
+  /** Queue for a place for a background retry. No outage fails it. */
+  takeInBackground(signals: Signals, rank: number): Promise<Place> {
+    return new Place(this.#backgroundGate, this.#outage).take(signals, rank, 0);
+  }
+
+  /** Note that a node has responded, so there is no outage. */
+  recordResponse(): void {
+    this.#outage.recordResponse();
+  }
+
+  failQueued(reason: string): void {
+    this.#gate.failQueued(reason);
+  }
+}
+
+/** The place of one request. The request leaves and retakes it if its key is crowded (crowded.ts). */
+export class Place {
+  #isTaken = false;
+  #timeoutFrom = 0;
+
+  constructor(
+    private readonly gate: Gate,
+    private readonly outage: OutageWatch,
+  ) {}
+
+  get isTaken(): boolean {
+    return this.#isTaken;
+  }
+
+  /** The time from which the request's timeout counts. Time in the queue is not charged, unless no node was responding. */
+  get timeoutFrom(): number {
+    return this.#timeoutFrom;
+  }
+
+  /** Queue as `Places.take` describes. The place must not be taken. */
+  take(signals: Signals, rank: number, waitMs: number): Promise<Place> {
+    const waitUntil = now() + waitMs;
+    if (!this.gate.hasRoom()) this.outage.start();
+    return this.gate.enter(signals, { rank, waitUntil }).then(() => {
+      this.#isTaken = true;
+      this.#timeoutFrom = Math.max(waitUntil, this.outage.findSilenceStart());
+      return this;
+    });
+  }
+
+  /** Queue again after `leave`, for a request whose timeout counts from `timeoutFrom`. */
+  async retake(signals: Signals, rank: number, timeoutFrom: number): Promise<void> {
+    await this.take(signals, rank, timeoutFrom - now());
+  }
+
+  /** Free the place, unless it is free already. */
+  leave(): void {
+    if (!this.#isTaken) return;
+    this.#isTaken = false;
+    this.gate.leave();
+  }
+
+  /** Free this taken place for an acquire that `step` starts synchronously. If it starts none, the next queued call gets it. */
+  leaveSoon<T>(step: () => T): T {
+    this.#isTaken = false;
+    return this.gate.leaveSoon(step);
+  }
+}

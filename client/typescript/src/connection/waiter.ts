@@ -1,0 +1,258 @@
+// A *waiter* is an acquire with `waitMs` above 0. This file leads it from its first place to its answer. Places, lines, seats
+// and turns are introduced in admission.ts.
+//
+// Keys are *busy* if waiting may get them: they are held, or closed for a delay. Any other answer, whether a grant or a final
+// refusal such as "already done", ends the waiter at once. So does an error, such as an abort.
+//
+// The usual way
+// -------------
+// A waiter begins with a place. In two cases it uses that to ask without waiting (`#shouldAskFirst`), but mostly it frees the
+// place unused. It joins the line of its keys, reaches the front, takes a seat, and waits at the cluster for the rest of its
+// wait. On an idle client, none of these steps queues:
+//
+//     ASKING -> IN_LINE -> AWAITING_TURN -> SEATED -> ENDED
+//
+// Turns
+// -----
+// If the waiter may not keep its seat, it waits at the cluster only for a turn. It then asks without waiting, to learn who
+// holds the keys, which decides the length of its next turn. Then it queues for a seat again. It stays at the front throughout:
+//
+//     AWAITING_TURN -> ON_TURN -> AWAITING_PLACE -> ASKING -> AWAITING_TURN -> ...
+//
+// The end of the wait
+// -------------------
+// If the wait ends in a seat, the cluster's answer stands. If it ends in the client, the keys may well be free. So the waiter
+// leaves its line and makes a *last try*, without waiting. Either way, busy keys are reported as `wait_timeout`:
+//
+//     IN_LINE or AWAITING_TURN -> AWAITING_PLACE -> ASKING -> ENDED
+//
+// A wait counts from the moment at which the waiter has its first place. One that the caller has chosen is never extended.
+// The *default wait* of `once` and `payment` is extended in two ways, so that a large batch for one customer does not time
+// out behind itself. Until the first seat, it counts from the line's last move (lines.ts). At the first seat, it begins again.
+
+import { isKeyBusy } from "../wire.js";
+import { type Answer, type Ask, askWithoutWaiting } from "./ask.js";
+import type { AcquireCall } from "./call.js";
+import { now } from "./clock.js";
+import { type Line, type Lines, nameLine } from "./lines.js";
+import { type Place, type Places, RANK } from "./places.js";
+import { SEAT_RANK, type Seats } from "./seats.js";
+import type { Signals } from "./signals.js";
+import { Turns } from "./turns.js";
+
+type State =
+  | "ASKING" // has a place, for a try that does not wait
+  | "IN_LINE" // queues for the front of its line
+  | "AWAITING_TURN" // is at the front, and queues for a seat, which may turn out to be a kept one
+  | "SEATED" // waits at the cluster, in a kept seat
+  | "ON_TURN" // waits at the cluster, in a seat that it must pass on
+  | "AWAITING_PLACE" // queues for a place
+  | "ENDED"; // has an answer or an error, and has left every gate
+
+type Event =
+  | "joinLine"
+  | "reachFront"
+  | "keepSeat"
+  | "beginTurn"
+  | "endTurn"
+  | "getPlace"
+  | "queueAgain"
+  | "runOutOfTime"
+  | "end";
+
+/** For each state, the events that can happen in it, and the state to which each leads. `Waiter.#advance` allows no others. */
+const TRANSITIONS: Record<State, Partial<Record<Event, State>>> = {
+  ASKING: { joinLine: "IN_LINE", queueAgain: "AWAITING_TURN", end: "ENDED" },
+  IN_LINE: { reachFront: "AWAITING_TURN", runOutOfTime: "AWAITING_PLACE", end: "ENDED" },
+  AWAITING_TURN: {
+    keepSeat: "SEATED",
+    beginTurn: "ON_TURN",
+    runOutOfTime: "AWAITING_PLACE",
+    end: "ENDED",
+  },
+  SEATED: { end: "ENDED" },
+  ON_TURN: { endTurn: "AWAITING_PLACE", end: "ENDED" },
+  AWAITING_PLACE: { getPlace: "ASKING", end: "ENDED" },
+  ENDED: {},
+};
+
+/** What the waiters of one client share. */
+interface Gates {
+  readonly places: Places;
+  readonly lines: Lines;
+  readonly seats: Seats;
+}
+
+/**
+ * One acquire that may wait. Create it when the call has its first place, and call `run` once.
+ *
+ * A waiter awaits a gate only if `tryEnter` fails. It thus gets from its place into a free seat in one synchronous step, and
+ * the next waiter of a batch decides on counts that include this one.
+ */
+export class Waiter<T> {
+  #state: State = "ASKING";
+  #waitUntil: number;
+  #wasBusyAtFirstAsk = false;
+  readonly #lineName: string;
+  readonly #turns: Turns;
+
+  constructor(
+    private readonly gates: Gates,
+    private readonly call: AcquireCall,
+    private readonly signals: Signals,
+    private readonly ask: Ask<T>,
+  ) {
+    this.#waitUntil = now() + call.waitMs;
+    this.#lineName = nameLine(call);
+    this.#turns = new Turns(gates.seats.longTurns);
+  }
+
+  /** Ask until the call is granted, is refused for good, or has used up its wait. This frees `place`. */
+  async run(place: Place): Promise<Answer<T>> {
+    try {
+      if (this.#shouldAskFirst()) {
+        const answer = await askWithoutWaiting(this.ask, place, this.#waitUntil);
+        if (!isKeyBusy(answer.problem)) return answer;
+        this.#wasBusyAtFirstAsk = true;
+      } else {
+        place.leave();
+      }
+
+      this.#advance("joinLine");
+      const line = this.gates.lines.findOrCreate(this.#lineName);
+      const isAtFront = line.tryEnter() || (await this.#queueForFront(line));
+      if (isAtFront) {
+        const answer = await this.#waitAtFront(line);
+        if (answer) return reportBusyAsTimeout(answer);
+      }
+      return reportBusyAsTimeout(await this.#makeLastTry());
+    } finally {
+      this.#advance("end");
+    }
+  }
+
+  /** Wait in one seat after another, and then leave the line. Return undefined if the wait ends in the queue for a seat. */
+  async #waitAtFront(line: Line): Promise<Answer<T> | undefined> {
+    this.#advance("reachFront");
+    try {
+      if (!this.gates.seats.tryEnter()) {
+        const hasSeat = await this.#queueForFirstSeat(line);
+        if (!hasSeat) return undefined;
+        line.recordMove();
+      }
+      if (this.call.hasDefaultWait) this.#waitUntil = now() + this.call.waitMs;
+
+      for (;;) {
+        const seatedUntil = this.#keepSeatOrBeginTurn();
+        let answer = await this.#askInSeat(seatedUntil);
+        if (this.#shouldTryAgain(answer, seatedUntil)) answer = await this.#askAfterTurn();
+        if (answer.hold) line.recordMove();
+        if (!this.#shouldTryAgain(answer, seatedUntil)) return answer;
+
+        this.#turns.end(answer.problem);
+        const hasSeat = await this.#queueForLaterSeat();
+        if (!hasSeat) return undefined;
+      }
+    } finally {
+      this.#turns.giveUpLongTurn();
+      this.gates.lines.leaveFront(this.#lineName);
+    }
+  }
+
+  #advance(event: Event): void {
+    const next = TRANSITIONS[this.#state][event];
+    if (!next)
+      throw new Error(
+        `a waiter cannot ${event} in the state ${this.#state}; report this as a bug in Holdfast`,
+      );
+    this.#state = next;
+  }
+
+  // Decisions
+
+  /** Return whether to ask without waiting before joining the line. */
+  #shouldAskFirst(): boolean {
+    const { places, lines, seats } = this.gates;
+    if (lines.isFrontFull(this.#lineName)) {
+      // One of several keys may decide at once: the duplicate of a finished payment need not queue for its customer's lock.
+      // With a single key, asking could only overtake the line.
+      return this.call.keys.length > 1;
+    }
+    // A batch for free keys must not bypass the places by taking seats. So only a few sit down without knowing that they must.
+    return seats.keptCount >= places.count / 2;
+  }
+
+  /** Return whether the keys are still busy after a turn that did not cover the rest of the wait. */
+  #shouldTryAgain(answer: Answer<T>, seatedUntil: number): boolean {
+    return isKeyBusy(answer.problem) && seatedUntil < this.#waitUntil;
+  }
+
+  /** Return the end of the wait, for a waiter that has had no seat yet. */
+  #findEndBeforeFirstSeat(line: Line): number {
+    if (!this.call.hasDefaultWait) return this.#waitUntil;
+    return Math.max(this.#waitUntil, line.findLastMove() + this.call.waitMs);
+  }
+
+  // Admission. Each `queueFor` method gives false if the wait ends first.
+
+  #queueForFront(line: Line): Promise<boolean> {
+    return line.enter(this.signals, { findEnd: () => this.#findEndBeforeFirstSeat(line) });
+  }
+
+  /** The line counts as moving meanwhile, so a default wait never ends here. */
+  #queueForFirstSeat(line: Line): Promise<boolean> {
+    const findEnd = () => this.#findEndBeforeFirstSeat(line);
+    return line.moveDuring(() => this.gates.seats.enter(this.signals, SEAT_RANK.first, findEnd));
+  }
+
+  #queueForLaterSeat(): Promise<boolean> {
+    this.#advance("queueAgain");
+    return this.gates.seats.enter(this.signals, SEAT_RANK.later, () => this.#waitUntil);
+  }
+
+  /** Return the time until which the waiter may stay in the seat that it has just got. */
+  #keepSeatOrBeginTurn(): number {
+    if (this.gates.seats.tryKeep()) {
+      this.#advance("keepSeat");
+      this.#turns.giveUpLongTurn();
+      return this.#waitUntil;
+    }
+    this.#advance("beginTurn");
+    const turnMs = this.#turns.begin();
+    return Math.min(this.#waitUntil, now() + turnMs);
+  }
+
+  #leaveSeat(): void {
+    if (this.#state === "SEATED") this.gates.seats.leaveKept();
+    else this.gates.seats.leave();
+  }
+
+  // Tries. Each frees its seat or its place, however it ends.
+
+  #askInSeat(seatedUntil: number): Promise<Answer<T>> {
+    const terms = { seatedUntil, timeoutFrom: this.#waitUntil, isBusy: this.#wasBusyAtFirstAsk };
+    return this.ask(terms).finally(() => this.#leaveSeat());
+  }
+
+  #askAfterTurn(): Promise<Answer<T>> {
+    this.#advance("endTurn");
+    return this.#takePlaceAndAsk(this.#waitUntil - now());
+  }
+
+  #makeLastTry(): Promise<Answer<T>> {
+    this.#advance("runOutOfTime");
+    return this.#takePlaceAndAsk(0);
+  }
+
+  async #takePlaceAndAsk(remainingWaitMs: number): Promise<Answer<T>> {
+    const place = await this.gates.places.take(this.signals, RANK.continuing, remainingWaitMs);
+    this.#advance("getPlace");
+    return askWithoutWaiting(this.ask, place);
+  }
+}
+
+/** The cluster refuses a try without a wait as `held`, but the caller of a waiter has waited. */
+function reportBusyAsTimeout<T>(answer: Answer<T>): Answer<T> {
+  if (!isKeyBusy(answer.problem)) return answer;
+  return { problem: { ...answer.problem, code: "wait_timeout" } };
+}
