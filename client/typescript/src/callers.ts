@@ -1,11 +1,15 @@
-// The locks of `acquireLock`, and which caller may release one by its key.
+// Tells which calls of `acquireLock` the running code has made. ownership.ts decides what follows from that.
 //
-// JavaScript has no identity for a task. A caller is therefore the code that continues from the promise of its
-// `acquireLock`, through any later `await` or `then`. `AsyncLocalStorage` cannot express that: a value that the acquire
-// enters also reaches the code that has started the caller, and from there the next request.
+// JavaScript has no identity for a task. The *caller* of an `acquireLock` is therefore the code that continues from the very
+// promise that it has returned, through any later `await` or `then`:
 //
-// Invariant: a caller that is known to be refused, or to have released, gets nobody else's lock. An unknown caller, as
-// behind a wrapper or in a timer, gets the key's lock. If that was another's, the holder's own release warns.
+//     await hf.acquireLock("k");             what follows in this function is the caller, as is any function that it calls
+//     hf.acquireLock("k").then(f).then(g);   `f` and `g` are the caller, and so is code that awaits this chain
+//     await asyncHelperThatAcquires("k");    what follows is not, because it continues from the helper's own promise
+//     setTimeout(f);                         `f` is nobody's caller, because it continues from no promise
+//
+// `AsyncLocalStorage` cannot express that: a value that the acquire enters also reaches the code that has started the
+// caller, and from there the next request.
 
 import { promiseHooks } from "node:v8";
 import { warn } from "./errors.js";
@@ -16,37 +20,47 @@ const CALLS_MAX = 64;
 const NO_CALLS: readonly Call[] = [];
 
 /** One call of `acquireLock`. */
-interface Call {
-  owner: KeyedLocks;
-  key: string;
-  /** Its lock, until that is released. */
-  lock?: Lock;
-  /** Whether its caller has asked for the key again, perhaps in a helper whose result cannot be followed. */
+export interface Call {
+  /** Identifies the client. */
+  readonly owner: object;
+  readonly key: string;
+  /** Its lock, from the grant until the release, even if it is lost meanwhile. */
+  lock: Lock | undefined;
+  /** Whether its caller has called `acquireLock` for the key again. */
   isRepeated: boolean;
 }
 
-const isOver = (call: Call) => !call.lock;
+/** For the promise of an `acquireLock`, and each promise that is chained to it: that call. */
 const callOfPromise = new WeakMap<Promise<unknown>, Call>();
+/** For the promise that an `await` or a `then` creates: the calls of the code that it will run. */
 const callsOfContinuation = new WeakMap<Promise<unknown>, readonly Call[]>();
 /** The calls from which the running code continues, oldest first. */
 let currentCalls = NO_CALLS;
 let isFollowing = false;
 
+/** Return the calls of which the running code is the caller, oldest first. */
+export function listCurrentCalls(): readonly Call[] {
+  return currentCalls;
+}
+
+/** Make the code that continues from `promise` the caller of `call`. */
+export function attachCall(promise: Promise<unknown>, call: Call): void {
+  callOfPromise.set(promise, call);
+}
+
 /** Begin to follow promises. That slows each promise of the process a little, so it waits for the first `acquireLock`. */
-function followPromises(): void {
+export function followPromises(): void {
+  if (isFollowing) return;
   isFollowing = true;
   try {
     promiseHooks.createHook({
-      init(promise, parent) {
-        const call = parent && callOfPromise.get(parent);
-        if (call) callOfPromise.set(promise, call);
-        let calls = call ? [...currentCalls, call] : currentCalls;
-        if (calls.length > CALLS_MAX)
-          calls = calls.toSpliced(Math.max(0, currentCalls.findIndex(isOver)), 1);
-        if (calls !== NO_CALLS) callsOfContinuation.set(promise, calls);
+      init: passCallsOn,
+      before(promise) {
+        currentCalls = callsOfContinuation.get(promise) ?? NO_CALLS;
       },
-      before: (promise) => void (currentCalls = callsOfContinuation.get(promise) ?? NO_CALLS),
-      after: () => void (currentCalls = NO_CALLS),
+      after() {
+        currentCalls = NO_CALLS;
+      },
     });
   } catch (error) {
     warn(
@@ -55,63 +69,21 @@ function followPromises(): void {
   }
 }
 
-/** The locks of one client's `acquireLock`. */
-export class KeyedLocks {
-  /** The locks by key, oldest first. A lost one stays until its caller releases it. */
-  readonly #locks = new Map<string, Lock[]>();
-
-  /** Run `take`, and return whether it has got a lock. `take` must call `onRelease` when that lock is released. */
-  acquire(key: string, take: (onRelease: () => void) => Promise<Lock | null>): Promise<boolean> {
-    if (!isFollowing) followPromises();
-    for (const each of this.#listOwnCalls(key)) each.isRepeated = true;
-    const call: Call = { owner: this, key, isRepeated: false };
-    const acquired = this.#take(call, take);
-    callOfPromise.set(acquired, call);
-    return acquired;
+/** Give a new promise the calls of the code that creates it, and the call of the `parent` to which it is chained. */
+function passCallsOn(promise: Promise<unknown>, parent: Promise<unknown> | undefined): void {
+  const awaitedCall = parent && callOfPromise.get(parent);
+  if (awaitedCall) {
+    callOfPromise.set(promise, awaitedCall);
+    callsOfContinuation.set(promise, [...makeRoom(currentCalls), awaitedCall]);
+  } else if (currentCalls !== NO_CALLS) {
+    callsOfContinuation.set(promise, currentCalls);
   }
+}
 
-  /** Return the caller's lock of `key`. If one was lost and another granted, an unknown caller gets neither. */
-  findGrant(key: string): Lock | undefined {
-    const candidates = this.#listCandidates(key);
-    return candidates.length === 1 ? candidates[0] : undefined;
-  }
-
-  /** Return the lock that the caller releases by `key`, or warn that there is none. */
-  findToRelease(key: string): Lock | undefined {
-    const [oldest] = this.#listCandidates(key);
-    if (!oldest) {
-      warn(
-        `releaseLock('${key}') has released nothing, because its caller does not hold that lock; await acquireLock, and release once, on the same client, if it returns true. If this caller did so, a refused caller has freed its lock early; tryLock and withLock prevent that. Release a lock of tryLock with lock.release()`,
-        "not held",
-      );
-    }
-    return oldest;
-  }
-
-  async #take(call: Call, take: (onRelease: () => void) => Promise<Lock | null>): Promise<boolean> {
-    const { key } = call;
-    const forget = () => {
-      const others = this.#locks.get(key)?.filter((each) => each !== call.lock) ?? [];
-      if (others.length > 0) this.#locks.set(key, others);
-      else this.#locks.delete(key);
-      call.lock = undefined;
-    };
-    call.lock = (await take(forget)) ?? undefined;
-    if (call.lock) this.#locks.set(key, [...(this.#locks.get(key) ?? []), call.lock]);
-    return call.lock !== undefined;
-  }
-
-  #listOwnCalls(key: string): Call[] {
-    return currentCalls.filter((each) => each.owner === this && each.key === key);
-  }
-
-  /** Return the locks of `key` that may be the caller's. */
-  #listCandidates(key: string): Lock[] {
-    const calls = this.#listOwnCalls(key);
-    const latest = calls.at(-1);
-    const own = calls.findLast((each) => each.lock)?.lock;
-    if (own) return [own];
-    // The caller was refused or has released, and no helper has asked again for it.
-    return latest && !latest.isRepeated ? [] : (this.#locks.get(key) ?? []);
-  }
+/** Return `calls` with room for one more. A full list loses its oldest call without a lock, or else its oldest. */
+function makeRoom(calls: readonly Call[]): readonly Call[] {
+  if (calls.length < CALLS_MAX) return calls;
+  const oldestWithoutLock = calls.findIndex((each) => !each.lock);
+  if (oldestWithoutLock === -1) return calls.slice(1);
+  return calls.toSpliced(oldestWithoutLock, 1);
 }

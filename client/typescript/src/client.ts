@@ -1,29 +1,19 @@
-// The client: its options, the choice of a session, and the public calls.
+// The client: its options and its public calls. The path of an acquire continues in connection/acquirer.ts.
 
 import { hostname } from "node:os";
 import { inspect } from "node:util";
-import { KeyedLocks } from "./callers.js";
-import type { Ask, AskTerms } from "./connection/ask.js";
-import type { AcquireCall } from "./connection/call.js";
-import { now, TIMER_MS_MAX } from "./connection/clock.js";
-import { runDetached } from "./connection/context.js";
+import { Acquirer } from "./connection/acquirer.js";
+import { TIMER_MS_MAX } from "./connection/clock.js";
 import {
   followEnvironmentTls,
   followEnvironmentToken,
   keepLastValue,
   type TlsOptions,
 } from "./connection/credentials.js";
-import { createLastingController, type Signals, untilAborted } from "./connection/signals.js";
 import { type KnownCluster, recallCluster } from "./connection/known.js";
-import { Hold, resendWithdrawals, Session, type Withdrawals } from "./connection/session.js";
+import { createLastingController } from "./connection/signals.js";
 import { Transport } from "./connection/transport.js";
-import {
-  ClientClosed,
-  errorFromProblem,
-  NotAcquired,
-  UnknownOutcome,
-  Unreachable,
-} from "./errors.js";
+import { ClientClosed, NotAcquired } from "./errors.js";
 import { type Attempt, type Grant, Lock } from "./grant.js";
 import {
   type Arguments,
@@ -36,6 +26,7 @@ import {
   type OnceOptions,
 } from "./once.js";
 import { checkNames, checkRange, toList } from "./options.js";
+import { KeyedLocks } from "./ownership.js";
 import type { Outcome } from "./payments/outcomes.js";
 import {
   PaymentDefinition,
@@ -53,9 +44,6 @@ import { Scheduler } from "./reconcile/scheduler.js";
 import type { TemplateOf } from "./template.js";
 import { copyPlainData, isPlainObject } from "./values.js";
 import { DAY_MS } from "./wire.js";
-
-/** The sessions that one acquire may outlive before it gives up, once its wait is over. */
-const SESSION_REPLACEMENTS_MAX = 3;
 
 export interface ClientOptions {
   /** The lease of the client's session: how long a crashed worker's locks stay held. The default is 10,000. */
@@ -88,18 +76,13 @@ export function connect(endpoints?: string | readonly string[], options?: Client
 /** A client of one cluster. Share it within a process. */
 export class Client {
   readonly #transport: Transport;
-  readonly #ttlMs: number;
-  readonly #owner: string;
+  readonly #acquirer: Acquirer;
   readonly #core: Core;
-  readonly #recallCluster: () => KnownCluster;
   readonly #closed = createLastingController();
   readonly #running = new Set<Promise<unknown>>();
-  readonly #withdrawals: Withdrawals = new Set();
   readonly #keyed = new KeyedLocks();
   readonly #definitions = new WeakMap<object, Definition>();
   #unreleasedCount = 0;
-  #session: Session | undefined;
-  #opening: Promise<Session> | undefined;
 
   constructor(
     endpoints: string | readonly string[] | undefined = process.env.HOLDFAST_ENDPOINTS,
@@ -119,13 +102,16 @@ export class Client {
       urls,
       checkRange("timeoutMs", timeoutMs, 1, DAY_MS),
       readToken,
-      typeof tls === "function" ? tls : tls ? () => tls : followEnvironmentTls(),
+      chooseTlsReader(tls),
     );
-    this.#ttlMs = checkRange("ttlMs", ttlMs, 1_000, DAY_MS);
-    this.#owner = options.owner ?? `${hostname()}:${process.pid}`;
     let known: KnownCluster | undefined;
-    this.#recallCluster = () => (known ??= recallCluster(urls, readToken()));
-    this.#core = { transport: this.#transport, acquire: this.#acquire.bind(this) };
+    const settings = {
+      ttlMs: checkRange("ttlMs", ttlMs, 1_000, DAY_MS),
+      owner: options.owner ?? `${hostname()}:${process.pid}`,
+      recallCluster: () => (known ??= recallCluster(urls, readToken())),
+    };
+    this.#acquirer = new Acquirer(this.#transport, settings, this.#closed.signal);
+    this.#core = { transport: this.#transport, acquire: (call) => this.#acquirer.acquire(call) };
   }
 
   /**
@@ -292,12 +278,12 @@ export class Client {
     );
     await Promise.race([Promise.allSettled(this.#running), timeout]);
     clearTimeout(timer);
-    await resendWithdrawals(this.#withdrawals);
-    await this.#session?.retire();
-    this.#transport.disconnect();
+    await this.#acquirer.close();
+    this.#transport.nodes.disconnect();
     return this.#running.size === 0 && this.#unreleasedCount === 0;
   }
 
+  /** Run `call` as work for which `close` waits. */
   async #track<T>(call: () => Promise<T>): Promise<T> {
     const running = call();
     this.#running.add(running);
@@ -395,7 +381,11 @@ export class Client {
       throw new TypeError(`a lock takes one or more strings as keys, not ${inspect(keys)}`);
     }
     const waitMs = checkRange("waitMs", options.waitMs ?? 0, 0);
-    const hold = await this.#acquire({ keys: [...new Set(keys)], waitMs, signal: options.signal });
+    const hold = await this.#acquirer.acquire({
+      keys: [...new Set(keys)],
+      waitMs,
+      signal: options.signal,
+    });
     this.#unreleasedCount++;
     return new Lock(hold, (releasing) => {
       this.#unreleasedCount--;
@@ -403,75 +393,12 @@ export class Client {
       void this.#track(() => Promise.allSettled([releasing]));
     });
   }
+}
 
-  async #acquire(call: AcquireCall): Promise<Hold> {
-    const subject = `'${call.keys.join("', '")}'`;
-    const signals = [call.signal, this.#closed.signal];
-    const ask = (terms: AskTerms) => this.#ask(call, subject, signals, terms);
-    const { hold, problem } = await this.#transport.admission.acquire(call, signals, ask);
-    if (problem) throw errorFromProblem(problem, subject);
-    return hold as Hold;
-  }
-
-  /** Send an admitted acquire, and repeat it if its session ends, or if its wait is longer than one request may be. */
-  async #ask(
-    call: AcquireCall,
-    subject: string,
-    signals: Signals,
-    terms: AskTerms,
-  ): ReturnType<Ask<Hold>> {
-    let replaced = 0;
-    while (replaced <= SESSION_REPLACEMENTS_MAX || now() < terms.timeoutFrom) {
-      for (const each of signals) each?.throwIfAborted();
-      const session = this.#session;
-      if (!session?.acceptsAcquires()) {
-        const opening = this.#openSession(subject, replaced > 0, terms.timeoutFrom);
-        if ((await untilAborted(opening, call.signal)).remainingMs() === 0) replaced++;
-        continue;
-      }
-      const outcome = await session.acquire(call, signals, terms);
-      if (outcome instanceof Hold) return { hold: outcome };
-      if (!outcome) replaced++;
-      else if (outcome.code !== "wait_timeout" || now() >= terms.seatedUntil)
-        return { problem: outcome };
-    }
-    throw new UnknownOutcome(
-      `the session ended repeatedly during the acquire of ${subject}; retry, or raise ttlMs`,
-    );
-  }
-
-  async #openSession(subject: string, wasRequested: boolean, waitUntil: number): Promise<Session> {
-    const open = async () => {
-      const unopened = new Session(
-        this.#transport,
-        this.#ttlMs,
-        this.#recallCluster(),
-        this.#withdrawals,
-      );
-      const session = await unopened.open(this.#owner, Math.min(waitUntil, now()));
-      void this.#session?.retire();
-      if (this.#closed.signal.aborted) await session.retire();
-      return (this.#session = session);
-    };
-    try {
-      return await (this.#opening ??= runDetached(open).finally(() => (this.#opening = undefined)));
-    } catch (cause) {
-      if (!(cause instanceof UnknownOutcome || cause instanceof Unreachable)) throw cause;
-      const reason = `no session could be opened: ${(cause.cause as Error | undefined)?.message ?? "no node responded in time"}`;
-      // While the lease of a full session lasts, this may be only a stall, so a waiter tries again.
-      if (!this.#session?.remainingMs()) this.#transport.admission.failQueued(reason);
-      else if (now() < waitUntil) return this.#session;
-      throw wasRequested
-        ? new UnknownOutcome(
-            `${subject} may have been granted to a session that has ended, and ${reason}`,
-            { cause },
-          )
-        : new Unreachable(
-            `${subject} was not requested, because ${reason}; check the endpoints and the cluster`,
-            { cause },
-          );
-    }
-  }
+function chooseTlsReader(tls: ClientOptions["tls"]): () => TlsOptions {
+  if (typeof tls === "function") return tls;
+  if (tls) return () => tls;
+  return followEnvironmentTls();
 }
 
 function parseEndpoints(given: string | readonly string[] | undefined): URL[] {

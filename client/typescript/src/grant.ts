@@ -1,7 +1,7 @@
 // A held lock, as its work sees it.
 
 import { inspect } from "node:util";
-import type { Hold } from "./connection/session.js";
+import type { Hold } from "./connection/hold.js";
 import { type LockLost, warn } from "./errors.js";
 import { checkNames } from "./options.js";
 

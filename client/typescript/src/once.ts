@@ -6,8 +6,8 @@
 
 import { inspect } from "node:util";
 import type { AcquireCall } from "./connection/call.js";
+import type { Hold } from "./connection/hold.js";
 import { untilAborted } from "./connection/signals.js";
-import type { Hold } from "./connection/session.js";
 import type { Transport } from "./connection/transport.js";
 import { computeDigest } from "./digest.js";
 import {
@@ -380,15 +380,8 @@ export class OnceCall {
         attempt: { ...request },
       });
     } catch (error) {
-      const closed = error instanceof InDoubt ? error.problem.closed : undefined;
-      const comparesNothing = this.definition.options.payload?.length === 0;
-      if (closed?.key === this.key && closed.by === "pending" && request.recover && !request.lookup)
-        request.lookup = true;
-      else if (error instanceof PayloadMismatch && comparesNothing && !request.any_digest)
-        request.any_digest = true;
-      else if (error instanceof PayloadMismatch && this.#mayTryEmptyDigest)
-        [request.digest, this.#mayTryEmptyDigest] = [computeDigest([]), false];
-      else throw error;
+      const isAmended = this.#amendRequest(error);
+      if (!isAmended) throw error;
       return this.takeKey();
     }
     const idempotencyKey = this.hold.response.idempotency_key;
@@ -399,6 +392,29 @@ export class OnceCall {
       );
     }
     this.attempt = new Attempt(this.hold, idempotencyKey);
+  }
+
+  /** Change the request so that it may overcome `refusal`, or return false. Each change is made at most once. */
+  #amendRequest(refusal: unknown): boolean {
+    const { request } = this;
+    const closed = refusal instanceof InDoubt ? refusal.problem.closed : undefined;
+    const isOwnKeyPending = closed?.key === this.key && closed.by === "pending";
+    if (isOwnKeyPending && request.recover && !request.lookup) {
+      request.lookup = true;
+      return true;
+    }
+    if (!(refusal instanceof PayloadMismatch)) return false;
+    const comparesNothing = this.definition.options.payload?.length === 0;
+    if (comparesNothing && !request.any_digest) {
+      request.any_digest = true;
+      return true;
+    }
+    if (this.#mayTryEmptyDigest) {
+      this.#mayTryEmptyDigest = false;
+      request.digest = computeDigest([]);
+      return true;
+    }
+    return false;
   }
 
   async release(): Promise<void> {

@@ -1,0 +1,143 @@
+// The path of an acquire, and the choice of its session. Each step has one reason to repeat the step below it:
+//
+//     Admission.acquire   decides when to ask         asks again while the keys are held and the wait lasts
+//     Acquirer.#ask       finds an open session       sends again if the session ends, or one request was too short for the wait
+//     Session.acquire     sends one acquire           never repeats it, and cancels it if it fails
+//     Transport.post      finds a node that responds  repeats the identical request at other nodes, until the timeout
+//
+// All new acquires of a client use its *current* session. The first acquire opens it, and so does one that finds it ended,
+// retired or full. A session that was replaced lives on until its locks are released.
+
+import { errorFromProblem, UnknownOutcome, Unreachable } from "../errors.js";
+import type { Answer, AskTerms } from "./ask.js";
+import type { AcquireCall } from "./call.js";
+import { now } from "./clock.js";
+import { runDetached } from "./context.js";
+import type { Hold } from "./hold.js";
+import type { KnownCluster } from "./known.js";
+import { LAPSED, Session } from "./session.js";
+import { type Signals, throwIfAborted, untilAborted } from "./signals.js";
+import type { Transport } from "./transport.js";
+import { Withdrawals } from "./withdrawals.js";
+
+/** The sessions that one try may outlive before it gives up, once its wait is over. */
+const LAPSES_MAX = 3;
+
+interface SessionSettings {
+  ttlMs: number;
+  owner: string;
+  recallCluster(): KnownCluster;
+}
+
+export class Acquirer {
+  readonly #withdrawals: Withdrawals;
+  #current: Session | undefined;
+  /** The opening of the next session, which all acquires that need one share. */
+  #opening: Promise<Session> | undefined;
+
+  /** `closed` aborts when the client is closed. */
+  constructor(
+    private readonly transport: Transport,
+    private readonly settings: SessionSettings,
+    private readonly closed: AbortSignal,
+  ) {
+    this.#withdrawals = new Withdrawals(transport);
+  }
+
+  /** Return a valid hold of the call's keys. A refusal is thrown as its error, such as `NotAcquired`. */
+  async acquire(call: AcquireCall): Promise<Hold> {
+    const signals = [call.signal, this.closed];
+    const ask = (terms: AskTerms) => this.#ask(call, signals, terms);
+    const { hold, problem } = await this.transport.admission.acquire(call, signals, ask);
+    if (problem) throw errorFromProblem(problem, quoteKeys(call));
+    return hold as Hold;
+  }
+
+  /** Send the unacknowledged cancels once more, and retire the current session. */
+  async close(): Promise<void> {
+    await this.#withdrawals.resendAll();
+    await this.#current?.retire();
+  }
+
+  /** Make one admitted try, on as many sessions and with as many requests as that takes. */
+  async #ask(call: AcquireCall, signals: Signals, terms: AskTerms): Promise<Answer<Hold>> {
+    const waitUntil = terms.timeoutFrom;
+    let lapses = 0;
+    while (lapses <= LAPSES_MAX || now() < waitUntil) {
+      throwIfAborted(signals);
+      if (this.#current?.acceptsAcquires()) {
+        const answer = await this.#current.acquire(call, signals, terms);
+        if (answer === LAPSED) lapses++;
+        else if (!isWaitCutShort(answer, terms)) return answer;
+      } else {
+        const opening = this.#awaitNextSession(call, waitUntil, lapses);
+        const session = await untilAborted(opening, call.signal);
+        if (session.remainingMs() === 0) lapses++;
+      }
+    }
+    throw new UnknownOutcome(
+      `the session ended repeatedly during the acquire of ${quoteKeys(call)}; retry, or raise ttlMs`,
+    );
+  }
+
+  /** Start or join the opening of a session. If that fails but the call should try again, return the current session. */
+  async #awaitNextSession(call: AcquireCall, waitUntil: number, lapses: number): Promise<Session> {
+    try {
+      this.#opening ??= runDetached(() => this.#replaceSession(waitUntil)).finally(() => {
+        this.#opening = undefined;
+      });
+      return await this.#opening;
+    } catch (error) {
+      const isUnanswered = error instanceof UnknownOutcome || error instanceof Unreachable;
+      if (!isUnanswered) throw error;
+      const current = this.#current;
+      const hasLease = current !== undefined && current.remainingMs() > 0;
+      // While the lease of a full session lasts, this may be only a stall. Without a lease, the cluster counts as down.
+      if (hasLease && now() < waitUntil) return current;
+      if (!hasLease) this.transport.admission.failQueued(explainFailedOpening(error));
+      throw buildNoSessionError(call, lapses, error);
+    }
+  }
+
+  /** Open a session, and make it the current one. */
+  async #replaceSession(waitUntil: number): Promise<Session> {
+    const { ttlMs, owner, recallCluster } = this.settings;
+    const unopened = new Session(this.transport, ttlMs, recallCluster(), this.#withdrawals);
+    // Other calls share the opening, so this call's wait must not extend its timeout.
+    const timeoutFrom = Math.min(waitUntil, now());
+    const session = await unopened.open(owner, timeoutFrom);
+    void this.#current?.retire();
+    if (this.closed.aborted) await session.retire();
+    this.#current = session;
+    return session;
+  }
+}
+
+/** Return whether a request has stopped waiting before the try should. One request waits for at most 30 s (`WAIT_MS_MAX`). */
+function isWaitCutShort(answer: Answer<Hold>, terms: AskTerms): boolean {
+  return answer.problem?.code === "wait_timeout" && now() < terms.seatedUntil;
+}
+
+function buildNoSessionError(call: AcquireCall, lapses: number, cause: Error): Error {
+  const subject = quoteKeys(call);
+  const reason = explainFailedOpening(cause);
+  if (lapses > 0) {
+    return new UnknownOutcome(
+      `${subject} may have been granted to a session that has ended, and ${reason}`,
+      { cause },
+    );
+  }
+  return new Unreachable(
+    `${subject} was not requested, because ${reason}; check the endpoints and the cluster`,
+    { cause },
+  );
+}
+
+function explainFailedOpening(error: Error): string {
+  const lastFailure = error.cause as Error | undefined;
+  return `no session could be opened: ${lastFailure?.message ?? "no node responded in time"}`;
+}
+
+function quoteKeys(call: AcquireCall): string {
+  return `'${call.keys.join("', '")}'`;
+}

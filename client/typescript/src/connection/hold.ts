@@ -1,0 +1,184 @@
+// A *hold* is one grant of a lock to a session, from its arrival to its end. The cluster identifies it by a *token*.
+//
+// Two things happen to a hold, each at most once:
+// * It becomes *invalid*, so that its work must stop. If the end of the lease or an operator is the cause, it is *lost*, which
+//   gives a warning. Otherwise the cause is its own end.
+// * Its holder *ends* it, by `release` or by storing a result with `complete`. A lost hold is still ended in this way.
+
+import { errorFromProblem, LockLost, UnknownOutcome, warn } from "../errors.js";
+import * as wire from "../wire.js";
+import { Cleanup, type Foreground, type OnCleanupEnd } from "./cleanup.js";
+import { now } from "./clock.js";
+import { SILENCE_MS } from "./nodes.js";
+import { RANK } from "./places.js";
+import type { Response } from "./request.js";
+import type { Transport } from "./transport.js";
+
+/** What a hold needs from its `Session`, which documents these members. */
+export interface HoldSession {
+  readonly id: string;
+  readonly transport: Transport;
+  remainingMs(): number;
+  cleanUp(
+    cleanup: Cleanup,
+    foreground: Foreground,
+    onEnd: OnCleanupEnd,
+  ): Promise<Response<unknown> | undefined>;
+  forget(token: number): void;
+  closeIfIdle(): Promise<void>;
+}
+
+export class Hold {
+  /** Why the hold is invalid, or undefined while it is valid. */
+  #loss: { reason: string; cause?: unknown; error?: LockLost } | undefined;
+  #listener: ((reason: LockLost) => void) | undefined;
+  #hasEnded = false;
+  /** Whether the release has shown that the hold was lost unnoticed. */
+  #wasTakenAway = false;
+
+  constructor(
+    private readonly session: HoldSession,
+    readonly response: wire.Grant,
+  ) {}
+
+  remainingMs(): number {
+    const remaining = this.session.remainingMs();
+    if (remaining === 0) this.#invalidate("the session has ended");
+    return this.#loss ? 0 : remaining;
+  }
+
+  throwIfLost(): void {
+    if (this.remainingMs() === 0) throw this.#buildLoss();
+  }
+
+  onLoss(listener: (reason: LockLost) => void): void {
+    if (this.remainingMs() === 0) listener(this.#buildLoss());
+    else this.#listener = listener;
+  }
+
+  /** End the work's claim to the lock, and warn of that once. */
+  lose(reason: string, cause?: unknown): void {
+    if (!this.#loss) this.#warnOfLoss(cause ? `${reason}: ${cause}` : reason);
+    this.#invalidate(reason, cause);
+  }
+
+  #warnOfLoss(reason: string): void {
+    warn(`the lock '${this.response.keys.join("', '")}' was lost: ${reason}`, "lost");
+  }
+
+  #invalidate(reason: string, cause?: unknown): void {
+    if (this.#loss) return;
+    this.#loss = { reason, cause };
+    this.#listener?.(this.#buildLoss());
+  }
+
+  /**
+   * End the hold, unless it has ended. Return whether the cluster has confirmed that it had kept the hold until now.
+   *
+   * @param outcome Tells the next holder what has become of the work. `unused` means that it has not begun.
+   * @param error The name of the error that has ended the work.
+   * @param isAdmitted Whether the caller has a place or a seat already, so that the release must not queue for a place.
+   */
+  async release(
+    outcome?: wire.ReleaseOutcome,
+    error?: string,
+    isAdmitted = false,
+  ): Promise<boolean> {
+    if (this.#hasEnded) return false;
+    this.#hasEnded = true;
+    const { session } = this;
+    const { token } = this.response;
+    const leaseMs = session.remainingMs();
+    const certainUntil = now() + leaseMs;
+    const wasValid = leaseMs > 0 && !this.#loss;
+    this.#invalidate("it was released");
+
+    const body = { session: session.id, token, outcome, error };
+    const release = new Cleanup(session.transport, "locks/release", body);
+    const timeoutMs = this.#chooseReleaseTimeoutMs(leaseMs, outcome);
+    const response = await session.cleanUp(release, { timeoutMs, isAdmitted }, (final) => {
+      session.forget(token);
+      if (wasValid && final?.problem)
+        this.#followRefusedRelease(final.problem, final.mayHaveActed, certainUntil);
+    });
+    return response !== undefined && !response.problem;
+  }
+
+  /**
+   * Return how long the caller waits for its release: while the lease lasts, because the hold then expires anyway.
+   *
+   * Only an unused hold is worth a request without a lease, because its expiry would suggest that its work had begun.
+   */
+  #chooseReleaseTimeoutMs(leaseMs: number, outcome: wire.ReleaseOutcome | undefined): number {
+    const usefulMs = outcome === "unused" ? Math.max(leaseMs, SILENCE_MS) : leaseMs;
+    return Math.min(usefulMs, this.session.transport.timeoutMs);
+  }
+
+  /** Throw `LockLost` if the refusal of the release has proved that the hold was taken away. */
+  throwIfTakenAway(): void {
+    if (this.#wasTakenAway) throw this.#buildLoss();
+  }
+
+  /**
+   * Record a loss if a refused release proves one. Otherwise only warn, so that finished work is not repeated.
+   *
+   * Unless it says `forced`, a refusal proves nothing if an earlier try may have released the hold, or if the lease may have
+   * run out while the release was in transit.
+   */
+  #followRefusedRelease(problem: wire.Problem, mayHaveActed: boolean, certainUntil: number): void {
+    // A result whose response was lost has ended the hold.
+    if (problem.ended === "completed") return;
+    const isLeaseCertain = now() < certainUntil || this.session.remainingMs() > 0;
+    if (problem.ended === "forced" || (isLeaseCertain && !mayHaveActed)) {
+      this.#wasTakenAway = true;
+      this.#loss = {
+        reason: `it had ended before its release: ${problem.detail}; see \`holdfast history\``,
+      };
+      this.#warnOfLoss(problem.detail);
+      return;
+    }
+    warn(
+      `the release of the lock '${this.response.keys.join("', '")}' was refused, perhaps only because it was repeated or late: ${problem.detail}`,
+      "refused release",
+    );
+  }
+
+  /** Record the step that the work of a `once` call or a payment has reached. */
+  async mark(
+    mark: "lookup" | "body" | "pending" | "not_done",
+    checkAfterMs?: number,
+    note?: string,
+  ): Promise<void> {
+    await this.#post("locks/mark", { mark, check_after_ms: checkAfterMs, note });
+  }
+
+  /** Store a result, which ends the hold. This is tried even after a loss, because the cluster may have kept the hold. */
+  async complete(result: string, retainMs: number): Promise<void> {
+    await this.#post("locks/complete", { result, retain_ms: retainMs });
+    this.#hasEnded = true;
+    this.#invalidate("its work is done");
+    this.session.forget(this.response.token);
+    await this.session.closeIfIdle();
+  }
+
+  async #post(path: string, fields: object): Promise<void> {
+    const { keys, token } = this.response;
+    const body = { session: this.session.id, token, ...fields };
+    const { problem, mayHaveActed } = await this.session.transport.post(path, () => body, {
+      rank: RANK.finishing,
+    });
+    if (!problem) return;
+    if (!wire.isHoldGone(problem)) throw errorFromProblem(problem, `'${keys[0]}'`);
+    this.lose(problem.detail);
+    if (!mayHaveActed) throw this.#buildLoss();
+    throw new UnknownOutcome(
+      `${path} of '${keys[0]}' may or may not have taken effect before the hold ended`,
+    );
+  }
+
+  #buildLoss(): LockLost {
+    const loss = this.#loss ?? { reason: "the session has ended" };
+    const message = `the lock '${this.response.keys.join("', '")}' is no longer held: ${loss.reason}`;
+    return (loss.error ??= new LockLost(message, { cause: loss.cause }));
+  }
+}
