@@ -51,11 +51,12 @@ export class Admission {
   }
 
   /** Admit an acquire, and `ask` until it is granted, is refused for good, or has waited for `waitMs`. */
-  async acquire<T>(call: AcquireCall, signals: Signals, ask: Ask<T>): Promise<Answer<T>> {
+  acquire<T>(call: AcquireCall, signals: Signals, ask: Ask<T>): Promise<Answer<T>> {
     const rank = call.rank ?? this.rankAcquire();
-    const place = await this.places.take(signals, rank, call.waitMs);
-    if (call.waitMs === 0) return askWithoutWaiting(ask, place);
-    return await new Waiter(this, call, signals, ask).run(place);
+    if (call.waitMs === 0) {
+      return this.places.take(signals, rank).then((place) => askWithoutWaiting(ask, place));
+    }
+    return new Waiter(this, call, signals, ask).run(rank);
   }
 
   /** Throw `Unreachable` in all queued calls, because the client has no session and cannot open one. */

@@ -6,11 +6,11 @@
 //
 // The usual way
 // -------------
-// A waiter begins with a place. In two cases it uses that to ask without waiting (`#shouldAskFirst`), but mostly it frees the
+// A waiter first takes a place. In two cases it uses that to ask without waiting (`#shouldAskFirst`), but mostly it frees the
 // place unused. It joins the line of its keys, reaches the front, takes a seat, and waits at the cluster for the rest of its
 // wait. On an idle client, none of these steps queues:
 //
-//     ASKING -> IN_LINE -> AWAITING_TURN -> SEATED -> ENDED
+//     AWAITING_PLACE -> ASKING -> IN_LINE -> AWAITING_TURN -> SEATED -> ENDED
 //
 // Turns
 // -----
@@ -35,18 +35,18 @@ import { type Answer, type Ask, askWithoutWaiting } from "./ask.js";
 import type { AcquireCall } from "./call.js";
 import { now } from "./clock.js";
 import { type Line, type Lines, nameLine } from "./lines.js";
-import { type Place, type Places, RANK } from "./places.js";
+import { type Places, RANK } from "./places.js";
 import { SEAT_RANK, type Seats } from "./seats.js";
 import type { Signals } from "./signals.js";
 import { Turns } from "./turns.js";
 
 type State =
+  | "AWAITING_PLACE" // queues for a place
   | "ASKING" // has a place, for a try that does not wait
   | "IN_LINE" // queues for the front of its line
   | "AWAITING_TURN" // is at the front, and queues for a seat, which may turn out to be a kept one
   | "SEATED" // waits at the cluster, in a kept seat
   | "ON_TURN" // waits at the cluster, in a seat that it must pass on
-  | "AWAITING_PLACE" // queues for a place
   | "ENDED"; // has an answer or an error, and has left every gate
 
 type Event =
@@ -62,6 +62,7 @@ type Event =
 
 /** For each state, the events that can happen in it, and the state to which each leads. `Waiter.#advance` allows no others. */
 const TRANSITIONS: Record<State, Partial<Record<Event, State>>> = {
+  AWAITING_PLACE: { getPlace: "ASKING", end: "ENDED" },
   ASKING: { joinLine: "IN_LINE", queueAgain: "AWAITING_TURN", end: "ENDED" },
   IN_LINE: { reachFront: "AWAITING_TURN", runOutOfTime: "AWAITING_PLACE", end: "ENDED" },
   AWAITING_TURN: {
@@ -72,7 +73,6 @@ const TRANSITIONS: Record<State, Partial<Record<Event, State>>> = {
   },
   SEATED: { end: "ENDED" },
   ON_TURN: { endTurn: "AWAITING_PLACE", end: "ENDED" },
-  AWAITING_PLACE: { getPlace: "ASKING", end: "ENDED" },
   ENDED: {},
 };
 
@@ -84,14 +84,15 @@ interface Gates {
 }
 
 /**
- * One acquire that may wait. Create it when the call has its first place, and call `run` once.
+ * One acquire that may wait. Call `run` once.
  *
  * A waiter awaits a gate only if `tryEnter` fails. It thus gets from its place into a free seat in one synchronous step, and
  * the next waiter of a batch decides on counts that include this one.
  */
 export class Waiter<T> {
-  #state: State = "ASKING";
-  #waitUntil: number;
+  #state: State = "AWAITING_PLACE";
+  /** The end of the wait. There is none until the wait has begun. */
+  #waitUntil = Infinity;
   #wasBusyAtFirstAsk = false;
   readonly #lineName: string;
   readonly #turns: Turns;
@@ -102,37 +103,45 @@ export class Waiter<T> {
     private readonly signals: Signals,
     private readonly ask: Ask<T>,
   ) {
-    this.#waitUntil = now() + call.waitMs;
     this.#lineName = nameLine(call);
     this.#turns = new Turns(gates.seats.longTurns);
   }
 
-  /** Ask until the call is granted, is refused for good, or has used up its wait. This frees `place`. */
-  async run(place: Place): Promise<Answer<T>> {
+  /** Ask until the call is granted, is refused for good, or has used up its wait. `rank` is for its first place. */
+  async run(rank: number): Promise<Answer<T>> {
+    const { places } = this.gates;
     try {
+      const firstPlace = await places.take(this.signals, rank, this.call.waitMs);
+      this.#advance("getPlace");
+      this.#beginWait();
       if (this.#shouldAskFirst()) {
-        const answer = await askWithoutWaiting(this.ask, place, this.#waitUntil);
-        if (!isKeyBusy(answer.problem)) return answer;
+        const firstAnswer = await askWithoutWaiting(this.ask, firstPlace, this.#waitUntil);
+        if (!isKeyBusy(firstAnswer.problem)) return firstAnswer;
         this.#wasBusyAtFirstAsk = true;
       } else {
-        place.leave();
+        firstPlace.leave();
       }
 
-      this.#advance("joinLine");
-      const line = this.gates.lines.findOrCreate(this.#lineName);
-      const isAtFront = line.tryEnter() || (await this.#queueForFront(line));
-      if (isAtFront) {
-        const answer = await this.#waitAtFront(line);
-        if (answer) return reportBusyAsTimeout(answer);
-      }
-      return reportBusyAsTimeout(await this.#makeLastTry());
+      const answer = await this.#waitInLine();
+      if (answer) return reportBusyAsTimeout(answer);
+
+      this.#advance("runOutOfTime");
+      const lastPlace = await places.take(this.signals, RANK.continuing);
+      this.#advance("getPlace");
+      const lastAnswer = await askWithoutWaiting(this.ask, lastPlace);
+      return reportBusyAsTimeout(lastAnswer);
     } finally {
       this.#advance("end");
     }
   }
 
-  /** Wait in one seat after another, and then leave the line. Return undefined if the wait ends in the queue for a seat. */
-  async #waitAtFront(line: Line): Promise<Answer<T> | undefined> {
+  /** Go to the front, wait in one seat after another, and leave the line. Return undefined if the wait ends in the client. */
+  async #waitInLine(): Promise<Answer<T> | undefined> {
+    this.#advance("joinLine");
+    const line = this.gates.lines.findOrCreate(this.#lineName);
+    const isAtFront = line.tryEnter() || (await this.#queueForFront(line));
+    if (!isAtFront) return undefined;
+
     this.#advance("reachFront");
     try {
       if (!this.gates.seats.tryEnter()) {
@@ -140,11 +149,11 @@ export class Waiter<T> {
         if (!hasSeat) return undefined;
         line.recordMove();
       }
-      if (this.call.hasDefaultWait) this.#waitUntil = now() + this.call.waitMs;
+      if (this.call.hasDefaultWait) this.#beginWait();
 
       for (;;) {
         const seatedUntil = this.#keepSeatOrBeginTurn();
-        let answer = await this.#askInSeat(seatedUntil);
+        let answer = await this.#askInSeat(seatedUntil).finally(() => this.#leaveSeat());
         if (this.#shouldTryAgain(answer, seatedUntil)) answer = await this.#askAfterTurn();
         if (answer.hold) line.recordMove();
         if (!this.#shouldTryAgain(answer, seatedUntil)) return answer;
@@ -166,6 +175,10 @@ export class Waiter<T> {
         `a waiter cannot ${event} in the state ${this.#state}; report this as a bug in Holdfast`,
       );
     this.#state = next;
+  }
+
+  #beginWait(): void {
+    this.#waitUntil = now() + this.call.waitMs;
   }
 
   // Decisions
@@ -227,24 +240,15 @@ export class Waiter<T> {
     else this.gates.seats.leave();
   }
 
-  // Tries. Each frees its seat or its place, however it ends.
+  // Tries
 
-  #askInSeat(seatedUntil: number): Promise<Answer<T>> {
-    const terms = { seatedUntil, timeoutFrom: this.#waitUntil, isBusy: this.#wasBusyAtFirstAsk };
-    return this.ask(terms).finally(() => this.#leaveSeat());
+  async #askInSeat(seatedUntil: number): Promise<Answer<T>> {
+    return this.ask({ seatedUntil, timeoutFrom: this.#waitUntil, isBusy: this.#wasBusyAtFirstAsk });
   }
 
-  #askAfterTurn(): Promise<Answer<T>> {
+  async #askAfterTurn(): Promise<Answer<T>> {
     this.#advance("endTurn");
-    return this.#takePlaceAndAsk(this.#waitUntil - now());
-  }
-
-  #makeLastTry(): Promise<Answer<T>> {
-    this.#advance("runOutOfTime");
-    return this.#takePlaceAndAsk(0);
-  }
-
-  async #takePlaceAndAsk(remainingWaitMs: number): Promise<Answer<T>> {
+    const remainingWaitMs = this.#waitUntil - now();
     const place = await this.gates.places.take(this.signals, RANK.continuing, remainingWaitMs);
     this.#advance("getPlace");
     return askWithoutWaiting(this.ask, place);
