@@ -1,7 +1,16 @@
 """A client's one point of admission, which bounds what the client asks of its store at a time.
 
-A request that the store answers promptly needs a *place*, and an acquire that waits at the store needs a *seat*.
-Renewals, and the opening and closing of sessions, need neither. Admission may delay a call, but never starves or refuses it:
+A program may start 100,000 calls at once. The client sends a few of them, and queues the rest here. There are four terms:
+
+    place   the permit for a request that the store answers promptly: a release, a read, an acquire that does not wait
+    seat    the permit for an acquire that waits at the store, until it is granted or its caller's wait ends
+    turn    a seat for a limited time, for a waiter that finds all seats taken (`turns.py`)
+    line    the client's waiters for one key (`line.py`); only the first few, its *front*, wait at the store
+
+Each kind of permit is counted by a `Gate`, and `Admission.__init__` says which program needs which gate. `locking/waiter.py`
+takes a waiting acquire through them. Renewals, and the opening and closing of sessions, need no permit.
+
+Admission may delay a call, but never starves or refuses it:
 
 * Overtaking is bounded: a call behind n others gets one of the next `OLDEST_EVERY` * (n + 1) places.
 * Nobody has a place while it waits for a holder, a seat or a crowded key, so a release never waits behind a waiter.
@@ -10,18 +19,19 @@ Renewals, and the opening and closing of sessions, need neither. Admission may d
 """
 
 import math
-from collections import OrderedDict
 from collections.abc import Callable
 from itertools import islice
 from typing import Final, NamedTuple
 
-from holdfast.connection.gate import Gate
-from holdfast.connection.transport import Response
+from holdfast.connection.gate import Gate, Wakeup
+from holdfast.connection.line import Line
+from holdfast.connection.turns import LongTurns
 from holdfast.errors import Unreachable
 
-FINISHING: Final = -math.inf  # the rank of a mark, checkpoint, completion, release or cancel
-CONTINUING: Final = -1e30  # the rank of a read, of a holder's acquire, and of a waiter's next try
-NEW: Final = math.inf  # the rank of an acquire under no lock
+# The ranks in the queue for places. The lowest goes first, so work that has begun is finished before new work begins.
+FINISHING: Final = -math.inf  # a mark, checkpoint, completion, release or cancel
+CONTINUING: Final = -1e30  # a read, an acquire by a caller that holds a lock, a waiter's next try
+NEW: Final = math.inf  # an acquire under no lock
 
 WAITERS_PER_KEY_MAX: Final = 8
 """The waiters for one key at the store. A few keep the key busy, and each further one slows its hand-over."""
@@ -29,6 +39,11 @@ CROWDED_KEY_PERMITS: Final = 16
 """The requests that may repeat the refusal of a crowded key at a time (`crowded_keys.py`)."""
 SILENCE_FRACTION: Final = 0.8
 """The part of `timeout` without an answer after which the store counts as down, just before the requests in flight give up."""
+SILENCE_CHECKS_PER_TIMEOUT: Final = 20
+"""How often, at most, a silent store makes the client search its queue for calls to fail."""
+
+WANTS_HOLDER_SEAT: Final = object()
+"""The group in `Admission.held_back` of the waiters that may skip their lines, but have found no holder seat."""
 
 
 class Capacity(NamedTuple):
@@ -37,82 +52,161 @@ class Capacity(NamedTuple):
     places: int
     seats: int
     holders: int = 32
+    """The number of holder seats."""
     detects_deadlocks: bool = True
+    """Whether the store refuses a wait that would close a cycle of waiting holders."""
 
 
-TABLE_CAPACITY: Final = Capacity(256, 6000, 4000)  # within a node's window for one stream
-HTTP_CAPACITY: Final = Capacity(128, 400, 200)  # each acquire takes one of 1,000 connections
-REDIS_CAPACITY: Final = Capacity(32, 3000, 32, False)  # leaves a connection for renewals
-SQL_CAPACITY: Final = Capacity(32, 1200, 32, False)  # a waiter costs a transaction every 10 s
-
-
-class Line(OrderedDict[object, Gate | None]):
-    """A client's waiters for one key in order of arrival. One that is held back has the gate that wakes it."""
-
-    granted_at: float = -math.inf
-    refusal: tuple[float, object, Response | None] = (-math.inf, None, None)
-
-
-class LongTurns:
-    """The waiters that want a long turn, in order of arrival. Only the first `limit` may have one, so other turns stay short."""
-
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
-        self._waiters: OrderedDict[object, None] = OrderedDict()
-
-    def __len__(self) -> int:
-        return len(self._waiters)
-
-    def request(self, waiter: object) -> bool:
-        """Queue `waiter` unless it is queued already, and return whether it may have a long turn now."""
-        self._waiters.setdefault(waiter)
-        return waiter in islice(self._waiters, self._limit)
-
-    def leave(self, waiter: object) -> None:
-        """Remove `waiter` if it is queued, because it has had its long turn or needs none."""
-        self._waiters.pop(waiter, None)
+TABLE_CAPACITY: Final = Capacity(places=256, seats=6000, holders=4000)
+"""For a cluster's stream, and for memory. It stays within a node's window for one stream."""
+HTTP_CAPACITY: Final = Capacity(places=128, seats=400, holders=200)
+"""For a cluster over plain HTTP, where each acquire takes one of 1,000 connections."""
+REDIS_CAPACITY: Final = Capacity(places=32, seats=3000, holders=32, detects_deadlocks=False)
+"""For Redis. It leaves a connection for renewals."""
+SQL_CAPACITY: Final = Capacity(places=32, seats=1200, holders=32, detects_deadlocks=False)
+"""For SQL, where a waiter costs a transaction every 10 s."""
 
 
 class Admission:
-    """The places, seats and lines of one client on one event loop. `timeout` is the client's, in seconds."""
+    """The gates and lines of one client on one event loop. `timeout` is the client's, in seconds."""
 
     def __init__(self, capacity: Capacity = TABLE_CAPACITY, timeout: float = math.inf) -> None:
         self.capacity: Final = capacity
         self.timeout: Final = timeout
-        self.front: int = WAITERS_PER_KEY_MAX
+
         self.places: Final = Gate(capacity.places)
-        self.seats: Final = Gate(capacity.seats)  # only for the first waiter of a line
+        """For prompt requests. Without them, a batch of 100,000 payments would starve its own releases and renewals."""
+        self.seats: Final = Gate(capacity.seats)
+        """For the first waiter of each line. If waiters kept places instead, they would starve the releases that they wait for."""
         self.next_seats: Final = Gate(math.ceil(capacity.seats / 4))
+        """For the rest of each front. If these shared `seats`, a batch on many busy keys would starve a waiter for another key."""
         self.holder_seats: Final = Gate(capacity.holders)
+        """For a caller that holds a lock and skips a line. Without them, two transfers that lock two accounts in opposite order
+        would starve behind the waiters that they block, and the store would never see their deadlock."""
         self.turns: Final = Gate(max(capacity.places, 2))
-        self.long_turns: Final = LongTurns(self.turns.free // 2)
+        """For a waiter at a front that finds no seat. Without them, a standby that waits for more keys than there are seats
+        would starve every later waiter of its client, even one whose key becomes free."""
+        self.long_turns: Final = LongTurns(limit=self.turns.free // 2)
         self.crowded_key_permits: Final = Gate(CROWDED_KEY_PERMITS)
+        """For retries that have left their places (`crowded_keys.py`)."""
+
+        self.front: int = WAITERS_PER_KEY_MAX
+        """The full length of a line's front."""
         self.lines: Final[dict[str, Line]] = {}
-        self.held_back: Final[dict[object, dict[Gate, None]]] = {}  # by caller, or `holder_seats`
+        self.held_back: Final[dict[object, dict[Wakeup, None]]] = {}
+        """The waiters that sleep behind a front, in order. They are grouped by task or thread, or under `WANTS_HOLDER_SEAT`."""
         self.seated: int = 0
-        self.answered_at: float = -math.inf
+        """The number of waiters that have a seat of any kind, or a turn."""
         self.turns_moved_at: float = -math.inf
-        self._failing_since = self._failed_at = self._sweep_at = -math.inf
+        """The time at which a waiter with the default wait was last given its first turn."""
+
+        self._answered_at = -math.inf
+        self._failing_since = -math.inf
+        self._failed_at = -math.inf
+        self._next_silence_check_at = -math.inf
 
     def is_clear(self, keys: tuple[str, ...]) -> bool:
         """Return whether an acquire of `keys` would overtake no queued call. Only this method is safe from any thread."""
-        ahead = max([len(self.lines.get(key, ())) for key in keys]) if self.lines else 0
-        seats = self.next_seats if ahead else self.seats
-        return self.places.free > 0 and seats.free > 0 and ahead < self.front
+        waiters_ahead = 0
+        if self.lines:
+            waiters_ahead = max([len(self.lines.get(key, ())) for key in keys])
+        seats = self.seats if waiters_ahead == 0 else self.next_seats
+        return self.places.has_room() and seats.has_room() and waiters_ahead < self.front
+
+    # -- seats and turns
+
+    def has_few_seated(self) -> bool:
+        """Return whether a new waiter may take a seat without first asking whether its key is held.
+
+        That saves a request. But only a few may do so, or a burst of waiters for free keys would bypass the limit of the places.
+        """
+        return self.seated < self.capacity.places // 2
+
+    def take_seat(self, seats: Gate) -> None:
+        """Take one of `seats`, `next_seats` or `holder_seats`. Nobody queues at these gates, so the caller checks for room."""
+        seats.enter_now()
+        self.seated += 1
+
+    def begin_turn(self) -> None:
+        """Count a waiter that has entered `turns` as seated."""
+        self.seated += 1
+
+    def leave_seat(self, seats: Gate) -> None:
+        """Return a seat or a turn to its gate."""
+        self.seated -= 1
+        seats.leave()
+        if seats is self.holder_seats:
+            for wakeup in islice(self.held_back.get(WANTS_HOLDER_SEAT, ()), seats.free):
+                wakeup.wake()
+
+    def note_turns_moved(self, now: float) -> None:
+        """Record that a waiter with the default wait is given its first turn, which extends the default waits in the lines."""
+        self.turns_moved_at = now
+
+    # -- lines
+
+    def measure_front(self) -> int:
+        """Return how many waiters of a line are its front now: only the first, while the others would find no next seat."""
+        return self.front if self.next_seats.has_room() else 1
+
+    def join_line(self, key: str, waiter: object) -> Line:
+        """Add `waiter` to the end of the line for `key`, and return that line."""
+        if key not in self.lines:
+            self.lines[key] = Line(key)
+        line = self.lines[key]
+        line.join(waiter)
+        return line
+
+    def leave_line(self, line: Line, waiter: object) -> None:
+        """Remove `waiter` from `line`, and wake the waiters that may have reached the front."""
+        line.leave(waiter)
+        if len(line) == 0:
+            del self.lines[line.key]
+        else:
+            line.wake_first(self.front)
+
+    def add_held_back(self, group: object, wakeup: Wakeup) -> None:
+        """List a waiter that goes to sleep behind a front."""
+        self.held_back.setdefault(group, {})[wakeup] = None
+
+    def remove_held_back(self, group: object, wakeup: Wakeup) -> None:
+        """Remove a waiter whose sleep has ended."""
+        del self.held_back[group][wakeup]
+        if not self.held_back[group]:
+            del self.held_back[group]
+
+    def wake_waiters_of(self, holder: object) -> None:
+        """Wake the held-back waiters of a task or thread that has just got a lock, because they may now skip their lines."""
+        for wakeup in self.held_back.get(holder, ()):
+            wakeup.wake()
+
+    # -- failures
+
+    def note_answer(self, now: float) -> None:
+        """Record that the store has answered a request, so it is not silent."""
+        self._answered_at = now
 
     def note_silence(self, since: float, tried_at: float, now: float, cause: str) -> None:
-        """Fail the queued requests that would have timed out, given one whose tries from `since` to `tried_at` got no answer."""
-        if since > self._failed_at + self.timeout / 2:  # else it continues an earlier failure
+        """Record that a request's tries from `since` to `tried_at` got no answer. If the store is down, fail queued calls.
+
+        The store is down if requests have been failing, and none was answered, for most of `timeout`. A queued call fails if
+        it would have timed out too: its own wait ended at least that long ago, and before the unanswered try was sent.
+        """
+        is_new_outage = since > self._failed_at + self.timeout / 2
+        if is_new_outage:
             self._failing_since = since
-        self._failed_at, silent_from = now, now - SILENCE_FRACTION * self.timeout
-        if max(self._failing_since, self.answered_at) <= silent_from and now >= self._sweep_at:
-            self._sweep_at = now + self.timeout / 20
+        self._failed_at = now
+        long_ago = now - SILENCE_FRACTION * self.timeout
+        is_store_down = self._failing_since <= long_ago and self._answered_at <= long_ago
+        if is_store_down and now >= self._next_silence_check_at:
+            self._next_silence_check_at = now + self.timeout / SILENCE_CHECKS_PER_TIMEOUT
             message = f"the request was not sent, as earlier ones get no answer (last: {cause})"
-            self.places.fail(lambda: Unreachable(message), min(silent_from, tried_at))
+            self.places.fail(lambda: Unreachable(message), ended_by=min(long_ago, tried_at))
 
     def fail_all(self, build_error: Callable[[], Exception]) -> None:
         """Fail all queued calls, because the client closes, or has no session and cannot open one."""
-        shared_gates = (self.places, self.turns, self.crowded_key_permits)
-        for gates in (shared_gates, *self.held_back.values()):
-            for gate in gates:
-                gate.fail(build_error)
+        for gate in (self.places, self.turns, self.crowded_key_permits):
+            gate.fail(build_error)
+        for group in self.held_back.values():
+            for wakeup in group:
+                wakeup.fail(build_error)

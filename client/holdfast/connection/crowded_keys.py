@@ -69,7 +69,7 @@ class CrowdedKeyBackoff:
         """
         admission, state = self._admission, self._tries.state
         self._stop_permit_timer()
-        admission.answered_at = self._clock.now()
+        admission.note_answer(self._clock.now())
         state.record_failure(refusal)
         while self._tries:  # nobody would read their responses, and the retry learns their outcome
             self._tries.cancel_oldest()
@@ -93,7 +93,7 @@ class CrowdedKeyBackoff:
         self._stop_permit_timer()
         self._leave_permit()
         if self._has_left_place:
-            self._admission.places.free -= 1
+            self._admission.places.enter_now()
             self._has_left_place = False
 
     async def _pause(self, refusal: RetryableFailure, last_try_at: float) -> None:

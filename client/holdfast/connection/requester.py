@@ -132,9 +132,9 @@ class Requester:
         """
         admission = self.admission
         places = admission.places
-        if places.free > 0 or first is not None:
-            places.free -= 1
-        else:
+        if first is not None:
+            places.enter_now()
+        elif not places.try_enter():
             await places.enter(rank, self.clock.now())
         try:
             seconds = min(HEDGED_TRY_SECONDS, admission.timeout)
@@ -150,7 +150,7 @@ class Requester:
                 final = await self.send_and_retry(
                     request, give_up_at=give_up_at, ended=ended, first=first
                 )
-            admission.answered_at = self.clock.now()
+            admission.note_answer(self.clock.now())
             return final
         finally:
             places.leave()

@@ -125,16 +125,13 @@ class Acquirer:
 
         `asyncio.gather` starts all its calls in one turn of the event loop. Preparing 100,000 of them would outlast a lease.
         """
-        if self._requester.admission.places.free > 0:
+        if self._requester.admission.places.has_room():
             return
         self._check_open()
         if self._holds.is_holding(asyncio.current_task()):
             return  # it may re-enter its lock, which needs no place
         places = self._requester.admission.places
-        await places.enter(_rank_acquire(), self._clock.now() + wait)
-        # The caller's acquire takes this place before the task is suspended again. If it does not, the next call gets it.
-        places.free += 1
-        asyncio.get_running_loop().call_soon(places.leave, 0)
+        await places.wait_for_room(_rank_acquire(), self._clock.now() + wait)
 
     def acquire(
         self,
@@ -205,19 +202,23 @@ class Acquirer:
             begun.refuse()  # its thread had no connection, and has sent nothing
             begun.session.clean_up(begun)
             session = begun = None
-        if admission.places.free > 0 or first is not None:
-            admission.places.free -= 1
-        else:
+        if first is not None:
+            admission.places.enter_now()
+        elif not admission.places.try_enter():
             self._check_open()
             rank = CONTINUING if self._holds.is_holding(holder) else _rank_acquire()
             await admission.places.enter(rank, wait_until)
             wait_until = self._clock.now() + wait  # the length of a batch costs no call its lock
-        waiter = Waiter(self._requester, self._holds, holder, keys) if wait else None
+        waiter = (
+            Waiter(self._requester, self._holds, holder, keys, options, wait_until)
+            if wait
+            else None
+        )
         is_granted = False
         hold = cancelled = None
         try:
-            if waiter and not waiter.begin(options, wait_until, is_sent=first is not None):
-                await waiter.wait_for_seat()
+            if waiter:
+                await waiter.begin(is_sent=first is not None)
             replaced = 0
             while True:
                 if session is None and own_ttl is None:
@@ -231,13 +232,20 @@ class Acquirer:
                 hold = begun or ClientHold(session, session.lease, self._clock, holder)
                 try:
                     if hold is begun or session.begin_request(hold):
-                        until = (waiter.seated_until, waiter.wait_until) if waiter else NO_WAIT
+                        until = (
+                            (
+                                -math.inf if waiter.seated_until is None else waiter.seated_until,
+                                waiter.deadline.ends_at,
+                            )
+                            if waiter
+                            else NO_WAIT
+                        )
                         request = session.acquire(hold, keys, until, context, options, first)
                         if tracing.recorder is not None and until[0] > self._clock.now():
                             request = tracing.recorder.trace_wait(request, keys)
                         response = await request
                     if isinstance(response, GrantResponse):
-                        admission.answered_at = self._clock.now()
+                        admission.note_answer(self._clock.now())
                         self.create_grant(hold, response, options)
                         if snapshots.readers and blocking is None and not hold.is_attempt:
                             snapshots.warn_of_old_snapshot(hold)
@@ -249,8 +257,7 @@ class Acquirer:
                             )
                         if is_granted:
                             session.start_monitoring(hold)
-                            for gate in admission.held_back.get(holder, ()):
-                                gate.leave()  # the holder's other acquires may now close a cycle
+                            admission.wake_waiters_of(holder)
                             return hold
                 finally:
                     if not is_granted:
@@ -265,7 +272,7 @@ class Acquirer:
                 else:
                     replaced += 1
                     await self._back_off_before_new_session(
-                        replaced, waiter.wait_until if waiter else wait_until
+                        replaced, waiter.deadline.ends_at if waiter else wait_until
                     )
         except asyncio.CancelledError:
             cancelled = hold
@@ -342,12 +349,15 @@ class Acquirer:
     async def _raise_refusal_unless_waiting(
         self, response: Response, keys: tuple[str, ...], options: LockOptions, waiter: Waiter | None
     ) -> None:
-        now = self._requester.admission.answered_at = self._clock.now()
+        now = self._clock.now()
+        self._requester.admission.note_answer(now)
         if waiter is not None and response.code in HELD_CODES:
             self._check_open()
-            return await waiter.wait_for_seat(response)
-        if waiter and now < waiter.wait_until and _is_behind_own_release(response, options):
-            return await self._clock.sleep_until(min(now + OWN_RELEASE_SECONDS, waiter.wait_until))
+            return await waiter.wait_after_refusal(response)
+        if waiter and now < waiter.deadline.ends_at and _is_behind_own_release(response, options):
+            return await self._clock.sleep_until(
+                min(now + OWN_RELEASE_SECONDS, waiter.deadline.ends_at)
+            )
         raise error_from_response(response, keys)
 
     async def _back_off_before_new_session(self, replaced: int, wait_until: float) -> None:

@@ -1,192 +1,343 @@
-"""Takes an acquire that may wait from its first place to a seat. `connection/admission.py` defines places, lines and seats.
+"""`Waiter`, the state machine that takes an acquire with a wait through the client's admission.
 
-    a place --> asks without waiting --> held --> the front of its lines --> a seat --> waits at the store
+`connection/admission.py` defines places, seats, turns, lines and fronts. A waiter sends nothing itself. It decides when its
+acquire may send the next request, and how long that request may wait at the store. These are its usual ways:
 
-* A waiter is held back only behind earlier waiters for one of its keys. A holder is not, because deadlock detection needs it.
-* It joins its lines in the order of their keys, each from the front of the last, so that waiters cannot block each other here.
-* First waiters without a seat take turns at the store, and ask again after each turn. First turns go ahead of later ones.
-* If the key has a new holder, the waiter wants a longer turn, until one outlasts the key's queue. At most half of the turns are
-  long, and a waiter takes short ones until it may have a long one. So half of the turns are passed on every `TURN_SECONDS`.
-* Only the store refuses. A wait that ends in the client makes a last try, unless an equal request has been refused since then.
-* The default wait of `once` and `payment` lasts while the client's queues move, and begins again at the store. Otherwise a batch
-  with several payments for each customer would fail as soon as it took longer than that wait.
+    on an idle client      ASKING -> SEATED                                    one request, which waits at the store
+    on a busy client       ASKING -> IN_LINE -> SEATED                         first a request that does not wait
+    with all seats taken   ASKING -> IN_LINE -> AWAITING_TURN -> ON_TURN -> AWAITING_PLACE -> ASKING, and so on
+
+`TRANSITIONS` has all ways. They follow four rules:
+
+1. A waiter is held back only behind earlier waiters for one of its own keys.
+2. A waiter whose task or thread holds a lock may skip its lines, because the store must see its wait to detect a deadlock.
+3. A waiter for several keys joins their lines in sorted order, and each only from the front of the one before. So two waiters
+   never hold each other back.
+4. Only the store refuses. A wait that ends in the client makes a last try, unless the store has refused an equal request
+   since that end.
 """
 
-import asyncio
 import math
+from collections.abc import Awaitable
 from dataclasses import replace
-from itertools import islice
+from enum import StrEnum, auto
 from typing import Final
 
-from holdfast.connection.admission import CONTINUING, Line
+from holdfast.connection.admission import CONTINUING, WANTS_HOLDER_SEAT
 from holdfast.connection.error_responses import error_from_response
-from holdfast.connection.gate import Gate
+from holdfast.connection.gate import Gate, Wakeup
+from holdfast.connection.line import LastRefusal, Line
 from holdfast.connection.requester import Requester
 from holdfast.connection.transport import Response
+from holdfast.connection.turns import TurnPlanner
 from holdfast.options import AttemptOptions, LockOptions
-from holdfast.protocol.decoding import decode_problem
 from holdfast.sessions.holds import HoldRegistry
 
-TURN_SECONDS: float = 1.0
-"""The length of a short turn."""
-TURN_GROWTH: Final = 4
-FIRST_TURN: Final = 0.0  # the ranks in the queue for turns
-LATER_TURN: Final = 1.0
+
+class State(StrEnum):
+    """What a waiter has, and what it may do."""
+
+    # With a permit, the acquire may send a request.
+    ASKING = auto()  # has a place; the request does not wait
+    SEATED = auto()  # has a seat; the request waits until the caller's wait ends
+    ON_TURN = auto()  # has a turn; the request waits until the turn ends
+    # Without a permit, the acquire waits in the client.
+    IN_LINE = auto()  # until it is at the front of its lines, or can skip them
+    AWAITING_TURN = auto()  # in the queue for turns
+    AWAITING_PLACE = auto()  # in the queue for places
+    ENDED = auto()
+
+
+class Event(StrEnum):
+    """What can happen to a waiter."""
+
+    GOT_PLACE = auto()
+    GOT_SEAT = auto()
+    GOT_TURN = auto()
+    BEHIND_FRONT = auto()  # a new waiter finds the front of its line full
+    NO_SEAT = auto()  # the waiter is at the front, but the seats are taken
+    REFUSED = auto()  # the store says that a key is held, and the wait goes on
+    WAIT_OVER = auto()  # the caller's wait has ended in the client
+
+
+TRANSITIONS: Final[dict[State, dict[Event, State]]] = {
+    State.ASKING: {
+        Event.GOT_SEAT: State.SEATED,
+        Event.BEHIND_FRONT: State.IN_LINE,
+        Event.REFUSED: State.IN_LINE,
+    },
+    State.IN_LINE: {
+        Event.GOT_SEAT: State.SEATED,
+        Event.NO_SEAT: State.AWAITING_TURN,
+        Event.WAIT_OVER: State.AWAITING_PLACE,  # for the last try
+    },
+    State.AWAITING_TURN: {
+        Event.GOT_TURN: State.ON_TURN,
+        Event.GOT_SEAT: State.SEATED,
+        Event.WAIT_OVER: State.AWAITING_PLACE,  # for the last try
+    },
+    State.AWAITING_PLACE: {
+        Event.GOT_PLACE: State.ASKING,
+    },
+    State.SEATED: {
+        Event.REFUSED: State.IN_LINE,  # rare: the store has ended the wait early
+    },
+    State.ON_TURN: {
+        Event.REFUSED: State.AWAITING_PLACE,  # it asks once between two turns
+    },
+    State.ENDED: {},
+}
+"""The next state for each state and event. A waiter begins as `ASKING`, and `Waiter.end` leads from any state to `ENDED`."""
+
+
+class Deadline:
+    """The end of a caller's wait.
+
+    A wait that the caller has chosen ends at a fixed time. The default wait of `once` and `payment` is *movable* until the waiter
+    first waits at the store: it counts from the last movement of the client's queues, and begins again at the store. Otherwise
+    a batch with several payments for each customer would fail as soon as it took longer than that wait.
+    """
+
+    def __init__(self, options: LockOptions, ends_at: float) -> None:
+        self.ends_at: float = ends_at
+        self.is_movable: bool = type(options) is AttemptOptions and options.has_default_wait
+        self._seconds = options.wait_seconds
+
+    def count_from(self, moved_at: float) -> None:
+        """Let a movable wait last for its whole length from the time `moved_at`."""
+        if self.is_movable:
+            self.ends_at = max(self.ends_at, moved_at + self._seconds)
+
+    def begin_at_store(self, now: float) -> None:
+        """Begin a movable wait again, and fix its end."""
+        if self.is_movable:
+            self.ends_at = now + self._seconds
+            self.is_movable = False
+
+    def find_fixed_end(self) -> float:
+        """Return the time from which the waiter gets no seat or turn. A movable wait has none, because either would renew it."""
+        return math.inf if self.is_movable else self.ends_at
 
 
 class Waiter:
-    """An acquire that may wait. It takes over its caller's place. Call `end` however the acquire ends."""
+    """One acquire with a wait. It takes over the place of its acquire.
+
+    Call `begin` before the first request, `wait_after_refusal` after each answer that a key is held, and `end` however the acquire
+    ends. The first two return when the next request may be sent, or raise `NotAcquired`.
+    """
 
     def __init__(
-        self, requester: Requester, holds: HoldRegistry, holder: object, keys: tuple[str, ...]
+        self,
+        requester: Requester,
+        holds: HoldRegistry,
+        holder: object,
+        keys: tuple[str, ...],
+        options: LockOptions,
+        wait_until: float,
     ) -> None:
-        self.seated_until: float = -math.inf  # the end of the next request's wait at the store
-        self._admission, self._clock = requester.admission, requester.clock
-        self._holds, self._holder, self._keys = holds, holder, keys
-        self._taken: Gate | None = self._admission.places
-        self._wanted_turn_seconds = TURN_SECONDS
-        self._last_turn_seconds = 0.0
-        self._blocker = 0  # the token of the newest holder that a refusal has named
-        self._lines: dict[str, Line] = {}
+        self.deadline: Final = Deadline(options, wait_until)
+        self.seated_until: float | None = None
+        """The time until which the next request may wait at the store, or None if it may not wait."""
+        self._admission = requester.admission
+        self._clock = requester.clock
+        self._holds = holds
+        self._holder = holder
+        self._keys = keys
+        self._mode = options.mode
+        self._state = State.ASKING
+        self._seats = self._admission.seats
+        """The gate that has given the seat, in the state `SEATED`."""
+        self._turn_planner = TurnPlanner(self._admission.long_turns)
+        self._keys_to_join = sorted(set(keys))
+        self._lines: list[Line] = []
+        """The lines that the waiter has joined. If it is held back, then in the last one."""
 
-    def begin(self, options: LockOptions, wait_until: float, *, is_sent: bool) -> bool:
-        """Return whether a request may be sent at once. Otherwise call `wait_for_seat`."""
-        self.wait_until: float = wait_until
-        is_default = type(options) is AttemptOptions and options.has_default_wait
-        self._default_wait, self._mode = options.wait_seconds if is_default else 0.0, options.mode
-        admission, seats = self._admission, self._choose_seats()
-        is_free = seats is not None and seats is not admission.turns
-        # A waiting acquire looks like a slow one. So only a few take a seat without evidence that their key is held.
-        if is_sent or (is_free and admission.seated < admission.capacity.places // 2):
+    async def begin(self, *, is_sent: bool) -> None:
+        """Admit the first request. `is_sent` says that a blocking caller has already sent it, with its wait."""
+        admission = self._admission
+        is_at_front = self._join_lines()
+        seats = self._find_free_seats(is_at_front)
+        if is_sent:
             admission.places.leave()
-            self._sit(seats if seats and is_free else admission.seats)
-        return is_sent or seats is not None or len(self._keys) > 1  # another key may be done
+            self._sit(seats or admission.seats)  # beyond the limit if need be
+        elif seats is not None and admission.has_few_seated():
+            admission.places.leave()
+            self._sit(seats)
+        elif seats is not None or is_at_front:
+            return  # it asks whether the key is held
+        elif len(self._keys) > 1:
+            return  # it asks too: another of its keys may be done, which ends the acquire at once
+        else:
+            admission.places.leave_soon()
+            self._move(Event.BEHIND_FRONT)
+            await self._wait_for_permit()
 
-    async def wait_for_seat(self, refusal: Response | None = None) -> None:
-        """Block until the acquire may send its next request. Raise `NotAcquired` if its keys are held at the end of its wait."""
-        admission, line, taken = self._admission, self._line, self._taken
-        if refusal is not None:
-            known_at = refusal.sent_at if taken is admission.places else self._clock.now()
-            line.refusal = known_at, (self._keys, self._mode), refusal
-            self._raise_if_refused(line)
-            self._lengthen_turn_if_key_moved(refusal)
-        if taken is admission.places:
-            # Not at once: the places then limit how many calls of a burst join a line in one turn of the event loop.
-            asyncio.get_running_loop().call_soon(admission.places.leave)
-            self._taken = None
-        self._leave()
-        seats = None if taken is admission.turns else await self._wait_for_front()
-        until = math.inf if self._default_wait else self.wait_until
-        rank = LATER_TURN if self._last_turn_seconds else FIRST_TURN
-        if seats and await self._enter(seats, until, rank):
-            seats.free += 1
-            if seats is admission.turns and self._default_wait:
-                admission.turns_moved_at = self._clock.now()
-            self._sit(self._choose_seats() or seats)
-            return seats.leave(0)  # passes the turn on if a seat has become free meanwhile
-        await admission.places.enter(CONTINUING, self.wait_until)
-        self._taken = admission.places
-        return self._raise_if_refused(line)
+    async def wait_after_refusal(self, refusal: Response) -> None:
+        """Admit the next request, or raise `NotAcquired` if `refusal` was still true when the caller's wait ended."""
+        # A request that does not wait may have been decided as soon as it was sent. One that waits is refused when it ends.
+        has_waited = self._state is not State.ASKING
+        true_at = self._clock.now() if has_waited else refusal.sent_at
+        line = self._lines[-1]
+        line.note_refusal(LastRefusal(self._keys, self._mode, true_at, refusal))
+        self._raise_if_refused_since_deadline(line)
+        self._turn_planner.note_refusal(refusal)
+        if has_waited:
+            self._return_permit()
+        else:
+            self._admission.places.leave_soon()
+        self._move(Event.REFUSED)
+        await self._wait_for_permit()
 
     def end(self, *, is_granted: bool) -> None:
-        """Free all that the acquire has taken, and wake the waiters that have reached the front."""
-        self._leave()
-        self._admission.long_turns.leave(self)
-        for key, line in self._lines.items():
-            del line[self]
-            if not line:
-                del self._admission.lines[key]
-            elif is_granted:
-                line.granted_at = self._clock.now()
-            for gate in filter(None, islice(line.values(), self._admission.front)):
-                gate.leave()
+        """Return the waiter's permit, and leave its lines."""
+        self._return_permit()
+        self._state = State.ENDED
+        self._turn_planner.withdraw()
+        for line in self._lines:
+            if is_granted:
+                line.note_grant(self._clock.now())
+            self._admission.leave_line(line, self)
 
-    def _lengthen_turn_if_key_moved(self, refusal: Response) -> None:
-        token = max((it.token for it in decode_problem(refusal.body).holders or ()), default=0)
-        if 0 < self._blocker < token:
-            # A short turn that stood in for a long one does not show that the long one is too short.
-            longer = TURN_GROWTH * self._last_turn_seconds
-            self._wanted_turn_seconds = max(self._wanted_turn_seconds, longer)
-        self._blocker = token or self._blocker
+    def _move(self, event: Event) -> None:
+        self._state = TRANSITIONS[self._state][event]
 
-    def _begin_turn(self) -> float:
-        """Return the length of the turn that begins now."""
-        wants_long_turn = self._wanted_turn_seconds > TURN_SECONDS
-        if wants_long_turn and self._admission.long_turns.request(self):
-            self._last_turn_seconds = self._wanted_turn_seconds
-        else:
-            self._last_turn_seconds = TURN_SECONDS
-        return self._last_turn_seconds
+    # -- the three states without a permit
 
-    def _may_skip(self) -> bool:
-        # A default wait would begin at the store behind all other holders, so it skips only for deadlock detection.
-        is_useful = self._admission.capacity.detects_deadlocks or not self._default_wait
-        return is_useful and self._holds.is_holding(self._holder)
+    async def _wait_for_permit(self) -> None:
+        """Go through the states without a permit. Each leads to a permit, or to a state further down."""
+        line = self._lines[-1]
+        if self._state is State.IN_LINE:
+            await self._wait_in_line()
+        if self._state is State.AWAITING_TURN:
+            await self._wait_for_turn()
+        if self._state is State.AWAITING_PLACE:
+            await self._admission.places.enter(CONTINUING, self.deadline.ends_at)
+            self._move(Event.GOT_PLACE)
+            self._raise_if_refused_since_deadline(line)
 
-    def _choose_seats(self) -> Gate | None:
-        admission = self._admission
-        front = admission.front if admission.next_seats.free > 0 else 1
-        for key in sorted(set(self._keys))[max(len(self._lines) - 1, 0) :]:  # from its last line
-            self._line: Line = admission.lines.setdefault(key, Line())
-            self._lines.setdefault(key, self._line).setdefault(self)
-            if not (is_at_front := self in islice(self._line, front)):
-                break
-        is_next = front > 1 and any(next(iter(it)) is not self for it in self._lines.values())
-        if is_at_front and (seats := admission.next_seats if is_next else admission.seats).free > 0:
-            return seats
-        if admission.holder_seats.free > 0 and self._may_skip():
-            return admission.holder_seats
-        return admission.turns if is_at_front else None
+    async def _wait_in_line(self) -> None:
+        while self._state is State.IN_LINE:
+            is_at_front = self._join_lines()
+            seats = self._find_free_seats(is_at_front)
+            if self._clock.now() >= self.deadline.find_fixed_end():
+                self._move(Event.WAIT_OVER)
+            elif seats is not None:
+                self._sit(seats)
+            elif is_at_front:
+                self._move(Event.NO_SEAT)
+            else:
+                await self._wait_behind_front()
 
-    async def _wait_for_front(self) -> Gate | None:
-        held_back, lines = self._admission.held_back, self._lines.values()
-        while (seats := self._choose_seats()) is None:
-            if self._default_wait:
-                moved_at = max(self._admission.turns_moved_at, *(it.granted_at for it in lines))
-                self.wait_until = max(self.wait_until, moved_at + self._default_wait)
-            if self._clock.now() >= self.wait_until:
-                break
-            gate = self._line[self] = Gate(0)
-            group = self._admission.holder_seats if self._may_skip() else self._holder
-            held_back.setdefault(group, {})[gate] = None
-            try:
-                await self._enter(gate, self.wait_until)
-            finally:
-                del held_back[group][gate]
-                if not held_back[group]:
-                    del held_back[group]
-        return seats if self._default_wait or self._clock.now() < self.wait_until else None
-
-    async def _enter(self, gate: Gate, until: float, rank: float = 0.0) -> bool:
+    async def _wait_behind_front(self) -> None:
+        """Sleep until the waiter may have reached the front or may skip it, but not beyond its deadline."""
+        self.deadline.count_from(self._find_last_movement())
+        if self._clock.now() >= self.deadline.ends_at:
+            self._move(Event.WAIT_OVER)
+            return
+        wakeup = Wakeup()
+        self._lines[-1].set_wakeup(self, wakeup)
+        group = WANTS_HOLDER_SEAT if self._may_skip() else self._holder
+        self._admission.add_held_back(group, wakeup)
         try:
-            async with self._clock.timeout(until - self._clock.now()):
-                await gate.enter(rank)
+            await self._finishes_by(self.deadline.ends_at, wakeup.wait())
+        finally:
+            self._admission.remove_held_back(group, wakeup)
+
+    async def _wait_for_turn(self) -> None:
+        """Queue for a turn. The waiter notices a seat that has become free only when its turn comes."""
+        turns = self._admission.turns
+        rank = self._turn_planner.choose_rank()
+        if not await self._finishes_by(self.deadline.find_fixed_end(), turns.enter(rank)):
+            self._move(Event.WAIT_OVER)
+            return
+        if self.deadline.is_movable:
+            self._admission.note_turns_moved(self._clock.now())
+        is_at_front = self._join_lines()
+        seats = self._find_free_seats(is_at_front)
+        if seats is None:
+            self._begin_turn()
+        else:
+            self._sit(seats)
+            turns.leave()
+
+    async def _finishes_by(self, time: float, waiting: Awaitable[None]) -> bool:
+        try:
+            async with self._clock.timeout(time - self._clock.now()):
+                await waiting
         except TimeoutError:
             return False
         return True
 
-    def _raise_if_refused(self, line: Line) -> None:
-        refused_at, request, response = line.refusal
-        if response and refused_at >= self.wait_until and request == (self._keys, self._mode):
-            raise error_from_response(replace(response, code="wait_timeout"), self._keys)
+    # -- taking and returning permits
 
     def _sit(self, seats: Gate) -> None:
-        seats.free -= 1
-        self._admission.seated += 1
-        if self._default_wait:
-            self.wait_until, self._default_wait = self._clock.now() + self._default_wait, 0.0
-        self._taken, self.seated_until = seats, self.wait_until
-        if seats is self._admission.turns:
-            self.seated_until = min(self.wait_until, self._clock.now() + self._begin_turn())
-        else:
-            self._admission.long_turns.leave(self)
+        self._admission.take_seat(seats)
+        self._seats = seats
+        self._move(Event.GOT_SEAT)
+        self._turn_planner.withdraw()
+        self.deadline.begin_at_store(self._clock.now())
+        self.seated_until = self.deadline.ends_at
 
-    def _leave(self) -> None:
-        if (taken := self._taken) is not None:
-            self._admission.seated -= taken is not self._admission.places
-            if taken is self._admission.turns and self._last_turn_seconds > TURN_SECONDS:
-                self._admission.long_turns.leave(self)
-            taken.leave()
-            for gate in islice(self._admission.held_back.get(taken, ()), max(taken.free, 0)):
-                gate.leave()
-        self._taken, self.seated_until = None, -math.inf
+    def _begin_turn(self) -> None:
+        self._admission.begin_turn()
+        self._move(Event.GOT_TURN)
+        now = self._clock.now()
+        self.deadline.begin_at_store(now)
+        turn_ends_at = now + self._turn_planner.begin_turn()
+        self.seated_until = min(turn_ends_at, self.deadline.ends_at)
+
+    def _return_permit(self) -> None:
+        if self._state is State.SEATED:
+            self._admission.leave_seat(self._seats)
+        elif self._state is State.ON_TURN:
+            self._turn_planner.end_turn()
+            self._admission.leave_seat(self._admission.turns)
+        elif self._state is State.ASKING:
+            self._admission.places.leave()
+        self.seated_until = None
+
+    # -- lines
+
+    def _join_lines(self) -> bool:
+        """Join as many lines as rule 3 allows. Return whether the waiter has joined all, and is at the front of the last."""
+        front = self._admission.measure_front()
+        while not self._lines or self._lines[-1].is_among_first(self, front):
+            if not self._keys_to_join:
+                return True
+            key = self._keys_to_join.pop(0)
+            self._lines.append(self._admission.join_line(key, self))
+        return False
+
+    def _find_free_seats(self, is_at_front: bool) -> Gate | None:
+        """Return the gate that has a seat for this waiter now, or None."""
+        admission = self._admission
+        if is_at_front:
+            seats = admission.next_seats if self._needs_next_seat() else admission.seats
+            if seats.has_room():
+                return seats
+        if admission.holder_seats.has_room() and self._may_skip():
+            return admission.holder_seats
+        return None
+
+    def _needs_next_seat(self) -> bool:
+        """Return whether this waiter, which is at the front, is behind the first waiter of one of its lines."""
+        if self._admission.measure_front() == 1:
+            return False  # it is the first of its last line, which would otherwise have nobody at the store
+        return not all(line.is_among_first(self, 1) for line in self._lines)
+
+    def _may_skip(self) -> bool:
+        """Return whether the waiter may take a holder seat (rule 2)."""
+        if self.deadline.is_movable and not self._admission.capacity.detects_deadlocks:
+            return False  # it would gain nothing, and its wait would begin to run out at the store
+        return self._holds.is_holding(self._holder)
+
+    def _find_last_movement(self) -> float:
+        """Return the time at which one of the waiter's lines, or the queue for turns, has last moved."""
+        granted_at = max(line.granted_at for line in self._lines)
+        return max(granted_at, self._admission.turns_moved_at)
+
+    def _raise_if_refused_since_deadline(self, line: Line) -> None:
+        """Raise `NotAcquired` if the store has refused these keys, to any waiter, at or after the end of this wait (rule 4)."""
+        refusal = line.find_refusal(self._keys, self._mode, since=self.deadline.ends_at)
+        if refusal is not None:
+            raise error_from_response(replace(refusal, code="wait_timeout"), self._keys)

@@ -106,7 +106,7 @@ async def send_until_acknowledged(requester: Requester, request: Request, ttl: f
         await admission.places.enter(FINISHING)
         try:
             response = await send_with_fallback(requester, request, math.inf)
-            admission.answered_at = requester.clock.now()
+            admission.note_answer(requester.clock.now())
         finally:
             admission.places.leave()
         if response.code is None:

@@ -27,7 +27,6 @@ from holdfast.connection.admission import FINISHING
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.hedging import HEDGED_TRY_SECONDS
 from holdfast.connection.requester import (
-    ACKNOWLEDGED,
     NOT_ACQUIRED_CODES,
     SESSION_GONE_CODES,
     FinalResponse,
@@ -513,27 +512,6 @@ class Session:
         entry = release_entry(self.id, hold.token) if is_plain else None
         try:
             requester = self._requester.find_local() or self._requester
-            places = requester.admission.places
-            # The first try of `send_in_turn`, without the cost of its coroutine and of the general request.
-            if (
-                entry
-                and first is None
-                and places.free > 0
-                and (sent := requester.send_on_fast_path(entry, self._try_seconds))
-            ):
-                places.free -= 1
-                try:
-                    first = requester.read_acknowledgement(sent, entry, await sent.future)
-                except BaseException:
-                    sent.abandon()
-                    places.leave()
-                    raise
-                if first is ACKNOWLEDGED and self.is_open:
-                    requester.admission.answered_at = self._now()
-                    places.leave()
-                    self.forget(hold)
-                    return True
-                places.free += 1  # `send_in_turn` takes it again before anybody else can
             request = cleanup.build_release(hold)
             ended = self.ended if requester is self._requester else None
             final = await requester.send_in_turn(

@@ -24,7 +24,10 @@ AREAS: Final = {
     "node": (f"{NODE}/**/*.py",),
     "sessions": (f"{CLIENT}/sessions/**/*.py",),
     "admission": (
-        *(f"{CLIENT}/connection/{name}.py" for name in ("admission", "gate", "silence")),
+        *(
+            f"{CLIENT}/connection/{name}.py"
+            for name in ("admission", "gate", "line", "turns", "silence")
+        ),
         f"{CLIENT}/connection/crowded_keys.py",
         *(f"{CLIENT}/locking/{name}.py" for name in ("acquiring", "waiter")),
     ),

@@ -171,13 +171,15 @@ async def test_cancelled_queued_calls_send_nothing(shop):
 
 async def test_call_that_is_cancelled_as_it_gets_its_place_passes_the_place_on(shop):
     places = shop.admission.places
-    places.free -= CAPACITY.places
+    for _ in range(CAPACITY.places):
+        places.enter_now()
     first, second = await shop.start([shop.cycle("a"), shop.cycle("b")])
     places.leave()
     first.cancel()
     assert errors(await shop.run([second])) == {}
     assert shop.acquired == ["b"]
-    places.free += CAPACITY.places - 1
+    for _ in range(CAPACITY.places - 1):
+        places.leave()
 
 
 async def test_only_a_few_waiters_for_one_key_reach_the_store_and_all_are_granted_in_order(shop):

@@ -13,9 +13,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
 import holdfast
-from holdfast.connection import admission, failures, gate
+from holdfast.connection import admission, failures, gate, turns
 from holdfast.connection.admission import Admission, Capacity
-from holdfast.locking import waiter
 from holdfast.testing import Cluster
 
 from .small_client import Shop
@@ -270,7 +269,7 @@ def fail_waiters_in_a_stall(self, *_):
     "mistake",
     [
         (gate, "OLDEST_EVERY", UNLIMITED),
-        (waiter, "TURN_SECONDS", UNLIMITED),
+        (turns, "TURN_SECONDS", UNLIMITED),
         (Admission, "note_silence", fail_waiters_in_a_stall),
         (failures, "CROWDED_KEY_DETAIL", "another text"),
     ],

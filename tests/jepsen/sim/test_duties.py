@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from holdfast import election
-from holdfast.connection.admission import LongTurns
+from holdfast.connection.turns import LongTurns
 from holdfast.locking.waiter import Waiter
 from holdfast.payments.flow import PaymentCall
 from holdfast_coordinator.node.cleanup_driver import CleanupDriver

@@ -14,7 +14,7 @@ from holdfast.connection.admission import NEW, Admission
 from holdfast.connection.crowded_keys import CrowdedKeyBackoff
 from holdfast.connection.requester import FinalResponse, Requester
 from holdfast.locking import core
-from holdfast.locking.waiter import Waiter
+from holdfast.locking.waiter import State, Waiter
 from holdfast.sessions import session
 from holdfast.sessions.known_cluster import KnownCluster
 from holdfast.sessions.pool import SessionPool
@@ -43,8 +43,8 @@ async def _send_and_forget_other_tries(pool: SessionPool, request: Any) -> Final
 
 
 def _keep_place_of_last_try(waiter: Waiter, *, is_granted: bool) -> None:
-    if waiter._taken is waiter._admission.places and waiter.wait_until <= waiter._clock.now():
-        waiter._taken = None
+    if waiter._state is State.ASKING and waiter.deadline.ends_at <= waiter._clock.now():
+        waiter._state = State.IN_LINE
     _end_wait(waiter, is_granted=is_granted)
 
 

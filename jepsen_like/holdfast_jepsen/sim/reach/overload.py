@@ -51,11 +51,11 @@ def _start_bursts(cluster: Cluster, rng: Rng) -> None:
 
 def _list_ranks(gate: Gate) -> list[float]:
     """Return the ranks of the callers in the queue of `gate`, in order of arrival."""
-    ranks = {turn: rank for rank, _, turn in gate._by_rank}
+    ranks = {each.ticket: each.rank for each in gate._by_rank}
     return [ranks[each] for each in gate.queued]
 
 
-def _admits_overtaken_caller(gate: Gate, *_: int) -> bool:
+def _admits_overtaken_caller(gate: Gate) -> bool:
     ranks = [] if (gate._admitted + 1) % OLDEST_EVERY else _list_ranks(gate)
     return any(each < ranks[0] for each in ranks)
 
@@ -65,10 +65,10 @@ PROBES: Final[tuple[Probe, ...]] = (
     Probe("an acquire queues for a place", Gate, "enter", before=lambda gate, rank=0, *_: rank == NEW and gate.free <= 0),
     Probe("a finishing request overtakes queued acquires", Gate, "enter",
           before=lambda gate, rank=0, *_: rank == FINISHING and NEW in _list_ranks(gate)),
-    Probe("the oldest call gets a place ahead of its rank", Gate, "leave", before=_admits_overtaken_caller),
-    Probe("a waiter is held back in a line", Waiter, "_choose_seats", after=lambda seats, _: seats is None),
+    Probe("the oldest call gets a place ahead of its rank", Gate, "_admit_queued", before=_admits_overtaken_caller),
+    Probe("a waiter is held back in a line", Waiter, "_wait_behind_front"),
     Probe("a holder skips a line", Waiter, "_sit", before=lambda waiter, seats: seats is waiter._admission.holder_seats),
-    Probe("a waiter takes a turn at the store", Waiter, "_sit", before=lambda waiter, seats: seats is waiter._admission.turns),
+    Probe("a waiter takes a turn at the store", Waiter, "_begin_turn"),
     Probe("a call for a crowded key leaves its place to a queued call", CrowdedKeyBackoff, "_leave_place",
           before=lambda backoff: backoff._needs_place and bool(backoff._admission.places.queued)),
     Probe("queued calls fail because the store is silent", Gate, "fail",
