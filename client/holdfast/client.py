@@ -350,7 +350,7 @@ class AsyncClient(ClusterCalls):
 
             @wraps(function)
             async def run(*args: P.args, **kwargs: P.kwargs) -> Any:
-                await self._current_core().acquirer.wait_while_crowded(options.wait_seconds)
+                await self._current_core().acquirer.wait_for_free_place(options.wait_seconds)
                 flow = call_locked(keys_for, options, Call(function, args, kwargs))
                 return await run_flow(flow, self)
 
@@ -456,7 +456,7 @@ class AsyncClient(ClusterCalls):
             @wraps(function)
             async def run(*args: P.args, **kwargs: P.kwargs) -> R:
                 await once.transaction.warn_of_blocking_caller()
-                await self._current_core().acquirer.wait_while_crowded(once.wait_seconds)
+                await self._current_core().acquirer.wait_for_free_place(once.wait_seconds)
                 with once.begin_call(args, kwargs, self) as flow:
                     result: R = await run_flow(flow, self)
                     return result
@@ -493,7 +493,7 @@ class AsyncClient(ClusterCalls):
 
         once, leading = find_once_function(function, is_async=True)
         await once.transaction.warn_of_blocking_caller()
-        await self._current_core().acquirer.wait_while_crowded(once.wait_seconds)
+        await self._current_core().acquirer.wait_for_free_place(once.wait_seconds)
         with once.begin_call((*leading, *args), kwargs, self, is_settling=True) as flow:
             result: R | NotDone = await run_flow(flow, self)
             return result

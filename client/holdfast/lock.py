@@ -235,7 +235,7 @@ class Lock(SharableLock, Generic[G]):
             raise RuntimeError("a lock is entered in a task")
         entry.task, entry.client = task, self._client
         if not core.requester.admission.places.has_room():
-            await core.acquirer.wait_while_crowded(self._options.wait_seconds)
+            await core.acquirer.wait_for_free_place(self._options.wait_seconds)
         entry.hold = await core.acquirer.acquire(
             self._keys, self._options, task, entry, entry.cancel_task
         )

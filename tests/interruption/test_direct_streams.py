@@ -305,7 +305,8 @@ def test_a_grant_that_arrives_while_the_client_closes_is_not_delivered(cluster, 
 
     with holdfast.connect_sync(cluster.urls, ttl=TTL_SECONDS, stream=False) as client:
         core = client._ensure_loop_thread().core
-        create, core.acquirer.create_grant = core.acquirer.create_grant, close_and_grant
+        steps = core.acquirer.steps
+        create, steps.create_grant = steps.create_grant, close_and_grant
         with pytest.raises(holdfast.ClientClosed):
             cycle(client, "k")
     assert_is_free_or_done(other, "k")

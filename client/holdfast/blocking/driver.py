@@ -1,9 +1,17 @@
 """The blocking client's driver, which sends lock and `once` requests on the calling thread, bypassing the event loop.
 
-It has no rules of its own: it calls the same steps of `Acquirer`, `Session` and `ClientHold` as the asynchronous client.
-It first tries the thread's own WebSocket. After a refusal, a slow response or a session problem, it defers to the event loop,
-which continues under the same request id. Renewals, hedging and admission happen only there, so an acquire defers too if it would
-overtake a queued one. The number of streams, or of calls in a SQL store's queue, bounds what the threads send themselves.
+A *direct try* saves two thread switches. It uses the thread's own WebSocket, or calls a store (`stores/direct_calls.py`). The
+thread finishes only a prompt success by itself. Admission, waiting, retries and renewals happen on the event loop:
+
+    calling thread    choose the holder --> a direct try, if allowed -- granted -----------> take delivery
+                                                 |                                             ^      |
+                                                 | anything else: a `Takeover`                 |      | the lock has just ended
+                                                 v                                             |      v
+    event loop                              `Acquirer.acquire` -------- granted ---------------+    acquire again, on the loop
+
+A direct try runs the same steps as a try of the loop (`AcquireSteps`, `Session`). It takes no place in the admission: the number
+of streams, or of calls in a SQL store's queue, bounds what the threads send. A release, a mark and a completion also begin with a
+direct try, and pass its outcome to the loop as `first` unless it is acknowledged.
 
 The calling thread always takes delivery of a grant itself (`sessions/handover.py`). After any exception, including
 `KeyboardInterrupt` between two steps, that thread gives up the lock and lets the event loop clean up.
@@ -11,32 +19,30 @@ The calling thread always takes delivery of a grant itself (`sessions/handover.p
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from holdfast import tracing
 from holdfast.blocking.calling_task import find_calling_task
+from holdfast.blocking.holders import choose_holder
 from holdfast.blocking.thread_streams import ThreadStreams, can_call_directly
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
 from holdfast.connection.requester import ACKNOWLEDGED
 from holdfast.connection.stream.stream_frames import (
     complete_entry,
-    decode_acquire_outcome,
-    decode_outcome,
-    is_acknowledgement,
     mark_entry,
     release_entry,
 )
 from holdfast.connection.transport import UnansweredTry
 from holdfast.errors import ClientClosed
 from holdfast.locking import snapshots
-from holdfast.locking.acquiring import BlockingAcquire, check_replacements
+from holdfast.locking.acquire_call import AcquireCall, DirectTry, Takeover
+from holdfast.locking.acquire_loop import check_replacements
 from holdfast.options import DEFAULTS
 from holdfast.results.granted import GrantResponse
-from holdfast.runtime.background import find_running_task
 from holdfast.runtime.contexts import ThreadHolderIdentity, find_pool_job
 from holdfast.runtime.threads import is_serving_calls
 from holdfast.sessions.hold import MANUAL, ClientHold
-from holdfast.sessions.ownership import add_record, newest_record
+from holdfast.sessions.ownership import add_record
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -75,6 +81,7 @@ class BlockingDriver:
         self._requester = core.requester
         self._sessions = core.sessions
         self._acquirer = core.acquirer
+        self._steps = core.acquirer.steps
         self._holds = core.holds
         self._clock = core.requester.clock
         self._now = core.requester.clock.now
@@ -97,99 +104,81 @@ class BlockingDriver:
         user: object,
     ) -> ClientHold:
         """Acquire `keys` for `user`, and return the held lock. Save the result at once: a signal may interrupt any later call."""
-        started_at, holder = self._now(), thread
+        started_at = self._now()
         job = find_pool_job() if thread.is_pooled else None
-        if thread.is_split or self._holds.is_holding(thread):
-            holder = self._choose_holder(keys, options, thread, job)
+        holder = choose_holder(self._holds, keys, options, thread, job)
+        call = AcquireCall(keys, options, holder, user)
         session = self._sessions.shared_session_if_usable(started_at)
-        hold = begun = None
+        hold = None  # always the hold that an exception must give back
         try:
-            if (
-                session is None
-                or not (options is DEFAULTS or _is_direct(options))
-                or tracing.recorder
-                or not self._requester.admission.is_clear(keys)
-                or self._holds.find_lenders(keys, options, holder)
-            ):
-                begun = BlockingAcquire(started_at)
-            else:
+            if session is not None and self._may_acquire_directly(call):
                 hold = ClientHold(session, session.lease, self._clock, holder)
-                begun = self._request_directly(session, hold, keys, options, user, started_at)
-            replaced = 0
-            while True:
-                if begun is not None:
-                    work = self._acquirer.acquire(keys, options, holder, user, blocking=begun)
-                    hold = self._thread.run_coroutine(work, undo_result=_undo_acquire)
-                if hold is not None:
-                    if not hold.is_reentered:
-                        hold.caller, hold.job = find_calling_task() or thread, job
-                        if user is not MANUAL:
-                            hold.record = record = add_record(self._holds.client)
-                            record.hold = hold
-                    if snapshots.readers and not hold.is_attempt:
-                        snapshots.warn_of_old_snapshot(hold)
-                    if not self._thread.is_stopped and hold.enter(user):
-                        return hold
-                    self.give_back(hold, user)
-                replaced += 1
-                check_replacements(replaced, self._now(), started_at + options.wait_seconds)
-                begun = BlockingAcquire(started_at)
+                takeover = self._acquire_directly(call, session, hold, started_at)
+                if takeover is not None:
+                    hold = self._acquire_on_loop(call, takeover)
+            else:
+                hold = self._acquire_on_loop(call, Takeover(started_at))
+            missed_grants = 0
+            while not self._take_delivery(hold, user, thread, job):
+                self.give_back(hold, user)
+                missed_grants += 1
+                check_replacements(missed_grants, self._now(), started_at + options.wait_seconds)
+                hold = self._acquire_on_loop(call, Takeover(started_at))
         except BaseException:
             if hold is not None:
                 self.give_back(hold, user)
             raise
+        return hold
 
-    def _choose_holder(
-        self, keys: tuple[str, ...], options: LockOptions, thread: ThreadHolderIdentity, job: object
-    ) -> ThreadHolderIdentity:
-        """Return the identity under which the caller acquires, on a thread that may hold locks for other callers.
+    def _may_acquire_directly(self, call: AcquireCall) -> bool:
+        """Return whether the call needs nothing that only the event loop does."""
+        if call.options is not DEFAULTS and _needs_reuse_or_own_session(call.options):
+            return False
+        if tracing.recorder is not None:
+            return False  # the loop records the spans
+        if not self._requester.admission.is_clear(call.keys):
+            return False  # it would overtake a queued call
+        return not self._holds.find_lenders(call.keys, call.options, call.holder)
 
-        A wait for a lock of the same identity is refused as a deadlock, here and by the cluster. But a pool lends its threads:
-
-            time 0  a thread acquires k for request 1, and returns to its pool while the request goes on
-            time 1  the same thread waits for k for request 2; request 1 releases k on another thread
-
-        So a caller shares the identity only of a lock in its own context, and a waiting one only within one job of the pool.
-        """
-        may_wait = options.wait_seconds > 0 and not options.reentrant
-        found, rest = None, newest_record.get()
-        while (record := rest) is not None:
-            hold, rest = record.hold, record.previous
-            if hold is None or record.is_private or record.client != self._holds.client:
-                continue
-            holder = cast("ThreadHolderIdentity", hold.holder)
-            if holder.thread is thread.thread and (hold.job is job or hold.kept or not may_wait):
-                if not options.reentrant or keys[0] in hold.response.keys:
-                    return holder
-                found = found or holder
-        # The tasks of an event loop do wait as one thread.
-        if found is None and self._holds.is_holding(thread) and find_running_task() is None:
-            thread.is_split, found = True, ThreadHolderIdentity()
-        return found or thread
-
-    def _request_directly(
-        self,
-        session: Session,
-        hold: ClientHold,
-        keys: tuple[str, ...],
-        options: LockOptions,
-        user: object,
-        now: float,
-    ) -> BlockingAcquire | None:
-        """Send an acquire on this thread. Return None if granted, or else the state that the event loop needs to take over."""
-        context = self._acquirer.check_request(keys, options, hold.holder)
-        if not session.begin_request(hold):
+    def _acquire_directly(
+        self, call: AcquireCall, session: Session, hold: ClientHold, started_at: float
+    ) -> Takeover | None:
+        """Make a direct try. Return None if `hold` is granted and ready for delivery, or else what the event loop takes over."""
+        options = call.options
+        caller_name = self._steps.check_call(call)
+        if not session.begin_request(hold):  # the session has just ended
             hold.refuse()
             self._thread.call_soon(session.clean_up, hold)
-            return BlockingAcquire(now, context)
+            return Takeover(started_at, caller_name)
         wait = 0.0 if options is DEFAULTS else options.wait_seconds
-        entry = session.build_acquire_entry(hold.request_id, keys, wait, context, options)
-        first = None if entry is None else self._exchange(entry, now, keys)
-        if isinstance(first, GrantResponse):
-            self._acquirer.create_grant(hold, first, options)
-            if session.accept_grant(hold, user) and session.is_healthy():
+        entry = session.build_acquire_entry(hold.request_id, call.keys, wait, caller_name, options)
+        outcome = None if entry is None else self._exchange(entry, started_at, call.keys)
+        if isinstance(outcome, GrantResponse):
+            self._steps.create_grant(hold, outcome, options)
+            if session.accept_grant(hold, call.user) and session.is_healthy():
                 return None
-        return BlockingAcquire(now, context, session, hold, first)
+        return Takeover(started_at, caller_name, DirectTry(session, hold, outcome))
+
+    def _acquire_on_loop(self, call: AcquireCall, takeover: Takeover) -> ClientHold:
+        """Block until the event loop has a grant. If this thread is interrupted meanwhile, the loop gives the grant back."""
+        work = self._acquirer.acquire(
+            call.keys, call.options, call.holder, call.user, takeover=takeover
+        )
+        return self._thread.run_coroutine(work, undo_result=_undo_acquire)
+
+    def _take_delivery(
+        self, hold: ClientHold, user: object, thread: ThreadHolderIdentity, job: object
+    ) -> bool:
+        """Make a granted lock the caller's. Return False if its session has ended, or the client has closed, since the grant."""
+        if not hold.is_reentered:
+            hold.caller = find_calling_task() or thread
+            hold.job = job
+            if user is not MANUAL:  # `acquire_lock` has listed its call in the context already
+                hold.record = add_record(self._holds.client)
+                hold.record.hold = hold
+        if snapshots.readers and not hold.is_attempt:
+            snapshots.warn_of_old_snapshot(hold)
+        return not self._thread.is_stopped and hold.enter(user)
 
     def give_back(self, hold: ClientHold, user: object) -> None:
         """Cancel the acquire, or release the lock, in the background when `user` has done no work under it. Safe to repeat."""
@@ -223,10 +212,12 @@ class BlockingDriver:
         if hold.state == "released":  # by a completion, or by another caller
             return False
         session = hold.session
-        if self.would_deadlock() or is_serving_calls():
+        if self.would_deadlock() or is_serving_calls():  # the loop may be waiting for this thread
             self._thread.call_soon(session.clean_up, hold)
             return False
-        if hold.outcome or hold.time_limit or hold.on_end or not session.is_healthy():
+        # Only the loop reports a failure, checks a time limit, and ends the span of a traced lock.
+        is_plain = hold.outcome is None and hold.time_limit is None and hold.on_end is None
+        if not is_plain or not session.is_healthy():
             return self._release_on_loop(session.release(hold))
         if not session.begin_release(hold):
             return False
@@ -248,7 +239,8 @@ class BlockingDriver:
     ) -> None:
         """Store `result`, which the caller has validated, for the locked keys, and release the lock."""
         hold.require_held()
-        session, first = hold.session, None
+        session = hold.session
+        first = None
         if keys is None and hold.on_end is None:
             first = self._try_directly(complete_entry(session.id, hold.token, result, retain_ms))
         if first is not ACKNOWLEDGED:
@@ -268,7 +260,8 @@ class BlockingDriver:
     ) -> None:
         """Record the progress of the running `once` attempt in the store."""
         hold.require_held()
-        session, first = hold.session, None
+        session = hold.session
+        first = None
         if note is not None:
             entry = mark_entry(session.id, hold.token, mark, check_after_ms, note)
             first = self._try_directly(entry)
@@ -295,7 +288,8 @@ class BlockingDriver:
         """Send `entry` from the calling thread, over its WebSocket or to a store. Return None if nothing could be sent."""
         if self._store_calls is not None:
             return self._store_calls.exchange(self._endpoint, entry, self._direct_seconds)
-        if (borrowed := self._streams.borrow(now)) is None:
+        borrowed = self._streams.borrow(now)
+        if borrowed is None:
             return None
         slot, stream = borrowed
         response = None
@@ -304,22 +298,17 @@ class BlockingDriver:
         finally:
             if response is None:
                 stream.close()
-        sent_at, endpoint = stream.sent_at, stream.parent.endpoint
+        sent_at = stream.sent_at
+        endpoint = stream.parent.endpoint
         if response is None:
             return UnansweredTry(endpoint, sent_at)
-        slot.stream = stream
-        if self._requester.hedger.policy.slow_responses:
-            self._requester.hedger.record_fast_path_result(response, sent_at)
-        if keys:
-            return decode_acquire_outcome(response, keys, sent_at, endpoint)
-        if is_acknowledgement(response, entry):
-            return ACKNOWLEDGED
-        return decode_outcome(response, None, sent_at, endpoint)
+        slot.stream = stream  # the thread may use it again
+        return self._requester.decode_first_response(entry, response, keys, sent_at, endpoint)
 
 
-def _is_direct(options: LockOptions) -> bool:
-    """Return whether a lock uses the shared session and a new grant, so that the calling thread can acquire it."""
-    return not options.reentrant and options.ttl is None and not options.is_bounded
+def _needs_reuse_or_own_session(options: LockOptions) -> bool:
+    """Return whether a lock may enter an earlier one, or needs a dedicated session for its TTL or its time limit."""
+    return options.reentrant or options.ttl is not None or options.is_bounded
 
 
 def _undo_acquire(hold: ClientHold) -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Final, TypeAlias, cast, overload
 
 from holdfast import wire
 from holdfast.connection import retry
@@ -24,8 +24,13 @@ from holdfast.connection.hedger import RECHECK_SECONDS, Hedger
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS, HEDGED_TRY_SECONDS
 from holdfast.connection.open_tries import OpenTries
 from holdfast.connection.retry import FailureKind
-from holdfast.connection.stream.pending_call import CallResult, PendingCall
-from holdfast.connection.stream.stream_frames import is_acknowledgement
+from holdfast.connection.stream.pending_call import PendingCall
+from holdfast.connection.stream.stream_frames import (
+    Entry,
+    decode_acquire_outcome,
+    decode_outcome,
+    is_acknowledgement,
+)
 from holdfast.connection.transport import (
     FailedTry,
     HedgingTransport,
@@ -47,7 +52,7 @@ if TYPE_CHECKING:
 
     from holdfast.connection.endpoints import Endpoints
     from holdfast.connection.stream.stream_connection import StreamConnection
-    from holdfast.connection.stream.stream_frames import Entry
+    from holdfast.results.granted import GrantResponse
     from holdfast.runtime.clock import Clock
 
 TRY_SECONDS: Final = 3.0
@@ -137,13 +142,8 @@ class Requester:
         elif not places.try_enter():
             await places.enter(rank, self.clock.now())
         try:
-            seconds = min(HEDGED_TRY_SECONDS, admission.timeout)
-            if first is None and entry and (sent := self.send_on_fast_path(entry, seconds)):
-                try:
-                    first = self.read_acknowledgement(sent, entry, await sent.future)
-                except BaseException:
-                    sent.abandon()
-                    raise
+            if first is None and entry is not None:
+                first = await self.try_on_stream(entry, min(HEDGED_TRY_SECONDS, admission.timeout))
             final = _ACKNOWLEDGED_AT_ONCE
             if first is not ACKNOWLEDGED:
                 give_up_at = self.clock.now() + admission.timeout
@@ -155,11 +155,58 @@ class Requester:
         finally:
             places.leave()
 
-    def read_acknowledgement(self, sent: PendingCall, entry: Entry, result: CallResult) -> FirstTry:
-        """Decode the `result` of the call `sent`, which carries the release, completion or mark `entry`."""
+    # -- the fast path: a first try on an open stream, without a task or a timer
+
+    @overload
+    async def try_on_stream(self, entry: Entry, seconds: float) -> FirstTry | None: ...
+
+    @overload
+    async def try_on_stream(
+        self, entry: Entry, seconds: float, keys: tuple[str, ...], waits: set[PendingCall]
+    ) -> GrantResponse | FirstTry | None: ...
+
+    async def try_on_stream(
+        self,
+        entry: Entry,
+        seconds: float,
+        keys: tuple[str, ...] = (),
+        waits: set[PendingCall] | None = None,
+    ) -> GrantResponse | FirstTry | None:
+        """Make the first try of a request on the open WebSocket. Return None if nothing was sent, as no connection is ready.
+
+        Any outcome but a grant or `ACKNOWLEDGED` must go on to the general path as its `first`. That includes a slow call, which
+        is returned still open. An acquire passes its `keys`, and the set that lists its call while it waits at the store.
+        """
+        sent = self.send_on_fast_path(entry, seconds)
+        if sent is None:
+            return None
+        if sent.is_wait and waits is not None:
+            waits.add(sent)
+        try:
+            result = await sent.future
+        except BaseException:
+            sent.abandon()
+            raise
+        finally:
+            if sent.is_wait and waits is not None:
+                waits.discard(sent)
+        if not isinstance(result, Entry):
+            return sent.decode_outcome(result)
+        return self.decode_first_response(
+            entry, result, keys, sent.sent_at, sent.connection.endpoint
+        )
+
+    def decode_first_response(
+        self, entry: Entry, response: Entry, keys: tuple[str, ...], sent_at: float, endpoint: str
+    ) -> GrantResponse | Response | FailedTry:
+        """Decode the `response` to the first try of `entry`, on any stream. Only an acquire has `keys`. Thread-safe."""
         if self.hedger.policy.slow_responses:
-            self.hedger.record_fast_path_result(result, sent.sent_at)
-        return ACKNOWLEDGED if is_acknowledgement(result, entry) else sent.decode_outcome(result)
+            self.hedger.record_fast_path_result(response, sent_at)
+        if keys:
+            return decode_acquire_outcome(response, keys, sent_at, endpoint)
+        if is_acknowledgement(response, entry):
+            return ACKNOWLEDGED
+        return decode_outcome(response, None, sent_at, endpoint)
 
     def send_on_fast_path(self, entry: Entry, seconds: float) -> PendingCall | None:
         """Queue the request `entry` on the open WebSocket. Return None if no connection is ready."""
@@ -168,6 +215,8 @@ class Requester:
         )
         connection = None if streams is None else streams.get(self.endpoints.current)
         return None if connection is None else connection.try_queue_request(entry, seconds)
+
+    # -- the general path
 
     async def send_and_retry(
         self,
@@ -201,54 +250,76 @@ class Requester:
         crowded = CrowdedKeyBackoff(
             self.admission, self.clock, self.draw, tries, has_place=has_place
         )
-        tries.sent_at = began_at = getattr(first, "sent_at", self.clock.now())
+        began_at = getattr(first, "sent_at", self.clock.now())
+        tries.sent_at = began_at
         if isinstance(first, UnansweredTry):
-            state.tries, state.may_have_acted = 1, True
-            hedge_at = first.sent_at + self.hedger.policy.delay(first.sent_at)
-            if self.is_hedging and self.clock.now() >= hedge_at:
-                tries.endpoint = first.endpoint
-                self.hedger.try_hedge(tries, first.sent_at)
+            self._count_unanswered_try(tries, first)
             first = None
         try:
             while True:
-                state.tries += 1
-                endpoint, left = self.endpoints.current, max(give_up_at - self.clock.now(), 0.0)
-                outcome: Response | RetryableFailure | None
-                if first is not None and isinstance(first, Response | FailedTry):
-                    outcome = classify_outcome(first)
-                elif self.is_hedging:
-                    seconds = min(HEDGED_TRY_SECONDS, left)
-                    self._start_try(tries, first or endpoint, request, seconds)
-                    outcome = await self.hedger.wait_for_response(
-                        tries, request, try_seconds, give_up_at
-                    )
-                else:
-                    seconds, tries.sent_at = min(try_seconds, left), self.clock.now()
-                    outcome = classify_outcome(await self._send_once(endpoint, request, seconds))
+                outcome = await self._make_prompt_try(
+                    tries, request, first, try_seconds, give_up_at
+                )
                 first = None
-                if isinstance(outcome, RetryableFailure) and outcome.is_key_crowded:
+                if isinstance(outcome, Response):
+                    return await self._conclude_prompt_request(tries, request, outcome)
+                if outcome is not None and outcome.is_key_crowded:
                     give_up_at = await crowded.wait_for_retry(outcome, give_up_at)
-                    if ended is not None and ended.done():
+                    if _has_ended(ended):
                         raise state.build_error()
                     continue
-                if not isinstance(outcome, Response):
-                    if ended is not None and ended.done():
-                        give_up_at = -math.inf
-                    cause = state.last_error if outcome is None else outcome.message
-                    on_failure(cause)
-                    self.admission.note_silence(began_at, tries.sent_at, self.clock.now(), cause)
-                    outcome = await self._prepare_retry(tries, outcome, give_up_at, ended)
-                if outcome is not None:
-                    final = await self._conclude(tries, outcome)
-                    if state.is_budgeted:
-                        is_prompt = self.clock.now() - outcome.sent_at < HEDGE_DELAY_SECONDS
-                        self.hedger.budget.record_answer(outcome.sent_at, is_prompt=is_prompt)
-                    if self.is_hedging:
-                        self.hedger.record_response(request, outcome)
-                    return final
+                if _has_ended(ended):
+                    give_up_at = -math.inf
+                cause = state.last_error if outcome is None else outcome.message
+                on_failure(cause)
+                self.admission.note_silence(began_at, tries.sent_at, self.clock.now(), cause)
+                late_response = await self._prepare_retry(tries, outcome, give_up_at, ended)
+                if late_response is not None:
+                    return await self._conclude_prompt_request(tries, request, late_response)
         finally:
             crowded.end()
             tries.cancel_all()
+
+    def _count_unanswered_try(self, tries: OpenTries, first: UnansweredTry) -> None:
+        """Count a blocking caller's try, whose response nobody will read. If it is overdue, the next try is its hedge."""
+        tries.state.tries = 1
+        tries.state.may_have_acted = True
+        hedge_at = first.sent_at + self.hedger.policy.delay(first.sent_at)
+        if self.is_hedging and self.clock.now() >= hedge_at:
+            tries.endpoint = first.endpoint
+            self.hedger.try_hedge(tries, first.sent_at)
+
+    async def _make_prompt_try(
+        self,
+        tries: OpenTries,
+        request: Request,
+        first: Response | FailedTry | PendingCall | None,
+        try_seconds: float,
+        give_up_at: float,
+    ) -> Response | RetryableFailure | None:
+        """Make one try of a request that does not wait, or finish its `first`. Return None if the try is slow, and stays open."""
+        tries.state.tries += 1
+        if first is not None and not isinstance(first, PendingCall):
+            return classify_outcome(first)
+        endpoint = self.endpoints.current
+        left = max(give_up_at - self.clock.now(), 0.0)
+        if self.is_hedging:
+            self._start_try(tries, first or endpoint, request, min(HEDGED_TRY_SECONDS, left))
+            return await self.hedger.wait_for_response(tries, request, try_seconds, give_up_at)
+        tries.sent_at = self.clock.now()
+        return classify_outcome(await self._send_once(endpoint, request, min(try_seconds, left)))
+
+    async def _conclude_prompt_request(
+        self, tries: OpenTries, request: Request, response: Response
+    ) -> FinalResponse:
+        """Return the final response, and let the budget and the hedge delay learn from its latency."""
+        final = await self._conclude(tries, response)
+        if tries.state.is_budgeted:
+            is_prompt = self.clock.now() - response.sent_at < HEDGE_DELAY_SECONDS
+            self.hedger.budget.record_answer(response.sent_at, is_prompt=is_prompt)
+        if self.is_hedging:
+            self.hedger.record_response(request, response)
+        return final
 
     async def send_waiting_acquire(
         self,
@@ -373,7 +444,7 @@ class Requester:
                 if (response := await self._back_off(tries, retry_at)) is not None:
                     return response
                 now = self.clock.now()
-            if failed is None or not state.is_budgeted or (ended is not None and ended.done()):
+            if failed is None or not state.is_budgeted or _has_ended(ended):
                 return None
             if self.hedger.budget.try_spend(tries.sent_at, now, is_hedge=False):
                 return None
@@ -426,6 +497,10 @@ class Requester:
         if failed.failure is FailureKind.REFUSED:
             return failed.is_lasting
         return state.lasting_failures >= len(self.endpoints) and not self.has_responded
+
+
+def _has_ended(ended: asyncio.Future[str] | None) -> bool:
+    return ended is not None and ended.done()
 
 
 def capped_wait_ms(seconds: float) -> int:

@@ -27,6 +27,7 @@ from holdfast.connection.transport import (
     NotSent,
 )
 from holdfast.errors import ClientClosed, HoldfastError
+from holdfast.locking.acquire_steps import AcquireSteps
 from holdfast.locking.acquiring import Acquirer
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import Request
@@ -102,9 +103,8 @@ class ClientCore:
         self.loop: Final = EventLoopBinding(
             TransportUse(requester, make_transport, settings, cores.given), self.sessions
         )
-        self.acquirer: Final = Acquirer(
-            settings, requester, self.sessions, self.holds, cores.make_grant
-        )
+        steps = AcquireSteps(settings, requester, self.sessions, self.holds, cores.make_grant)
+        self.acquirer: Final = Acquirer(steps)
         self.late_writes: Final = LateWriteReporter(requester, self.sessions)
 
 

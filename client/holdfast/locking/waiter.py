@@ -30,8 +30,10 @@ from holdfast.connection.line import LastRefusal, Line
 from holdfast.connection.requester import Requester
 from holdfast.connection.transport import Response
 from holdfast.connection.turns import TurnPlanner
+from holdfast.locking.acquire_call import AcquireCall
 from holdfast.options import AttemptOptions, LockOptions
 from holdfast.sessions.holds import HoldRegistry
+from holdfast.sessions.session import NOT_WAITING
 
 
 class State(StrEnum):
@@ -127,28 +129,22 @@ class Waiter:
     """
 
     def __init__(
-        self,
-        requester: Requester,
-        holds: HoldRegistry,
-        holder: object,
-        keys: tuple[str, ...],
-        options: LockOptions,
-        wait_until: float,
+        self, requester: Requester, holds: HoldRegistry, call: AcquireCall, wait_until: float
     ) -> None:
-        self.deadline: Final = Deadline(options, wait_until)
-        self.seated_until: float | None = None
-        """The time until which the next request may wait at the store, or None if it may not wait."""
+        self.deadline: Final = Deadline(call.options, wait_until)
+        self.seated_until: float = NOT_WAITING
+        """The time until which the next request may wait at the store."""
         self._admission = requester.admission
         self._clock = requester.clock
         self._holds = holds
-        self._holder = holder
-        self._keys = keys
-        self._mode = options.mode
+        self._holder = call.holder
+        self._keys = call.keys
+        self._mode = call.options.mode
         self._state = State.ASKING
         self._seats = self._admission.seats
         """The gate that has given the seat, in the state `SEATED`."""
         self._turn_planner = TurnPlanner(self._admission.long_turns)
-        self._keys_to_join = sorted(set(keys))
+        self._keys_to_join = sorted(set(call.keys))
         self._lines: list[Line] = []
         """The lines that the waiter has joined. If it is held back, then in the last one."""
 
@@ -294,7 +290,7 @@ class Waiter:
             self._admission.leave_seat(self._admission.turns)
         elif self._state is State.ASKING:
             self._admission.places.leave()
-        self.seated_until = None
+        self.seated_until = NOT_WAITING
 
     # -- lines
 

@@ -52,10 +52,10 @@ def build_release(hold: ClientHold) -> bodies.ReleaseBody | bodies.CompleteBody:
     """Build the request that releases `hold`. If the application's transaction committed a result, the request also stores it."""
     if hold.kept is not None and hold.kept.completion is not None:
         return bodies.CompleteBody(hold.session.id, hold.token, *hold.kept.completion, None)
+    if hold.outcome is None:
+        return bodies.ReleaseBody(hold.token, hold.session.id)
     error = None
-    is_reported = hold.outcome == "unclean" or (
-        hold.is_attempt and hold.outcome not in (None, "unused")
-    )
+    is_reported = hold.outcome == "unclean" or (hold.is_attempt and hold.outcome != "unused")
     name = hold.error_name or getattr(hold.error_type, "__name__", None)
     if is_reported and name:
         error = wire.to_error_label(name)

@@ -5,8 +5,8 @@
 * An ended session is never reused. If the application still held a lock, the session is left to expire: a close would free it under
   running work, and tell the next holder that the work was finished.
 * A hold with a time limit has a dedicated session. At the limit renewals stop, and the cluster expires it within one TTL.
-* Acquire, mark, complete and release first try the fast path (`send_on_fast_path`). `test_fast_path.py` compares it with the
-  general path. An acquire is admitted before it gets here (`locking/acquiring.py`), and the others by `Requester.send_in_turn`.
+* Acquire, mark, complete and release first try the fast path (`Requester.try_on_stream`). `test_fast_path.py` compares it with the
+  general path. An acquire is admitted before it gets here (`locking/acquire_loop.py`), and the others by `Requester.send_in_turn`.
 * The steps marked as safe from any thread do no I/O. The blocking driver calls them too.
 * Another event loop of the client sends its requests about a hold through its own requester, so it never waits for this session's
   loop, which may be blocked or closed. It passes the steps that are not thread-safe to that loop (`_is_passed_to_own_loop`).
@@ -18,7 +18,7 @@ import asyncio
 import math
 from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 import msgspec
 
@@ -35,7 +35,6 @@ from holdfast.connection.requester import (
 from holdfast.connection.stream.stream_frames import (
     acquire_entry,
     complete_entry,
-    decode_acquire_outcome,
     mark_entry,
     release_entry,
 )
@@ -46,7 +45,6 @@ from holdfast.options import DEFAULTS
 from holdfast.protocol import bodies
 from holdfast.protocol.decoding import decode_problem
 from holdfast.protocol.requests import CloseSessionBody, Request
-from holdfast.protocol.stream_entries import GrantEntry
 from holdfast.results.granted import GrantResponse, parse_grant_body
 from holdfast.runtime.background import BackgroundTasks, find_running_loop
 from holdfast.runtime.logs import log
@@ -83,6 +81,21 @@ FINAL_REFUSAL_CODES: Final = (
     NOT_ACQUIRED_CODES | SESSION_GONE_CODES | {wire.Code.NOT_HELD, wire.Code.CLUSTER_REPLACED}
 )
 """The error codes with which the lock table itself refuses an acquire; they cover all tries of the request."""
+
+NOT_WAITING: Final = -math.inf
+"""The end of a wait that does not exist. It lies before every time."""
+
+
+class WaitEnds(NamedTuple):
+    """The two times that limit the request of an acquire."""
+
+    at_store: float
+    """The time until which the store may queue this request. It is `NOT_WAITING` if the acquire has a place, and no seat."""
+    of_caller: float
+    """The end of the caller's whole wait. The client's `timeout` counts from then."""
+
+
+NO_WAIT: Final = WaitEnds(at_store=NOT_WAITING, of_caller=NOT_WAITING)
 
 
 class Session:
@@ -240,48 +253,30 @@ class Session:
         self,
         hold: ClientHold,
         keys: tuple[str, ...],
-        until: tuple[float, float],
+        ends: WaitEnds,
         context: str | None,
         options: LockOptions,
         first: GrantResponse | FirstTry | None = None,
     ) -> GrantResponse | Response | None:
         """Send the acquire request of a hold, and return the grant or the refusal, or None if the session ended first.
 
-        `until` has the end of this request's wait at the store, and the end of the caller's wait, from which the timeout counts.
-        `first` is set if a blocking client has already tried the request once. May raise `Unreachable` or `UnknownOutcome`.
+        `first` is set if a blocking client has already sent the request once. May raise `Unreachable` or `UnknownOutcome`.
         """
         if first is None:
-            wait = 0.0 if options is DEFAULTS else until[0] - self._now()
+            wait = 0.0 if ends is NO_WAIT else ends.at_store - self._now()
             entry = self.build_acquire_entry(hold.request_id, keys, wait, context, options)
-            seconds = wait + self._request_timeout if wait > 0.0 else self._try_seconds
-            if entry is not None and (sent := self._requester.send_on_fast_path(entry, seconds)):
-                if sent.is_wait:
-                    self._waits.add(sent)
-                try:
-                    result = await sent.future
-                except BaseException:
-                    sent.abandon()
-                    raise
-                finally:
-                    if sent.is_wait:
-                        self._waits.discard(sent)
-                if self._requester.hedger.policy.slow_responses:
-                    self._requester.hedger.record_fast_path_result(result, sent.sent_at)
-                if type(result) is GrantEntry:
-                    first = decode_acquire_outcome(
-                        result, keys, sent.sent_at, sent.connection.endpoint
-                    )
-                else:
-                    first = sent.decode_outcome(result)
+            if entry is not None:
+                seconds = wait + self._request_timeout if wait > 0.0 else self._try_seconds
+                first = await self._requester.try_on_stream(entry, seconds, keys, self._waits)
         if isinstance(first, GrantResponse):
             return first
-        return await self._acquire_with_retries(hold, keys, until, context, options, first)
+        return await self._acquire_with_retries(hold, keys, ends, context, options, first)
 
     async def _acquire_with_retries(
         self,
         hold: ClientHold,
         keys: tuple[str, ...],
-        until: tuple[float, float],
+        ends: WaitEnds,
         context: str | None,
         options: LockOptions,
         first: FirstTry | None,
@@ -292,7 +287,7 @@ class Session:
             self.stop_accepting_acquires()
         request_for = partial(self._build_acquire, request_id, keys, context, options)
         try:
-            final = await self._send_acquire(request_for, until, first)
+            final = await self._send_acquire(request_for, ends, first)
             if final is None:
                 return None
             response = final.response
@@ -313,24 +308,30 @@ class Session:
         return response if is_own_refusal else None
 
     async def _send_acquire(
-        self, build: Callable[[int], Request], until: tuple[float, float], first: FirstTry | None
+        self, build: Callable[[int], Request], ends: WaitEnds, first: FirstTry | None
     ) -> FinalResponse | None:
-        now, requester = self._now(), self._requester
-        give_up_at = max(now, until[1]) + self._request_timeout
-        if until[0] > now:
-            return await requester.send_waiting_acquire(
-                build, wait_until=until[0], give_up_at=give_up_at, ended=self.ended, first=first
+        """Send an acquire until it has a definite response. Return None if the session ends while the caller still waits."""
+        now = self._now()
+        give_up_at = max(now, ends.of_caller) + self._request_timeout
+        if ends.at_store > now:
+            return await self._requester.send_waiting_acquire(
+                build,
+                wait_until=ends.at_store,
+                give_up_at=give_up_at,
+                ended=self.ended,
+                first=first,
             )
-        ended = self.ended if until[1] > now else None
-        has_place = until[0] == -math.inf  # otherwise it has a seat, whose wait has just ended
+        is_caller_waiting = ends.of_caller > now
+        ended = self.ended if is_caller_waiting else None
+        has_place = ends.at_store == NOT_WAITING  # or else a seat, whose wait has just ended
         try:
-            return await requester.send_and_retry(
+            return await self._requester.send_and_retry(
                 build(0), give_up_at=give_up_at, ended=ended, first=first, has_place=has_place
             )
         except (Unreachable, UnknownOutcome):
-            if ended is None or not ended.done():
-                raise
-        return None
+            if ended is not None and ended.done():
+                return None
+            raise
 
     def _build_acquire(
         self,
@@ -507,44 +508,57 @@ class Session:
                 self.end(loss[1], code=loss[0])
 
     async def send_release(self, hold: ClientHold, first: FirstTry | None = None) -> bool:
-        """Send a release, and return whether it was acknowledged. `first` is set if a blocking client already tried it once."""
+        """Send a release, and return whether it was acknowledged. `first` is set if a blocking client already tried it once.
+
+        A release that fails or is cancelled goes on in the background. It names the lock's token, so a repeat is always safe.
+        """
         is_plain = hold.outcome is None and hold.kept is None
         entry = release_entry(self.id, hold.token) if is_plain else None
         try:
-            requester = self._requester.find_local() or self._requester
             request = cleanup.build_release(hold)
+            requester = self._requester.find_local() or self._requester
+            # Another event loop cannot wait for this loop's future.
             ended = self.ended if requester is self._requester else None
             final = await requester.send_in_turn(
                 request, FINISHING, entry=entry, ended=ended, first=first
             )
             response = final.response
-            if response.code is not None:
+            if response.code is not None:  # an older cluster may accept a simpler release
                 give_up_at = self._now() + self._request_timeout
                 response = await cleanup.send_with_fallback(
                     requester, request, give_up_at, ended, response
                 )
-        except BaseException as error:
-            self.clean_up(hold)  # a release by token is idempotent, so a retry is always safe
-            if isinstance(error, asyncio.CancelledError):
-                await self.wait_for_cleanup(hold)
-            if not isinstance(error, HoldfastError):
-                raise
+        except HoldfastError as error:
+            self.clean_up(hold)
             self.warn(
                 "release of token %d is not acknowledged, retrying in the background: %s",
                 hold.token,
                 error,
             )
             return False
+        except BaseException as error:
+            self.clean_up(hold)
+            if isinstance(error, asyncio.CancelledError):
+                await self.wait_for_cleanup(hold)
+            raise
         if response.code is None:
             self._forget_released(hold)
             return True
-        if response.code in cleanup.HOLD_ENDED_CODES:
-            is_first_copy = response is final.response and not final.may_have_acted
-            await self._follow_release_of_ended_hold(hold, response, is_first_copy=is_first_copy)
-            return False
-        self.warn("release of token %d was refused: %s", hold.token, error_from_response(response))
-        self.clean_up(hold)
+        is_first_copy = response is final.response and not final.may_have_acted
+        await self._follow_refused_release(hold, response, is_first_copy=is_first_copy)
         return False
+
+    async def _follow_refused_release(
+        self, hold: ClientHold, refusal: Response, *, is_first_copy: bool
+    ) -> None:
+        """Handle the `refusal` of a release. `is_first_copy` says that no earlier copy of the request can have acted."""
+        if refusal.code in cleanup.HOLD_ENDED_CODES:
+            await self._follow_release_of_ended_hold(hold, refusal, is_first_copy=is_first_copy)
+        else:
+            self.warn(
+                "release of token %d was refused: %s", hold.token, error_from_response(refusal)
+            )
+            self.clean_up(hold)
 
     def _forget_released(self, hold: ClientHold) -> None:
         self.forget(hold)

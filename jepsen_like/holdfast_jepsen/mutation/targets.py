@@ -29,7 +29,10 @@ AREAS: Final = {
             for name in ("admission", "gate", "line", "turns", "silence")
         ),
         f"{CLIENT}/connection/crowded_keys.py",
-        *(f"{CLIENT}/locking/{name}.py" for name in ("acquiring", "waiter")),
+        *(
+            f"{CLIENT}/locking/{name}.py"
+            for name in ("acquiring", "acquire_loop", "acquire_steps", "waiter")
+        ),
     ),
     "once": tuple(
         f"{CLIENT}/once/{name}.py"

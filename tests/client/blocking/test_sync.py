@@ -18,7 +18,7 @@ import holdfast
 from holdfast import blocking
 from holdfast.blocking import driver, loop_thread
 from holdfast.client import Ports
-from holdfast.locking.acquiring import BlockingAcquire
+from holdfast.locking.acquire_call import Takeover
 from holdfast.options import DEFAULTS
 from holdfast.sessions.hold import MANUAL
 from holdfast.sessions.holds import HoldRegistry
@@ -172,7 +172,7 @@ def test_interrupt_just_after_grant_releases_lock(hf: Any, threaded_cluster: Any
     """
     core = hf._ensure_loop_thread()
     work = core.core.acquirer.acquire(
-        ("k",), DEFAULTS, hf._thread_holder(), object(), blocking=BlockingAcquire(0.0)
+        ("k",), DEFAULTS, hf._thread_holder(), object(), takeover=Takeover(0.0)
     )
     call = loop_thread.CrossThreadCall(work, driver._undo_acquire, set())
     core._loop.call_soon_threadsafe(call.start)

@@ -36,6 +36,9 @@ class Proxy:
     def distrust_connection(self, endpoint, since):
         self.has_lost_stream = True
 
+    def try_queue_request(self, entry, seconds):
+        return self.call
+
     def abandon_call(self, sent):
         pass
 
@@ -53,8 +56,8 @@ class Proxy:
     async def release_on_fast_path(self, result, seconds):
         future = asyncio.get_running_loop().create_future()
         future.set_result(result)
-        call = PendingCall(self, 1, self._pass_time(seconds), math.inf, math.inf, future)
-        self.requester.read_acknowledgement(call, ShortReleaseEntry(0, SESSION, 1), result)
+        self.call = PendingCall(self, 1, self._pass_time(seconds), math.inf, math.inf, future)
+        await self.requester.try_on_stream(ShortReleaseEntry(0, SESSION, 1), math.inf)
 
     @property
     def hedge_delay(self):

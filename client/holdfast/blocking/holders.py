@@ -1,0 +1,76 @@
+"""The identity under which a blocking caller acquires: its *holder*.
+
+A wait for a lock of the same holder is refused as a deadlock, by the client and by the cluster. The holder is usually the thread.
+But a pool lends its threads:
+
+    time 0  a thread acquires k for request 1, and returns to its pool while the request goes on
+    time 1  the same thread waits for k for request 2; request 1 releases k on another thread
+
+That is no deadlock, so request 2 gets an identity of its own, and the thread is *split* from then on.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+from holdfast.runtime.background import find_running_task
+from holdfast.runtime.contexts import ThreadHolderIdentity
+from holdfast.sessions.ownership import newest_record
+
+if TYPE_CHECKING:
+    from holdfast.options import LockOptions
+    from holdfast.sessions.hold import ClientHold
+    from holdfast.sessions.holds import HoldRegistry
+
+
+def choose_holder(
+    holds: HoldRegistry,
+    keys: tuple[str, ...],
+    options: LockOptions,
+    thread: ThreadHolderIdentity,
+    job: object,
+) -> ThreadHolderIdentity:
+    """Return the holder for an acquire on `thread`. `job` is the job that the thread runs for its pool, or None."""
+    if not thread.is_split and not holds.is_holding(thread):
+        return thread
+    outer = _find_outer_holder(holds.client, keys, options, thread, job)
+    if outer is not None:
+        return outer
+    if not holds.is_holding(thread):
+        return thread
+    if find_running_task() is not None:
+        return thread  # the tasks of an event loop do wait as one thread
+    thread.is_split = True
+    return ThreadHolderIdentity()
+
+
+def _find_outer_holder(
+    client: int,
+    keys: tuple[str, ...],
+    options: LockOptions,
+    thread: ThreadHolderIdentity,
+    job: object,
+) -> ThreadHolderIdentity | None:
+    """Return the holder of the newest lock in this context under which the caller runs. A re-entry prefers a lock on its key."""
+    newest = None
+    record = newest_record.get()
+    while record is not None:
+        hold = record.hold
+        if hold is not None and record.client == client and not record.is_private:
+            holder = cast("ThreadHolderIdentity", hold.holder)
+            if holder.thread is thread.thread and _is_under(hold, options, job):
+                if not options.reentrant or keys[0] in hold.response.keys:
+                    return holder
+                newest = newest or holder
+        record = record.previous
+    return newest
+
+
+def _is_under(hold: ClientHold, options: LockOptions, job: object) -> bool:
+    """Return whether a call runs under `hold`, a lock of its own context and thread.
+
+    The jobs of a pool may share their thread's context, as with `run_in_executor`. So a call that would wait is under the lock
+    only if its own job has acquired it, or an open transaction keeps it.
+    """
+    would_wait = options.wait_seconds > 0 and not options.reentrant
+    return not would_wait or hold.job is job or hold.kept is not None

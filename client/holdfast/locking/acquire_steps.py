@@ -1,0 +1,202 @@
+"""The steps of an acquire that keep no state between tries: checking the call, opening a session, and creating a grant.
+
+`acquire_loop.py` runs them on the event loop. `blocking/driver.py` runs the thread-safe ones on the calling thread.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from contextvars import copy_context
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from holdfast import wire
+from holdfast.async_grant import SharedGrant
+from holdfast.errors import (
+    BadRequest,
+    ClientClosed,
+    ClusterReplaced,
+    NotAllowed,
+    UnknownOutcome,
+    Unreachable,
+)
+from holdfast.grant import wrap_hold
+from holdfast.keys.key_validation import describe_keys, invalid_key_reason
+from holdfast.options import DEFAULTS, AttemptOptions
+from holdfast.runtime.contexts import TaskAndThreadNames
+from holdfast.sessions.hold import NO_HOOKS
+from holdfast.sessions.lease import HoldTimeLimit
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast.connection.requester import Requester
+    from holdfast.grant import Grant
+    from holdfast.locking.acquire_call import AcquireCall
+    from holdfast.options import LockOptions
+    from holdfast.results.granted import GrantResponse
+    from holdfast.sessions.hold import ClientHold
+    from holdfast.sessions.holds import HoldRegistry
+    from holdfast.sessions.pool import SessionPool
+    from holdfast.sessions.session import Session
+    from holdfast.settings import Settings
+
+STARTUP_RETRY_SECONDS: Final = 0.5
+"""The delay between tries to reach a cluster that may still be starting."""
+
+_MISSING_VALUE: Final = re.compile(r"(?<![^\W_])None(?![^\W_])| at 0x[0-9a-fA-F]+>")
+"""Matches `None` with no letter or digit beside it, and the end of an object's default `repr`."""
+MISSING_VALUE_MESSAGE: Final = (
+    "the key %r seems to be built from None or from an object without an id, so workers may lock different keys for the same "
+    "work; check the values in it"
+)
+
+
+class AcquireSteps:
+    """The parts of one client that an acquire needs, and the steps that need nothing else."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        requester: Requester,
+        sessions: SessionPool,
+        holds: HoldRegistry,
+        make_grant: Callable[[], Grant],
+    ) -> None:
+        """`make_grant` allocates an exclusive grant of the asynchronous or the blocking API."""
+        self.settings: Final = settings
+        self.requester: Final = requester
+        self.sessions: Final = sessions
+        self.holds: Final = holds
+        self._clock = requester.clock
+        self._names = TaskAndThreadNames()
+        self._make_grant = make_grant
+
+    # -- checking
+
+    def check_open(self) -> None:
+        """Raise `ClientClosed` if the client was closed."""
+        if self.sessions.is_closed:
+            raise ClientClosed("the client was closed")
+
+    def check_call(self, call: AcquireCall) -> str:
+        """Raise if a key is invalid, or the caller would wait for its own lock. Thread-safe.
+
+        Returns the name under which the store knows the calling task or thread: the `context` of the request.
+        """
+        for key in call.keys:
+            reason = invalid_key_reason(key)
+            if reason is not None:
+                raise BadRequest(f"the key {key!r} {reason}", detail=reason, field="key")
+            may_match = "None" in key or " at 0x" in key  # far cheaper than the pattern
+            if may_match and _MISSING_VALUE.search(key):
+                self.holds.warn_once(MISSING_VALUE_MESSAGE, key)
+        is_holding = self.holds.is_holding(call.holder)
+        if is_holding:
+            self.holds.raise_if_self_deadlock(call.keys, call.options, call.holder, self.settings)
+        return self._names.context_name_of(call.holder, call.options.context, is_holding)
+
+    # -- opening a session
+
+    async def open_first_session(self, call: AcquireCall, started_at: float) -> Session:
+        """Return a session for a call that cannot have been granted yet, so no error says that its outcome is unknown."""
+        while True:
+            try:
+                return await self._open_session(call)
+            except Unreachable as error:
+                if not self._should_wait_for_startup(call, error, started_at):
+                    self._fail_queued_calls(call, error)
+                    raise
+            except UnknownOutcome as error:
+                self._fail_queued_calls(call, error)
+                # Only the opening of the session is uncertain; the lock was never requested.
+                raise Unreachable(
+                    f"{describe_keys(call.keys)} was not requested, because no session could be opened: {error}"
+                ) from error
+            await self._clock.sleep_until(self._clock.now() + STARTUP_RETRY_SECONDS)
+
+    async def open_replacement_session(self, call: AcquireCall) -> Session:
+        """Return a session for a call whose last one has ended. That one may have been granted the lock, and the errors say so."""
+        try:
+            return await self._open_session(call)
+        except Unreachable as error:
+            self._fail_queued_calls(call, error)
+            raise UnknownOutcome(
+                f"the session ended during the acquire, and a new one cannot be opened: {error}"
+            ) from error
+        except UnknownOutcome as error:
+            self._fail_queued_calls(call, error)
+            raise
+
+    async def _open_session(self, call: AcquireCall) -> Session:
+        """Return the client's shared session, or a dedicated one for a lock with its own TTL or a time limit."""
+        self.check_open()
+        dedicated_ttl = call.options.session_ttl(self.settings.ttl)
+        try:
+            session = await self.sessions.get_or_open_session(dedicated_ttl)
+        except NotAllowed as error:  # the node was not told the keys, so it cannot name them
+            message = f"{error} (to lock {describe_keys(call.keys)})"
+            raise NotAllowed(
+                message, code=error.code, detail=error.detail, status=error.status
+            ) from error
+        _refuse_foreign_attempt(session, call.options)
+        return session
+
+    def _should_wait_for_startup(
+        self, call: AcquireCall, error: Unreachable, started_at: float
+    ) -> bool:
+        """Return whether a call with a wait should try again, because the cluster may still be starting."""
+        has_time = self._clock.now() < started_at + self.settings.timeout
+        return call.options.wait_seconds > 0 and error.may_be_starting and has_time
+
+    def _fail_queued_calls(self, call: AcquireCall, error: Exception) -> None:
+        """Fail the queued calls if even a waiter has given up on opening the client's only session, as each of them would."""
+        if call.options.wait_seconds > 0 and len(self.sessions) == 0:
+            message = f"the request was not sent, because no session could be opened: {error}"
+            self.requester.admission.fail_all(partial(Unreachable, message))
+
+    # -- creating a grant
+
+    def create_grant(self, hold: ClientHold, response: GrantResponse, options: LockOptions) -> None:
+        """Store the acquire `response` in `hold`, and create the `Grant` that the application sees. Thread-safe."""
+        hold.lease.extend_deadline(response.sent_at, response.remaining)
+        hold.response = response
+        hold.token = response.token
+        hold.hooks = self.settings.hooks
+        if options is not DEFAULTS:
+            hold.hooks = options.hooks.merged_with(hold.hooks)
+            hold.is_attempt = type(options) is AttemptOptions
+            hold.is_unclean_on_error = options.unclean_on_error
+            if options.is_bounded:
+                hold.time_limit = _build_time_limit(options, self._clock.now())
+        if hold.hooks is not NO_HOOKS:
+            hold.context = copy_context()
+        wrap_hold(self.allocate_grant(options), hold)
+
+    def allocate_grant(self, options: LockOptions) -> Grant:
+        """Return an empty grant of the class that suits the lock's mode, for `wrap_hold` to fill."""
+        if options.mode == "exclusive":
+            return self._make_grant()
+        return SharedGrant.__new__(SharedGrant)
+
+
+def _refuse_foreign_attempt(session: Session, options: LockOptions) -> None:
+    """Raise `ClusterReplaced` for a `once` acquire if `session` is at an unexpected cluster that is too old to refuse it.
+
+    The session then accepts no more acquires, so the next acquire opens a new session and checks the cluster's id again.
+    """
+    if session.is_foreign and isinstance(options, AttemptOptions):
+        session.stop_accepting_acquires()
+        code = wire.Code.CLUSTER_REPLACED
+        detail = wire.CLUSTER_REPLACED_DETAIL
+        message = f"{code}: {detail}. Do not restart this worker: the nodes are too old to refuse the next one"
+        raise ClusterReplaced(message, code=code, detail=detail, status=wire.HTTP_STATUS[code])
+
+
+def _build_time_limit(options: LockOptions, now: float) -> HoldTimeLimit:
+    return HoldTimeLimit(
+        now,
+        math.inf if options.max_hold is None else options.max_hold,
+        math.inf if options.progress_within is None else options.progress_within,
+    )
