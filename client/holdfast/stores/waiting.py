@@ -1,5 +1,12 @@
 """Waiting for a lock in a SQL or Redis store, by notification and polling.
 
+These stores cannot keep a request open. So the first poll of an acquire puts it in the store's queue, and later polls ask whether
+it is granted. A store that can notify names the number of the waiter whose turn has come.
+
+    the first poll --> queued --> sleep until woken or due --> poll --> granted, or an error such as the end of the wait
+                                             ^                  |
+                                             +-- still queued --+
+
 Invariants:
 * Notifications are only an optimization. A waiter also polls when the holder's lease or its own wait ends, and with jittered
   backoff, so a lost notification causes only a delay.
@@ -14,9 +21,9 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
-from contextlib import nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, TypeAlias
 
 from holdfast.runtime.background import start_task, stop_tasks
 from holdfast.runtime.forks import ProcessLocal
@@ -35,6 +42,8 @@ POLL_FIRST_SECONDS: Final = 0.002
 """The first polling interval of a waiter that has just reached the head of its queue. Many locks are held only briefly."""
 POLL_HEAD_SECONDS_MAX: Final = 0.05
 """The interval to which that waiter backs off. It bounds the delay of a hand-over without notifications."""
+POLL_BACKOFF: Final = 1.5
+"""The factor by which the interval grows after a poll that shows no progress."""
 POLL_MAX_SECONDS: Final = 0.5
 """The longest polling interval without notifications. The further back a waiter is, the less often it polls."""
 POLL_FALLBACK_SECONDS: Final = 5.0
@@ -65,6 +74,16 @@ class QueuedAcquireState:
     before: int | None = None
 
 
+PollResult: TypeAlias = Granted | QueuedAcquireState
+
+
+class FirstPoll(NamedTuple):
+    """The result of an acquire's first poll, and the value of `WaiterWakeups.received` before that poll began."""
+
+    result: PollResult
+    received_before: int
+
+
 @dataclass(slots=True, eq=False)
 class WaiterWakeups:
     """The wake-up events of one client's waiters, by waiter number for notifications and by request id for retries."""
@@ -76,15 +95,18 @@ class WaiterWakeups:
         default_factory=lambda: asyncio.Semaphore(URGENT_POLLS_AT_ONCE_MAX)
     )
     notified: deque[int] = field(default_factory=lambda: deque(maxlen=REMEMBERED_MAX))
+    """The waiter numbers of the latest notifications."""
     received: int = 0
     """The count of notifications received. `wake_all` adds `REMEMBERED_MAX`, so that a starting waiter assumes it missed one."""
-    queued: dict[tuple[str, int], tuple[QueuedAcquireState, int]] = field(default_factory=dict)
+    queued: dict[tuple[str, int], FirstPoll] = field(default_factory=dict)
+    """The first polls that blocking callers have made on their own threads, by session and request id."""
 
     def wake(self, number: int) -> None:
         """Wake the waiter with this number, if it belongs to this client."""
         self.received += 1
         self.notified.append(number)
-        if (event := self.by_number.get(number)) is not None:
+        event = self.by_number.get(number)
+        if event is not None:
             event.set()
 
     def wake_all(self) -> None:
@@ -99,7 +121,35 @@ class WaiterWakeups:
         """Spare `wait_for_grant` its first poll, which another thread began after `received` notifications. Thread-safe."""
         if len(self.queued) >= REMEMBERED_MAX:
             self.queued.clear()
-        self.queued[request.session, request.request_id] = state, received
+        self.queued[request.session, request.request_id] = FirstPoll(state, received)
+
+    def take_first_poll(self, request: StoreAcquireRequest) -> FirstPoll | None:
+        """Return and forget what `note_queued` has recorded for `request`."""
+        return self.queued.pop((request.session, request.request_id), None)
+
+    def find_event(self, request: StoreAcquireRequest) -> asyncio.Event | None:
+        """Return the event of the waiter that serves `request`, or an earlier copy of it, or None."""
+        return self.by_request.get((request.session, request.request_id))
+
+    def register(self, request: StoreAcquireRequest, number: int, event: asyncio.Event) -> None:
+        """Let `event` wake the waiter for `request`. The waiter for an earlier copy of the request is woken, so that it ends."""
+        replaced = self.find_event(request)
+        self.by_request[request.session, request.request_id] = event
+        self.by_number[number] = event
+        if replaced is not None:
+            replaced.set()
+
+    def unregister(self, request: StoreAcquireRequest, number: int, event: asyncio.Event) -> None:
+        """Undo `register`, except where a later copy of the request has replaced `event`."""
+        if self.find_event(request) is event:
+            del self.by_request[request.session, request.request_id]
+        if self.by_number.get(number) is event:
+            del self.by_number[number]
+
+    def may_have_missed(self, number: int, received_before: int) -> bool:
+        """Return whether a waiter's notification may have come during its first poll, before it knew its `number`."""
+        may_be_forgotten = self.received - received_before >= REMEMBERED_MAX
+        return number in self.notified or may_be_forgotten
 
 
 class Listener(ABC):
@@ -134,7 +184,8 @@ class Listener(ABC):
 
     def _note_attempt(self, *, is_listening: bool) -> None:
         self._is_listening = is_listening
-        self._has_warned &= not is_listening
+        if is_listening:
+            self._has_warned = False
         self._connect_attempted.set()
         self._wakes.wake_all()  # earlier notifications were missed
 
@@ -155,96 +206,191 @@ class Listener(ABC):
                 return None
 
 
-_polling: Final = ProcessLocal(
-    dict[str, dict[asyncio.Event, tuple[int, asyncio.AbstractEventLoop]]]
-)
-"""The number and event loop of each waiter in this process that gets no notifications, by key. Each access is atomic."""
+class _PollingWaiter(NamedTuple):
+    number: int
+    loop: asyncio.AbstractEventLoop
+
+
+_polling: Final = ProcessLocal(dict[str, dict[asyncio.Event, _PollingWaiter]])
+"""The waiters in this process that get no notifications, by key and event. Each access is atomic."""
 
 
 def wake_polling_waiters(keys: Iterable[str]) -> None:
     """Make this process's first waiter for each of `keys` poll now, if it gets no notifications. Thread-safe."""
     for key in keys:
-        if waiters := _polling.get().get(key, {}).copy():
-            first = min(waiters, key=lambda event: waiters[event][0])
+        waiters = _polling.get().get(key, {}).copy()
+        if waiters:
+            first = min(waiters, key=lambda event: waiters[event].number)
             with suppress(RuntimeError):  # its event loop has closed
-                waiters[first][1].call_soon_threadsafe(first.set)
+                waiters[first].loop.call_soon_threadsafe(first.set)
+
+
+def _add_polling_waiter(keys: Iterable[str], number: int, event: asyncio.Event) -> None:
+    waiter = _PollingWaiter(number, asyncio.get_running_loop())
+    for key in keys:
+        _polling.get().setdefault(key, {})[event] = waiter
+
+
+def _remove_polling_waiter(keys: Iterable[str], event: asyncio.Event) -> None:
+    by_key = _polling.get()
+    for key in keys:
+        waiters = by_key.get(key, {})
+        if event in waiters:
+            del waiters[event]
+            if not waiters:
+                by_key.pop(key, None)
 
 
 async def wait_for_grant(
     request: StoreAcquireRequest,
-    poll: Callable[[bool], Awaitable[Granted | QueuedAcquireState]],
+    poll: Callable[[bool], Awaitable[PollResult]],
     wakes: WaiterWakeups,
     ready: Callable[[], Awaitable[bool]],
     clock: Clock,
     draw: Callable[[], float],
-    poll_unless_blocked: Callable[[], Awaitable[Granted | QueuedAcquireState]] | None = None,
+    poll_unless_blocked: Callable[[], Awaitable[PollResult]] | None = None,
 ) -> Granted:
     """Poll a store until an acquire is granted, sleeping between polls until notified or due.
 
-    `poll(first)` runs one transaction or script; with `first` it may enqueue the request or extend its wait. A waiter that was not
-    notified prefers `poll_unless_blocked`. `ready` returns whether notifications are available. Errors of a poll propagate, and
-    `Refusal` is raised if a retry takes over the wait.
+    Args:
+        request: The acquire. The client resends a long wait under the same request id, and each copy calls this function.
+        poll: Runs one transaction or script. Its argument is True for the first poll, which may enqueue the request or extend
+            its wait.
+        wakes: The wake-up events of the client.
+        ready: Returns whether the store sends notifications.
+        clock: The client's clock.
+        draw: Returns a random number from 0 to 1.
+        poll_unless_blocked: A cheaper poll, if the store has one, for a waiter that has no reason to expect its grant.
+
+    Raises:
+        Refusal: A later copy of the request has taken over the wait. The errors of a poll propagate too.
     """
-    name = (request.session, request.request_id)
-    outcome: Granted | QueuedAcquireState | None
-    outcome, received = wakes.queued.pop(name, (None, wakes.received))
-    if outcome is None or request.wait_ms == 0:
-        is_queued = name in wakes.by_request
-        polls = wakes.polls if is_queued and request.wait_ms else wakes.urgent_polls
-        async with polls if is_queued or request.wait_ms else nullcontext():
-            outcome = await poll(True)
-    if isinstance(outcome, Granted):
-        return outcome
-    number, older, polled = outcome.number, wakes.by_request.get(name), _polling.get()
-    event = wakes.by_request[name] = wakes.by_number[number] = asyncio.Event()
-    if older is not None:
-        older.set()
-    if number in wakes.notified or wakes.received - received >= REMEMBERED_MAX:
-        event.set()
+    first = await _poll_first(request, poll, wakes)
+    state = first.result
+    if isinstance(state, Granted):
+        return state
+    number = state.number
+    woken = asyncio.Event()
+    wakes.register(request, number, woken)
+    if wakes.may_have_missed(number, first.received_before):
+        woken.set()
     try:
-        is_pushed = await ready()
-        for key in () if is_pushed else request.keys:
-            polled.setdefault(key, {})[event] = number, asyncio.get_running_loop()
-        pause = POLL_FIRST_SECONDS
+        has_notifications = await ready()
+        if not has_notifications:
+            _add_polling_waiter(request.keys, number, woken)
+        timer = _PollTimer(clock, draw, has_notifications=has_notifications)
+        poller = _Poller(request, number, woken, wakes, poll, poll_unless_blocked)
         while True:
-            before, slept_at = outcome.before, clock.now()
-            longest = min(pause * (1 + 2 * (before or 0)), POLL_MAX_SECONDS)
-            due = (POLL_FALLBACK_SECONDS if is_pushed else longest) * (0.5 + draw() / 2)
-            for left_ms in (outcome.wait_left_ms, outcome.blocked_ms):
-                if left_ms is not None:
-                    due = min(due, left_ms / 1000 + EXPIRY_MARGIN_SECONDS)
-            with suppress(TimeoutError):
-                async with clock.timeout(due):
-                    await event.wait()
-            async with wakes.urgent_polls if event.is_set() else wakes.polls:
-                is_notified = event.is_set() and (number in wakes.notified or before == 0)
-                event.clear()
-                if wakes.by_request.get(name) is not event:
-                    detail = "a retry with the same request id has taken over this wait"
-                    raise Refusal(Code.UNKNOWN_OUTCOME, detail)
-                if is_notified or poll_unless_blocked is None:
-                    outcome = await poll(False)
-                else:
-                    outcome = await poll_unless_blocked()
-            if isinstance(outcome, Granted):
-                return outcome
-            pause = _adapt_pause(pause, before, outcome.before, clock.now() - slept_at)
+            await timer.sleep(state, woken)
+            result = await poller.poll_again(state)
+            if isinstance(result, Granted):
+                return result
+            timer.adapt_to_progress(state.before, result.before)
+            state = result
     finally:
-        if wakes.by_request.get(name) is event:
-            del wakes.by_request[name]
-        if wakes.by_number.get(number) is event:
-            del wakes.by_number[number]
-        for key in request.keys:
-            if (waiters := polled.get(key)) and waiters.pop(event, None) and not waiters:
-                polled.pop(key, None)
+        wakes.unregister(request, number, woken)
+        _remove_polling_waiter(request.keys, woken)
 
 
-def _adapt_pause(pause: float, before: int | None, after: int | None, seconds: float) -> float:
-    """Return the unit of the next polling interval, after the waiters ahead have gone from `before` to `after` in `seconds`."""
-    if before is None or after is None:
-        return min(pause * 1.5, POLL_MAX_SECONDS)
-    if after >= before:
-        return min(pause * 1.5, POLL_HEAD_SECONDS_MAX)
-    # At the pace of the queue, the waiter then polls again after about a fifth of its way to the head.
-    paced = seconds / (before - after) / 10 if after else 0.0
-    return min(max(paced, POLL_FIRST_SECONDS), POLL_HEAD_SECONDS_MAX)
+async def _poll_first(
+    request: StoreAcquireRequest,
+    poll: Callable[[bool], Awaitable[PollResult]],
+    wakes: WaiterWakeups,
+) -> FirstPoll:
+    """Make the first poll of this copy of the request, unless a blocking caller has made it and the wait goes on."""
+    direct = wakes.take_first_poll(request)
+    if direct is not None and request.wait_ms > 0:
+        return direct
+    received_before = wakes.received if direct is None else direct.received_before
+    async with _choose_first_allowance(request, wakes):
+        return FirstPoll(await poll(True), received_before)
+
+
+def _choose_first_allowance(
+    request: StoreAcquireRequest, wakes: WaiterWakeups
+) -> AbstractAsyncContextManager[None]:
+    """Return the semaphore that limits a first poll."""
+    is_queued = wakes.find_event(request) is not None
+    has_wait = request.wait_ms > 0
+    if is_queued and has_wait:
+        return wakes.polls  # it only extends a wait
+    if is_queued or has_wait:
+        return wakes.urgent_polls  # it ends or begins a wait
+    return nullcontext()  # the client's admission limits the acquires that do not wait
+
+
+@dataclass(slots=True)
+class _Poller:
+    """Makes the later polls of one waiter. `wait_for_grant` describes the fields."""
+
+    request: StoreAcquireRequest
+    number: int
+    woken: asyncio.Event
+    wakes: WaiterWakeups
+    poll: Callable[[bool], Awaitable[PollResult]]
+    poll_unless_blocked: Callable[[], Awaitable[PollResult]] | None
+
+    async def poll_again(self, state: QueuedAcquireState) -> PollResult:
+        """Poll as soon as the waiter's allowance has room. `state` is the result of the previous poll."""
+        allowance = self.wakes.urgent_polls if self.woken.is_set() else self.wakes.polls
+        async with allowance:
+            expects_grant = self._expects_grant(state)
+            self.woken.clear()
+            if self.wakes.find_event(self.request) is not self.woken:
+                detail = "a retry with the same request id has taken over this wait"
+                raise Refusal(Code.UNKNOWN_OUTCOME, detail)
+            if expects_grant or self.poll_unless_blocked is None:
+                return await self.poll(False)
+            return await self.poll_unless_blocked()
+
+    def _expects_grant(self, state: QueuedAcquireState) -> bool:
+        """Return whether the waiter was woken, and either a recent notification names it, or it is the head of its queue."""
+        if not self.woken.is_set():
+            return False
+        return self.number in self.wakes.notified or state.before == 0
+
+
+class _PollTimer:
+    """Decides how long one waiter sleeps between two polls."""
+
+    def __init__(self, clock: Clock, draw: Callable[[], float], *, has_notifications: bool) -> None:
+        self._clock = clock
+        self._draw = draw
+        self._has_notifications = has_notifications
+        self._pause = POLL_FIRST_SECONDS
+        """The polling interval at the head of the queue, without notifications."""
+        self._slept_at = clock.now()
+
+    async def sleep(self, state: QueuedAcquireState, woken: asyncio.Event) -> None:
+        """Sleep until the next poll is due, or the waiter is woken."""
+        self._slept_at = self._clock.now()
+        with suppress(TimeoutError):
+            async with self._clock.timeout(self._choose_seconds(state)):
+                await woken.wait()
+
+    def _choose_seconds(self, state: QueuedAcquireState) -> float:
+        if self._has_notifications:
+            interval = POLL_FALLBACK_SECONDS
+        else:
+            waiters_ahead = state.before or 0
+            interval = min(self._pause * (1 + 2 * waiters_ahead), POLL_MAX_SECONDS)
+        jitter = 0.5 + self._draw() / 2
+        # No notification comes when the wait ends, or when a blocker expires.
+        expiry_ms = state.wait_left_ms
+        if state.blocked_ms is not None:
+            expiry_ms = min(expiry_ms, state.blocked_ms)
+        return min(interval * jitter, expiry_ms / 1000 + EXPIRY_MARGIN_SECONDS)
+
+    def adapt_to_progress(self, ahead_before: int | None, ahead_now: int | None) -> None:
+        """Adapt the interval to the waiters that were ahead at the last two polls. None says that the store does not count them."""
+        if ahead_before is None or ahead_now is None:
+            self._pause = min(self._pause * POLL_BACKOFF, POLL_MAX_SECONDS)
+        elif ahead_now >= ahead_before:
+            self._pause = min(self._pause * POLL_BACKOFF, POLL_HEAD_SECONDS_MAX)
+        elif ahead_now == 0:
+            self._pause = POLL_FIRST_SECONDS
+        else:
+            # At the pace of the queue, the waiter then polls again after about a fifth of its way to the head.
+            seconds_per_waiter = (self._clock.now() - self._slept_at) / (ahead_before - ahead_now)
+            paced = max(seconds_per_waiter / 10, POLL_FIRST_SECONDS)
+            self._pause = min(paced, POLL_HEAD_SECONDS_MAX)

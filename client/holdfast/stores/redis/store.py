@@ -159,7 +159,7 @@ class RedisStore(Store):
     async def acquire(self, request: StoreAcquireRequest) -> Granted:
         if request.attempt is not None:
             self._refuse_records("it cannot run `once`, and no attempt was started")
-        is_queued = (request.session, request.request_id) in self._wakes.by_request
+        is_queued = self._wakes.find_event(request) is not None
         ends_at = self._clock.now() + request.wait_ms / MS_PER_SECOND
 
         async def poll(first: bool) -> Granted | QueuedAcquireState:
