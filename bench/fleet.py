@@ -287,7 +287,7 @@ async def measure_fast_paths(run: Run) -> None:
             "on": connect(client, server, shape),
             "off": connect(client, server, shape, environment=off),
         }
-        # The gain of short frames is close to the 15 % that a fast path needs, so it takes more rounds to measure.
+        # The gain of short frames is close to the 10 % that a fast path needs, so it takes more rounds to measure.
         await run.compare(name, contenders, *((31, 1.5) if name == "short-frames" else (9, 1)))
     general = await run.start_holdfast(environment=switch_off("http", run.directory))
     await run.compare("http", {"on": connect_wrk(fast), "off": connect_wrk(general)}, 9, 1)

@@ -93,7 +93,7 @@ def describe_layers() -> str:
 
 
 def describe_chain(parent: str, labels: list[str], widths: list[int]) -> Iterator[str]:
-    """Yield the D2 source of boxes with an arrow from each to the next. The layers that client and server share are blue."""
+    """Yield the D2 source of boxes with an arrow from each to the next. The protocol and the lock table are blue."""
     for label, width in zip(labels, widths, strict=True):
         kind = "ours" if re.search(r"\b(protocol|table)\b", label) else "plain"
         yield f'{parent}."{label}": {{class: {kind}; width: {width}; height: 42}}'

@@ -1,8 +1,8 @@
 """The blocking API: `connect_sync`, for programs without asyncio.
 
 The package has the blocking form of each public class, and the threads that serve them. `loop_thread.py` runs the asynchronous
-client on a thread, so both APIs behave alike. `share_docstring` copies the documentation of an asynchronous method to its blocking
-form; write here only the first line and what differs.
+client on a thread, and `driver.py` lets the calling thread make a first try without it. `share_docstring` copies the documentation
+of an asynchronous method to its blocking form; write here only the first line and what differs.
 """
 
 from holdfast.blocking.client import Client, connect_sync
