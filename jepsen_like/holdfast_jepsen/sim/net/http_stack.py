@@ -157,10 +157,12 @@ def _end_run_with_error(error: BaseException | None, **request: str) -> None:
 
 def _hash_in_order_of_use(stack: contextlib.ExitStack) -> None:
     """Make the product's connection objects hash by order of first use, not by address, so that set order is deterministic."""
-    serials: dict[int, tuple[int, object]] = {}
+    # Each class counts for itself, so that hashing the objects of a further class changes no trace.
+    serials: dict[type, dict[int, tuple[int, object]]] = {}
 
     def get_serial(instance: object) -> int:
-        return serials.setdefault(id(instance), (len(serials), instance))[0]
+        of_class = serials.setdefault(type(instance), {})
+        return of_class.setdefault(id(instance), (len(of_class), instance))[0]
 
     classes: list[Any] = [
         each
