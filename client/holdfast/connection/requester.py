@@ -1,5 +1,15 @@
 """Retries, hedging and failover: sends a request until it has a definite response or times out.
 
+    a first try on the stream --> a success, which ends nearly all requests
+        |
+        v
+    the general path:  a try --+--> a definite response, which is returned
+                               +--> it is slow: it stays open, and the next try is its *hedge*, on another node
+                               +--> it has failed: switch the node and back off; the next try is a *retry*
+
+The general path is `send_waiting_acquire` for an acquire that waits at the store, and `send_and_retry` for all *prompt* requests.
+Here a *try* is one send of a request.
+
 A retry or a hedge always repeats the same request, so callers must pass only idempotent ones: reads, and calls with a request
 id, a token or a client-chosen id. `no_leader` and `overloaded` are retried; other refusals are returned. A timeout raises
 `Unreachable` if no try can have taken effect, and `UnknownOutcome` otherwise.
@@ -81,7 +91,14 @@ ACKNOWLEDGED: Final = Response({}, -math.inf, "")
 """Stands for the successful response to a release, a completion or a mark on a fast path, whose fields nobody reads."""
 
 FirstTry: TypeAlias = Response | FailedTry | PendingCall | UnansweredTry
-"""The first try of a request, made on a fast path: its outcome, or the pending call if no response has arrived yet."""
+"""The first try of a request, made on a fast path. The general path gets it as `first`, or None if nothing was sent.
+
+    ACKNOWLEDGED     a release, completion or mark has succeeded          nothing more is sent
+    a Response       the store has refused the request                    returned, or retried like any response
+    a FailedTry      the connection has failed                            retried
+    a PendingCall    it is slow, and still open on the loop's stream      awaited further, and hedged when that is due
+    an UnansweredTry a calling thread has stopped waiting for it          sent again; it may have acted
+"""
 
 
 @hashable_dataclass
@@ -122,7 +139,7 @@ class Requester:
             self.clock, self.endpoints, lambda: cast("HedgingTransport", self.transport)
         )
 
-    async def send_in_turn(
+    async def send_with_place(
         self,
         request: Request,
         rank: float,
@@ -273,7 +290,9 @@ class Requester:
                 cause = state.last_error if outcome is None else outcome.message
                 on_failure(cause)
                 self.admission.note_silence(began_at, tries.sent_at, self.clock.now(), cause)
-                late_response = await self._prepare_retry(tries, outcome, give_up_at, ended)
+                late_response = await self._prepare_retry(
+                    tries, outcome, give_up_at, ended, is_budgeted=state.is_budgeted
+                )
                 if late_response is not None:
                     return await self._conclude_prompt_request(tries, request, late_response)
         finally:
@@ -304,7 +323,7 @@ class Requester:
         endpoint = self.endpoints.current
         left = max(give_up_at - self.clock.now(), 0.0)
         if self.is_hedging:
-            self._start_try(tries, first or endpoint, request, min(HEDGED_TRY_SECONDS, left))
+            self._open_try(tries, first, endpoint, request, min(HEDGED_TRY_SECONDS, left))
             return await self.hedger.wait_for_response(tries, request, try_seconds, give_up_at)
         tries.sent_at = self.clock.now()
         return classify_outcome(await self._send_once(endpoint, request, min(try_seconds, left)))
@@ -338,65 +357,92 @@ class Requester:
         state = RetryState()
         tries = OpenTries(self.clock, state)
         crowded = CrowdedKeyBackoff(self.admission, self.clock, self.draw, tries, has_place=False)
-        endpoint, tries.sent_at = self.endpoints.current, self.clock.now()
+        tries.sent_at = self.clock.now()
+        endpoint = self.endpoints.current
         if isinstance(first, UnansweredTry):
-            state.tries, state.may_have_acted, first = 1, True, None
+            state.tries = 1
+            state.may_have_acted = True
+            first = None
+        outcome: Response | RetryableFailure | None
         try:
             while True:
                 state.tries += 1
-                hedges = state.hedges
-                outcome: Response | RetryableFailure | None
-                if first is not None and isinstance(first, Response | FailedTry):
-                    outcome = classify_outcome(first)
-                else:
+                hedges_before = state.hedges
+                if first is None or isinstance(first, PendingCall):
                     now = self.clock.now()
-                    left, seconds = max(wait_until - now, 0.0), max(give_up_at - now, 0.0)
-                    request = request_for(capped_wait_ms(left))
-                    self._start_try(tries, first or endpoint, request, seconds)
-                    state.last_error = f"{tries.endpoint} did not respond"
-                    seconds = RESEND_INTERVAL_SECONDS if left else TRY_SECONDS
-                    if not self.is_hedging:
-                        outcome = await tries.wait(tries.sent_at + seconds, ended)
-                    elif left:
-                        outcome = await self.hedger.wait_in_queue(tries, seconds, ended)
-                    else:
-                        outcome = await self.hedger.wait_for_response(
-                            tries, request, seconds, give_up_at, ended
-                        )
-                first = None
-                is_resend = outcome is None and hedges == state.hedges
-                if ended.done():
-                    return None
-                if isinstance(outcome, RetryableFailure) and outcome.is_key_crowded:
-                    give_up_at = await crowded.wait_for_retry(outcome, give_up_at)
-                elif not isinstance(outcome, Response):
-                    state.is_budgeted = outcome is not None and outcome.is_overloaded
-                    outcome = await self._prepare_retry(
-                        tries, outcome, give_up_at, ended, wait_until
+                    wait_ms = capped_wait_ms(max(wait_until - now, 0.0))
+                    request = request_for(wait_ms)
+                    self._open_try(tries, first, endpoint, request, max(give_up_at - now, 0.0))
+                    outcome = await self._watch_waiting_try(
+                        tries, request, wait_ms, give_up_at, ended
                     )
-                    state.is_budgeted = False
+                else:
+                    outcome = classify_outcome(first)
+                first = None
                 if ended.done():
                     return None
                 if isinstance(outcome, Response):
                     return await self._conclude(tries, outcome)
-                endpoints = self.endpoints
-                endpoint = endpoints.next_after(tries.endpoint) if is_resend else endpoints.current
+
+                late_response = None
+                if outcome is not None and outcome.is_key_crowded:
+                    give_up_at = await crowded.wait_for_retry(outcome, give_up_at)
+                else:
+                    is_overloaded = outcome is not None and outcome.is_overloaded
+                    late_response = await self._prepare_retry(
+                        tries, outcome, give_up_at, ended, wait_until, is_budgeted=is_overloaded
+                    )
+                if ended.done():
+                    return None
+                if late_response is not None:
+                    return await self._conclude(tries, late_response)
+
+                # A failure or a hedge has already switched the client's endpoint. A regular resend only visits the next one.
+                is_regular_resend = outcome is None and state.hedges == hedges_before
+                if is_regular_resend:
+                    endpoint = self.endpoints.next_after(tries.endpoint)
+                else:
+                    endpoint = self.endpoints.current
         finally:
             crowded.end()
             tries.cancel_all()
 
+    async def _watch_waiting_try(
+        self,
+        tries: OpenTries,
+        request: Request,
+        wait_ms: int,
+        give_up_at: float,
+        ended: asyncio.Future[str],
+    ) -> Response | RetryableFailure | None:
+        """Wait for the outcome of a waiting acquire. Return None if the next try is due, or the session has ended."""
+        tries.state.last_error = f"{tries.endpoint} did not respond"
+        resend_seconds = RESEND_INTERVAL_SECONDS if wait_ms > 0 else TRY_SECONDS
+        if not self.is_hedging:
+            return await tries.wait(tries.sent_at + resend_seconds, ended)
+        if wait_ms > 0:
+            return await self.hedger.wait_in_queue(tries, resend_seconds, ended)
+        return await self.hedger.wait_for_response(
+            tries, request, resend_seconds, give_up_at, ended
+        )
+
     # -- tries
 
-    def _start_try(
-        self, tries: OpenTries, target: str | PendingCall, request: Request, seconds: float
+    def _open_try(
+        self,
+        tries: OpenTries,
+        first: PendingCall | None,
+        endpoint: str,
+        request: Request,
+        seconds: float,
     ) -> None:
-        """Send the request to an endpoint, or adopt the unanswered call of the fast path."""
+        """Add a try to `tries`: the open call `first` of the fast path, or else a new one to `endpoint`."""
         if len(tries) >= OPEN_TRIES_MAX:
             tries.cancel_oldest()
-        if isinstance(target, str):
-            tries.add(target, self.clock.now(), self._send_once(target, request, seconds))
+        if first is None:
+            tries.add(endpoint, self.clock.now(), self._send_once(endpoint, request, seconds))
         else:
-            tries.add(target.endpoint, target.sent_at, target.wait_for_outcome(request))
+            tries.add(first.endpoint, first.sent_at, first.wait_for_outcome(request))
 
     async def _send_once(
         self, endpoint: str, request: Request, seconds: float
@@ -428,34 +474,54 @@ class Requester:
         give_up_at: float,
         ended: asyncio.Future[str] | None,
         wait_until: float = math.inf,
+        *,
+        is_budgeted: bool,
     ) -> Response | None:
-        """Prepare to resend a request: switch endpoints and back off if `failed` is set. Raise if no retry is left.
+        """Return None when the next try may be sent, or an earlier try's response if one arrives first. Raise if no try is left.
 
-        Returns the response of an earlier try if one arrives meanwhile. A node's `retry_after` never extends the
-        caller's own wait, which ends at `wait_until`.
+        `failed` is None if the last try is only slow. A node's `retry_after` never extends the caller's own wait, which ends at
+        `wait_until`.
         """
-        state, now = tries.state, self.clock.now()
-        delay = 0.0 if now < give_up_at else None
-        if failed is not None:
-            delay = self._fail_over(state, failed, give_up_at)
-        while delay is not None:
-            if delay > 0.0:
-                retry_at = min(now + delay, max(wait_until, now + self.policy.backoff_first))
-                if (response := await self._back_off(tries, retry_at)) is not None:
-                    return response
-                now = self.clock.now()
-            if failed is None or not state.is_budgeted or _has_ended(ended):
-                return None
+        now = self.clock.now()
+        if failed is None:
+            return None if now < give_up_at else await self._give_up(tries, give_up_at)
+        delay = self._fail_over(tries.state, failed, give_up_at)
+        if delay is None:
+            return await self._give_up(tries, give_up_at)
+        if delay > 0.0:
+            latest = max(wait_until, now + self.policy.backoff_first)
+            response = await self._back_off(tries, min(now + delay, latest))
+            if response is not None:
+                return response
+        if is_budgeted:
+            return await self._wait_for_budget(tries, give_up_at, ended)
+        return None
+
+    async def _wait_for_budget(
+        self, tries: OpenTries, give_up_at: float, ended: asyncio.Future[str] | None
+    ) -> Response | None:
+        """Wait until the client's budget allows a retry. Return and raise like `_prepare_retry`."""
+        while not _has_ended(ended):
+            now = self.clock.now()
             if self.hedger.budget.try_spend(tries.sent_at, now, is_hedge=False):
                 return None
-            has_time = now + RECHECK_SECONDS + retry.LAST_TRY_SECONDS_MIN < give_up_at
-            delay, wait_until = RECHECK_SECONDS if has_time else None, math.inf
+            if now + RECHECK_SECONDS + retry.LAST_TRY_SECONDS_MIN >= give_up_at:
+                return await self._give_up(tries, give_up_at)
+            response = await self._back_off(tries, now + RECHECK_SECONDS)
+            if response is not None:
+                return response
+        return None
+
+    async def _give_up(self, tries: OpenTries, give_up_at: float) -> Response:
+        """Return the response of a try that is still open, if one comes. Otherwise raise `Unreachable` or `UnknownOutcome`."""
         # The tries end at `give_up_at` by themselves, and then say whether they were sent at all.
-        until = min(give_up_at + RECHECK_SECONDS, now + HEDGED_TRY_SECONDS)
-        if (response := await tries.drain(until)) is not None:
+        until = min(give_up_at + RECHECK_SECONDS, self.clock.now() + HEDGED_TRY_SECONDS)
+        response = await tries.drain(until)
+        if response is not None:
             return response
-        state.may_have_acted |= len(tries) > 0
-        raise state.build_error()
+        if len(tries) > 0:
+            tries.state.may_have_acted = True
+        raise tries.state.build_error()
 
     async def _back_off(self, tries: OpenTries, retry_at: float) -> Response | None:
         """Sleep until `retry_at`, or return the response of an earlier try that arrives before."""

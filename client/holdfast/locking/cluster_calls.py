@@ -690,7 +690,7 @@ class ClusterCalls:
 
     async def _request_or_raise(self, request: Request) -> Any:
         self._check_open()
-        response = (await self._requester.send_in_turn(request, CONTINUING)).response
+        response = (await self._requester.send_with_place(request, CONTINUING)).response
         if response.code is not None:
             raise error_from_response(response)
         return response.body

@@ -6,7 +6,7 @@
   running work, and tell the next holder that the work was finished.
 * A hold with a time limit has a dedicated session. At the limit renewals stop, and the cluster expires it within one TTL.
 * Acquire, mark, complete and release first try the fast path (`Requester.try_on_stream`). `test_fast_path.py` compares it with the
-  general path. An acquire is admitted before it gets here (`locking/acquire_loop.py`), and the others by `Requester.send_in_turn`.
+  general path. An acquire is admitted before it gets here (`locking/acquire_loop.py`), and the others by `Requester.send_with_place`.
 * The steps marked as safe from any thread do no I/O. The blocking driver calls them too.
 * Another event loop of the client sends its requests about a hold through its own requester, so it never waits for this session's
   loop, which may be blocked or closed. It passes the steps that are not thread-safe to that loop (`_is_passed_to_own_loop`).
@@ -519,7 +519,7 @@ class Session:
             requester = self._requester.find_local() or self._requester
             # Another event loop cannot wait for this loop's future.
             ended = self.ended if requester is self._requester else None
-            final = await requester.send_in_turn(
+            final = await requester.send_with_place(
                 request, FINISHING, entry=entry, ended=ended, first=first
             )
             response = final.response
@@ -654,7 +654,7 @@ class Session:
         """Send an idempotent request about a held lock, and raise if it is refused."""
         hold.require_held()
         requester = self._requester.find_local() or self._requester
-        final = await requester.send_in_turn(request, FINISHING, entry=entry, first=first)
+        final = await requester.send_with_place(request, FINISHING, entry=entry, first=first)
         if final.response.code is not None:
             await self._raise_refusal(hold, final.response)
 
