@@ -9,9 +9,11 @@ thread finishes only a prompt success by itself. Admission, waiting, retries and
                                                  v                                             |      v
     event loop                              `Acquirer.acquire` -------- granted ---------------+    acquire again, on the loop
 
-A direct try runs the same steps as a try of the loop (`AcquireSteps`, `Session`). It takes no place in the admission: the number
-of streams, or of calls in a SQL store's queue, bounds what the threads send. A release, a mark and a completion also begin with a
-direct try, and pass its outcome to the loop as `first` unless it is acknowledged.
+A direct try shares the thread-safe steps of the loop's try (`AcquireSteps`, `Session`). It takes no part in the admission: the
+number of streams, or of calls in a SQL store's queue, bounds what the threads send. It starts no monitoring either, so a lock
+with a time limit, or on a session that is not healthy, goes through the loop.
+
+A release, a mark and a completion also begin with a direct try. Unless it is acknowledged, the loop continues it as `first`.
 
 The calling thread always takes delivery of a grant itself (`sessions/handover.py`). After any exception, including
 `KeyboardInterrupt` between two steps, that thread gives up the lock and lets the event loop clean up.
@@ -92,7 +94,7 @@ class BlockingDriver:
         if can_call_directly():
             self._store_calls = getattr(core.requester.transport, "direct_calls", None)
         self.would_deadlock: Callable[[], bool] = getattr(
-            core.requester.transport, "is_locked_by_caller", bool
+            core.requester.transport, "is_locked_by_caller", lambda: False
         )
         """Whether the caller is a finalizer or a signal handler whose own thread has locked the table of `memory://`."""
 
@@ -215,17 +217,20 @@ class BlockingDriver:
         if self.would_deadlock() or is_serving_calls():  # the loop may be waiting for this thread
             self._thread.call_soon(session.clean_up, hold)
             return False
-        # Only the loop reports a failure, checks a time limit, and ends the span of a traced lock.
-        is_plain = hold.outcome is None and hold.time_limit is None and hold.on_end is None
-        if not is_plain or not session.is_healthy():
+        if _needs_loop_for_release(hold):
             return self._release_on_loop(session.release(hold))
+        return self._release_directly(hold)
+
+    def _release_directly(self, hold: ClientHold) -> bool:
+        """Send the release from this thread, and let the event loop continue it unless it is acknowledged."""
+        session = hold.session
         if not session.begin_release(hold):
             return False
         first = self._try_directly(release_entry(session.id, hold.token))
         if first is not ACKNOWLEDGED:
             return self._release_on_loop(session.send_release(hold, first))
         session.forget(hold)
-        if not session.is_open:
+        if not session.is_open:  # it may end with this hold, which only the loop can do
             self._thread.call_soon(session.mark_ended, hold)
         return True
 
@@ -309,6 +314,14 @@ class BlockingDriver:
 def _needs_reuse_or_own_session(options: LockOptions) -> bool:
     """Return whether a lock may enter an earlier one, or needs a dedicated session for its TTL or its time limit."""
     return options.reentrant or options.ttl is not None or options.is_bounded
+
+
+def _needs_loop_for_release(hold: ClientHold) -> bool:
+    """Return whether a release must report a failure, check a time limit or the lease, or end the span of a traced lock."""
+    has_extra_step = (
+        hold.outcome is not None or hold.time_limit is not None or hold.on_end is not None
+    )
+    return has_extra_step or not hold.session.is_healthy()
 
 
 def _undo_acquire(hold: ClientHold) -> None:

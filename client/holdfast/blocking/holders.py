@@ -19,7 +19,7 @@ from holdfast.sessions.ownership import newest_record
 
 if TYPE_CHECKING:
     from holdfast.options import LockOptions
-    from holdfast.sessions.hold import ClientHold
+    from holdfast.sessions.hold import AcquireRecord, ClientHold
     from holdfast.sessions.holds import HoldRegistry
 
 
@@ -32,14 +32,15 @@ def choose_holder(
 ) -> ThreadHolderIdentity:
     """Return the holder for an acquire on `thread`. `job` is the job that the thread runs for its pool, or None."""
     if not thread.is_split and not holds.is_holding(thread):
-        return thread
+        return thread  # the usual case: the thread holds nothing
     outer = _find_outer_holder(holds.client, keys, options, thread, job)
     if outer is not None:
-        return outer
+        return outer  # a nested call, which would block its own release
     if not holds.is_holding(thread):
-        return thread
+        return thread  # its own identity is unused again
     if find_running_task() is not None:
         return thread  # the tasks of an event loop do wait as one thread
+    # The thread holds a lock for an earlier caller.
     thread.is_split = True
     return ThreadHolderIdentity()
 
@@ -55,15 +56,27 @@ def _find_outer_holder(
     newest = None
     record = newest_record.get()
     while record is not None:
-        hold = record.hold
-        if hold is not None and record.client == client and not record.is_private:
-            holder = cast("ThreadHolderIdentity", hold.holder)
-            if holder.thread is thread.thread and _is_under(hold, options, job):
-                if not options.reentrant or keys[0] in hold.response.keys:
-                    return holder
-                newest = newest or holder
+        hold = _find_lock_of_thread(record, client, thread)
+        if hold is not None and _is_under(hold, options, job):
+            if not options.reentrant or keys[0] in hold.response.keys:
+                return _holder_of(hold)
+            newest = newest or _holder_of(hold)
         record = record.previous
     return newest
+
+
+def _find_lock_of_thread(
+    record: AcquireRecord, client: int, thread: ThreadHolderIdentity
+) -> ClientHold | None:
+    """Return the lock that `record` lists, if `thread` has acquired it from `client`, under any identity, and still holds it."""
+    hold = record.hold
+    if hold is None or record.client != client or record.is_private:
+        return None
+    return hold if _holder_of(hold).thread is thread.thread else None
+
+
+def _holder_of(hold: ClientHold) -> ThreadHolderIdentity:
+    return cast("ThreadHolderIdentity", hold.holder)
 
 
 def _is_under(hold: ClientHold, options: LockOptions, job: object) -> bool:

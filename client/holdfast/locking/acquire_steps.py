@@ -159,7 +159,10 @@ class AcquireSteps:
     # -- creating a grant
 
     def create_grant(self, hold: ClientHold, response: GrantResponse, options: LockOptions) -> None:
-        """Store the acquire `response` in `hold`, and create the `Grant` that the application sees. Thread-safe."""
+        """Store the acquire `response` in `hold`, and create the `Grant` that the application sees.
+
+        This is thread-safe, and may be repeated until the grant is delivered.
+        """
         hold.lease.extend_deadline(response.sent_at, response.remaining)
         hold.response = response
         hold.token = response.token

@@ -1,7 +1,24 @@
 """A client session: one lease, and the acquires and held locks (holds) that depend on it. Ending the session ends them all.
 
-* The session keeps each hold from its request until nothing is left of it at the cluster. Whatever ends a hold goes through
-  its state machine (`handover.py`), and its state decides what is sent (`cleanup.py`).
+A *hold* (`ClientHold`) is one request id and the lock that it may bring. The session tracks it from its request until nothing is
+left of it at the cluster. This is its usual life, with the states of `handover.py`:
+
+    begin_request    requested    the hold gets its request id
+    acquire                       the request is sent until it has an outcome
+    accept_grant     granted      the lock is the session's, which may still give it back
+    (the caller)     delivered    `ClientHold.enter`: the lock is the caller's
+    begin_release    released     in the client only; `prepare_release` checks the lease first
+    send_release                  the release is sent, and its caller waits for the answer
+    forget                        the release is acknowledged
+
+A hold that leaves this way goes to `clean_up`, which sends in the background what its state calls for (`cleanup.py`):
+
+    refused          nothing      the store has granted nothing
+    withdrawn        a cancel     the caller has left before the outcome was known
+    given back       a release    the grant was never delivered, so the release says `unused`
+    released         a release    the caller could not wait for the acknowledgement
+    lost             nothing      its work may still run, so it is left to expire; but a release if the work never began
+
 * An ended session is never reused. If the application still held a lock, the session is left to expire: a close would free it under
   running work, and tell the next holder that the work was finished.
 * A hold with a time limit has a dedicated session. At the limit renewals stop, and the cluster expires it within one TTL.
@@ -361,7 +378,7 @@ class Session:
             raise UnknownOutcome(f"the grant cannot be read: {error!r}") from error
 
     def accept_grant(self, hold: ClientHold, user: object) -> bool:
-        """Record that the cluster granted the lock of `hold`. Return False if the acquire was withdrawn first. Thread-safe."""
+        """Record the grant of `hold`. Return False if the acquire was withdrawn first. Thread-safe, and safe to repeat."""
         if not hold.accept():
             return False
         self.ids.mark_settled(hold.request_id)
@@ -378,9 +395,138 @@ class Session:
 
     # -- releasing
 
+    async def release(self, hold: ClientHold) -> bool:
+        """Release a hold that is no longer in use, and return whether the cluster acknowledged the release.
+
+        An unacknowledged or cancelled release is retried in the background.
+        """
+        return self.prepare_release(hold) and await self.send_release(hold)
+
+    def prepare_release(self, hold: ClientHold) -> bool:
+        """Mark a lock that is no longer in use as released in the client. Return whether `send_release` must be called next."""
+        if hold.time_limit is not None or self._now() >= self.lease.deadline:
+            self._end_if_overdue(hold)
+        if self.begin_release(hold):
+            return True
+        if hold.state == "lost":
+            self.clean_up(hold)
+        return False
+
     def begin_release(self, hold: ClientHold) -> bool:
         """Mark a hold as released locally. Return False if the hold had already ended. Safe from any thread."""
         return hold.release() and self._registry.unregister(hold)
+
+    def _end_if_overdue(self, hold: ClientHold) -> None:
+        """End the session if the lease or the time limit of `hold` has run out unnoticed, as happens when the process stalls."""
+        if hold.is_active:
+            self.end_if_expired()
+            if (loss := hold.find_exceeded_limit(self._now())) is not None:
+                self.end(loss[1], code=loss[0])
+
+    async def send_release(self, hold: ClientHold, first: FirstTry | None = None) -> bool:
+        """Send a release, and return whether it was acknowledged. `first` is set if a blocking client already tried it once.
+
+        A release that fails or is cancelled goes on in the background. It names the lock's token, so a repeat is always safe.
+        """
+        # The fast path can report neither a failure, nor the result of a transaction that has kept the lock.
+        fits_fast_path = hold.outcome is None and hold.kept is None
+        entry = release_entry(self.id, hold.token) if fits_fast_path else None
+        try:
+            request = cleanup.build_release(hold)
+            requester = self._requester.find_local() or self._requester
+            # Another event loop cannot wait for this loop's future.
+            ended = self.ended if requester is self._requester else None
+            final = await requester.send_with_place(
+                request, FINISHING, entry=entry, ended=ended, first=first
+            )
+            response = final.response
+            if response.code is not None:  # an older cluster may accept a simpler release
+                give_up_at = self._now() + self._request_timeout
+                response = await cleanup.send_with_fallback(
+                    requester, request, give_up_at, ended, response
+                )
+        except HoldfastError as error:
+            self.clean_up(hold)
+            self.warn(
+                "release of token %d is not acknowledged, retrying in the background: %s",
+                hold.token,
+                error,
+            )
+            return False
+        except BaseException as error:
+            self.clean_up(hold)
+            if isinstance(error, asyncio.CancelledError):
+                await self.wait_for_cleanup(hold)
+            raise
+        if response.code is None:
+            self._forget_released(hold)
+            return True
+        is_first_copy = response is final.response and not final.may_have_acted
+        await self._follow_refused_release(hold, response, is_first_copy=is_first_copy)
+        return False
+
+    def forget(self, hold: ClientHold) -> None:
+        """Stop tracking `hold` after its release is acknowledged. Thread-safe. If `is_open` is false, call `mark_ended` next."""
+        self._holds.pop(hold, None)
+        hold.drop_references()
+
+    def _forget_released(self, hold: ClientHold) -> None:
+        """Forget `hold`, and end the session if it was only waiting for this release."""
+        self.forget(hold)
+        if not self.is_open:
+            self.end_if_retired_and_idle()
+
+    async def _follow_refused_release(
+        self, hold: ClientHold, refusal: Response, *, is_first_copy: bool
+    ) -> None:
+        """Handle the `refusal` of a release. `is_first_copy` says that no earlier copy of the request can have acted."""
+        if refusal.code in cleanup.HOLD_ENDED_CODES:
+            await self._follow_release_of_ended_hold(hold, refusal, is_first_copy=is_first_copy)
+        else:
+            self.warn(
+                "release of token %d was refused: %s", hold.token, error_from_response(refusal)
+            )
+            self.clean_up(hold)
+
+    async def _follow_release_of_ended_hold(
+        self, hold: ClientHold, refusal: Response, *, is_first_copy: bool
+    ) -> None:
+        """Handle the `refusal` of a release whose hold the store no longer has. On evidence, mark the lock as lost."""
+        ended = decode_problem(refusal.body).ended
+        cause = f"it had ended before its release ({error_from_response(refusal)})"
+        if ended != "completed":  # by a cancelled call
+            log_lost_locks([hold], cause)
+        if self._is_evidence_of_loss(hold, ended, is_first_copy=is_first_copy):
+            if ended == "forced":
+                hold.lose_at_release(LossCode.FORCED, ENDED_BY_OPERATOR)
+            else:
+                hold.lose_at_release(LossCode.SESSION_ENDED, cause)
+            self._call_on_lost(hold.hooks, hold.grant, hold.context)
+        self.end_if_cluster_ended_it(refusal)
+        self._forget_released(hold)
+        await asyncio.sleep(0)  # the callbacks begin before the block raises
+
+    def _is_evidence_of_loss(
+        self, hold: ClientHold, ended: str | None, *, is_first_copy: bool
+    ) -> bool:
+        """Return whether a refused release shows that the lock was taken away, rather than ended by its holder or after its work.
+
+        Without evidence the block must end normally, or its caller would repeat finished work:
+
+            time 0  the work is finished, and its release takes effect, but the response is lost
+            time 1  the lease ends, or the store forgets the release
+            time 2  the repeated release is refused
+
+        An attempt of `once` has no need of this, because its completion reports a loss, and its other results must stay.
+        """
+        if hold.is_attempt or ended == "completed":
+            return False
+        if ended == "forced":
+            return True
+        is_own_end = hold.has_tried_completion or self._is_ended_by_client
+        return is_first_copy and not is_own_end and self._now() < self.lease.deadline
+
+    # -- releasing and cancelling in the background
 
     def keep(self, hold: ClientHold, use: TransactionUse) -> None:
         """Keep the lock of a finished `once` call held until the application's database transaction `use` ends. Thread-safe."""
@@ -401,32 +547,34 @@ class Session:
             except RuntimeError:
                 log.debug("a hold is left to expire: the client's event loop has closed")
 
-    def forget(self, hold: ClientHold) -> None:
-        """Stop tracking `hold` after its release is acknowledged. Thread-safe. If `is_open` is false, call `mark_ended` next."""
-        self._holds.pop(hold, None)
-        hold.drop_references()
-
     def clean_up(self, hold: ClientHold) -> None:
         """Release the lock of `hold`, or cancel its acquire, in the background. Do nothing if the lock is in use. Idempotent."""
         if hold.users:
             return
-        hold.abandon()
+        hold.abandon()  # requested becomes withdrawn, granted given back, and delivered released
         if self._is_passed_to_own_loop(self.clean_up, hold):
             return
-        if hold.token:
+        was_granted = hold.token != 0
+        if was_granted:
             self._registry.unregister(hold)
         request = cleanup.build_cleanup_request(hold)
         if request is not None and hold.state == "lost":
-            give_up_at = self._now() + self.lease.ttl
-            work = cleanup.send_best_effort(self._requester, [request], give_up_at)
-            self._callbacks.spawn(work, "give back")
+            self._release_lost_unused_hold(hold, request)
+            return
+        is_finished = request is None or hold not in self._holds
+        if is_finished:
+            self._settle_and_untrack(hold)
             hold.drop_references()
-        elif request is None or hold not in self._holds:
-            self._finish(hold)
-            hold.drop_references()
-        elif not (self._is_being_cleaned_up(hold) or self.ended.done()):
+        elif not self._is_being_cleaned_up(hold) and not self.ended.done():
             retrying = self._retry_cleanup(hold, request)
             self._cleaning[hold] = self._background.spawn(retrying, "clean up")
+
+    def _release_lost_unused_hold(self, hold: ClientHold, request: Request) -> None:
+        """Try to send `request` for one TTL, after which the lock has expired anyway. The task outlives the session."""
+        give_up_at = self._now() + self.lease.ttl
+        work = cleanup.send_best_effort(self._requester, [request], give_up_at)
+        self._callbacks.spawn(work, "give back")
+        hold.drop_references()
 
     def _is_being_cleaned_up(self, hold: ClientHold) -> bool:
         return hold in self._cleaning and not self._cleaning[hold].done()
@@ -471,10 +619,11 @@ class Session:
         self._acknowledged_cleanups += 1
         self._is_store_silent = False
         self.end_if_cluster_ended_it(response)
-        self._finish(hold)
+        self._settle_and_untrack(hold)
         hold.drop_references()
 
-    def _finish(self, hold: ClientHold) -> None:
+    def _settle_and_untrack(self, hold: ClientHold) -> None:
+        """Stop tracking `hold`, and *settle* its request id: the next acquire lets the cluster forget the outcome."""
         # An ended session may still be sending the cancel. A late acquire must not make the cluster forget that request first.
         if not self.ended.done():
             self.ids.mark_settled(hold.request_id)
@@ -482,126 +631,6 @@ class Session:
         self._cleaning.pop(hold, None)
         if not self.is_open:
             self.end_if_retired_and_idle()
-
-    async def release(self, hold: ClientHold) -> bool:
-        """Release a hold that is no longer in use, and return whether the cluster acknowledged the release.
-
-        An unacknowledged or cancelled release is retried in the background.
-        """
-        return self.prepare_release(hold) and await self.send_release(hold)
-
-    def prepare_release(self, hold: ClientHold) -> bool:
-        """Mark a lock that is no longer in use as released in the client. Return whether `send_release` must be called next."""
-        if hold.time_limit is not None or self._now() >= self.lease.deadline:
-            self._end_if_overdue(hold)
-        if self.begin_release(hold):
-            return True
-        if hold.state == "lost":
-            self.clean_up(hold)
-        return False
-
-    def _end_if_overdue(self, hold: ClientHold) -> None:
-        """End the session if the lease or the time limit of `hold` has run out unnoticed, as happens when the process stalls."""
-        if hold.is_active:
-            self.end_if_expired()
-            if (loss := hold.find_exceeded_limit(self._now())) is not None:
-                self.end(loss[1], code=loss[0])
-
-    async def send_release(self, hold: ClientHold, first: FirstTry | None = None) -> bool:
-        """Send a release, and return whether it was acknowledged. `first` is set if a blocking client already tried it once.
-
-        A release that fails or is cancelled goes on in the background. It names the lock's token, so a repeat is always safe.
-        """
-        is_plain = hold.outcome is None and hold.kept is None
-        entry = release_entry(self.id, hold.token) if is_plain else None
-        try:
-            request = cleanup.build_release(hold)
-            requester = self._requester.find_local() or self._requester
-            # Another event loop cannot wait for this loop's future.
-            ended = self.ended if requester is self._requester else None
-            final = await requester.send_with_place(
-                request, FINISHING, entry=entry, ended=ended, first=first
-            )
-            response = final.response
-            if response.code is not None:  # an older cluster may accept a simpler release
-                give_up_at = self._now() + self._request_timeout
-                response = await cleanup.send_with_fallback(
-                    requester, request, give_up_at, ended, response
-                )
-        except HoldfastError as error:
-            self.clean_up(hold)
-            self.warn(
-                "release of token %d is not acknowledged, retrying in the background: %s",
-                hold.token,
-                error,
-            )
-            return False
-        except BaseException as error:
-            self.clean_up(hold)
-            if isinstance(error, asyncio.CancelledError):
-                await self.wait_for_cleanup(hold)
-            raise
-        if response.code is None:
-            self._forget_released(hold)
-            return True
-        is_first_copy = response is final.response and not final.may_have_acted
-        await self._follow_refused_release(hold, response, is_first_copy=is_first_copy)
-        return False
-
-    async def _follow_refused_release(
-        self, hold: ClientHold, refusal: Response, *, is_first_copy: bool
-    ) -> None:
-        """Handle the `refusal` of a release. `is_first_copy` says that no earlier copy of the request can have acted."""
-        if refusal.code in cleanup.HOLD_ENDED_CODES:
-            await self._follow_release_of_ended_hold(hold, refusal, is_first_copy=is_first_copy)
-        else:
-            self.warn(
-                "release of token %d was refused: %s", hold.token, error_from_response(refusal)
-            )
-            self.clean_up(hold)
-
-    def _forget_released(self, hold: ClientHold) -> None:
-        self.forget(hold)
-        if not self.is_open:
-            self.end_if_retired_and_idle()
-
-    async def _follow_release_of_ended_hold(
-        self, hold: ClientHold, refusal: Response, *, is_first_copy: bool
-    ) -> None:
-        """Handle the `refusal` of a release whose hold the store no longer has. On evidence, mark the lock as lost."""
-        ended = decode_problem(refusal.body).ended
-        cause = f"it had ended before its release ({error_from_response(refusal)})"
-        if ended != "completed":  # by a cancelled call
-            log_lost_locks([hold], cause)
-        if self._is_evidence_of_loss(hold, ended, is_first_copy=is_first_copy):
-            if ended == "forced":
-                hold.lose_at_release(LossCode.FORCED, ENDED_BY_OPERATOR)
-            else:
-                hold.lose_at_release(LossCode.SESSION_ENDED, cause)
-            self._call_on_lost(hold.hooks, hold.grant, hold.context)
-        self.end_if_cluster_ended_it(refusal)
-        self._forget_released(hold)
-        await asyncio.sleep(0)  # the callbacks begin before the block raises
-
-    def _is_evidence_of_loss(
-        self, hold: ClientHold, ended: str | None, *, is_first_copy: bool
-    ) -> bool:
-        """Return whether a refused release shows that the lock was taken away, rather than ended by its holder or after its work.
-
-        Without evidence the block must end normally, or its caller would repeat finished work:
-
-            time 0  the work is finished, and its release takes effect, but the response is lost
-            time 1  the lease ends, or the store forgets the release
-            time 2  the repeated release is refused
-
-        An attempt of `once` has no need of this, because its completion reports a loss, and its other results must stay.
-        """
-        if hold.is_attempt or ended == "completed":
-            return False
-        if ended == "forced":
-            return True
-        is_own_end = hold.has_tried_completion or self._is_ended_by_client
-        return is_first_copy and not is_own_end and self._now() < self.lease.deadline
 
     # -- checkpoints, marks and results
 
@@ -642,7 +671,7 @@ class Session:
         """Mark `hold` as released and stop tracking it, after the cluster has acknowledged the release or stored the result."""
         if self.begin_release(hold):
             self.forget(hold)
-        self._finish(hold)
+        self._settle_and_untrack(hold)
 
     async def _request_for_hold(
         self,
@@ -714,7 +743,7 @@ class Session:
         """Mark a lock as lost, notify its holder and stop tracking it, after the cluster has reported that the lock ended."""
         if self._revoke(hold, code, reason):
             log_lost_locks([hold], reason)
-        self._finish(hold)
+        self._settle_and_untrack(hold)
 
     def _revoke(self, hold: ClientHold, code: LossCode, reason: str) -> bool:
         """Mark a lock as lost. If the application held it, stop the `with` block, run the `on_lost` callbacks and return True.
