@@ -1,14 +1,18 @@
 """A client's one point of admission, which bounds what the client asks of its store at a time.
 
-A program may start 100,000 calls at once. The client sends a few of them, and queues the rest here. There are four terms:
+A program may start 100,000 calls at once. The client sends a few of them, and queues the rest here.
 
-    place   the permit for a request that the store answers promptly: a release, a read, an acquire that does not wait
-    seat    the permit for an acquire that waits at the store, until it is granted or its caller's wait ends
-    turn    a seat for a limited time, for a waiter that finds all seats taken (`turns.py`)
-    line    the client's waiters for one key (`line.py`); only the first few, its *front*, wait at the store
+A *waiter* is an acquire with a wait. The client's waiters for one key form a *line* (`line.py`). Only the first few, the line's
+*front*, wait at the store; the others are *held back* in the client. A request needs one of five permits:
 
-Each kind of permit is counted by a `Gate`, and `Admission.__init__` says which program needs which gate. `locking/waiter.py`
-takes a waiting acquire through them. Renewals, and the opening and closing of sessions, need no permit.
+    place         for a request that the store answers promptly: a release, a read, an acquire that does not wait
+    seat          for the first waiter of a line, to wait at the store until it is granted or its caller's wait ends
+    next seat     the same, for the other waiters of the front
+    holder seat   the same, for a waiter that gets neither, but whose task or thread holds a lock
+    turn          a seat for a limited time, for a waiter at the front that gets none of the three (`turns.py`)
+
+Each kind is counted by a `Gate`, and `Admission.__init__` says which program needs it. `locking/waiter.py` takes a waiter
+through them. Renewals, and the opening and closing of sessions, need no permit.
 
 Admission may delay a call, but never starves or refuses it:
 
@@ -100,6 +104,7 @@ class Admission:
         self.turns_moved_at: float = -math.inf
         """The time at which a waiter with the default wait was last given its first turn."""
 
+        # What `note_silence` needs to tell an outage from a few slow requests.
         self._answered_at = -math.inf
         self._failing_since = -math.inf
         self._failed_at = -math.inf

@@ -7,7 +7,7 @@ acquire may send the next request, and how long that request may wait at the sto
     on a busy client       ASKING -> IN_LINE -> SEATED                         first a request that does not wait
     with all seats taken   ASKING -> IN_LINE -> AWAITING_TURN -> ON_TURN -> AWAITING_PLACE -> ASKING, and so on
 
-`TRANSITIONS` has all ways. They follow four rules:
+A waiter has at most one permit, and its state says which. `TRANSITIONS` has all ways. They follow four rules:
 
 1. A waiter is held back only behind earlier waiters for one of its own keys.
 2. A waiter whose task or thread holds a lock may skip its lines, because the store must see its wait to detect a deadlock.
@@ -149,24 +149,25 @@ class Waiter:
         """The lines that the waiter has joined. If it is held back, then in the last one."""
 
     async def begin(self, *, is_sent: bool) -> None:
-        """Admit the first request. `is_sent` says that a blocking caller has already sent it, with its wait."""
-        admission = self._admission
+        """Admit the first request. `is_sent` says that a blocking caller has already sent it, with its wait.
+
+        The first of these cases applies:
+
+            the request is sent already                  SEATED, beyond the limit if need be
+            a seat is free, and few waiters are seated   SEATED
+            a seat is free, or it is at the front        stays ASKING, to learn whether the key is held
+            it has several keys                          stays ASKING: another key may be done, which ends the acquire at once
+            otherwise                                    IN_LINE, without a request
+        """
         is_at_front = self._join_lines()
         seats = self._find_free_seats(is_at_front)
-        if is_sent:
-            admission.places.leave()
-            self._sit(seats or admission.seats)  # beyond the limit if need be
-        elif seats is not None and admission.has_few_seated():
-            admission.places.leave()
-            self._sit(seats)
-        elif seats is not None or is_at_front:
-            return  # it asks whether the key is held
-        elif len(self._keys) > 1:
-            return  # it asks too: another of its keys may be done, which ends the acquire at once
-        else:
-            admission.places.leave_soon()
-            self._move(Event.BEHIND_FRONT)
-            await self._wait_for_permit()
+        sits_at_once = seats is not None and self._admission.has_few_seated()
+        asks_first = seats is not None or is_at_front or len(self._keys) > 1
+        if is_sent or sits_at_once:
+            self._return_permit()
+            self._sit(seats or self._admission.seats)
+        elif not asks_first:
+            await self._wait_for_next_permit(Event.BEHIND_FRONT)
 
     async def wait_after_refusal(self, refusal: Response) -> None:
         """Admit the next request, or raise `NotAcquired` if `refusal` was still true when the caller's wait ended."""
@@ -177,12 +178,7 @@ class Waiter:
         line.note_refusal(LastRefusal(self._keys, self._mode, true_at, refusal))
         self._raise_if_refused_since_deadline(line)
         self._turn_planner.note_refusal(refusal)
-        if has_waited:
-            self._return_permit()
-        else:
-            self._admission.places.leave_soon()
-        self._move(Event.REFUSED)
-        await self._wait_for_permit()
+        await self._wait_for_next_permit(Event.REFUSED)
 
     def end(self, *, is_granted: bool) -> None:
         """Return the waiter's permit, and leave its lines."""
@@ -199,8 +195,14 @@ class Waiter:
 
     # -- the three states without a permit
 
-    async def _wait_for_permit(self) -> None:
-        """Go through the states without a permit. Each leads to a permit, or to a state further down."""
+    async def _wait_for_next_permit(self, event: Event) -> None:
+        """Return the permit because of `event`, and go through the states without one. Each leads to a permit, or further down."""
+        if self._state is State.ASKING:
+            self._admission.places.leave_soon()
+        else:
+            self._return_permit()
+        self._move(event)
+        # Only this line's refusal can spare the last try, even if the waiter goes on to join further lines.
         line = self._lines[-1]
         if self._state is State.IN_LINE:
             await self._wait_in_line()
@@ -317,8 +319,9 @@ class Waiter:
 
     def _needs_next_seat(self) -> bool:
         """Return whether this waiter, which is at the front, is behind the first waiter of one of its lines."""
-        if self._admission.measure_front() == 1:
-            return False  # it is the first of its last line, which would otherwise have nobody at the store
+        is_whole_front = self._admission.measure_front() == 1
+        if is_whole_front:
+            return False  # no next seat is free, and its last line must have somebody at the store
         return not all(line.is_among_first(self, 1) for line in self._lines)
 
     def _may_skip(self) -> bool:

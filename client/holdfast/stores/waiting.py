@@ -111,7 +111,7 @@ class WaiterWakeups:
 
     def wake_all(self) -> None:
         """Wake all waiters so that they poll, because notifications may have been lost."""
-        self.received += REMEMBERED_MAX
+        self.received += REMEMBERED_MAX  # for `may_have_missed`
         for event in self.by_number.values():
             event.set()
 
