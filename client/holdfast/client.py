@@ -53,9 +53,9 @@ from holdfast.runtime.mistakes import (
     guard_unawaited_calls,
     refuse_plain_with,
 )
+from holdfast.sessions.evidence import record_call
 from holdfast.sessions.hold import MANUAL, ClientHold
 from holdfast.sessions.holds import log_nothing_released
-from holdfast.sessions.ownership import record_call
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Omitted, Ports, Settings, settings_of
 from holdfast.stores.store_address import SqlEngine, SqlUrl
 

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from holdfast.blocking import calling_task, client
-from holdfast.sessions import holds, ownership
+from holdfast.sessions import evidence, holds
 from holdfast_jepsen.threads.careless_tasks import ROUTES, WRAPPINGS, run_seed
 
 SEEDS = range(40)
@@ -43,7 +43,7 @@ def test_no_order_of_careless_tasks_breaks_an_invariant():
     [
         (client, "find_calling_task", lambda: None, "a refused task has released"),
         (calling_task, "call_with_value", lambda _, __, call, *args: call(*args), "a refused task"),
-        (ownership, "_requests", Forgetful(), "a refused task"),
+        (evidence, "_requests", Forgetful(), "a refused task"),
         (client, "find_lookup_moment", lambda: math.inf, "a refused task has released"),
         (client, "to_key_tuple", lambda key: (key.encode().decode(),), "could not release"),
         (holds, "is_in_context", lambda _: True, "without having the key to itself"),

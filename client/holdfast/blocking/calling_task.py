@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from holdfast.runtime.background import find_running_task
 from holdfast.runtime.context import call_with_value
 from holdfast.runtime.functions import FunctionProxy
-from holdfast.sessions.ownership import moments
+from holdfast.sessions.evidence import moments
 
 if TYPE_CHECKING:
     from collections.abc import Callable

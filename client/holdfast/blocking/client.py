@@ -67,8 +67,8 @@ from holdfast.runtime.logs import log
 from holdfast.runtime.mistakes import LockDecorator
 from holdfast.runtime.threads import new_caller_local
 from holdfast.sessions import holds
+from holdfast.sessions.evidence import record_call, record_release, remember_request
 from holdfast.sessions.hold import MANUAL, ClientHold
-from holdfast.sessions.ownership import record_call, record_release, remember_request
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Omitted, Ports, Settings, settings_of
 from holdfast.stores.store_address import SqlEngine, SqlUrl
 

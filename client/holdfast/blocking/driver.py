@@ -43,8 +43,8 @@ from holdfast.options import DEFAULTS
 from holdfast.results.granted import GrantResponse
 from holdfast.runtime.contexts import ThreadHolderIdentity, find_pool_job
 from holdfast.runtime.threads import is_serving_calls
+from holdfast.sessions.evidence import add_record
 from holdfast.sessions.hold import MANUAL, ClientHold
-from holdfast.sessions.ownership import add_record
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine

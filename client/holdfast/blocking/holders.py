@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, cast
 
 from holdfast.runtime.background import find_running_task
 from holdfast.runtime.contexts import ThreadHolderIdentity
-from holdfast.sessions.ownership import newest_record
+from holdfast.sessions.evidence import newest_record
 
 if TYPE_CHECKING:
     from holdfast.options import LockOptions

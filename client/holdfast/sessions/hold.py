@@ -76,7 +76,7 @@ class TransactionUse:
 
 @dataclass(eq=False, repr=False, slots=True)
 class AcquireRecord:
-    """One acquire in the linked list that each `contextvars` context has. `ownership.py` keeps and reads these lists."""
+    """One acquire in the linked list that each `contextvars` context has. `evidence.py` keeps and reads these lists."""
 
     client: int
     key: str | None

@@ -22,7 +22,7 @@ from holdfast.grant import Grant, hold_of
 from holdfast.options import AttemptOptions
 from holdfast.results.locks import Holder
 from holdfast.runtime.logs import log
-from holdfast.sessions import ownership
+from holdfast.sessions import evidence
 from holdfast.sessions.hold import MANUAL, ClientHold
 from holdfast.sessions.ownership import is_in_context, judge_claim
 
@@ -94,7 +94,7 @@ class HoldRegistry:
         self.by_key: dict[str, dict[int, ClientHold]] = {}
         self._by_holder: dict[object, dict[int, ClientHold]] = {}
         self._lost: dict[str, bool] = {}
-        self._refused_keys: deque[str] = deque(maxlen=ownership.REFUSALS_MAX)
+        self._refused_keys: deque[str] = deque(maxlen=evidence.REFUSALS_MAX)
         self._warnings: set[str] = set()
         _registries.add(weakref.ref(self, _registries.discard))
 
@@ -133,7 +133,7 @@ class HoldRegistry:
         """Link a lock from `acquire_lock` to its `record`, and to the `client` that it keeps alive."""
         hold.record, record.hold, hold.client = record, hold, client
         if isinstance(hold.caller, asyncio.Task) and not record.is_private:
-            hold.context_token = ownership.probe.set(None)
+            hold.context_token = evidence.probe.set(None)
         if hold.response.keys[0] in self._lost:
             self._lost[hold.response.keys[0]] = False
 
@@ -141,7 +141,7 @@ class HoldRegistry:
         """Record a failed `acquire_lock` call, so that a later `release_lock` by the refused caller can be recognised."""
         self._refused_keys.append(key := record.key or "")
         record.end = "refused"
-        ownership.remember_request(self.client, key, caller)
+        evidence.remember_request(self.client, key, caller)
         hold = self.find_manual_hold(key)
         if hold and hold.measure_seconds_since_request() > FORGOTTEN_SECONDS and _has_ended(hold):
             self.warn_once(FORGOTTEN_MESSAGE, key)
@@ -206,7 +206,7 @@ class HoldRegistry:
                     f"a block of {describe_holder(hold.caller)} holds the lock and releases it on exit; after "
                     "`lock.acquire()`, pass the grant to release_lock"
                 )
-        last, _ = ownership.find_last_call(self.client, key)
+        last, _ = evidence.find_last_call(self.client, key)
         if last is not None and last.end in (None, "refused"):
             return REFUSED_CALLER_MESSAGE
         is_suspect = last is None and key in self._refused_keys.copy()
@@ -370,7 +370,7 @@ def _is_held_by_any_client(key: str | Grant) -> bool:
 def _is_ended_by_close(key: str | Grant) -> bool:
     if isinstance(key, Grant):
         return hold_of(key).find_loss_code() is LossCode.CLOSED
-    last, _ = ownership.find_last_call(None, key)
+    last, _ = evidence.find_last_call(None, key)
     return last is not None and last.end is LossCode.CLOSED
 
 

@@ -15,7 +15,7 @@ import holdfast
 from holdfast.blocking.lock import BlockingLock
 from holdfast.contrib.leading import Leadership
 from holdfast.runtime.mistakes import LockDecorator
-from holdfast.sessions import ownership
+from holdfast.sessions import evidence
 from holdfast_ledger import AsyncLedger
 
 SECOND = timedelta(seconds=1)
@@ -232,7 +232,7 @@ class TestCallers:
                 return grant
 
         with hf.lock("k") as outer:
-            for _ in range(ownership.RECENT_CALLS_MAX * 3):
+            for _ in range(evidence.RECENT_CALLS_MAX * 3):
                 with hf.lock("other"):
                     pass
             assert asyncio.run(enter()) is outer

@@ -11,7 +11,7 @@ import pytest
 from holdfast.errors import LossCode, NotAcquired
 from holdfast.grant import Grant, hold_of
 from holdfast.options import DEFAULTS, LockOptions
-from holdfast.sessions import holds, ownership
+from holdfast.sessions import evidence, holds
 from holdfast.sessions.hold import MANUAL, ClientHold, Hooks
 from holdfast.sessions.holds import (
     LOGGED_LOCKS_MAX,
@@ -60,7 +60,7 @@ class Books(HoldRegistry):
         assert hold.enter(user)
         self.add(hold, user)
         if plain:
-            record = ownership.add_record(self.client, keys[0], holder)
+            record = evidence.add_record(self.client, keys[0], holder)
             self.finish_manual_acquire(hold, record, self)
         return hold
 

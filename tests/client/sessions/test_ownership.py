@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 import holdfast
-from holdfast.sessions import ownership
+from holdfast.sessions import evidence
 from kit.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -82,7 +82,7 @@ class TestRepeatedAcquire:
         assert await (await asyncio.create_task(holder())) == (False, False)
 
     def test_thread_releases_a_large_batch_with_every_key_twice(self, hf, make_key, caplog):
-        keys = [f"{make_key()}/{number // 2}" for number in range(6 * ownership.RECENT_CALLS_MAX)]
+        keys = [f"{make_key()}/{number // 2}" for number in range(6 * evidence.RECENT_CALLS_MAX)]
         assert [hf.acquire_lock(key) for key in keys] == [True, False] * (len(keys) // 2)
         assert all(hf.release_lock(key) for key in keys[1::2])
         assert caplog.text == ""
@@ -92,7 +92,7 @@ class TestRepeatedAcquire:
 async def test_child_tasks_release_what_a_large_batch_was_granted_and_nothing_else(
     holdfast_cluster, is_gathered
 ):
-    client, numbers = holdfast_cluster.connect(), range(3 * ownership.RECENT_CALLS_MAX)
+    client, numbers = holdfast_cluster.connect(), range(3 * evidence.RECENT_CALLS_MAX)
 
     async def run_batch():
         keys = [f"payments/{number}" for number in (*numbers, *numbers)]
@@ -141,7 +141,7 @@ class TestPoolThreads:
         self, hf, threads
     ):
         request = contextvars.Context()
-        for number in range(2 * ownership.RECENT_CALLS_MAX):
+        for number in range(2 * evidence.RECENT_CALLS_MAX):
             assert request.run(hf.acquire_lock, f"earlier/{number}")
         assert request.copy().run(hf.acquire_lock, KEY)
         assert threads[0](contextvars.Context().run, hf.acquire_lock, KEY) is False
@@ -150,9 +150,9 @@ class TestPoolThreads:
     def test_thread_remembers_a_refusal_that_its_context_has_dropped(
         self, hf, threads, monkeypatch
     ):
-        monkeypatch.setattr(ownership, "REFUSALS_MAX", 10)
+        monkeypatch.setattr(evidence, "REFUSALS_MAX", 10)
         assert [hf.acquire_lock(KEY), hf.acquire_lock("other")] == [True, True]
-        keys = [KEY, *["other"] * 3 * ownership.RECENT_CALLS_MAX]
+        keys = [KEY, *["other"] * 3 * evidence.RECENT_CALLS_MAX]
         assert not any(threads[0](hf.acquire_lock, key) for key in keys)
         assert threads[0](hf.release_lock, KEY) is False
 
@@ -208,7 +208,7 @@ class TestWaitingOnAReusedThread:
 
 def test_context_lists_a_bounded_number_of_ended_acquires_and_every_held_lock(hf):
     def count_records():
-        count, record = 0, ownership.newest_record.get()
+        count, record = 0, evidence.newest_record.get()
         while record is not None:
             count, record = count + 1, record.previous
         return count
@@ -219,7 +219,7 @@ def test_context_lists_a_bounded_number_of_ended_acquires_and_every_held_lock(hf
             for number in range(500):
                 assert hf.acquire_lock(f"k{number}")
                 assert hf.release_lock(f"k{number}")
-                assert count_records() < 4 * ownership.RECENT_CALLS_MAX
+                assert count_records() < 4 * evidence.RECENT_CALLS_MAX
             return stack.enter_context(hf.lock(KEY, reentrant=True)) is oldest
 
     assert contextvars.Context().run(work)
