@@ -398,11 +398,10 @@ class Requester:
                     return await self._conclude(tries, late_response)
 
                 # A failure or a hedge has already switched the client's endpoint. A regular resend only visits the next one.
+                endpoint = self.endpoints.current
                 is_regular_resend = outcome is None and state.hedges == hedges_before
                 if is_regular_resend:
                     endpoint = self.endpoints.next_after(tries.endpoint)
-                else:
-                    endpoint = self.endpoints.current
         finally:
             crowded.end()
             tries.cancel_all()

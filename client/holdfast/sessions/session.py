@@ -22,8 +22,8 @@ A hold that leaves this way goes to `clean_up`, which sends in the background wh
 * An ended session is never reused. If the application still held a lock, the session is left to expire: a close would free it under
   running work, and tell the next holder that the work was finished.
 * A hold with a time limit has a dedicated session. At the limit renewals stop, and the cluster expires it within one TTL.
-* Acquire, mark, complete and release first try the fast path (`Requester.try_on_stream`). `test_fast_path.py` compares it with the
-  general path. An acquire is admitted before it gets here (`locking/acquire_loop.py`), and the others by `Requester.send_with_place`.
+* Acquire, mark, complete and release first try the fast path, which `test_fast_path.py` compares with the general path.
+* An acquire is admitted before it gets here (`locking/acquire_loop.py`), and the others by `Requester.send_with_place`.
 * The steps marked as safe from any thread do no I/O. The blocking driver calls them too.
 * Another event loop of the client sends its requests about a hold through its own requester, so it never waits for this session's
   loop, which may be blocked or closed. It passes the steps that are not thread-safe to that loop (`_is_passed_to_own_loop`).
