@@ -171,20 +171,31 @@ async def _find_key(client: holdfast.AsyncClient, history: KeyHistory, decision:
 
 
 async def _compare(client: holdfast.AsyncClient, history: KeyHistory, decision: Decision) -> Item:
+    """Read the key of `decision`, and judge whether the decision is in effect, can be applied, or is out of date."""
     lock = await client.read_lock(decision.key)
     closed = lock.closed
-    stored = None if closed is None or closed.token < decision.token else closed.result
-    if stored is not None and is_same_result(stored, decision.result):
-        return Item(decision, Status.ALREADY_APPLIED)
-    if (
-        closed is not None
-        and closed.token > decision.token
-        and awaits_booking(closed, decision.result)
-    ):
-        return Item(decision, Status.ALREADY_APPLIED)
-    if closed is not None and closed.token == decision.token:
-        return _compare_with_same_token(decision, closed, is_held=bool(lock.holders))
+    if closed is not None:
+        if _has_decided_result(closed, decision):
+            return Item(decision, Status.ALREADY_APPLIED)
+        if closed.token == decision.token:
+            return _compare_with_same_token(decision, closed, is_held=bool(lock.holders))
     events = await history.read_newest(decision.key, EVENTS_SEARCHED_MAX)
+    return _compare_with_history(decision, lock, events)
+
+
+def _has_decided_result(closed: holdfast.Closure, decision: Decision) -> bool:
+    """Return whether a key has the result of `decision`: stored, or under a newer token and waiting for a payment's `book`."""
+    if closed.token < decision.token:
+        return False
+    if closed.result is not None and is_same_result(closed.result, decision.result):
+        return True
+    return closed.token > decision.token and awaits_booking(closed, decision.result)
+
+
+def _compare_with_history(
+    decision: Decision, lock: holdfast.LockInfo, events: Sequence[holdfast.Record]
+) -> Item:
+    """Check whether `decision` itself, or something else, is why a key is not closed under the exported token."""
     resolutions = [
         each
         for each in events
@@ -192,7 +203,7 @@ async def _compare(client: holdfast.AsyncClient, history: KeyHistory, decision: 
     ]
     if any(_records_decision(each, decision) for each in resolutions):
         return Item(decision, Status.ALREADY_APPLIED)
-    if closed is None and lock.holders and not resolutions:
+    if lock.closed is None and lock.holders and not resolutions:
         return Item(decision, Status.BUSY, "a call holds the key")
     if decision.action == REOPEN_NEW_KEY and lock.generation == decision.token:
         return Item(decision, Status.ALREADY_APPLIED)

@@ -120,39 +120,40 @@ def closed(
       2   invalid arguments
       69  no node responded; a list that broke off is marked as incomplete
     """
-    formats = {"--csv": as_csv, "--xlsx": workbook is not None, "--json": as_json}
-    if len(chosen := [name for name, is_chosen in formats.items() if is_chosen]) > 1:
-        raise click.UsageError(f"{' and '.join(chosen)} cannot be combined")
-    if since is not None and until is not None and since > until:
-        raise click.UsageError(
-            f"--since ({format_time(since)}) is after --until ({format_time(until)}); swap them"
-        )
+    _check_one_format({"--csv": as_csv, "--xlsx": workbook is not None, "--json": as_json})
+    _check_time_range(since, until)
     is_for_resolve = as_csv or workbook is not None
     needs_done_times = is_for_resolve or by == "declined" or since is not None or until is not None
     query = _Query(prefix, by, since, until, limit, after, needs_done_times)
-    writer: ListWriter = TableWriter(has_done_times=needs_done_times)
-    if as_csv or as_json:
-        writer = CsvWriter() if as_csv else JsonWriter()
+    writer: ListWriter
+    if as_csv:
+        writer = CsvWriter()
+    elif as_json:
+        writer = JsonWriter()
     elif workbook is not None:
         writer = WorkbookWriter(workbook)
+    else:
+        writer = TableWriter(has_done_times=needs_done_times)
     listing = _Listing(query, writer)
     try:
         following = call_client_or_exit(endpoints, listing.print_pages)
     except (click.exceptions.Exit, KeyboardInterrupt):
-        if listing.states:
-            writer.break_off()
-            listed = format_count(listing.states.total(), "key")
-            print_notice(f"the list is INCOMPLETE: it broke off after {listed}; list them again")
+        listing.break_off()
         raise
-    writer.finish(listing.states.total(), following)
-    if not as_json:
-        print_notice(_format_total(listing.states, is_cut=following is not None))
-    if listing.undated_count:
-        kept = "; they are listed regardless of --since and --until" if query.has_time_range else ""
-        undated = format_count(listing.undated_count, "key")
-        print_notice(f"the store has no record of who closed {undated}, or when{kept}")
-    if following is not None and not as_json:
-        print_notice(f"more keys are available; continue with --after {shlex.quote(following)}")
+    listing.finish(following, as_json=as_json)
+
+
+def _check_one_format(formats: dict[str, bool]) -> None:
+    chosen = [option for option, is_chosen in formats.items() if is_chosen]
+    if len(chosen) > 1:
+        raise click.UsageError(f"{' and '.join(chosen)} cannot be combined")
+
+
+def _check_time_range(since: datetime | None, until: datetime | None) -> None:
+    if since is not None and until is not None and since > until:
+        raise click.UsageError(
+            f"--since ({format_time(since)}) is after --until ({format_time(until)}); swap them"
+        )
 
 
 class _Listing:
@@ -189,6 +190,27 @@ class _Listing:
             after = page.next
             self._read_count += len(page.closed)
             self._report_progress()
+
+    def finish(self, following: str | None, *, as_json: bool) -> None:
+        """End the list, and print its notices. A list in JSON contains its total and the cursor `following` itself."""
+        self._writer.finish(self.states.total(), following)
+        if not as_json:
+            print_notice(_format_total(self.states, is_cut=following is not None))
+        if self.undated_count:
+            undated = format_count(self.undated_count, "key")
+            notice = f"the store has no record of who closed {undated}, or when"
+            if self._query.has_time_range:
+                notice += "; they are listed regardless of --since and --until"
+            print_notice(notice)
+        if following is not None and not as_json:
+            print_notice(f"more keys are available; continue with --after {shlex.quote(following)}")
+
+    def break_off(self) -> None:
+        """Mark the list as incomplete, if it has any keys yet."""
+        if self.states:
+            self._writer.break_off()
+            listed = format_count(self.states.total(), "key")
+            print_notice(f"the list is INCOMPLETE: it broke off after {listed}; list them again")
 
     async def _read_page(
         self, client: holdfast.AsyncClient, after: str | None, room: int | None

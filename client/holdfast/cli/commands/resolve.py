@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import click
 
@@ -32,6 +33,22 @@ class TokenType(click.IntRange):
         """Parse the token, or raise a usage error."""
         value = value.removeprefix("t") if isinstance(value, str) else value
         return super().convert(value, param, ctx)
+
+
+@dataclass(frozen=True, slots=True)
+class _KeyRequest:
+    """The parsed arguments of `holdfast resolve KEY`. `result` is the text to store, also for a decline, or None to reopen."""
+
+    key: str
+    token: int
+    result: str | None
+    new_idempotency_key: bool
+    retain: float | None
+    reason: str
+    operator: str
+    endpoints: str
+    is_confirmed: bool
+    as_json: bool
 
 
 @click.command(short_help="Reopen closed keys, or mark their work as done.")
@@ -161,72 +178,126 @@ def resolve(
         "--dry-run": dry_run,
     }
     _refuse_options(for_file, "needs --from")
-    if (result is not None) + (declined is not None) + new_idempotency_key > 1:
-        raise click.UsageError("give only one of --result, --declined and --new-idempotency-key")
-    result = declined_result or result
-    if retain is not None and result is None:
-        raise click.UsageError("--retain needs --result or --declined; omit it to reopen the key")
-    must_ask = not yes and has_terminal()
-    closed, is_busy = call_client_or_exit(endpoints, lambda client: _read(client, key, token))
-    if must_ask and closed is not None:
-        _confirm_or_exit(closed, result, new_idempotency_key)
-    doubt, payment = (None, None) if closed is None else (closed.doubt, describe_payment(closed))
-    if payment is not None and payment.loss and not must_ask:
-        if not yes and doubt is not None and doubt.note is not None:
-            fail(
-                f"{key!r} has a recorded outcome ({summarize_payment(payment)}), so nothing was changed. {payment.next_step} "
-                f"{payment.loss} To resolve it, correct your books and pass --yes",
-                exit_codes.FAILED,
-            )
-        print_notice(f"warning: {payment.loss}")
-    request: dict[str, Any] = {
-        "reason": reason,
-        "operator": operator,
-        "result": result,
-        "retain": retain,
-    }
-    request["new_idempotency_key"] = new_idempotency_key
-    resolved = not is_busy and call_client_or_exit(
-        endpoints,
-        lambda client: (
-            client.resolve(key, token=token, **request)
-            if closed is None
-            else resolve_as_seen(client, closed, **request)
-        ),
+    _check_key_options(result, declined, new_idempotency_key, retain)
+    request = _KeyRequest(
+        key=key,
+        token=token,
+        result=declined_result or result,
+        new_idempotency_key=new_idempotency_key,
+        retain=retain,
+        reason=reason,
+        operator=operator,
+        endpoints=endpoints,
+        is_confirmed=yes,
+        as_json=as_json,
     )
-    is_unbooked = (
-        resolved
-        and result is not None
-        and call_client_or_exit(endpoints, lambda client: _is_unbooked(client, key, result))
+    _resolve_key(request)
+
+
+def _resolve_key(request: _KeyRequest) -> None:
+    """Read one key, have a risky change confirmed, resolve the key as it was read, and report the outcome."""
+    must_ask = not request.is_confirmed and has_terminal()
+    seen, is_busy = call_client_or_exit(
+        request.endpoints, lambda client: _read(client, request.key, request.token)
     )
-    if as_json:
-        print_json({"resolved": resolved})
-    elif is_unbooked:
-        print_line(
-            f"{key} is decided, and stays open until the next call or `holdfast reconcile` has booked it"
+    if is_busy:
+        _fail_unresolved(request, seen)
+    if seen is not None:
+        if must_ask:
+            _confirm_or_exit(seen, request.result, request.new_idempotency_key)
+        else:
+            _warn_of_loss_or_exit(request, seen)
+    is_resolved = call_client_or_exit(
+        request.endpoints, lambda client: _send(client, request, seen)
+    )
+    if not is_resolved:
+        _fail_unresolved(request, seen)
+    _report_resolved(request, seen)
+
+
+def _warn_of_loss_or_exit(request: _KeyRequest, seen: holdfast.Closure) -> None:
+    """Warn of what resolving a payment discards. Exit instead if that is an open key's recorded outcome, and --yes is missing."""
+    payment = describe_payment(seen)
+    if payment is None or not payment.loss:
+        return
+    has_recorded_outcome = seen.doubt is not None and seen.doubt.note is not None
+    if has_recorded_outcome and not request.is_confirmed:
+        fail(
+            f"{request.key!r} has a recorded outcome ({summarize_payment(payment)}), so nothing was changed. {payment.next_step} "
+            f"{payment.loss} To resolve it, correct your books and pass --yes",
+            exit_codes.FAILED,
         )
-    elif resolved:
-        print_line(f"{key} is {_describe_outcome(result, new_idempotency_key=new_idempotency_key)}")
-    if not resolved and closed is not None:
-        now = call_client_or_exit(endpoints, lambda client: client.read_lock(key)).closed
-        if now is not None and now.recorded != closed.recorded:
+    print_notice(f"warning: {payment.loss}")
+
+
+async def _send(
+    client: holdfast.AsyncClient, request: _KeyRequest, seen: holdfast.Closure | None
+) -> bool:
+    """Ask the store to resolve the key, and return whether it did. If a record was `seen`, it must be unchanged."""
+    options: dict[str, Any] = {
+        "reason": request.reason,
+        "operator": request.operator,
+        "result": request.result,
+        "retain": request.retain,
+        "new_idempotency_key": request.new_idempotency_key,
+    }
+    if seen is None:
+        return await client.resolve(request.key, token=request.token, **options)
+    return await resolve_as_seen(client, seen, **options)
+
+
+def _fail_unresolved(request: _KeyRequest, seen: holdfast.Closure | None) -> NoReturn:
+    """Explain why the key was not resolved, and exit."""
+    key = request.key
+    if request.as_json:
+        print_json({"resolved": False})
+    if seen is not None:
+        now = call_client_or_exit(request.endpoints, lambda client: client.read_lock(key)).closed
+        if now is not None and now.recorded != seen.recorded:
             fail(
                 f"{key!r} has recorded another outcome in the meantime, so nothing was changed; it is now "
                 f"{format_closed_key_reason(now)}; check it with `holdfast show`",
                 exit_codes.FAILED,
             )
-    if not resolved:
-        fail(
-            f"{key!r}: nothing to resolve under token {token}, or a call is recovering the key; check its current state with "
-            "`holdfast show`",
-            exit_codes.FAILED,
+    fail(
+        f"{key!r}: nothing to resolve under token {request.token}, or a call is recovering the key; check its current state with "
+        "`holdfast show`",
+        exit_codes.FAILED,
+    )
+
+
+def _report_resolved(request: _KeyRequest, seen: holdfast.Closure | None) -> None:
+    """Print the new state of a resolved key. A key that got a result is read again, because a payment stays open until booked."""
+    key = request.key
+    result = request.result
+    is_unbooked = False
+    if result is not None:
+        is_unbooked = call_client_or_exit(
+            request.endpoints, lambda client: _is_unbooked(client, key, result)
         )
-    if result is not None and doubt is not None and doubt.has_empty_note and not is_unbooked:
+    if request.as_json:
+        print_json({"resolved": True})
+    elif is_unbooked:
+        print_line(
+            f"{key} is decided, and stays open until the next call or `holdfast reconcile` has booked it"
+        )
+    else:
+        outcome = _describe_outcome(result, new_idempotency_key=request.new_idempotency_key)
+        print_line(f"{key} is {outcome}")
+    if result is not None and not is_unbooked:
+        _warn_of_stored_result(result, seen)
+
+
+def _warn_of_stored_result(result: str, seen: holdfast.Closure | None) -> None:
+    """Warn if a key that `result` has closed should be waiting for `book` instead, or if its function may not read `result`."""
+    should_await_booking = seen is not None and seen.doubt is not None and seen.doubt.has_empty_note
+    is_payment = seen is not None and describe_payment(seen) is not None
+    if should_await_booking:
         print_notice(
             "the payment is not waiting for `book`: a worker has either just booked it, or had just recorded an outcome that is "
             "now discarded; check your books"
         )
-    elif result is not None and not (is_unbooked or payment or decisions.is_json(result)):
+    elif not is_payment and not decisions.is_json(result):
         print_notice(
             "the result is not JSON: a `once` function can read it only if it returns str; "
             "to correct it, resolve the key again with its new token from `holdfast show`"
@@ -268,6 +339,18 @@ def _refuse_options(values: Mapping[str, object], complaint: str) -> None:
     for name, value in values.items():
         if value is not None and value is not False:
             raise click.UsageError(f"{name} {complaint}")
+
+
+def _check_key_options(
+    result: str | None, declined: str | None, new_idempotency_key: bool, retain: float | None
+) -> None:
+    """Raise a usage error if the options of `resolve KEY` contradict each other."""
+    choices = [result is not None, declined is not None, new_idempotency_key]
+    if choices.count(True) > 1:
+        raise click.UsageError("give only one of --result, --declined and --new-idempotency-key")
+    is_reopening = result is None and declined is None
+    if is_reopening and retain is not None:
+        raise click.UsageError("--retain needs --result or --declined; omit it to reopen the key")
 
 
 def _check_file_options(options: decisions.ReadOptions, operator: str) -> None:
