@@ -111,74 +111,118 @@ def parse_store_address(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> 
         ModuleNotFoundError: The store needs an extra that is not installed.
         Unsuitable: The store does not run on this operating system.
     """
-    engine = None
     if isinstance(endpoints, SqlUrl | SqlEngine):
-        endpoints, engine = unpack_sqlalchemy_object(endpoints)
-    elif not isinstance(endpoints, str):
-        given: object = endpoints
-        if not isinstance(given, Iterable):
-            raise TypeError(
-                f"endpoints must be an address as text, or a SQLAlchemy engine or URL, not {type(given).__name__}"
-            )
-        parts = list(endpoints)
-        if not any(_scheme(each) not in ("", *CLUSTER_SCHEMES) for each in parts):
-            return None
-        if len(parts) != 1:
-            raise ValueError(
-                f"a store takes one address, not {len(parts)}; only a cluster has several"
-            )
-        endpoints = parts[0]
-    url = _translate_address(endpoints.strip())
-    scheme = _scheme(url)
-    if scheme in ("", *CLUSTER_SCHEMES):
+        text, engine = unpack_sqlalchemy_object(endpoints)
+        return _parse_address_text(text, engine)
+    if isinstance(endpoints, str):
+        return _parse_address_text(endpoints)
+    given: object = endpoints
+    if not isinstance(given, Iterable):
+        raise TypeError(
+            f"endpoints must be an address as text, or a SQLAlchemy engine or URL, not {type(given).__name__}"
+        )
+    parts = list(endpoints)
+    if all(_is_cluster_address(each) for each in parts):
         return None
+    if len(parts) != 1:
+        raise ValueError(f"a store takes one address, not {len(parts)}; only a cluster has several")
+    return _parse_address_text(parts[0])
+
+
+def _is_cluster_address(address: str) -> bool:
+    return _scheme(address) in ("", *CLUSTER_SCHEMES)
+
+
+def _parse_address_text(text: str, engine: object = None) -> StoreAddress | None:
+    """Take Holdfast's own options out of one address, and pass the rest to its store's parser. Return None for a cluster."""
+    url = _translate_address(text.strip())
+    if _is_cluster_address(url):
+        return None
+    scheme = _scheme(url)
+    kind = scheme.partition("+")[0]
     url, floor = _pop_query_parameter(url, "fence_floor")
     url, direct = _pop_query_parameter(url, "direct")
-    kind = scheme.partition("+")[0]
     _refuse_redis_topologies(url)
-    if kind != "postgresql" and _pop_query_parameter(url, "schema")[1] is not None:
+    if kind != "postgresql":
+        _refuse_postgres_options(url, direct)
+    fence_floor = 0 if floor is None else _parse_fence_floor(floor)
+    if kind == "memory":
+        return _parse_memory_address(url, fence_floor)
+    if kind == "sqlite":
+        return _parse_sqlite_address(url, fence_floor, engine)
+    if kind == "postgresql":
+        return _parse_postgres_address(url, scheme, fence_floor, direct, engine)
+    if kind in MYSQL_SCHEMES:
+        return _parse_mysql_address(url, kind, fence_floor, engine)
+    if kind in ("redis", "rediss", "unix"):
+        return _parse_redis_address(url, kind, fence_floor)
+    raise ValueError(f"unknown store scheme {scheme}://; addresses look like {EXAMPLES}")
+
+
+def _parse_memory_address(url: str, fence_floor: int) -> StoreAddress:
+    shown = mask_passwords(url)
+    if parse_memory_store_path(url) is None:
+        return StoreAddress(url, shown, capabilities.MEMORY, fence_floor)
+    _require_posix(url)
+    return StoreAddress(url, shown, capabilities.MEMORY_WITH_FILE, fence_floor)
+
+
+def _parse_sqlite_address(url: str, fence_floor: int, engine: object) -> StoreAddress:
+    _require_posix(url)
+    url = normalize_sql_url(url)
+    shown = mask_passwords(url)
+    _require_package("sqlalchemy", "sql", shown)
+    path = url.partition(":///")[2].partition("?")[0]
+    if not path or IN_MEMORY.search(url):
+        raise ValueError(
+            "sqlite:// needs a file, such as sqlite:///locks.db; for locks in memory use memory://"
+        )
+    return StoreAddress(url, shown, capabilities.SQLITE, fence_floor, engine=engine)
+
+
+def _parse_postgres_address(
+    url: str, scheme: str, fence_floor: int, direct: str | None, engine: object
+) -> StoreAddress:
+    url = normalize_sql_url(url)
+    shown = mask_passwords(url)
+    driver = _scheme(url).partition("+")[2]
+    if driver not in POSTGRES_DRIVERS:
+        raise ValueError(f"{scheme}:// is not supported: {_advise_plain_address(url)}")
+    if importlib.util.find_spec(driver) is None:
+        raise missing_driver_error("postgresql", driver)
+    _require_package("sqlalchemy", "sql", shown)
+    url, schema = split_postgres_url(f"postgresql+{driver}://{_strip_scheme(url)}")
+    unpooled = None if direct is None else _parse_pooler_bypass_address(direct)
+    return StoreAddress(url, shown, capabilities.POSTGRESQL, fence_floor, unpooled, schema, engine)
+
+
+def _parse_mysql_address(url: str, kind: str, fence_floor: int, engine: object) -> StoreAddress:
+    url = normalize_sql_url(url)
+    shown = mask_passwords(url)
+    _require_package("pymysql", "mysql", shown)
+    _require_package("sqlalchemy", "mysql", shown)
+    promised = capabilities.MYSQL if kind == "mysql" else capabilities.MARIADB
+    url = check_mysql_url(url, engine)
+    return StoreAddress(url, shown, promised, fence_floor, engine=engine)
+
+
+def _parse_redis_address(url: str, kind: str, fence_floor: int) -> StoreAddress:
+    if kind == "unix":
+        _require_posix(url)
+    shown = mask_passwords(url)
+    _require_package("redis", "redis", shown)
+    return StoreAddress(url, shown, capabilities.REDIS, fence_floor)
+
+
+def _refuse_postgres_options(url: str, direct: str | None) -> None:
+    """Raise `ValueError` if the address of another store than PostgreSQL has `?schema=`, or came with `?direct=`."""
+    _, schema = _pop_query_parameter(url, "schema")
+    if schema is not None:
         raise ValueError("schema= applies only to PostgreSQL; remove it from this address")
-    if direct is not None and kind != "postgresql":
+    if direct is not None:
         raise ValueError(
             "direct= applies only to PostgreSQL behind a pooler; remove it from this address"
         )
-    fence_floor = 0 if floor is None else _parse_fence_floor(floor)
-    has_file = kind == "memory" and parse_memory_store_path(url) is not None
-    if not HAS_POSIX and (has_file or kind in ("sqlite", "unix")):
-        raise Unsuitable(explain_missing_posix(mask_passwords(url), _REMEDY_WITHOUT_POSIX))
-    if kind in ("sqlite", "postgresql", *MYSQL_SCHEMES):
-        url = normalize_sql_url(url)
-    shown = mask_passwords(url)
-    if kind == "memory":
-        memory = capabilities.MEMORY_WITH_FILE if has_file else capabilities.MEMORY
-        return StoreAddress(url, shown, memory, fence_floor)
-    if kind == "sqlite":
-        _require_package("sqlalchemy", "sql", shown)
-        if not url.partition(":///")[2].partition("?")[0] or IN_MEMORY.search(url):
-            raise ValueError(
-                "sqlite:// needs a file, such as sqlite:///locks.db; for locks in memory use memory://"
-            )
-        return StoreAddress(url, shown, capabilities.SQLITE, fence_floor, engine=engine)
-    if kind == "postgresql":
-        driver = _scheme(url).partition("+")[2]
-        if driver not in POSTGRES_DRIVERS:
-            raise ValueError(f"{scheme}:// is not supported: {_advise_plain_address(url)}")
-        if importlib.util.find_spec(driver) is None:
-            raise missing_driver_error(kind, driver)
-        _require_package("sqlalchemy", "sql", shown)
-        url, schema = split_postgres_url(f"postgresql+{driver}://{_strip_scheme(url)}")
-        where = None if direct is None else _parse_pooler_bypass_address(direct)
-        return StoreAddress(url, shown, capabilities.POSTGRESQL, fence_floor, where, schema, engine)
-    if kind in MYSQL_SCHEMES:
-        _require_package("pymysql", "mysql", shown)
-        _require_package("sqlalchemy", "mysql", shown)
-        promised = capabilities.MYSQL if kind == "mysql" else capabilities.MARIADB
-        url = check_mysql_url(url, engine)
-        return StoreAddress(url, shown, promised, fence_floor, engine=engine)
-    if kind in ("redis", "rediss", "unix"):
-        _require_package("redis", "redis", shown)
-        return StoreAddress(url, shown, capabilities.REDIS, fence_floor)
-    raise ValueError(f"unknown store scheme {scheme}://; addresses look like {EXAMPLES}")
 
 
 def _refuse_redis_topologies(url: str) -> None:
@@ -457,6 +501,11 @@ def _parse_pooler_bypass_address(text: str) -> UnpooledPostgresAddress:
         )
     port = None if found["port"] is None else int(found["port"])
     return UnpooledPostgresAddress(found["host"].strip("[]"), port, found["database"])
+
+
+def _require_posix(url: str) -> None:
+    if not HAS_POSIX:
+        raise Unsuitable(explain_missing_posix(mask_passwords(url), _REMEDY_WITHOUT_POSIX))
 
 
 def _require_package(module: str, extra: str, shown: str) -> None:
