@@ -20,7 +20,7 @@ A refusal that must be stored is returned (and committed); one that is raised is
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sqlalchemy import insert
 
@@ -50,6 +50,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection, Row
 
+    from holdfast.protocol.views import HolderView
     from holdfast.stores.sql.rows.once_codec import KeyRecord
     from holdfast.table.outcomes import Granted, Previous
 
@@ -85,6 +86,24 @@ class _KeyReads:
             self.drawn = dialect.send_early_token_draw(connection, None)
 
 
+class _Blockers(NamedTuple):
+    """What keeps a request from its keys: their holders, and the rows of `COUNT_WAITERS_AHEAD`. There is at least one of them."""
+
+    holders: list[HolderView]
+    ahead: list[Row[Any]]
+
+    @property
+    def queue_length(self) -> int:
+        return _longest_queue_length(self.ahead)
+
+    @property
+    def blocked_ms(self) -> int:
+        """The time until the first holder or earlier waiter expires."""
+        leases = [each.remaining_ms for each in self.holders]
+        waits = [int(each.left_ms) for each in self.ahead]
+        return max(0, min(leases + waits))
+
+
 def _name_waiter(request: StoreAcquireRequest) -> dict[str, Any]:
     return {
         "some_keys": request.keys,
@@ -104,12 +123,9 @@ def acquire(
         require_table(connection, tables.records)
     reads = _KeyReads(connection, request, first)
     known = require_live_session(first_row(reads.stored))
-    if known.state is not None:
-        replayed = outcomes.replay_outcome(connection, request, known)
-        if replayed is not None:
-            return replayed
-    elif request.request_id <= known.settled:
-        raise base.request_id_conflict_refusal(base.REQUEST_ID_SETTLED_MESSAGE)
+    replayed = _replay_if_decided(connection, request, known)
+    if replayed is not None:
+        return replayed
     if request.settled - known.settled >= outcomes.SETTLE_BATCH_SIZE:
         outcomes.delete_settled_requests(connection, request)
     number = known.number if known.state == "waiting" else None
@@ -123,22 +139,46 @@ def acquire(
     owner = request.owner if request.owner is not None else known.owner
     if not holders and not ahead:
         return _grant_acquire(connection, request, owner, number, free, found, known, reads)
-    queue_length = _longest_queue_length(ahead)
-    if number is None and request.wait_ms == 0:
-        return _save_refusal(
-            connection, request, None, base.key_held_refusal(holders, queue_length)
-        )
-    ends = [each.remaining_ms for each in holders] + [int(each.left_ms) for each in ahead]
-    blocked_ms = max(0, min(ends))  # until the first holder or earlier waiter expires
+    blockers = _Blockers(holders, ahead)
     if number is None:
-        number = _enqueue_waiter(connection, request, owner)
-        return QueuedAcquireState(number, request.wait_ms, blocked_ms, queue_length)
+        return _begin_wait(connection, request, owner, blockers)
     if first:
         send(connection, EXTEND_WAIT, {"a_number": number, "a_wait_ms": request.wait_ms})
+    return _continue_wait(connection, request, number, blockers)
+
+
+def _replay_if_decided(
+    connection: Connection, request: StoreAcquireRequest, known: Row[Any]
+) -> Granted | None:
+    """Return a repeated request's grant, or None for a new or waiting request. Raise `Refusal` if it was refused or is over."""
+    if known.state is not None:
+        return outcomes.replay_outcome(connection, request, known)
+    if request.request_id <= known.settled:
+        raise base.request_id_conflict_refusal(base.REQUEST_ID_SETTLED_MESSAGE)
+    return None
+
+
+def _begin_wait(
+    connection: Connection, request: StoreAcquireRequest, owner: str | None, blockers: _Blockers
+) -> QueuedAcquireState | Refusal:
+    """Queue a new request that is blocked, or refuse it if it does not want to wait."""
+    if request.wait_ms == 0:
+        refusal = base.key_held_refusal(blockers.holders, blockers.queue_length)
+        return _save_refusal(connection, request, None, refusal)
+    number = _enqueue_waiter(connection, request, owner)
+    return QueuedAcquireState(number, request.wait_ms, blockers.blocked_ms, blockers.queue_length)
+
+
+def _continue_wait(
+    connection: Connection, request: StoreAcquireRequest, number: int, blockers: _Blockers
+) -> QueuedAcquireState | Refusal:
+    """Leave the blocked waiter `number` in its queues, or refuse it if its time is up."""
     wait = first_row(send(connection, READ_WAIT_LEFT, _name_waiter(request)))
     if wait is None or wait.left_ms <= 0:
         return _save_refusal(connection, request, number, base.wait_timeout_refusal())
-    return QueuedAcquireState(int(number), int(wait.left_ms), blocked_ms, queue_length)
+    return QueuedAcquireState(
+        int(number), int(wait.left_ms), blockers.blocked_ms, blockers.queue_length
+    )
 
 
 def read_state_if_blocked(

@@ -175,43 +175,67 @@ def resolve_closed_key(
     rows = key_rows.create_and_lock_rows(connection, [key])
     _, free, found = attempts.read_locked_keys(connection, rows)
     record = found[key].closure if key in found else None
-    # Unlike the lock table, this store resolves no hold of a key that is held again, or that another token has closed.
-    last = free.get(key) if record is None or record.token == token else None
-    if last is not None and last.failed:
-        # A row does not say whether a failure was unclean, but only an unclean failure leaves a record.
-        last = replace(last, unclean=record is not None)
+    last = _find_resolvable_hold(token, record, free.get(key))
     result = None if done is None else done.result
     decision = decide_resolution(
         token, result, record, last, is_held=record is None and key not in free
     )
     if guard is not None:
         generation = generations.read_generations(connection, [key]).get(key)
-        if (is_resolved := decide_guard(guard, decision, record, last, generation)) is not None:
+        is_resolved = decide_guard(guard, decision, record, last, generation)
+        if is_resolved is not None:
             return Resolution(result) if is_resolved else None
     if decision.target is None:
         return Resolution(result) if decision.is_repeat else None
     if last is not None and decision.marks_last_hold:
         key_rows.free_keys(connection, {key: replace(last, resolved=True)})
     if done is None:
-        once_rows.delete_record(connection, key)
-        if new_idempotency_key:
-            generations.start_generation(connection, key, token)
-        else:
-            generations.extend_generations(connection, [key])
+        _reopen_key(connection, key, token, new_idempotency_key)
     else:
-        (new_token,) = get_dialect(connection).draw_tokens(connection, 1)
-        now_ms = reads.read_clock_ms(connection)
-        closure = doubts.record_operator_result(
-            DatabaseMoment(now_ms), record, done.result, new_token
-        )
-        if closure is None:
-            closure = Closure(
-                key, "done", new_token, "completed", now_ms + done.retain_ms, done.result
-            )
-            closure.digest = None if record is None else record.digest
-        once_rows.replace_records(connection, [key], **encode_closure(closure))
+        _store_operator_result(connection, key, record, done)
     notify_waiters(connection, [key], only_first=False)
     return Resolution(None if record is None else record.result)
+
+
+def _find_resolvable_hold(
+    token: int, record: Closure | None, last: Previous | None
+) -> Previous | None:
+    """Return a free key's `last` hold in the form that the lock table's rules expect, or None if it cannot be resolved.
+
+    Unlike the lock table, this store resolves no hold of a key that is held again, or that another token has closed.
+    """
+    is_closed_by_another = record is not None and record.token != token
+    if last is None or is_closed_by_another:
+        return None
+    if last.failed:
+        # A row does not say whether a failure was unclean, but only an unclean failure leaves a record.
+        return replace(last, unclean=record is not None)
+    return last
+
+
+def _reopen_key(connection: Connection, key: str, token: int, new_idempotency_key: bool) -> None:
+    """Delete the record of `key`, so that its work runs again, under a new idempotency key or the current one."""
+    once_rows.delete_record(connection, key)
+    if new_idempotency_key:
+        generations.start_generation(connection, key, token)
+    else:
+        generations.extend_generations(connection, [key])
+
+
+def _store_operator_result(
+    connection: Connection, key: str, record: Closure | None, done: DoneResult
+) -> None:
+    """Replace `record` with an operator's result, under a new token. The key is then done, unless a payment must book it first."""
+    (new_token,) = get_dialect(connection).draw_tokens(connection, 1)
+    now_ms = reads.read_clock_ms(connection)
+    closure = doubts.record_operator_result(DatabaseMoment(now_ms), record, done.result, new_token)
+    if closure is None:
+        expires_ms = now_ms + done.retain_ms
+        digest = None if record is None else record.digest
+        closure = Closure(
+            key, "done", new_token, "completed", expires_ms, done.result, digest=digest
+        )
+    once_rows.replace_records(connection, [key], **encode_closure(closure))
 
 
 def _lock_hold(

@@ -7,7 +7,7 @@ without being the last.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import and_, update
 
@@ -22,7 +22,7 @@ from holdfast.table.once.closed_views import build_closed_key_view
 from holdfast.table.once.open_keys import GROUPS_BY_FILTER, classify_open_key
 
 if TYPE_CHECKING:
-    from sqlalchemy import Connection
+    from sqlalchemy import Connection, Row
 
     from holdfast.table.once.open_keys import Group
     from holdfast.table.outcomes import ClosedBy, ClosedView
@@ -55,6 +55,17 @@ class Listing:
     ripe: list[str] = field(default_factory=list)
     lacks_index: bool = False
 
+    def add_candidate(self, row: Row[Any], groups: tuple[Group, ...]) -> None:
+        """List the key of `row` if it belongs to one of `groups`, and note whether the row needs a due mark."""
+        record = once_codec.decode_record(row, is_held=row.is_held)
+        closure = record.listed_closure
+        if closure is not None and classify_open_key(closure, record.now_ms) in groups:
+            self.closed.append(build_closed_key_view(record.moment, closure))
+        has_ended = row.session is None and row.result is not None
+        is_unmarked = row.recovering is None or row.recovering >= 0
+        if has_ended and is_unmarked:
+            self.unmarked.append(row.key)
+
 
 def list_closed_keys(
     connection: Connection, prefix: str, by: ClosedBy | Due | None, after: str | None, limit: int
@@ -64,7 +75,7 @@ def list_closed_keys(
     if not has_table(connection, records):
         return listing
     if by in GROUPS_BY_FILTER:
-        _read_open_keys(connection, listing, GROUPS_BY_FILTER[by], prefix, after or "", limit + 1)
+        listing = _read_open_keys(connection, GROUPS_BY_FILTER[by], prefix, after or "", limit + 1)
     elif by != "delay":
         listing.closed = once_rows.scan_closed_keys(connection, prefix, by, after, limit + 1)
     if len(listing.closed) > limit:
@@ -74,46 +85,74 @@ def list_closed_keys(
 
 
 def _read_open_keys(
-    connection: Connection,
-    listing: Listing,
-    groups: tuple[Group, ...],
-    prefix: str,
-    after: str,
-    wanted: int,
-) -> None:
-    """Add open keys of `groups` to `listing`, until it has `wanted` keys, there are no more, or the reads are used up."""
+    connection: Connection, groups: tuple[Group, ...], prefix: str, after: str, wanted: int
+) -> Listing:
+    """List open keys of `groups`, until there are `wanted` keys, there are no more, or the reads are used up."""
     get_dialect(connection).tune_for(connection, "sweep")
-    now_ms, is_pending = read_clock_ms(connection), groups == ("pending",)
-    has_index = not is_pending and get_dialect(connection).has_due_index(connection)
-    listing.lacks_index = not (is_pending or has_index)
-    if has_index and "checks" in groups:
-        listing.ripe = due_rows.list_ripe_keys(connection, now_ms)
-    condition = once_rows.IS_PENDING if is_pending else due_rows.build_due_condition(groups, now_ms)
+    search = _CandidateSearch(connection, groups, prefix)
+    listing = Listing(ripe=search.ripe, lacks_index=search.lacks_index)
     for number, count in enumerate((wanted, *FURTHER_READS)):
-        keys, first = None, max(prefix, after)
-        if has_index:  # with one more key, which may be the cursor's own
-            keys = due_rows.list_candidates(connection, groups, listing.ripe, first, count + 1)
-        if keys is None:
-            rows = None if number else 2 * count  # where most keys match, a short scan suffices
-            found = obsolete_rows.search(
-                connection, records.c.key, condition, after, count, prefix, rows
-            )
+        found = search.find_keys(after, count, is_first_read=number == 0)
+        for row in once_rows.read_listed_rows(connection, found.keys):
+            listing.add_candidate(row, groups)
+        listing.following = found.after
+        if found.after is None or len(listing.closed) >= wanted:
+            break
+        after = found.after
+    return listing
+
+
+class _CandidateSearch:
+    """Finds the keys under a prefix that may belong to `groups`: in the index of due marks if possible, or else by a scan.
+
+    The constructor makes the queries that all reads of a page share. `ripe` and `lacks_index` are those of `Listing`.
+    """
+
+    def __init__(self, connection: Connection, groups: tuple[Group, ...], prefix: str) -> None:
+        self._connection = connection
+        self._groups = groups
+        self._prefix = prefix
+        now_ms = read_clock_ms(connection)
+        needs_index = groups != ("pending",)
+        self._uses_index = needs_index and get_dialect(connection).has_due_index(connection)
+        self.lacks_index = needs_index and not self._uses_index
+        self.ripe: list[str] = []
+        if self._uses_index and "checks" in groups:
+            self.ripe = due_rows.list_ripe_keys(connection, now_ms)
+        if needs_index:
+            self._scan_condition = due_rows.build_due_condition(groups, now_ms)
         else:
-            found = Found(keys, keys[-1] if len(keys) > count else None)
-        keys = [each for each in found.keys if each > after and each.startswith(prefix)]
-        for row in once_rows.read_listed_rows(connection, keys):
-            record = once_codec.decode_record(row, is_held=row.is_held)
-            closure = record.listed_closure
-            if closure is not None and classify_open_key(closure, record.now_ms) in groups:
-                listing.closed.append(build_closed_key_view(record.moment, closure))
-            if row.session is None and row.result is not None and (row.recovering or 0) >= 0:
-                listing.unmarked.append(row.key)
-        if found.after is None or not found.after.startswith(prefix):
-            listing.following = None
-            return
-        listing.following = after = found.after
-        if len(listing.closed) >= wanted:
-            return
+            self._scan_condition = once_rows.IS_PENDING
+
+    def find_keys(self, after: str, count: int, *, is_first_read: bool) -> Found:
+        """Return the next batch of about `count` candidates after the key `after`. It has no cursor at the end of the prefix."""
+        found = self._read_index(after, count)
+        if found is None:
+            # Where most keys match, a short scan suffices.
+            rows = 2 * count if is_first_read else None
+            found = obsolete_rows.search(
+                self._connection,
+                records.c.key,
+                self._scan_condition,
+                after,
+                count,
+                self._prefix,
+                rows,
+            )
+        keys = [each for each in found.keys if each > after and each.startswith(self._prefix)]
+        has_more = found.after is not None and found.after.startswith(self._prefix)
+        return Found(keys, found.after if has_more else None)
+
+    def _read_index(self, after: str, count: int) -> Found | None:
+        """Return the next candidates in the index, or None if the index is not used or has too many to sort."""
+        if not self._uses_index:
+            return None
+        first = max(self._prefix, after)
+        # Ask for one more key, which may be the cursor's own.
+        keys = due_rows.list_candidates(self._connection, self._groups, self.ripe, first, count + 1)
+        if keys is None:
+            return None
+        return Found(keys, keys[-1] if len(keys) > count else None)
 
 
 def update_marks(connection: Connection, listing: Listing) -> None:
