@@ -151,6 +151,10 @@ class _State(NamedTuple):
     points: tuple[Point, ...]
     """The calls in the last move at which a fault can be injected."""
 
+    def omit_points(self) -> _State:
+        """Return this state without `points`, which tell how it was reached, and do not affect the next move."""
+        return self._replace(points=())
+
 
 class _Search:
     """The search through the fault scenarios of one `check_handler` call, which keeps the shortest failure so far."""
@@ -179,35 +183,63 @@ class _Search:
             (self._provider, self._worker.function.body), self.sdks
         )
         self.unknown += unknown
-        starts: dict[object, tuple[Move, ...]] = {plain[:-1]: (Move(),)}
-        for fault in self._list_faults(plain):
-            moves: tuple[Move, ...] = (Move(fault=fault),)
-            if (state := await self._play(moves)) is not None:
-                starts.setdefault(state[:-1], moves)
+        starts = await self._play_first_faults(plain)
         await self._play_outages()
         if self._is_shortest:
             return self._failure
-        stages = len(self._shop.later) if self._worker.can_look else 0
-        advances = [(Move(), *[Move("settle", DAYS)] * count) for count in range(1, stages + 1)]
-        second_faults = []
-        for moves in (*starts.values(), *advances):
-            for move in self._list_continuations(moves[-1].fault):
-                if (state := await self._play((*moves, move))) is not None:
-                    faults = self._list_second_faults(move, state)
-                    second_faults += [(*moves, move._replace(fault=each)) for each in faults]
-        for moves in second_faults if self._failure is None else ():
-            await self._play(moves)
+        with_second_fault = await self._play_continuations(starts + self._list_advances())
+        if self._failure is None:
+            for moves in with_second_fault:
+                await self._play(moves)
         await self._play_outages()
+        if self._failure is not None:
+            return self._failure
+        self._check_lookup_is_watched()
+        if self._worker.is_payment and self._worker.can_look:
+            return await check_neighbours(self._worker, self._shop)
+        return None
+
+    async def _play_first_faults(self, plain: _State) -> list[tuple[Move, ...]]:
+        """Run a first call with each fault. Return one scenario for each state reached, starting with the fault-free `plain`."""
+        starts: dict[_State, tuple[Move, ...]] = {plain.omit_points(): (Move(),)}
+        for fault in self._list_faults(plain):
+            moves = (Move(fault=fault),)
+            state = await self._play(moves)
+            if state is not None:
+                starts.setdefault(state.omit_points(), moves)
+        return list(starts.values())
+
+    def _list_advances(self) -> list[tuple[Move, ...]]:
+        """Return for each function of `later` the fault-free scenario that settles the payment up to that change."""
+        if not self._worker.can_look:
+            return []
+        advances = []
+        moves = [Move()]
+        for _ in self._shop.later:
+            moves.append(Move("settle", DAYS))
+            advances.append(tuple(moves))
+        return advances
+
+    async def _play_continuations(self, starts: list[tuple[Move, ...]]) -> list[tuple[Move, ...]]:
+        """Run each of `starts` with each possible next move. Return the scenarios, not yet run, that add a fault to that move."""
+        with_second_fault: list[tuple[Move, ...]] = []
+        for moves in starts:
+            for move in self._list_continuations(moves[-1].fault):
+                state = await self._play((*moves, move))
+                if state is not None:
+                    faults = self._list_second_faults(move, state)
+                    with_second_fault += [(*moves, move._replace(fault=each)) for each in faults]
+        return with_second_fault
+
+    def _check_lookup_is_watched(self) -> None:
+        """Raise `ValueError` if the lookup bypasses the provider, so that no scenario could make it fail."""
         # A `find` that returns `UNKNOWN` may well read only the provider's events in the user's database.
         may_be_unwatched = self._shop.has_watched_lookup or Unknown in self._shop.answer_kinds
-        if self._shop.has_unwatched_lookup and not (may_be_unwatched or self._failure):
+        if self._shop.has_unwatched_lookup and not may_be_unwatched:
             raise ValueError(
                 f"{self._worker.lookup_name} finds the payment without a call of provider, so it cannot be made to fail; "
                 "let it call a method of the fake"
             )
-        if self._failure is None and self._worker.is_payment and self._worker.can_look:
-            return await check_neighbours(self._worker, self._shop)
-        return self._failure
 
     async def _play_without_faults(self) -> _State:
         """Run the fault-free scenario twice, and raise `ValueError` if the user's setup would make the check meaningless."""

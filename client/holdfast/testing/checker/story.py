@@ -190,30 +190,8 @@ class Story:
                 return
             self._shop.endings.add(ending)
         earlier_statuses = self._read_final_statuses()
-        for _ in range(len(self._later) if self._worker.can_look else 0):
-            await self.play(Move("settle", DAYS))
-        if self._has_news and self._worker.can_look:
-            await self.play(Move("settle", SOON))
-        await self.play(Move("call", DAYS))
-        self._has_news = False
-        self._judge(NOT_DONE)
-        is_waiting = isinstance(self._error or self._answer, Pending | Processing)
-        is_asked = isinstance(self._found, Processing) or self.delivery.failed_callback == "recover"
-        new_statuses = self._read_final_statuses() - earlier_statuses
-        if self._shop.stays_processing is None:
-            self._shop.stays_processing = is_waiting
-        if is_waiting and is_asked and not self.charges:
-            self._judge_processing(new_statuses)
-        is_finished = self._error is None and self.key_state == "done"
-        is_stuck = self.charges and not (is_finished or (is_waiting and self.bookings))
-        is_blind = self._found is UNKNOWN and (self._has_had_fault or self._has_had_loss)
-        if is_blind or self._is_contradicted():
-            is_stuck = False  # the key waits for a webhook or a person
-        if self.delivery.failed_callback == BOOK or (self._worker.can_look and is_stuck):
-            self.fail(
-                "never finishes the payment, although nothing fails any more; let the booking accept a repeat, and the lookup "
-                "report a paid payment. If the lookup reads the provider's events, let `later` store them"
-            )
+        await self._play_last_moves()
+        self._judge_ending(earlier_statuses)
 
     async def probe(self, action: Action, arguments: Arguments) -> object:
         """Call or settle the handler, and kill it before `book`. Return the answer of `find`, or None if `find` raises."""
@@ -228,6 +206,22 @@ class Story:
         is_unsure = self._has_news or self._is_lost or self.late_request is not None
         return self.key_state in ("done", "declined") and not is_unsure
 
+    def _is_waiting(self) -> bool:
+        """Return whether the latest move has reported that the provider is still processing the payment."""
+        return isinstance(self._error or self._answer, Pending | Processing)
+
+    def _is_stuck(self) -> bool:
+        """Return whether money has moved, and the handler leaves the payment unfinished although it has the means to finish it."""
+        if not self.charges or not self._worker.can_look:
+            return False
+        is_blind = self._found is UNKNOWN and (self._has_had_fault or self._has_had_loss)
+        if is_blind or self._is_contradicted():
+            return False  # the key waits for a webhook or a person
+        if self._is_waiting() and self.bookings:
+            return False
+        is_finished = self._error is None and self.key_state == "done"
+        return not is_finished
+
     def _is_contradicted(self) -> bool:
         """Return whether the provider has retried a reversed payment, so that the record and the books rightly lag behind."""
         is_open = self.key_state in ("in_doubt", "pending")
@@ -237,6 +231,16 @@ class Story:
         return is_repaid and (is_open or self._has_had_loss)
 
     # -- moves
+
+    async def _play_last_moves(self) -> None:
+        """Settle the payment after each remaining change at the provider, and then deliver the message a last time."""
+        if self._worker.can_look:
+            for _ in range(len(self._later)):
+                await self.play(Move("settle", DAYS))
+            if self._has_news:
+                await self.play(Move("settle", SOON))
+        await self.play(Move("call", DAYS))
+        self._has_news = False  # the handler has had every chance to ask
 
     async def _prepare(self, move: Move) -> None:
         worker = self._worker
@@ -288,7 +292,7 @@ class Story:
         """Roll back the handler's open transactions, as a process exit would, and then read the user's bookings."""
         worker, shop, before = self._worker, self._shop, self.bookings
         if shop.is_deciding is None:
-            shop.is_deciding = isinstance(self._error or self._answer, Pending | Processing)
+            shop.is_deciding = self._is_waiting()
         await worker.end_transactions(commits=False)
         self.note_effects(None, reads_books=True)
         if self.bookings != before and not (worker.has_session or self.delivery.has_injected):
@@ -439,6 +443,22 @@ class Story:
             self._problem = (
                 f"has a body and a find that disagree, with {sent!r} and {found!r} for one payment; "
                 "let both read the provider's status and id with one function"
+            )
+
+    def _judge_ending(self, earlier_statuses: set[str]) -> None:
+        """Fail a story that ends unsafe or unfinished. The provider had reported `earlier_statuses` before the last moves."""
+        self._judge(NOT_DONE)
+        is_waiting = self._is_waiting()
+        is_asked = isinstance(self._found, Processing) or self.delivery.failed_callback == "recover"
+        new_statuses = self._read_final_statuses() - earlier_statuses
+        if self._shop.stays_processing is None:
+            self._shop.stays_processing = is_waiting
+        if is_waiting and is_asked and not self.charges:
+            self._judge_processing(new_statuses)
+        if self.delivery.failed_callback == BOOK or self._is_stuck():
+            self.fail(
+                "never finishes the payment, although nothing fails any more; let the booking accept a repeat, and the lookup "
+                "report a paid payment. If the lookup reads the provider's events, let `later` store them"
             )
 
     def _judge_processing(self, new_statuses: set[str]) -> None:

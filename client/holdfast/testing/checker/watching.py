@@ -57,17 +57,12 @@ class Watcher:
         if isinstance(subject, mock.NonCallableMock):
             if callable(subject):  # each mock has a class of its own
                 self._patch_method(kind, "__call__", path, depth)
-            named = {name: getattr(subject, name) for name in set(dir(subject)) - set(dir(kind))}
-            members = {name: it for name, it in named.items() if hasattr(it, "mock_calls")}
+            members = _read_child_mocks(subject, kind)
         else:
-            members = {} if subject is kind else dict(getattr(subject, "__dict__", ()))
-            members |= {it: getattr(subject, it, None) for it in vars(kind).get("__slots__", ())}
-            for owner in filter(_is_foreign, kind.__mro__):
-                for name, value in list(vars(owner).items()):
-                    if not name.startswith("_") or name == "__getattr__":
-                        self._patch_method(kind, name, f"{path}.{name}", depth)
-                    if not (hasattr(type(value), "__get__") or inspect.isroutine(value)):
-                        members.setdefault(name, value)
+            members = _read_own_attributes(subject, kind)
+            class_attributes = self._patch_class(kind, path, depth)
+            for name, value in class_attributes.items():
+                members.setdefault(name, value)
         if isinstance(subject, ModuleType) and "__getattr__" in members:
             self._patch_method(subject, "__getattr__", f"{path}.__getattr__", depth)
         for name, value in members.items():
@@ -77,6 +72,18 @@ class Watcher:
                 self._watch_member(value, f"{path}.{name}", depth)
             elif value not in self._wrappers:
                 self._replace(subject, name, self._wrap(value, f"{path}.{name}"))
+
+    def _patch_class(self, kind: type, path: str, depth: int) -> dict[str, Any]:
+        """Patch the public methods and properties that `kind` defines or inherits. Return its other attributes, by name."""
+        attributes: dict[str, Any] = {}
+        for owner in filter(_is_foreign, kind.__mro__):
+            for name, value in list(vars(owner).items()):
+                if not name.startswith("_") or name == "__getattr__":
+                    self._patch_method(kind, name, f"{path}.{name}", depth)
+                is_descriptor = hasattr(type(value), "__get__")
+                if not is_descriptor and not inspect.isroutine(value):
+                    attributes.setdefault(name, value)
+        return attributes
 
     def _watch_member(self, value: object, path: str, depth: int) -> None:
         kind = value if isinstance(value, type) else type(value)
@@ -130,6 +137,23 @@ class Watcher:
         return wrapper
 
 
+def _read_child_mocks(parent: mock.NonCallableMock, kind: type) -> dict[str, Any]:
+    """Return the attributes of a mock that are mocks themselves, and do not come from its class `kind`."""
+    names = set(dir(parent)) - set(dir(kind))
+    attributes = {name: getattr(parent, name) for name in names}
+    return {name: value for name, value in attributes.items() if hasattr(value, "mock_calls")}
+
+
+def _read_own_attributes(subject: object, kind: type) -> dict[str, Any]:
+    """Return the instance attributes and the slots of `subject`, which is the class `kind` or an instance of it."""
+    attributes: dict[str, Any] = {}
+    if subject is not kind:
+        attributes.update(getattr(subject, "__dict__", ()))
+    for name in vars(kind).get("__slots__", ()):
+        attributes[name] = getattr(subject, name, None)
+    return attributes
+
+
 def _package_of(subject: object) -> str:
     name = subject.__name__ if isinstance(subject, ModuleType) else subject.__module__
     return str(name).partition(".")[0]
@@ -180,21 +204,10 @@ def find_errors(
     subjects: Iterable[object], sdks: set[str]
 ) -> tuple[list[Exception], list[Exception]]:
     """Search `sdks` and the packages of `subjects` for exceptions. Return the unknown-outcome and the refused-request errors."""
-    modules = [inspect.getmodule(it) or inspect.getmodule(type(it)) for it in subjects]
-    modules += [sys.modules.get(_package_of(each)) for each in modules if each is not None]
-    modules += [vars(each).get(it) for each in modules if each is not None for it in _HTTP_CLIENTS]
-    modules = [each for each in modules if isinstance(each, ModuleType)]
-    classes: dict[type[Exception], None] = {}
-    waiting = [Exception]
-    while waiting:  # `vars` of a module would miss what it exports lazily, as stripe does
-        waiting += (kind := waiting.pop()).__subclasses__()
-        is_exported = _is_foreign(kind) and any(
-            _exports(each, kind) for each in modules if each is not None
-        )
-        if is_exported or _package_of(kind) in sdks:
-            classes[kind] = None
-    unknown, refusals = [], []
-    for kind in sorted(classes, key=lambda each: each.__name__):
+    modules = _list_related_modules(subjects)
+    unknown = []
+    refusals = []
+    for kind in _list_error_classes(modules, sdks):
         is_undecided = is_undecided_class(kind)
         is_limit = re.search("RateLimit|TooManyRequests", kind.__name__)
         if is_limit or (is_undecided and _REFUSAL_NAME.search(kind.__name__)):
@@ -202,6 +215,30 @@ def find_errors(
         elif is_undecided:
             unknown.append(_build_error(kind))
     return unknown, refusals
+
+
+def _list_related_modules(subjects: Iterable[object]) -> list[ModuleType]:
+    """Return the modules that define `subjects`, their packages, and the HTTP libraries that any of those has imported."""
+    modules = [inspect.getmodule(it) or inspect.getmodule(type(it)) for it in subjects]
+    modules += [sys.modules.get(_package_of(each)) for each in modules if each is not None]
+    modules += [vars(each).get(it) for each in modules if each is not None for it in _HTTP_CLIENTS]
+    return [each for each in modules if isinstance(each, ModuleType)]
+
+
+def _list_error_classes(modules: list[ModuleType], sdks: set[str]) -> list[type[Exception]]:
+    """Return the exception classes that one of `modules` exports or one of `sdks` defines, in the order of their names.
+
+    This visits all subclasses of `Exception`, because `vars` of a module would miss what it exports lazily, as stripe does.
+    """
+    classes: dict[type[Exception], None] = {}
+    waiting = [Exception]
+    while waiting:
+        kind = waiting.pop()
+        waiting += kind.__subclasses__()
+        is_exported = _is_foreign(kind) and any(_exports(each, kind) for each in modules)
+        if is_exported or _package_of(kind) in sdks:
+            classes[kind] = None
+    return sorted(classes, key=lambda each: each.__name__)
 
 
 def _exports(module: ModuleType, kind: type) -> bool:
