@@ -127,42 +127,64 @@ def _build_calls(
 ) -> list[RestoredCall]:
     """Return up to two rebuilt calls: one that is checked against the stored argument digest, then one that skips the check."""
     parameters = signature_of(function.body).parameters
-    keeper, bound = function.keeper, dict(zip(parameters, leading, strict=False))
-    known = bound | (_read_arguments_in_key(function, key) if kept is None else keeper.decode(kept))
+    bound = dict(zip(parameters, leading, strict=False))
+    stored = _read_arguments_in_key(function, key) if kept is None else function.keeper.decode(kept)
+    known = bound | stored
     absent = [each for name, each in parameters.items() if name not in known]
-    required = [each for each in absent if _is_required(each)]
-    # The original call may have passed these, and only the digest can tell.
-    optional = [it for it in absent if it not in required and function.may_identify(it.name)]
+    # The original call may have passed an optional argument too, and only the digest can tell.
+    needed = [each for each in absent if _is_required(each) or function.may_identify(each.name)]
+    calls = []
+    if not function.accepts_any_digest and not any(map(_is_required, absent)):
+        calls.append(_build_call_with_defaults(function, kept, known))
+    if kept is not None and _may_skip_digest(function, bound, needed):
+        calls.append(_build_call_with_placeholders(function, kept, bound, needed))
+    if not calls:
+        raise ArgumentsUnavailable(_explain_absent_arguments(function, absent))
+    return calls
+
+
+def _build_call_with_defaults(
+    function: OnceFunction, kept: str | None, known: Mapping[str, Any]
+) -> RestoredCall:
+    """Build the call that must match the stored digest. An argument that is not `known` gets its default."""
+    args, kwargs = function.keeper.build_call(kept or "{}", known)
+    call = function.prepare_lookup(args, kwargs, any_digest=False)
+    if kept is not None and kept.endswith(_ALL_KEPT_SUFFIX):
+        return RestoredCall(call)
+    unknown = _list_unknown(signature_of(function.body).parameters, known)
+    is_guessed = any(_is_default_guessed(function, each.name) for each in unknown)
+    return RestoredCall(call, has_guessed_default=is_guessed)
+
+
+def _may_skip_digest(
+    function: OnceFunction, bound: Mapping[str, Any], needed: Sequence[inspect.Parameter]
+) -> bool:
+    """Return whether a call that lacks the `needed` arguments may stand for an attempt with another digest."""
+    if not needed and not function.accepts_any_digest:
+        return False  # nothing is missing, so another digest means other work
+    if any(map(function.is_compared, bound)):
+        return False  # another digest may mean another instance
+    return not any(map(_is_variadic, needed))  # a placeholder cannot be unpacked
+
+
+def _build_call_with_placeholders(
+    function: OnceFunction, kept: str, bound: dict[str, Any], needed: Sequence[inspect.Parameter]
+) -> RestoredCall:
+    """Build the call that accepts any digest. Each of the `needed` arguments is a placeholder that raises when it is used."""
     session = function.transaction.parameter
     placeholders = {
-        each.name: _NotKept(each.name, is_session=each.name == session)
-        for each in (*required, *optional)
+        each.name: _NotKept(each.name, is_session=each.name == session) for each in needed
     }
-    calls = []
-    if not (required or function.accepts_any_digest):
-        args, kwargs = keeper.build_call(kept or "{}", known)
-        call = function.prepare_lookup(args, kwargs, any_digest=False)
-        is_guessed = not (kept or "").endswith(_ALL_KEPT_SUFFIX) and any(
-            _is_default_guessed(function, each.name) for each in _list_unknown(parameters, known)
-        )
-        calls.append(RestoredCall(call, has_guessed_default=is_guessed))
-    # If nothing is missing, or the instance counts, another digest means other work.
-    may_differ = (placeholders or function.accepts_any_digest) and not any(
-        map(function.is_compared, bound)
-    )
-    if kept is not None and may_differ and not any(map(_is_variadic, optional)):
-        args, kwargs = keeper.build_call(kept, bound | placeholders)
-        call = function.prepare_lookup(args, kwargs, any_digest=True)
-        calls.append(RestoredCall(call, has_placeholder=bool(placeholders)))
-    if not calls:
-        missing = f"the argument {absent[0].name!r}" if absent else "an argument"
-        is_session = [each.name for each in absent] == [session]
-        remedy = _SESSION_REMEDY if is_session else "set keep=True if it is a `once` function"
-        raise ArgumentsUnavailable(
-            f"{missing} of {function.name} was not kept; {remedy}, "
-            "and deliver this message again or resolve the key"
-        )
-    return calls
+    args, kwargs = function.keeper.build_call(kept, bound | placeholders)
+    call = function.prepare_lookup(args, kwargs, any_digest=True)
+    return RestoredCall(call, has_placeholder=bool(placeholders))
+
+
+def _explain_absent_arguments(function: OnceFunction, absent: Sequence[inspect.Parameter]) -> str:
+    missing = f"the argument {absent[0].name!r}" if absent else "an argument"
+    lacks_only_session = [each.name for each in absent] == [function.transaction.parameter]
+    remedy = _SESSION_REMEDY if lacks_only_session else "set keep=True if it is a `once` function"
+    return f"{missing} of {function.name} was not kept; {remedy}, and deliver this message again or resolve the key"
 
 
 def _list_unknown(

@@ -102,28 +102,60 @@ def build_record(kind: Any, fields: dict[str, Any]) -> object:
     The constructor runs if it can, because it supplies derived attributes. Missing fields get their defaults.
     """
     names = record_field_names(kind) or ()
-    if missing := [name for name in names if name not in fields]:
-        factories = default_factories(kind)
-        fields = fields | {name: factories[name]() for name in missing if name in factories}
+    fields = _add_defaults(kind, names, fields)
     if is_model(kind):
         return _build_model(kind, fields)
-    if issubclass(kind, tuple | msgspec.Struct) and (unknown := fields.keys() - set(names)):
-        raise RecordMismatch(f"{kind.__name__} has no field {min(unknown)!r}")
-    try:
-        record = _construct(kind, _copy_fields(fields))
-    except Exception as error:  # noqa: BLE001 - it may reject values that it has already converted
-        if lacking := set(_constructor_names(kind)) - fields.keys():
-            raise RecordMismatch(f"{kind.__name__} needs a value for {min(lacking)!r}") from None
-        record = _find_rejected(kind, error) if issubclass(kind, msgspec.Struct) else None
+    has_fixed_fields = issubclass(kind, tuple | msgspec.Struct)
+    if has_fixed_fields:
+        unknown = fields.keys() - set(names)
+        if unknown:
+            raise RecordMismatch(f"{kind.__name__} has no field {min(unknown)!r}")
+    record = _try_constructor(kind, fields)
     if issubclass(kind, tuple):
         values = [fields[name] if name in fields else getattr(record, name) for name in names]
         return tuple.__new__(kind, values)
-    record = _allocate(kind) if record is None else record
-    assign = msgspec.structs.force_setattr if issubclass(kind, msgspec.Struct) else None
-    for name, value in fields.items():
-        if getattr(record, name, _UNSET) is not value:
-            (assign or object.__setattr__)(record, name, value)
+    if record is None:
+        record = _allocate(kind)
+    _overwrite_fields(kind, record, fields)
     return record
+
+
+def _add_defaults(kind: Any, names: tuple[str, ...], fields: dict[str, Any]) -> dict[str, Any]:
+    """Return `fields` with the default of each missing field among `names` that has one."""
+    missing = [name for name in names if name not in fields]
+    if not missing:
+        return fields
+    factories = default_factories(kind)
+    return fields | {name: factories[name]() for name in missing if name in factories}
+
+
+def _try_constructor(kind: Any, fields: dict[str, Any]) -> Any:
+    """Construct `kind` from copies of `fields`. If it rejects the values, return None, or for a struct the rejected instance.
+
+    Raises:
+        RecordMismatch: The constructor has failed, and `fields` lacks one of its parameters.
+    """
+    try:
+        return _construct(kind, _copy_fields(fields))
+    except Exception as error:  # noqa: BLE001 - it may reject values that it has already converted
+        lacking = set(_constructor_names(kind)) - fields.keys()
+        if lacking:
+            raise RecordMismatch(f"{kind.__name__} needs a value for {min(lacking)!r}") from None
+        if issubclass(kind, msgspec.Struct):
+            return _find_rejected(kind, error)
+        return None
+
+
+def _overwrite_fields(kind: Any, record: Any, fields: dict[str, Any]) -> None:
+    """Give `record` the very objects in `fields`, even if its class `kind` is frozen or validates assignments."""
+    is_struct = issubclass(kind, msgspec.Struct)
+    for name, value in fields.items():
+        if getattr(record, name, _UNSET) is value:
+            continue
+        if is_struct:
+            msgspec.structs.force_setattr(record, name, value)
+        else:
+            object.__setattr__(record, name, value)
 
 
 @cache_by_class
