@@ -123,65 +123,109 @@ def verify(lines: Iterable[str | bytes]) -> Verified:
         Incomplete: The export passes every check, but has gaps.
     """
     reader = _ExportReader(lines)
-    head = reader.expect_line("trail")
-    if head.get("format") not in (FORMAT, FORMAT_WITH_RESTORES, FORMAT_WITH_GAPS):
-        raise reader.tampered_error(f"format {head.get('format')!r} is not known to this version")
-    first = revision = _read_integer(reader, head, "first_revision")
-    before: str | None = None
-    began_after = ""
-    blocks = records = restores = 0
-    gaps: list[tuple[int, int]] = []
-    while True:
-        block = reader.read_json_line()
-        if block.get("line") == "gap" and head["format"] == FORMAT_WITH_GAPS:
-            gaps.append(_read_gap(reader, block, revision))
-            revision, before, block = gaps[-1][1] + 1, None, reader.read_json_line()
-        kind = block.get("line")
-        if kind not in ("block", "open"):
-            raise reader.tampered_error("a block was expected")
-        reader.block = _read_integer(reader, block, "first")
-        if before and head["format"] != FORMAT and _is_restore(revision, reader.block):
-            revision, restores = reader.block, restores + 1
-        if reader.block != revision:
-            raise reader.tampered_error(f"revision {revision} was expected: records are missing")
-        if before is None:
-            before = _read_hash(reader, block, "before")
-            began_after = began_after or before
-        if block.get("before") != before:
-            raise reader.tampered_error("the block does not follow the previous block's hash")
-        count = _read_integer(reader, block, "count")
-        packed = [_read_hashed_fields(reader, revision + offset) for offset in range(count)]
-        revision, records = revision + count, records + count
-        if kind == "open":
-            break
-        before = _block_hash(before, reader.block, packed)
-        if block.get("hash") != before:
-            raise reader.tampered_error("the block's records do not match its hash")
-        blocks += 1
-    reader.block = None
-    if head.get("head") != before or head.get("last_revision") != revision - 1:
+    header = reader.expect_line("trail")
+    if header.get("format") not in (FORMAT, FORMAT_WITH_RESTORES, FORMAT_WITH_GAPS):
+        raise reader.tampered_error(f"format {header.get('format')!r} is not known to this version")
+    found = _ChainVerifier(reader, header).verify_blocks()
+    if header.get("head") != found.head or header.get("last_revision") != found.last_revision:
         raise reader.tampered_error(
             "the export does not end at the hash and revision in its header"
         )
     end = reader.expect_line("end")
-    if end.get("records") != records:
+    if end.get("records") != found.records:
         raise reader.tampered_error("the number of records differs from the count in the end line")
     reader.expect_end()
-    found = Verified(
-        cluster=str(head.get("cluster")),
-        first_revision=first,
-        last_revision=revision - 1,
-        records=records,
-        blocks=blocks,
-        uncovered=count,
-        before=began_after,
-        head=before,
-        restores=restores,
-        gaps=tuple(gaps),
-    )
-    if gaps:
+    if found.gaps:
         raise Incomplete(found)
     return found
+
+
+class _ChainVerifier:
+    """Follows the hash chain of an export, from the line after its header to the last record of the open block."""
+
+    def __init__(self, reader: _ExportReader, header: dict[str, Any]) -> None:
+        self._reader = reader
+        self._header = header
+        self._first_revision = _read_integer(reader, header, "first_revision")
+        self._next_revision = self._first_revision
+        self._first_hash = ""
+        self._last_hash = ""
+        """The hash that the next block must follow. It is empty at the start and after a gap, where any hash is accepted."""
+        self._block_count = 0
+        self._record_count = 0
+        self._restore_count = 0
+        self._gaps: list[tuple[int, int]] = []
+
+    def verify_blocks(self) -> Verified:
+        """Read and check all blocks, and return their summary."""
+        while True:
+            block = self._read_block_line()
+            first = _read_integer(self._reader, block, "first")
+            self._reader.enter_block(first)
+            self._follow_revision(first)
+            self._follow_hash(block)
+            records = self._read_records(block)
+            if block["line"] == "open":
+                break
+            self._last_hash = _block_hash(self._last_hash, first, records)
+            if block.get("hash") != self._last_hash:
+                raise self._reader.tampered_error("the block's records do not match its hash")
+            self._block_count += 1
+        self._reader.leave_blocks()
+        return Verified(
+            cluster=str(self._header.get("cluster")),
+            first_revision=self._first_revision,
+            last_revision=self._next_revision - 1,
+            records=self._record_count,
+            blocks=self._block_count,
+            uncovered=len(records),
+            before=self._first_hash,
+            head=self._last_hash,
+            restores=self._restore_count,
+            gaps=tuple(self._gaps),
+        )
+
+    def _read_block_line(self) -> dict[str, Any]:
+        """Return the line that begins the next block. One gap may precede it, and then the chain starts anew."""
+        line = self._reader.read_json_line()
+        if line.get("line") == "gap" and self._header["format"] == FORMAT_WITH_GAPS:
+            first, last = _read_gap(self._reader, line, self._next_revision)
+            self._gaps.append((first, last))
+            self._next_revision = last + 1
+            self._last_hash = ""
+            line = self._reader.read_json_line()
+        if line.get("line") not in ("block", "open"):
+            raise self._reader.tampered_error("a block was expected")
+        return line
+
+    def _follow_revision(self, first: int) -> None:
+        """Accept a block's `first` revision if it is the next one, or if a restore within the chain explains the jump."""
+        may_jump = bool(self._last_hash) and self._header["format"] != FORMAT
+        if may_jump and _is_restore(self._next_revision, first):
+            self._next_revision = first
+            self._restore_count += 1
+        if first != self._next_revision:
+            raise self._reader.tampered_error(
+                f"revision {self._next_revision} was expected: records are missing"
+            )
+
+    def _follow_hash(self, block: dict[str, Any]) -> None:
+        """Accept the hash that `block` names as its predecessor, if it starts a chain or is the last block's."""
+        if not self._last_hash:
+            self._last_hash = _read_hash(self._reader, block, "before")
+        elif block.get("before") != self._last_hash:
+            raise self._reader.tampered_error("the block does not follow the previous block's hash")
+        if not self._first_hash:
+            self._first_hash = self._last_hash
+
+    def _read_records(self, block: dict[str, Any]) -> list[list[Any]]:
+        """Read the records of `block`, and return the hashed values of each."""
+        count = _read_integer(self._reader, block, "count")
+        revisions = range(self._next_revision, self._next_revision + count)
+        records = [_read_hashed_fields(self._reader, each) for each in revisions]
+        self._next_revision += count
+        self._record_count += count
+        return records
 
 
 def _read_gap(reader: _ExportReader, line: dict[str, Any], revision: int) -> tuple[int, int]:
@@ -202,7 +246,13 @@ class _ExportReader:
     def __init__(self, lines: Iterable[str | bytes]) -> None:
         self._lines: Iterator[str | bytes] = iter(lines)
         self._number = 0
-        self.block: int | None = None
+        self._block: int | None = None
+
+    def enter_block(self, first_revision: int) -> None:
+        self._block = first_revision
+
+    def leave_blocks(self) -> None:
+        self._block = None
 
     def read_json_line(self) -> dict[str, Any]:
         line = self._next_nonblank_line()
@@ -241,7 +291,7 @@ class _ExportReader:
         return None
 
     def tampered_error(self, reason: str) -> Tampered:
-        return Tampered(reason, line=self._number, block=self.block)
+        return Tampered(reason, line=self._number, block=self._block)
 
 
 class _DuplicateField(ValueError):
