@@ -233,33 +233,49 @@ def _check_redis_port(poll: ClusterPoll) -> list[Finding]:
 def _check_settings_match(poll: ClusterPoll) -> list[Finding]:
     """Report each setting whose value differs between nodes. A node that does not report a setting is not compared."""
     findings = []
+    for name in _list_compared_settings(poll):
+        nodes_by_value = _group_nodes_by_value(poll, name)
+        if len(nodes_by_value) == 1:
+            continue
+        if name == "nodes" and _differ_only_in_members(poll, nodes_by_value):
+            continue
+        groups = [f"{', '.join(nodes)}: {value}" for value, nodes in sorted(nodes_by_value.items())]
+        seen = f"{name} differs: {'; '.join(groups)}"
+        severity, advice = _judge_differing_setting(poll, name)
+        findings.append(Finding("settings", severity, _node_names(poll), seen, advice))
+    return findings or _build_ok_finding(poll, "settings", "all nodes have the same settings")
+
+
+def _list_compared_settings(poll: ClusterPoll) -> list[str]:
+    """Return the sorted names of the reported settings that should be equal on all nodes."""
     names = {name for report in poll.reports for name in view_of(report).settings}
     names.discard("format_level_max")  # it differs during every upgrade, and has its own check
     if any(view.limits and view.limits.changeable for view in poll.views):
         names.discard("limits")  # they are replicated, so only a lagging node differs
-    for name in sorted(names):
-        values: dict[str, list[str]] = {}
-        for report in poll.reports:
-            if name in view_of(report).settings:
-                values.setdefault(view_of(report).settings[name], []).append(report.node)
-        if len(values) == 1 or (name == "nodes" and _differ_only_in_members(poll, values)):
-            continue
-        seen = f"{name} differs: " + "; ".join(
-            f"{', '.join(nodes)}: {value}" for value, nodes in sorted(values.items())
-        )
-        advice = "give all nodes the same cluster.yml, and restart those whose file changed"
-        if name == "limits":
-            advice += "; nodes with different limits or quotas refuse each other"
-        elif name in _RELOADED_SETTINGS and all(view_of(each).config for each in poll.reports):
-            advice = "give all nodes the same cluster.yml, then run: holdfast reload"
-        severity: Severity = "bad" if name == "limits" else "warning"
-        if _differs_only_between_versions(poll, name):
-            severity = "warning"
-            advice = (
-                "the versions may have different defaults; finish the upgrade, then compare again"
-            )
-        findings.append(Finding("settings", severity, _node_names(poll), seen, advice))
-    return findings or _build_ok_finding(poll, "settings", "all nodes have the same settings")
+    return sorted(names)
+
+
+def _group_nodes_by_value(poll: ClusterPoll, setting: str) -> dict[str, list[str]]:
+    nodes_by_value: dict[str, list[str]] = {}
+    for report in poll.reports:
+        settings = view_of(report).settings
+        if setting in settings:
+            nodes_by_value.setdefault(settings[setting], []).append(report.node)
+    return nodes_by_value
+
+
+def _judge_differing_setting(poll: ClusterPoll, setting: str) -> tuple[Severity, str]:
+    """Return the severity and the advice for a setting that differs between nodes."""
+    if _differs_only_between_versions(poll, setting):
+        advice = "the versions may have different defaults; finish the upgrade, then compare again"
+        return "warning", advice
+    restart = "give all nodes the same cluster.yml, and restart those whose file changed"
+    if setting == "limits":
+        return "bad", f"{restart}; nodes with different limits or quotas refuse each other"
+    can_reload = all(view_of(each).config for each in poll.reports)
+    if can_reload and setting in _RELOADED_SETTINGS:
+        return "warning", "give all nodes the same cluster.yml, then run: holdfast reload"
+    return "warning", restart
 
 
 def _differ_only_in_members(poll: ClusterPoll, node_lists: Iterable[str]) -> bool:
