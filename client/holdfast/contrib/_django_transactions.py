@@ -1,5 +1,16 @@
 """Lets `once` wait for Django transactions to commit. This module is imported only after `django.db`.
 
+Django has a hook for a commit, `on_commit`, but none for a rollback, and no object that stands for one transaction. The only sign
+is how long it keeps a commit callback:
+
+    the transaction commits                                        Django calls the callback, and then drops it
+    the transaction rolls back, or its connection closes           Django drops the callback uncalled
+    the savepoint in which the callback was added rolls back       the same
+    an earlier commit callback raises                              the same, although the transaction has committed
+
+`_CommitCallbacks` reports such a drop, and `_TransactionMarker` makes a fact last until the drop. Both use weak references, so
+nothing but Django may keep a callback alive. If something else does, such as a traceback, the drop shows late, on any thread.
+
 Detecting a `TestCase`, disabled autocommit or an `async_to_sync` caller relies on undocumented attributes. If such an
 attribute is missing, `once` falls back to waiting for the commit, or omits a warning.
 """
@@ -20,6 +31,7 @@ from django.db import connections, transaction
 from django.db.backends.signals import connection_created
 
 from holdfast.contrib._statement_watch import (
+    NO_WRITE,
     SnapshotWatch,
     StatementWatch,
     WaitingObserver,
@@ -35,13 +47,47 @@ if TYPE_CHECKING:
 
     from holdfast.contrib._statement_watch import TransactionObserver
 
-_connect_once: Final = functools.cache(connection_created.connect)
+_is_signal_connected = False
 
-_failed: Final[weakref.WeakValueDictionary[int, Callable[[], None]]] = weakref.WeakValueDictionary()
-"""A commit callback for each connection, by its `id`, whose transaction a failed statement may have rolled back during a call.
+_failure_markers: Final[weakref.WeakValueDictionary[int, _TransactionMarker]] = (
+    weakref.WeakValueDictionary()
+)
+"""A marker for each connection, by its `id`, whose open transaction a failed statement may have rolled back during a call."""
 
-Django drops the callback, and with it the entry, when the transaction ends.
-"""
+
+class _TransactionMarker:
+    """A commit callback that does nothing. A weak reference to it, or to the object that it `keeps`, ends when Django drops it."""
+
+    def __init__(self, keeps: object = None) -> None:
+        self._kept = keeps
+
+    def __call__(self) -> None:
+        pass
+
+
+class _CommitCallbacks:
+    """The commit callbacks of waiting observers that Django has not dropped yet. It stands in for a rollback hook."""
+
+    def __init__(self, alias: str) -> None:
+        self._alias = alias
+        self._drop_handlers: dict[weakref.ref[WaitingObserver], Callable[[], None]] = {}
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._drop_handlers
+
+    def add(self, waiting: WaitingObserver, on_drop: Callable[[], None]) -> None:
+        """Have Django call `waiting.end` at the commit, and call `on_drop` once Django has dropped that callback, called or not.
+
+        Neither the caller nor `on_drop` may keep a strong reference to `waiting`. When `on_drop` runs, `is_empty` is up to date.
+        """
+        reference = weakref.ref(waiting, self._report_drop)
+        self._drop_handlers[reference] = on_drop
+        transaction.on_commit(waiting.end, self._alias)
+
+    def _report_drop(self, reference: weakref.ref[WaitingObserver]) -> None:
+        on_drop = self._drop_handlers.pop(reference)
+        on_drop()
 
 
 class DjangoTransaction:
@@ -76,25 +122,41 @@ class DjangoTransaction:
 
     def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
         """Tell `observer` when the transaction ends. Return a function that polls for the end, as Django may skip callbacks."""
-        wrappers = self.owner.execute_wrappers
-        found = next(
-            (it for it in wrappers if isinstance(it, _WatchingWrapper) and it.observers), None
-        )
-        (found or _WatchingWrapper(self.owner)).observe(observer)
-        return lambda: bool(self.owner.autocommit and not self.owner.in_atomic_block)
+        wrapper = self._find_observing_wrapper()
+        if wrapper is None:
+            wrapper = _WatchingWrapper(self.owner)
+            wrapper.install()
+        wrapper.observe(observer)
+        return self._has_ended
+
+    def _find_observing_wrapper(self) -> _WatchingWrapper | None:
+        """Return the wrapper that the earlier observers of this transaction share, if there are any."""
+        for wrapper in self.owner.execute_wrappers:
+            if isinstance(wrapper, _WatchingWrapper) and wrapper.has_observers:
+                return wrapper
+        return None
+
+    def _has_ended(self) -> bool:
+        return bool(self.owner.autocommit and not self.owner.in_atomic_block)
 
     @contextlib.contextmanager
     def watch_writes(self) -> Iterator[Callable[[], bool]]:
         """Yield a function that tells whether the `with` block has written in the transaction."""
         wrapper = _WatchingWrapper(self.owner)
+        wrapper.install()
         try:
             yield wrapper.has_written
         finally:
             wrapper.remove()
-            is_hidden = wrapper.watch.last_failure and not reports_status(self.owner.connection)
-            if is_hidden and self.owner.in_atomic_block and id(self.owner) not in _failed:
-                _failed[id(self.owner)] = marker = lambda: None
-                transaction.on_commit(marker, self.owner.alias)
+            if wrapper.has_hidden_failure:
+                self._remember_failure()
+
+    def _remember_failure(self) -> None:
+        """Let later observers of this transaction know that a failed statement may have rolled it back."""
+        if self.is_active and id(self.owner) not in _failure_markers:
+            marker = _TransactionMarker()
+            _failure_markers[id(self.owner)] = marker
+            transaction.on_commit(marker, self.owner.alias)
 
 
 class _WatchingWrapper:
@@ -103,41 +165,53 @@ class _WatchingWrapper:
     def __init__(self, connection: Any) -> None:
         self._connection = connection
         self._thread = threading.get_ident()
-        self.watch = StatementWatch(connection.vendor, connection.connection)
-        self.observers: dict[weakref.ref[WaitingObserver], TransactionObserver] = {}
+        self._watch = StatementWatch(connection.vendor, connection.connection)
+        self._callbacks = _CommitCallbacks(connection.alias)
+
+    def install(self) -> None:
         # `execute_wrapper()` removes the last of the list, and a block of the caller may end before the transaction.
-        connection.execute_wrappers.insert(0, self)
+        self._connection.execute_wrappers.insert(0, self)
+
+    def remove(self) -> None:
+        if self in self._connection.execute_wrappers:
+            self._connection.execute_wrappers.remove(self)
+
+    @property
+    def has_observers(self) -> bool:
+        return not self._callbacks.is_empty
+
+    @property
+    def has_hidden_failure(self) -> bool:
+        """Whether a failed statement may have rolled the transaction back, and the driver cannot be asked about that later."""
+        return bool(self._watch.last_failure) and not reports_status(self._connection.connection)
 
     def has_written(self) -> bool:
-        driver_connection, errors = self._connection.connection, self._connection.Database.Error
-        ask = driver_connection and functools.partial(
-            has_postgresql_written, driver_connection, errors
-        )
-        return bool(
-            self.watch.last_write.position
-            or self.watch.find_last_write(driver_connection, ask).position
-        )
+        """Return whether a statement has written since `install`. The database is asked only if the SQL text does not tell."""
+        if self._watch.last_write != NO_WRITE:
+            return True
+        driver_connection = self._connection.connection
+        ask_postgresql = None
+        if driver_connection is not None:
+            errors = self._connection.Database.Error
+            ask_postgresql = functools.partial(has_postgresql_written, driver_connection, errors)
+        return self._watch.find_last_write(driver_connection, ask_postgresql) != NO_WRITE
 
     def observe(self, observer: TransactionObserver) -> None:
-        self.watch.add(waiting := WaitingObserver(observer))
-        self.observers[weakref.ref(waiting, self._note_dropped_callback)] = observer
-        if is_aborted(self._connection.connection) or id(self._connection) in _failed:
-            self.watch.note_failure()
-        transaction.on_commit(waiting.end, self._connection.alias)
+        """Tell `observer` of the transaction's commit or rollback. An earlier failure that still stands counts as a rollback."""
+        waiting = WaitingObserver(observer)
+        self._watch.add(waiting)
+        if is_aborted(self._connection.connection) or id(self._connection) in _failure_markers:
+            self._watch.note_failure()
+        self._callbacks.add(waiting, on_drop=lambda: self._dismiss(observer))
 
-    def _note_dropped_callback(self, reference: weakref.ref[WaitingObserver]) -> None:
-        """Notify an observer of a rollback when its commit callback is garbage-collected. Django has no rollback hook."""
-        observer = self.observers.pop(reference)
-        if not self.observers:
+    def _dismiss(self, observer: TransactionObserver) -> None:
+        """Report a rollback to an observer whose callback Django has dropped. One that has seen the commit ignores the report."""
+        if not self.has_observers:
             self.remove()
         observer.discard()
         # On another thread this is the garbage collector, which must not wait.
         if threading.get_ident() == self._thread:
             observer.end()
-
-    def remove(self) -> None:
-        if self in self._connection.execute_wrappers:
-            self._connection.execute_wrappers.remove(self)
 
     def __call__(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
         if not self._connection.in_atomic_block:  # in an earlier commit callback
@@ -147,9 +221,9 @@ class _WatchingWrapper:
             result = execute(sql, *arguments)
         except BaseException as error:
             if not has_survived_failure(driver_connection, error):
-                self.watch.note_failure()
+                self._watch.note_failure()
             raise
-        self.watch.note_statement(sql, driver_connection)
+        self._watch.note_statement(sql, driver_connection)
         return result
 
 
@@ -159,11 +233,9 @@ class _SnapshotWrapper:
     def __init__(self, connection: Any) -> None:
         self._connection = connection
         options = connection.settings_dict["OPTIONS"]
-        level = (
-            options.get("isolation_level", "read committed")
-            if connection.vendor == "mysql"
-            else None
-        )
+        level = None
+        if connection.vendor == "mysql":
+            level = options.get("isolation_level", "read committed")
         self._watch = SnapshotWatch(connection.vendor, level, connection.Database.Error)
 
     def __call__(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
@@ -174,15 +246,20 @@ class _SnapshotWrapper:
         return execute(sql, *arguments)
 
     def _mark_transaction(self) -> DjangoTransaction:
+        """Return an object that lives as long as the open transaction, for the weak references of `SnapshotWatch`."""
         found = DjangoTransaction(self._connection)
         if _is_in_transaction(self._connection) and found.obstacle is None:
-            self._connection.on_commit(lambda: found)  # keeps it alive until the transaction ends
+            self._connection.on_commit(_TransactionMarker(keeps=found))
         return found
 
 
 def start_watching() -> None:
     """Start watching for snapshots on this thread's connections to PostgreSQL and MySQL, and on all that open later."""
-    _connect_once(_wrap_connection)
+    global _is_signal_connected  # noqa: PLW0603 - the receiver belongs to the process
+    # This runs for every `once` call. Django ignores a repeated receiver, but would keep a finalizer for each `connect`.
+    if not _is_signal_connected:
+        connection_created.connect(_wrap_connection)
+        _is_signal_connected = True
     for each in _list_connections():
         _wrap_connection(each)
 
@@ -223,13 +300,19 @@ async def is_awaited_in_transaction() -> bool:
 
 def _is_in_transaction(connection: Any) -> bool:
     if not connection.in_atomic_block:
-        return connection.connection is not None and not connection.autocommit
-    return not ("django.test" in sys.modules and _is_in_test_case(connection))
+        is_connected = connection.connection is not None
+        return is_connected and not connection.autocommit
+    is_in_test_case = "django.test" in sys.modules and _is_in_test_case(connection)
+    return not is_in_test_case  # whose transaction never commits
 
 
 def _is_in_test_case(connection: Any) -> bool:
-    """Return whether a Django `TestCase` opened the outermost `atomic` block. Only such a block allows `durable=True` inside."""
-    if not (blocks := getattr(connection, "atomic_blocks", None)):
+    """Return whether a Django `TestCase` opened the outermost `atomic` block. Only such a block allows `durable=True` inside.
+
+    Django applies that rule to the innermost block, so the inner blocks are hidden while it is asked. No SQL runs.
+    """
+    blocks = getattr(connection, "atomic_blocks", None)
+    if not blocks:
         return False
     try:
         connection.atomic_blocks = blocks[:1]
