@@ -17,6 +17,7 @@ from holdfast.blocking import direct_stream, thread_streams
 from holdfast.blocking.direct_stream import DirectStream
 from holdfast.blocking.loop_thread import LoopThread
 from holdfast.client import Ports, Settings
+from holdfast.locking.acquire_loop import AcquireLoop
 from holdfast.options import DEFAULTS
 from holdfast.table.operations import CloseSession
 from interruption.blocking_sweeps import nodes_on_a_thread
@@ -115,12 +116,12 @@ def test_uncontended_acquire_and_release_bypass_the_event_loop(hf, loop_calls):
     assert pay(7) == 7
     assert loop_calls == []
     assert pay(7) == 7
-    assert loop_calls == ["_request"]
+    assert loop_calls == [AcquireLoop.run.__name__]
 
 
 @pytest.mark.parametrize(
     ("lost_exchange", "on_event_loop"),
-    [(None, []), (1, ["_request"]), (2, ["mark"]), (3, ["complete"])],
+    [(None, []), (1, [AcquireLoop.run.__name__]), (2, ["mark"]), (3, ["complete"])],
 )
 @pytest.mark.parametrize("has_arrived", [True, False])
 def test_payment_is_recorded_before_it_is_booked_and_uses_the_event_loop_only_for_a_retry(

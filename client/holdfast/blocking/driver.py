@@ -9,7 +9,7 @@ thread finishes only a prompt success by itself. Admission, waiting, retries and
                                                  v                                             |      v
     event loop                              `Acquirer.acquire` -------- granted ---------------+    acquire again, on the loop
 
-A direct try shares the thread-safe steps of the loop's try (`AcquireSteps`, `Session`). It takes no part in the admission: the
+A direct try runs the thread-safe steps of the same `AcquireRequest` as the event loop. It takes no part in the admission: the
 number of streams, or of calls in a SQL store's queue, bounds what the threads send. It starts no monitoring either, so a lock
 with a time limit, or on a session that is not healthy, goes through the loop.
 
@@ -17,6 +17,12 @@ A release, a mark and a completion also begin with a direct try. Unless it is ac
 
 The calling thread always takes delivery of a grant itself (`sessions/handover.py`). After any exception, including
 `KeyboardInterrupt` between two steps, that thread gives up the lock and lets the event loop clean up.
+
+A lock has three parties:
+
+    holder   who is blocked by a wait, for the detection of deadlocks: usually the thread (`holders.py`)
+    caller   who owns the lock, for `release_lock`: the task for which the thread calls, or else the thread
+    user     what keeps the lock held: a `with` block, or `MANUAL` for `acquire_lock`; a re-entered lock has several
 """
 
 from __future__ import annotations
@@ -37,8 +43,9 @@ from holdfast.connection.stream.stream_frames import (
 from holdfast.connection.transport import UnansweredTry
 from holdfast.errors import ClientClosed
 from holdfast.locking import snapshots
-from holdfast.locking.acquire_call import AcquireCall, DirectTry, Takeover
-from holdfast.locking.acquire_loop import check_replacements
+from holdfast.locking.acquire_loop import Takeover, check_replacements
+from holdfast.locking.acquire_request import AcquireRequest
+from holdfast.locking.acquire_steps import AcquireCall
 from holdfast.options import DEFAULTS
 from holdfast.results.granted import GrantResponse
 from holdfast.runtime.contexts import ThreadHolderIdentity, find_pool_job
@@ -53,7 +60,6 @@ if TYPE_CHECKING:
     from holdfast.connection.stream.stream_frames import Entry
     from holdfast.locking.core import ClientCore
     from holdfast.options import LockOptions
-    from holdfast.sessions.session import Session
     from holdfast.stores.direct_calls import DirectCalls
     from holdfast.wire import AttemptMark
 
@@ -114,10 +120,10 @@ class BlockingDriver:
         hold = None  # always the hold that an exception must give back
         try:
             if session is not None and self._may_acquire_directly(call):
-                hold = ClientHold(session, session.lease, self._clock, holder)
-                takeover = self._acquire_directly(call, session, hold, started_at)
-                if takeover is not None:
-                    hold = self._acquire_on_loop(call, takeover)
+                caller_name = self._steps.check_call(call)
+                request = AcquireRequest(self._steps, call, caller_name, session)
+                hold = request.hold  # known before anything is sent
+                hold = self._acquire_directly(call, request, started_at)
             else:
                 hold = self._acquire_on_loop(call, Takeover(started_at))
             missed_grants = 0
@@ -143,23 +149,20 @@ class BlockingDriver:
         return not self._holds.find_lenders(call.keys, call.options, call.holder)
 
     def _acquire_directly(
-        self, call: AcquireCall, session: Session, hold: ClientHold, started_at: float
-    ) -> Takeover | None:
-        """Make a direct try. Return None if `hold` is granted and ready for delivery, or else what the event loop takes over."""
-        options = call.options
-        caller_name = self._steps.check_call(call)
-        if not session.begin_request(hold):  # the session has just ended
-            hold.refuse()
-            self._thread.call_soon(session.clean_up, hold)
-            return Takeover(started_at, caller_name)
-        wait = 0.0 if options is DEFAULTS else options.wait_seconds
-        entry = session.build_acquire_entry(hold.request_id, call.keys, wait, caller_name, options)
+        self, call: AcquireCall, request: AcquireRequest, started_at: float
+    ) -> ClientHold:
+        """Make a direct try of `request`, and let the event loop take over unless it is granted. Return the granted hold."""
+        if not request.register():  # the session has just ended
+            request.hold.refuse()
+            self._thread.call_soon(request.session.clean_up, request.hold)
+            return self._acquire_on_loop(call, Takeover(started_at))
+        entry = request.build_entry(call.options.wait_seconds)
         outcome = None if entry is None else self._exchange(entry, started_at, call.keys)
-        if isinstance(outcome, GrantResponse):
-            self._steps.create_grant(hold, outcome, options)
-            if session.accept_grant(hold, call.user) and session.is_healthy():
-                return None
-        return Takeover(started_at, caller_name, DirectTry(session, hold, outcome))
+        is_granted = isinstance(outcome, GrantResponse) and request.accept(outcome)
+        if is_granted and request.session.is_healthy():
+            return request.hold
+        request.note_direct_try(outcome)
+        return self._acquire_on_loop(call, Takeover(started_at, request))
 
     def _acquire_on_loop(self, call: AcquireCall, takeover: Takeover) -> ClientHold:
         """Block until the event loop has a grant. If this thread is interrupted meanwhile, the loop gives the grant back."""

@@ -7,6 +7,12 @@ But a pool lends its threads:
     time 1  the same thread waits for k for request 2; request 1 releases k on another thread
 
 That is no deadlock, so request 2 gets an identity of its own, and the thread is *split* from then on.
+
+    the thread holds                                    the holder        a call for the same key, unless it re-enters
+    nothing                                             the thread
+    a lock under which this call runs (`_is_under`)     that lock's       is refused at once
+    a lock of another task of its event loop            the thread        is refused at once, as a wait would block that task
+    a lock of an earlier job of its pool                a new identity    waits like any other caller
 """
 
 from __future__ import annotations

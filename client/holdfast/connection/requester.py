@@ -8,7 +8,7 @@
                                +--> it has failed: switch the node and back off; the next try is a *retry*
 
 The general path is `send_waiting_acquire` for an acquire that waits at the store, and `send_and_retry` for all *prompt* requests.
-Here a *try* is one send of a request.
+A *try* is one send of a request.
 
 A retry or a hedge always repeats the same request, so callers must pass only idempotent ones: reads, and calls with a request
 id, a token or a client-chosen id. `no_leader` and `overloaded` are retried; other refusals are returned. A timeout raises

@@ -1,29 +1,29 @@
 """The acquire loop, which asks the store for a lock until it is granted or finally refused.
 
-    1. admission  ---->  2. one try  ---->  3. the decision to try again  ---->  an exception
-                           |     ^                    |
-                           v     +--------------------+
+    1. admission  ---->  2. one request  ---->  3. the decision to try again  ---->  an exception
+                           |     ^                        |
+                           v     +------------------------+
                         the lock
 
-A *try* is one request id on one session, and has one `ClientHold`. `Session.acquire` may send it several times, but the store acts
-on it once. A try that brings no lock is withdrawn, and then step 3 decides:
+Step 1 takes a place. A call with a wait passes it to a `Waiter`, which admits each of its requests. Step 2 makes an
+`AcquireRequest`, and withdraws it unless it brings the lock. Step 3 decides by its outcome:
 
-    the try has ended with                           a call without a wait      a call with a wait
-    "a key is held"                                  raises `NotAcquired`       goes on as its `Waiter` says
-    "the caller waits for its own lock"              (does not happen)          pauses; that lock is being released
-    any other refusal                                raises it                  raises it
-    the end of its session, or too late a grant      tries on a new session     tries on a new session
+    the outcome                                 a call without a wait        a call with a wait
+    "a key is held"                             raises `NotAcquired`         goes on as its `Waiter` says
+    "the caller waits for its own lock"         (does not happen)            pauses; that lock is being released
+    lapsed, or "the session has ended"          asks on a new session        asks on a new session
+    any other refusal                           raises it                    raises it
 
 * An acquire is admitted before it opens a session or takes a request id, so a queued one has nothing to withdraw.
 * A grant reaches the caller only while its session is certainly alive. A lock that is granted too late is released.
-* Cancellation never leaks a lock. The try is withdrawn if the task is cancelled before the grant is delivered, and the task is
-  not suspended between the delivery and the caller's code. The cancelled caller waits briefly for the withdrawal.
+* Cancellation never leaks a lock. The request is withdrawn if the task is cancelled before the grant is delivered, and the task
+  is not suspended between the delivery and the caller's code. The cancelled caller waits briefly for the withdrawal.
 """
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from holdfast import tracing, wire
 from holdfast.connection.admission import CONTINUING, NEW
@@ -32,21 +32,17 @@ from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.errors import SessionLost
 from holdfast.grant import hold_of, running_grant
 from holdfast.locking import snapshots
+from holdfast.locking.acquire_request import NO_WAIT, AcquireRequest, Lapse
 from holdfast.locking.waiter import Waiter
 from holdfast.options import DEFAULTS
 from holdfast.protocol.decoding import decode_problem
 from holdfast.results.granted import GrantResponse
 from holdfast.results.refusals import HELD_CODES
 from holdfast.sessions.hold import ClientHold
-from holdfast.sessions.session import NO_WAIT, WaitEnds
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable
-
-    from holdfast.connection.requester import FirstTry
     from holdfast.connection.transport import Response
-    from holdfast.locking.acquire_call import AcquireCall, DirectTry, Takeover
-    from holdfast.locking.acquire_steps import AcquireSteps
+    from holdfast.locking.acquire_steps import AcquireCall, AcquireSteps
     from holdfast.options import LockOptions
     from holdfast.sessions.session import Session
 
@@ -59,6 +55,24 @@ OWN_RELEASE_SECONDS: Final = 0.05
 
 NEW_SESSION_CODES: Final = SESSION_GONE_CODES | {wire.Code.NOT_HELD}
 """The refusals which say that the session, or a grant whose response was lost, has ended. They say nothing about the keys."""
+
+
+class Takeover(NamedTuple):
+    """A blocking caller's acquire, at the point where the event loop takes it over.
+
+        the calling thread has                        the event loop
+        made no request                               runs the whole acquire
+        registered a request, but could not send it   sends it, or starts afresh if it would overtake a queued call by now
+        sent it, and has a refusal or no response     continues it under the same request id, without queueing for a place
+        a grant, on a session that is not healthy     checks the grant like one of its own
+
+    The loop returns a hold that is granted but not delivered. The calling thread must then take delivery (`ClientHold.enter`) or
+    give the hold back. After an exception, that thread also gives back the hold of its own request, which is safe to repeat.
+    """
+
+    started_at: float
+    """The time of the call, from which its wait counts."""
+    request: AcquireRequest | None = None
 
 
 class AcquireLoop:
@@ -75,15 +89,13 @@ class AcquireLoop:
             self._wait_seconds = call.options.wait_seconds
             self._has_dedicated_session = call.options.session_ttl(steps.settings.ttl) is not None
         self._is_blocking = takeover is not None
-        self._caller_name: str | None = None
-        self._direct_try: DirectTry | None = None
-        """The try that a blocking caller has begun, until the loop continues it."""
+        self._begun_request: AcquireRequest | None = None
+        """The request that a blocking caller has begun, until the loop continues it."""
         if takeover is None:
             self._started_at = self._clock.now()
         else:
             self._started_at = takeover.started_at
-            self._caller_name = takeover.caller_name
-            self._direct_try = takeover.direct_try
+            self._begun_request = takeover.request
         self._wait_from = self._started_at
         self._waiter: Waiter | None = None
         """The owner of the permit of a call with a wait. A call without one keeps its place until it ends."""
@@ -92,17 +104,19 @@ class AcquireLoop:
 
     async def run(self) -> ClientHold:
         """Return the lock, or raise the reason why the caller does not get it."""
-        if not self._caller_name:
-            self._caller_name = self._steps.check_call(self._call)
+        if self._begun_request is None:
+            caller_name = self._steps.check_call(self._call)
+        else:
+            caller_name = self._begun_request.caller_name  # its thread has checked the call
         if not self._try_take_place():
             await self._queue_for_place()
         try:
             if self._wait_seconds > 0:
                 await self._begin_wait()
-            outcome = await self._try_once()
+            outcome = await self._request_once(caller_name)
             while not isinstance(outcome, ClientHold):
-                await self._prepare_next_try(outcome)
-                outcome = await self._try_once()
+                await self._prepare_next_request(outcome)
+                outcome = await self._request_once(caller_name)
         except BaseException as error:
             self._leave_admission(is_granted=False)  # first, because the withdrawal needs a place
             if isinstance(error, asyncio.CancelledError) and self._last_hold is not None:
@@ -114,16 +128,16 @@ class AcquireLoop:
     # -- 1. admission
 
     def _try_take_place(self) -> bool:
-        """Take a place if the call need not queue for one. `Takeover` explains the cases of a direct try."""
-        direct = self._direct_try
-        if direct is not None:
-            if direct.is_sent:
+        """Take a place if the call need not queue for one. `Takeover` explains the cases of a begun request."""
+        begun = self._begun_request
+        if begun is not None:
+            if begun.direct_outcome is not None:
                 self._admission.places.enter_now()
                 return True
             if not self._admission.is_clear(self._call.keys):
-                direct.hold.refuse()
-                direct.session.clean_up(direct.hold)
-                self._direct_try = None
+                begun.hold.refuse()  # nothing was sent, so there is nothing to cancel
+                begun.session.clean_up(begun.hold)
+                self._begun_request = None
         return self._admission.places.try_enter()
 
     async def _queue_for_place(self) -> None:
@@ -135,10 +149,10 @@ class AcquireLoop:
         self._wait_from = self._clock.now()
 
     async def _begin_wait(self) -> None:
-        """Pass the place to a `Waiter`, and wait until it admits the first try."""
+        """Pass the place to a `Waiter`, and wait until it admits the first request."""
         wait_until = self._wait_from + self._wait_seconds
         self._waiter = Waiter(self._steps.requester, self._steps.holds, self._call, wait_until)
-        is_sent = self._direct_try is not None and self._direct_try.is_sent
+        is_sent = self._begun_request is not None and self._begun_request.direct_outcome is not None
         await self._waiter.begin(is_sent=is_sent)
 
     def _leave_admission(self, *, is_granted: bool) -> None:
@@ -147,36 +161,34 @@ class AcquireLoop:
         else:
             self._waiter.end(is_granted=is_granted)
 
-    # -- 2. one try
+    # -- 2. one request
 
-    async def _try_once(self) -> ClientHold | Response | None:
-        """Make one try. Return the lock, the store's refusal, or None if the session ended before the caller had the lock."""
-        direct = self._direct_try
-        self._direct_try = None
-        if direct is None:
+    async def _request_once(self, caller_name: str) -> ClientHold | Response | Lapse:
+        """Make one request, or continue the begun one. Return the lock, the store's refusal, or `LAPSED`."""
+        request = self._begun_request
+        self._begun_request = None
+        if request is None:
             session = self._find_open_session() or await self._open_session()
-            hold = ClientHold(session, session.lease, self._clock, self._call.holder)
-        else:
-            session = direct.session
-            hold = direct.hold
-        self._last_hold = hold
+            request = AcquireRequest(self._steps, self._call, caller_name, session)
+        self._last_hold = request.hold
         has_lock = False
         try:
-            if direct is not None:
-                response = await self._send(session, hold, direct.outcome)
-            elif session.begin_request(hold):
-                response = await self._send(session, hold, None)
-            else:
-                return None
-            if not isinstance(response, GrantResponse):
-                return response
-            has_lock = self._take_grant(session, hold, response)
-            return hold if has_lock else None
+            if not request.register():
+                return Lapse.LAPSED
+            ends = NO_WAIT if self._waiter is None else self._waiter.find_wait_ends()
+            sending = request.send(ends)
+            if tracing.recorder is not None and ends.at_store > self._clock.now():
+                sending = tracing.recorder.trace_wait(sending, self._call.keys)
+            outcome = await sending
+            if not isinstance(outcome, GrantResponse):
+                return outcome
+            has_lock = self._take_grant(request, outcome)
+            return request.hold if has_lock else Lapse.LAPSED
         finally:
             if not has_lock:
-                self._withdraw(session, hold)
+                request.withdraw()
             if self._has_dedicated_session:
-                session.stop_accepting_acquires()  # so that it ends with its only hold
+                request.session.stop_accepting_acquires()  # so that it ends with its only hold
 
     def _find_open_session(self) -> Session | None:
         if self._has_dedicated_session:
@@ -188,48 +200,28 @@ class AcquireLoop:
             return await self._steps.open_replacement_session(self._call)
         return await self._steps.open_first_session(self._call, self._started_at)
 
-    def _send(
-        self, session: Session, hold: ClientHold, first: GrantResponse | FirstTry | None
-    ) -> Awaitable[GrantResponse | Response | None]:
-        """Send the request with the wait that the admission allows. `first` is the outcome of a direct try."""
-        call = self._call
-        ends = NO_WAIT
-        if self._waiter is not None:
-            ends = WaitEnds(self._waiter.seated_until, self._waiter.deadline.ends_at)
-        sending = session.acquire(hold, call.keys, ends, self._caller_name, call.options, first)
-        if tracing.recorder is not None and ends.at_store > self._clock.now():
-            return tracing.recorder.trace_wait(sending, call.keys)
-        return sending
-
-    def _take_grant(self, session: Session, hold: ClientHold, response: GrantResponse) -> bool:
+    def _take_grant(self, request: AcquireRequest, response: GrantResponse) -> bool:
         """Turn the store's grant into the caller's lock. Return False if it comes too late for the session or the client."""
-        call = self._call
+        hold = request.hold
         self._admission.note_answer(self._clock.now())
-        self._steps.create_grant(hold, response, call.options)
-        if snapshots.readers and not self._is_blocking and not hold.is_attempt:
-            snapshots.warn_of_old_snapshot(hold)
-        if not session.accept_grant(hold, call.user) or self._steps.sessions.is_closed:
+        if not request.accept(response) or self._steps.sessions.is_closed:
             return False
-        if self._is_blocking:  # the calling thread takes delivery itself
-            if hold.remaining() <= 0.0:
-                return False
-        elif not hold.enter(call.user, call.stop_body):
-            return False
-        session.start_monitoring(hold)
-        self._admission.wake_waiters_of(call.holder)
-        return True
-
-    def _withdraw(self, session: Session, hold: ClientHold) -> None:
-        """Undo a try in the background: release its grant as unused, or cancel it if it is unanswered. A refusal needs neither."""
-        hold.give_back(self._call.user)
-        session.end_if_expired()
-        session.clean_up(hold)
+        if self._is_blocking:
+            is_valid = hold.remaining() > 0.0  # the calling thread takes delivery itself
+        else:
+            if snapshots.readers and not hold.is_attempt:
+                snapshots.warn_of_old_snapshot(hold)
+            is_valid = hold.enter(self._call.user, self._call.stop_body)
+        if is_valid:
+            request.session.start_monitoring(hold)
+            self._admission.wake_waiters_of(self._call.holder)
+        return is_valid
 
     # -- 3. the decision to try again
 
-    async def _prepare_next_try(self, refusal: Response | None) -> None:
-        """Return when the next try may begin, or raise if there is none. The table at the top of this module has the cases."""
-        if refusal is None or refusal.code in NEW_SESSION_CODES:
+    async def _prepare_next_request(self, refusal: Response | Lapse) -> None:
+        """Return when the next request may begin, or raise if there is none. The table at the top has the cases."""
+        if refusal is Lapse.LAPSED or refusal.code in NEW_SESSION_CODES:
             await self._pause_before_new_session()
             return
         now = self._clock.now()

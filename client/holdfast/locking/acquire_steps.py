@@ -1,4 +1,4 @@
-"""The steps of an acquire that keep no state between tries: checking the call, opening a session, and creating a grant.
+"""A call for a lock, and its steps that keep no state: checking the call, opening a session, and creating a grant.
 
 `acquire_loop.py` runs them on the event loop. `blocking/driver.py` runs the thread-safe ones on the calling thread.
 """
@@ -10,6 +10,8 @@ import re
 from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Final
+
+import msgspec
 
 from holdfast import wire
 from holdfast.async_grant import SharedGrant
@@ -33,7 +35,6 @@ if TYPE_CHECKING:
 
     from holdfast.connection.requester import Requester
     from holdfast.grant import Grant
-    from holdfast.locking.acquire_call import AcquireCall
     from holdfast.options import LockOptions
     from holdfast.results.granted import GrantResponse
     from holdfast.sessions.hold import ClientHold
@@ -51,6 +52,19 @@ MISSING_VALUE_MESSAGE: Final = (
     "the key %r seems to be built from None or from an object without an id, so workers may lock different keys for the same "
     "work; check the values in it"
 )
+
+
+class AcquireCall(msgspec.Struct, frozen=True, eq=False):
+    """One call for a lock. It is a `Struct` because every lock cycle creates one."""
+
+    keys: tuple[str, ...]
+    options: LockOptions
+    holder: object
+    """The task or thread that cannot go on while the acquire waits."""
+    user: object
+    """What will use the lock: a `with` block, or `MANUAL` for `acquire_lock`. The lock is released when its last user leaves."""
+    stop_body: Callable[[], object] | None = None
+    """The function that stops the user's code if the lock is lost."""
 
 
 class AcquireSteps:

@@ -20,8 +20,8 @@ from msgspec.structs import replace
 
 from holdfast import tracing
 from holdfast.grant import wrap_hold
-from holdfast.locking.acquire_call import AcquireCall
 from holdfast.locking.acquire_loop import AcquireLoop, rank_new_acquire
+from holdfast.locking.acquire_steps import AcquireCall
 from holdfast.options import SkippableOptions
 from holdfast.sessions.hold import MANUAL
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
 
     from holdfast.grant import Grant
-    from holdfast.locking.acquire_call import Takeover
+    from holdfast.locking.acquire_loop import Takeover
     from holdfast.locking.acquire_steps import AcquireSteps
     from holdfast.options import LockOptions
     from holdfast.sessions.hold import ClientHold

@@ -30,10 +30,10 @@ from holdfast.connection.line import LastRefusal, Line
 from holdfast.connection.requester import Requester
 from holdfast.connection.transport import Response
 from holdfast.connection.turns import TurnPlanner
-from holdfast.locking.acquire_call import AcquireCall
+from holdfast.locking.acquire_request import NOT_WAITING, WaitEnds
+from holdfast.locking.acquire_steps import AcquireCall
 from holdfast.options import AttemptOptions, LockOptions
 from holdfast.sessions.holds import HoldRegistry
-from holdfast.sessions.session import NOT_WAITING
 
 
 class State(StrEnum):
@@ -132,7 +132,7 @@ class Waiter:
         self, requester: Requester, holds: HoldRegistry, call: AcquireCall, wait_until: float
     ) -> None:
         self.deadline: Final = Deadline(call.options, wait_until)
-        self.seated_until: float = NOT_WAITING
+        self._seated_until: float = NOT_WAITING
         """The time until which the next request may wait at the store."""
         self._admission = requester.admission
         self._clock = requester.clock
@@ -179,6 +179,10 @@ class Waiter:
         self._raise_if_refused_since_deadline(line)
         self._turn_planner.note_refusal(refusal)
         await self._wait_for_next_permit(Event.REFUSED)
+
+    def find_wait_ends(self) -> WaitEnds:
+        """Return the limits of the request that is admitted now."""
+        return WaitEnds(self._seated_until, self.deadline.ends_at)
 
     def end(self, *, is_granted: bool) -> None:
         """Return the waiter's permit, and leave its lines."""
@@ -274,7 +278,7 @@ class Waiter:
         self._move(Event.GOT_SEAT)
         self._turn_planner.withdraw()
         self.deadline.begin_at_store(self._clock.now())
-        self.seated_until = self.deadline.ends_at
+        self._seated_until = self.deadline.ends_at
 
     def _begin_turn(self) -> None:
         self._admission.begin_turn()
@@ -282,7 +286,7 @@ class Waiter:
         now = self._clock.now()
         self.deadline.begin_at_store(now)
         turn_ends_at = now + self._turn_planner.begin_turn()
-        self.seated_until = min(turn_ends_at, self.deadline.ends_at)
+        self._seated_until = min(turn_ends_at, self.deadline.ends_at)
 
     def _return_permit(self) -> None:
         if self._state is State.SEATED:
@@ -292,7 +296,7 @@ class Waiter:
             self._admission.leave_seat(self._admission.turns)
         elif self._state is State.ASKING:
             self._admission.places.leave()
-        self.seated_until = NOT_WAITING
+        self._seated_until = NOT_WAITING
 
     # -- lines
 

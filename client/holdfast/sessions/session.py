@@ -4,7 +4,7 @@ A *hold* (`ClientHold`) is one request id and the lock that it may bring. The se
 left of it at the cluster. This is its usual life, with the states of `handover.py`:
 
     begin_request    requested    the hold gets its request id
-    acquire                       the request is sent until it has an outcome
+    (the caller)                  `AcquireRequest.send`: the request is sent until it has an outcome
     accept_grant     granted      the lock is the session's, which may still give it back
     (the caller)     delivered    `ClientHold.enter`: the lock is the caller's
     begin_release    released     in the client only; `prepare_release` checks the lease first
@@ -35,34 +35,25 @@ import asyncio
 import math
 from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
-
-import msgspec
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from holdfast import wire
 from holdfast.connection.admission import FINISHING
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.hedging import HEDGED_TRY_SECONDS
 from holdfast.connection.requester import (
-    NOT_ACQUIRED_CODES,
     SESSION_GONE_CODES,
-    FinalResponse,
-    capped_wait_ms,
 )
 from holdfast.connection.stream.stream_frames import (
-    acquire_entry,
     complete_entry,
     mark_entry,
     release_entry,
 )
 from holdfast.connection.transport import PushTransport, Response
-from holdfast.errors import ClientClosed, HoldfastError, LossCode, UnknownOutcome, Unreachable
-from holdfast.keys.key_validation import describe_keys
-from holdfast.options import DEFAULTS
+from holdfast.errors import ClientClosed, HoldfastError, LossCode
 from holdfast.protocol import bodies
 from holdfast.protocol.decoding import decode_problem
 from holdfast.protocol.requests import CloseSessionBody, Request
-from holdfast.results.granted import GrantResponse, parse_grant_body
 from holdfast.runtime.background import BackgroundTasks, find_running_loop
 from holdfast.runtime.logs import log
 from holdfast.sessions import cleanup
@@ -78,41 +69,14 @@ if TYPE_CHECKING:
     from holdfast.connection.requester import FirstTry, Requester
     from holdfast.connection.stream.pending_call import PendingCall
     from holdfast.connection.stream.stream_frames import Entry
-    from holdfast.options import LockOptions
     from holdfast.sessions.hold import Hooks, TransactionUse
     from holdfast.sessions.holds import HoldRegistry
 
-
-RETAINED_OUTCOMES_MAX: Final = 4096
-"""The number of outcomes that one long wait may force the cluster to retain before the session is retired.
-
-It is well below a node's limit for a session.
-"""
 
 IDLE_CHECK_SECONDS: Final = 3.0
 """The interval at which `retire_when_idle` checks. It ends a session of the default TTL before its first renewal."""
 
 ENDED_BY_OPERATOR: Final = "ended by an operator"
-
-FINAL_REFUSAL_CODES: Final = (
-    NOT_ACQUIRED_CODES | SESSION_GONE_CODES | {wire.Code.NOT_HELD, wire.Code.CLUSTER_REPLACED}
-)
-"""The error codes with which the lock table itself refuses an acquire; they cover all tries of the request."""
-
-NOT_WAITING: Final = -math.inf
-"""The end of a wait that does not exist. It lies before every time."""
-
-
-class WaitEnds(NamedTuple):
-    """The two times that limit the request of an acquire."""
-
-    at_store: float
-    """The time until which the store may queue this request. It is `NOT_WAITING` if the acquire has a place, and no seat."""
-    of_caller: float
-    """The end of the caller's whole wait. The client's `timeout` counts from then."""
-
-
-NO_WAIT: Final = WaitEnds(at_store=NOT_WAITING, of_caller=NOT_WAITING)
 
 
 class Session:
@@ -140,9 +104,9 @@ class Session:
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.warn: Final = requester.warnings.warn
         self.warn_once: Final = registry.warn_once
-        self._requester = requester
+        self.requester: Final = requester
         self._now = requester.clock.now
-        self._request_timeout = request_timeout
+        self.request_timeout: Final = request_timeout
         self._callbacks = callbacks
         self._registry = registry
         self._background = BackgroundTasks()
@@ -155,19 +119,20 @@ class Session:
         self._is_ended_by_client = False
         """Whether the client, rather than the cluster, has ended the session. It then sends releases of its own."""
         self._keeper = LeaseKeeper(self, requester, lease, on_renewed)
-        self._try_seconds = min(HEDGED_TRY_SECONDS, request_timeout)
+        self.try_seconds: Final[float] = min(HEDGED_TRY_SECONDS, request_timeout)
+        """The time for the response to a first try that does not wait."""
         self.is_open: bool = True
         """Whether the session accepts new acquires while its lease lasts."""
         self.is_foreign: bool = False
         """Whether the session is at an unexpected cluster that is too old to refuse `once` attempts, so the client does so."""
         self.on_cluster_id: Callable[[str | None, float], None] = lambda *_: None
         """A callback for the cluster's id in each renewal. A cluster may get its id during a session, in an upgrade."""
-        self._waits: set[PendingCall] = set()
+        self.waiting_calls: set[PendingCall] = set()
         """The fast-path acquires that wait at the cluster, to be woken when the session ends."""
         self._start_tasks()
 
     def _start_tasks(self) -> None:
-        transport = self._requester.transport
+        transport = self.requester.transport
         if isinstance(transport, PushTransport):
             transport.subscribe_session(self.id, self._on_push)
             self.ended.add_done_callback(self._unsubscribe)
@@ -216,7 +181,7 @@ class Session:
 
         async def check() -> None:
             while self.is_open:
-                await self._requester.clock.sleep_until(self._now() + IDLE_CHECK_SECONDS)
+                await self.requester.clock.sleep_until(self._now() + IDLE_CHECK_SECONDS)
                 if self.is_idle:
                     self.stop_accepting_acquires()
 
@@ -246,136 +211,6 @@ class Session:
         self._holds[hold] = None
         self.ids.allocate_for(hold)
         return self.is_open
-
-    def build_acquire_entry(
-        self,
-        request_id: int,
-        keys: tuple[str, ...],
-        wait: float,
-        context: str | None,
-        options: LockOptions,
-    ) -> Entry | None:
-        """Build the WebSocket message that sends an acquire on the fast path, or return None if the fast path cannot be used.
-
-        Safe from any thread.
-        """
-        settled = self.ids.settled_before(request_id)
-        if request_id - settled >= RETAINED_OUTCOMES_MAX:
-            return None
-        wait_ms = capped_wait_ms(wait) if wait > 0.0 else 0
-        terms = None if options is DEFAULTS else options.body()
-        return acquire_entry(self.id, request_id, keys, wait_ms, settled, context, terms)
-
-    async def acquire(
-        self,
-        hold: ClientHold,
-        keys: tuple[str, ...],
-        ends: WaitEnds,
-        context: str | None,
-        options: LockOptions,
-        first: GrantResponse | FirstTry | None = None,
-    ) -> GrantResponse | Response | None:
-        """Send the acquire request of a hold, and return the grant or the refusal, or None if the session ended first.
-
-        `first` is set if a blocking client has already sent the request once. May raise `Unreachable` or `UnknownOutcome`.
-        """
-        if first is None:
-            wait = 0.0 if ends is NO_WAIT else ends.at_store - self._now()
-            entry = self.build_acquire_entry(hold.request_id, keys, wait, context, options)
-            if entry is not None:
-                seconds = wait + self._request_timeout if wait > 0.0 else self._try_seconds
-                first = await self._requester.try_on_stream(entry, seconds, keys, self._waits)
-        if isinstance(first, GrantResponse):
-            return first
-        return await self._acquire_with_retries(hold, keys, ends, context, options, first)
-
-    async def _acquire_with_retries(
-        self,
-        hold: ClientHold,
-        keys: tuple[str, ...],
-        ends: WaitEnds,
-        context: str | None,
-        options: LockOptions,
-        first: FirstTry | None,
-    ) -> GrantResponse | Response | None:
-        """Retry an acquire on the general path until its outcome is known. `first` is the fast path's outcome, if any."""
-        request_id = hold.request_id
-        if request_id - self.ids.settled_before(request_id) >= RETAINED_OUTCOMES_MAX:
-            self.stop_accepting_acquires()
-        request_for = partial(self._build_acquire, request_id, keys, context, options)
-        try:
-            final = await self._send_acquire(request_for, ends, first)
-            if final is None:
-                return None
-            response = final.response
-            if response.code is None:
-                return self._decode_grant(response)
-            if final.may_have_acted and response.code not in FINAL_REFUSAL_CODES:
-                raise UnknownOutcome(
-                    "an attempt got no response, and its retry was refused before reaching the lock table"
-                ) from error_from_response(response, keys)
-        except Unreachable:
-            hold.refuse()
-            raise
-        except UnknownOutcome as error:
-            message = f"{describe_keys(keys)} may have been acquired, and is being released in the background: {error}"
-            raise UnknownOutcome(message) from error
-        is_own_refusal = hold.refuse()  # otherwise it may be the effect of the withdrawal
-        self.end_if_cluster_ended_it(response)
-        return response if is_own_refusal else None
-
-    async def _send_acquire(
-        self, build: Callable[[int], Request], ends: WaitEnds, first: FirstTry | None
-    ) -> FinalResponse | None:
-        """Send an acquire until it has a definite response. Return None if the session ends while the caller still waits."""
-        now = self._now()
-        give_up_at = max(now, ends.of_caller) + self._request_timeout
-        if ends.at_store > now:
-            return await self._requester.send_waiting_acquire(
-                build,
-                wait_until=ends.at_store,
-                give_up_at=give_up_at,
-                ended=self.ended,
-                first=first,
-            )
-        is_caller_waiting = ends.of_caller > now
-        ended = self.ended if is_caller_waiting else None
-        has_place = ends.at_store == NOT_WAITING  # or else a seat, whose wait has just ended
-        try:
-            return await self._requester.send_and_retry(
-                build(0), give_up_at=give_up_at, ended=ended, first=first, has_place=has_place
-            )
-        except (Unreachable, UnknownOutcome):
-            if ended is not None and ended.done():
-                return None
-            raise
-
-    def _build_acquire(
-        self,
-        request_id: int,
-        keys: tuple[str, ...],
-        context: str | None,
-        options: LockOptions,
-        wait_ms: int,
-    ) -> Request:
-        """Build an acquire request, which also acknowledges the settled request ids. Only `wait_ms` differs between retries."""
-        return bodies.AcquireBody(
-            key=keys[0] if len(keys) == 1 else None,
-            keys=None if len(keys) == 1 else list(keys),
-            session=self.id,
-            request_id=request_id,
-            wait_ms=wait_ms,
-            settled=self.ids.settled_before(request_id) or None,
-            context=context,
-            **options.body(),
-        )
-
-    def _decode_grant(self, response: Response) -> GrantResponse:
-        """Decode a grant, or raise `UnknownOutcome` if it is malformed."""
-        try:
-            return parse_grant_body(response.sent_at, response.body)
-        except (KeyError, TypeError, ValueError, msgspec.ValidationError) as error:
-            raise UnknownOutcome(f"the grant cannot be read: {error!r}") from error
 
     def accept_grant(self, hold: ClientHold, user: object) -> bool:
         """Record the grant of `hold`. Return False if the acquire was withdrawn first. Thread-safe, and safe to repeat."""
@@ -433,15 +268,15 @@ class Session:
         entry = release_entry(self.id, hold.token) if fits_fast_path else None
         try:
             request = cleanup.build_release(hold)
-            requester = self._requester.find_local() or self._requester
+            requester = self.requester.find_local() or self.requester
             # Another event loop cannot wait for this loop's future.
-            ended = self.ended if requester is self._requester else None
+            ended = self.ended if requester is self.requester else None
             final = await requester.send_with_place(
                 request, FINISHING, entry=entry, ended=ended, first=first
             )
             response = final.response
             if response.code is not None:  # an older cluster may accept a simpler release
-                give_up_at = self._now() + self._request_timeout
+                give_up_at = self._now() + self.request_timeout
                 response = await cleanup.send_with_fallback(
                     requester, request, give_up_at, ended, response
                 )
@@ -572,7 +407,7 @@ class Session:
     def _release_lost_unused_hold(self, hold: ClientHold, request: Request) -> None:
         """Try to send `request` for one TTL, after which the lock has expired anyway. The task outlives the session."""
         give_up_at = self._now() + self.lease.ttl
-        work = cleanup.send_best_effort(self._requester, [request], give_up_at)
+        work = cleanup.send_best_effort(self.requester, [request], give_up_at)
         self._callbacks.spawn(work, "give back")
         hold.drop_references()
 
@@ -606,13 +441,13 @@ class Session:
 
     async def _wait_briefly(self, sending: asyncio.Task[Any]) -> None:
         acknowledged_before = self._acknowledged_cleanups
-        await cleanup.wait_briefly(sending, self._requester.clock)
+        await cleanup.wait_briefly(sending, self.requester.clock)
         if not sending.done() and self._acknowledged_cleanups == acknowledged_before:
             self._is_store_silent = True
 
     async def _retry_cleanup(self, hold: ClientHold, request: Request) -> None:
         try:
-            sending = cleanup.send_until_acknowledged(self._requester, request, self.lease.ttl)
+            sending = cleanup.send_until_acknowledged(self.requester, request, self.lease.ttl)
             response = await sending
         except ClientClosed:
             return  # the closing session sends the request
@@ -682,7 +517,7 @@ class Session:
     ) -> None:
         """Send an idempotent request about a held lock, and raise if it is refused."""
         hold.require_held()
-        requester = self._requester.find_local() or self._requester
+        requester = self.requester.find_local() or self.requester
         final = await requester.send_with_place(request, FINISHING, entry=entry, first=first)
         if final.response.code is not None:
             await self._raise_refusal(hold, final.response)
@@ -736,7 +571,7 @@ class Session:
     async def _acknowledge_forced_release(self, token: int) -> None:
         # The expected response is `not_held`. The end of the session cancels the retries.
         request = bodies.ReleaseBody(token, self.id)
-        final = await self._requester.send_and_retry(request, give_up_at=math.inf)
+        final = await self.requester.send_and_retry(request, give_up_at=math.inf)
         self.end_if_cluster_ended_it(final.response)
 
     def _lose(self, hold: ClientHold, code: LossCode, reason: str) -> None:
@@ -799,7 +634,7 @@ class Session:
         """End the session in the client only. Return the locks that were in use, and the release and cancel requests to send."""
         self.is_open = False
         self.ended.set_result(reason)
-        for sent in self._waits:
+        for sent in self.waiting_calls:
             sent.fail_with_no_response("the session ended while waiting for the lock")
         self._background.cancel_all()
         lost, requests = [], []
@@ -824,8 +659,8 @@ class Session:
         give_up_at = self._now() + seconds
         if may_close:
             requests = [each for each in requests if not cleanup.is_clean_release(each)]
-        if await cleanup.send_best_effort(self._requester, requests, give_up_at) and may_close:
-            await cleanup.send_best_effort(self._requester, [CloseSessionBody(self.id)], give_up_at)
+        if await cleanup.send_best_effort(self.requester, requests, give_up_at) and may_close:
+            await cleanup.send_best_effort(self.requester, [CloseSessionBody(self.id)], give_up_at)
 
     def stop_accepting_acquires(self) -> None:
         """Stop accepting acquires, and end the session once it has no holds."""
@@ -867,5 +702,5 @@ class Session:
             self._keeper.renew_now()
 
     def _unsubscribe(self, _: asyncio.Future[str]) -> None:
-        if isinstance(self._requester.transport, PushTransport):
-            self._requester.transport.unsubscribe_session(self.id)
+        if isinstance(self.requester.transport, PushTransport):
+            self.requester.transport.unsubscribe_session(self.id)

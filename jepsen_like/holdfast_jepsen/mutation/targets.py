@@ -31,7 +31,7 @@ AREAS: Final = {
         f"{CLIENT}/connection/crowded_keys.py",
         *(
             f"{CLIENT}/locking/{name}.py"
-            for name in ("acquiring", "acquire_loop", "acquire_steps", "waiter")
+            for name in ("acquiring", "acquire_loop", "acquire_request", "acquire_steps", "waiter")
         ),
     ),
     "once": tuple(

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 from unittest import mock
 
 from holdfast.connection import admission, retry
+from holdfast.locking import acquire_request
 from holdfast.protocol.history import history_search
-from holdfast.sessions import session
 from holdfast.table import cleanup, deadlines, event_log, last_holds, refused_acquires
 from holdfast.table.containers import chained_dict, sharded_dict, sorted_keys, steps, swept_heap
 from holdfast.table.formats import snapshot as table_snapshot
@@ -69,7 +69,7 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((event_log,), "EVENT_BLOCK_RECORDS", (1, 7, SHIPPED)),
     ((event_log,), "EVENT_BLOCK_KEYS", (1, 20, SHIPPED)),
     ((blocking,), "DEADLOCK_STEPS_MAX", (1, SHIPPED)),
-    ((session,), "RETAINED_OUTCOMES_MAX", (1, 3, SHIPPED)),
+    ((acquire_request,), "RETAINED_OUTCOMES_MAX", (1, 3, SHIPPED)),
     ((scanning, open_keys), "KEYS_PER_STEP", (1, SHIPPED)),
     ((scanning,), "RECORDS_PER_STEP", (1, SHIPPED)),
     ((transport,), "FRAME_TARGET_BYTES", (1, 500, SHIPPED)),

@@ -18,7 +18,7 @@ import holdfast
 from holdfast import blocking
 from holdfast.blocking import driver, loop_thread
 from holdfast.client import Ports
-from holdfast.locking.acquire_call import Takeover
+from holdfast.locking.acquire_loop import Takeover
 from holdfast.options import DEFAULTS
 from holdfast.sessions.hold import MANUAL
 from holdfast.sessions.holds import HoldRegistry

@@ -194,8 +194,8 @@ PROBES: Final[tuple[Probe, ...]] = (
     _probe_lookup("reconcile meets another call at a key", "busy", "changed"),
     Probe("reconcile reopens a key or runs its body again", KeyLookup, "_report",
           before=lambda _, outcome, detail="": outcome == "reopened" or (outcome == "settled" and detail)),
-    Probe("the event loop continues an acquire of a direct stream", driver.BlockingDriver, "_acquire_directly",
-          after=lambda takeover, *_: takeover and takeover.direct_try and isinstance(takeover.direct_try.outcome, UnansweredTry)),
+    Probe("the event loop continues an acquire of a direct stream", driver.BlockingDriver, "_acquire_on_loop",
+          before=lambda _, __, takeover: takeover.request and isinstance(takeover.request.direct_outcome, UnansweredTry)),
     Probe("the event loop continues a release or completion of a direct stream", driver.BlockingDriver, "_try_directly",
           after=lambda first, *_: first is not None and first is not ACKNOWLEDGED),
 )

@@ -1,0 +1,226 @@
+"""`AcquireRequest`, one request for a lock: one request id on one session, and the `ClientHold` that it may turn into a lock.
+
+A request may be sent several times, and each send is a *try*. The store acts on a request id only once, so the tries cannot
+bring two locks. The event loop and a blocking caller's thread take a request through the same steps:
+
+    register --> send --> a grant --> accept --> the caller takes delivery (`ClientHold.enter`)
+                   |                    |
+                   +--------------------+-----> withdraw, after anything else
+
+`send` ends in one of five ways:
+
+    a `GrantResponse`    the store has granted the lock
+    a `Response`         the store has refused it, and that covers every try
+    `Lapse.LAPSED`       the session has ended first
+    `Unreachable`        no try can have acted
+    `UnknownOutcome`     a try may have acted; `withdraw` then cancels the request in the background
+"""
+
+from __future__ import annotations
+
+import math
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from holdfast import wire
+from holdfast.connection.error_responses import error_from_response
+from holdfast.connection.requester import NOT_ACQUIRED_CODES, SESSION_GONE_CODES, capped_wait_ms
+from holdfast.connection.stream.stream_frames import acquire_entry
+from holdfast.errors import UnknownOutcome, Unreachable
+from holdfast.keys.key_validation import describe_keys
+from holdfast.options import DEFAULTS
+from holdfast.protocol import bodies
+from holdfast.results.granted import GrantResponse, parse_grant_body
+from holdfast.sessions.hold import ClientHold
+
+if TYPE_CHECKING:
+    from holdfast.connection.requester import FinalResponse, FirstTry
+    from holdfast.connection.stream.stream_frames import Entry
+    from holdfast.connection.transport import Response
+    from holdfast.locking.acquire_steps import AcquireCall, AcquireSteps
+    from holdfast.sessions.session import Session
+
+RETAINED_OUTCOMES_MAX: Final = 4096
+"""The number of outcomes that one long wait may force the cluster to retain before the session is retired.
+
+The cluster keeps the outcome of each request id until the client reports it, and all lower ones, as *settled*. The number is
+well below a node's limit for a session.
+"""
+
+FINAL_REFUSAL_CODES: Final = (
+    NOT_ACQUIRED_CODES | SESSION_GONE_CODES | {wire.Code.NOT_HELD, wire.Code.CLUSTER_REPLACED}
+)
+"""The error codes with which the lock table itself refuses an acquire; they cover all tries of the request."""
+
+NOT_WAITING: Final = -math.inf
+"""The end of a wait that does not exist. It lies before every time."""
+
+
+class WaitEnds(NamedTuple):
+    """The two times that limit the request of an acquire."""
+
+    at_store: float
+    """The time until which the store may queue this request. It is `NOT_WAITING` if the acquire has a place, and no seat."""
+    of_caller: float
+    """The end of the caller's whole wait. The client's `timeout` counts from then."""
+
+
+NO_WAIT: Final = WaitEnds(at_store=NOT_WAITING, of_caller=NOT_WAITING)
+
+
+class Lapse(Enum):
+    """The outcome of a request whose session or client has ended before the caller had the lock. It says nothing about the keys."""
+
+    LAPSED = auto()
+
+
+class AcquireRequest:
+    """One request of `call` on `session`. All methods but `send` and `withdraw` are thread-safe."""
+
+    def __init__(
+        self, steps: AcquireSteps, call: AcquireCall, caller_name: str, session: Session
+    ) -> None:
+        self.session: Final = session
+        self.hold: Final = ClientHold(session, session.lease, session.requester.clock, call.holder)
+        self.caller_name: Final = caller_name
+        self.direct_outcome: GrantResponse | FirstTry | None = None
+        """The outcome of the try that a blocking caller has made on its own thread, if it has sent one."""
+        self._steps = steps
+        self._call = call
+
+    def register(self) -> bool:
+        """Take a request id, unless the request has one. Return False if the session accepts no more acquires."""
+        return self.hold.request_id != 0 or self.session.begin_request(self.hold)
+
+    def note_direct_try(self, outcome: GrantResponse | FirstTry | None) -> None:
+        """Record the outcome of a blocking caller's own try, from which `send` continues. None says that nothing was sent."""
+        self.direct_outcome = outcome
+
+    async def send(self, ends: WaitEnds) -> GrantResponse | Response | Lapse:
+        """Send the request until its outcome is known: first on the stream, and then with retries."""
+        session = self.session
+        first = self.direct_outcome
+        if first is None:
+            wait = 0.0 if ends is NO_WAIT else ends.at_store - session.requester.clock.now()
+            entry = self.build_entry(wait)
+            if entry is not None:
+                seconds = wait + session.request_timeout if wait > 0.0 else session.try_seconds
+                first = await session.requester.try_on_stream(
+                    entry, seconds, self._call.keys, session.waiting_calls
+                )
+        if isinstance(first, GrantResponse):
+            return first
+        return await self._send_with_retries(ends, first)
+
+    def accept(self, response: GrantResponse) -> bool:
+        """Make the granted lock the session's, ready for delivery. Return False if the request was withdrawn. Safe to repeat."""
+        self._steps.create_grant(self.hold, response, self._call.options)
+        return self.session.accept_grant(self.hold, self._call.user)
+
+    def withdraw(self) -> None:
+        """Undo the request in the background: release its grant, or cancel it if it is unanswered. A refusal needs neither."""
+        self.hold.give_back(self._call.user)
+        self.session.end_if_expired()
+        self.session.clean_up(self.hold)
+
+    # -- retries
+
+    async def _send_with_retries(
+        self, ends: WaitEnds, first: FirstTry | None
+    ) -> GrantResponse | Response | Lapse:
+        request_id = self.hold.request_id
+        if request_id - self.session.ids.settled_before(request_id) >= RETAINED_OUTCOMES_MAX:
+            self.session.stop_accepting_acquires()
+        try:
+            final = await self._send_until_answered(ends, first)
+            return Lapse.LAPSED if final is None else self._read_answer(final)
+        except Unreachable:
+            self.hold.refuse()  # so there is nothing to cancel
+            raise
+        except UnknownOutcome as error:
+            keys = describe_keys(self._call.keys)
+            message = (
+                f"{keys} may have been acquired, and is being released in the background: {error}"
+            )
+            raise UnknownOutcome(message) from error
+
+    async def _send_until_answered(
+        self, ends: WaitEnds, first: FirstTry | None
+    ) -> FinalResponse | None:
+        """Retry until `timeout` after the caller's wait. Return None if the session ends while the caller still waits."""
+        requester = self.session.requester
+        ended = self.session.ended
+        now = requester.clock.now()
+        give_up_at = max(now, ends.of_caller) + self.session.request_timeout
+        if ends.at_store > now:
+            return await requester.send_waiting_acquire(
+                self._build_body,
+                wait_until=ends.at_store,
+                give_up_at=give_up_at,
+                ended=ended,
+                first=first,
+            )
+        is_caller_waiting = ends.of_caller > now
+        has_place = ends.at_store == NOT_WAITING  # or else a seat, whose wait has just ended
+        try:
+            return await requester.send_and_retry(
+                self._build_body(wait_ms=0),
+                give_up_at=give_up_at,
+                ended=ended if is_caller_waiting else None,
+                first=first,
+                has_place=has_place,
+            )
+        except (Unreachable, UnknownOutcome):
+            if is_caller_waiting and ended.done():
+                return None
+            raise
+
+    def _read_answer(self, final: FinalResponse) -> GrantResponse | Response | Lapse:
+        response = final.response
+        if response.code is None:
+            return _decode_grant(response)
+        if final.may_have_acted and response.code not in FINAL_REFUSAL_CODES:
+            raise UnknownOutcome(
+                "an attempt got no response, and its retry was refused before reaching the lock table"
+            ) from error_from_response(response, self._call.keys)
+        is_withdrawn = not self.hold.refuse()  # the refusal may then be the effect of the cancel
+        self.session.end_if_cluster_ended_it(response)
+        return Lapse.LAPSED if is_withdrawn else response
+
+    # -- the two forms of the request
+
+    def build_entry(self, wait: float) -> Entry | None:
+        """Build the request for a first try on a stream, or return None if it needs the general path."""
+        call = self._call
+        request_id = self.hold.request_id
+        settled = self.session.ids.settled_before(request_id)
+        if request_id - settled >= RETAINED_OUTCOMES_MAX:
+            return None  # `_send_with_retries` retires the session
+        wait_ms = capped_wait_ms(wait) if wait > 0.0 else 0
+        terms = None if call.options is DEFAULTS else call.options.body()
+        return acquire_entry(
+            self.session.id, request_id, call.keys, wait_ms, settled, self.caller_name, terms
+        )
+
+    def _build_body(self, wait_ms: int) -> bodies.AcquireBody:
+        """Build the request for a try on the general path."""
+        keys = self._call.keys
+        return bodies.AcquireBody(
+            key=keys[0] if len(keys) == 1 else None,
+            keys=None if len(keys) == 1 else list(keys),
+            session=self.session.id,
+            request_id=self.hold.request_id,
+            wait_ms=wait_ms,
+            settled=self.session.ids.settled_before(self.hold.request_id) or None,
+            context=self.caller_name,
+            **self._call.options.body(),
+        )
+
+
+def _decode_grant(response: Response) -> GrantResponse:
+    try:
+        return parse_grant_body(response.sent_at, response.body)
+    except (KeyError, TypeError, ValueError, msgspec.ValidationError) as error:
+        raise UnknownOutcome(f"the grant cannot be read: {error!r}") from error
