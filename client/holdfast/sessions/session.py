@@ -8,7 +8,7 @@ left of it at the cluster. This is its usual life, with the states of `handover.
     accept_grant     granted      the lock is the session's, which may still give it back
     (the caller)     delivered    `ClientHold.enter`: the lock is the caller's
     begin_release    released     in the client only; `prepare_release` checks the lease first
-    send_release                  the release is sent, and its caller waits for the answer
+    send_release                  the release is sent, and its caller waits for the answer (`release.py`)
     forget                        the release is acknowledged
 
 A hold that leaves this way goes to `clean_up`, which sends in the background what its state calls for (`cleanup.py`):
@@ -26,7 +26,7 @@ A hold that leaves this way goes to `clean_up`, which sends in the background wh
 * An acquire is admitted before it gets here (`locking/acquire_loop.py`), and the others by `Requester.send_with_place`.
 * The steps marked as safe from any thread do no I/O. The blocking driver calls them too.
 * Another event loop of the client sends its requests about a hold through its own requester, so it never waits for this session's
-  loop, which may be blocked or closed. It passes the steps that are not thread-safe to that loop (`_is_passed_to_own_loop`).
+  loop, which may be blocked or closed. It passes the steps that are not thread-safe to that loop (`_pass_to_own_loop`).
 """
 
 from __future__ import annotations
@@ -47,10 +47,9 @@ from holdfast.connection.requester import (
 from holdfast.connection.stream.stream_frames import (
     complete_entry,
     mark_entry,
-    release_entry,
 )
 from holdfast.connection.transport import PushTransport, Response
-from holdfast.errors import ClientClosed, HoldfastError, LossCode
+from holdfast.errors import ClientClosed, LossCode
 from holdfast.protocol import bodies
 from holdfast.protocol.decoding import decode_problem
 from holdfast.protocol.requests import CloseSessionBody, Request
@@ -61,10 +60,11 @@ from holdfast.sessions.hold import ClientHold
 from holdfast.sessions.holds import log_lost_locks
 from holdfast.sessions.lease import Lease
 from holdfast.sessions.lease_keeper import LeaseKeeper, report_unreleased_holds
+from holdfast.sessions.release import ENDED_BY_OPERATOR, send_release
 from holdfast.sessions.request_ids import RequestIdAllocator
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Coroutine, Iterable
 
     from holdfast.connection.requester import FirstTry, Requester
     from holdfast.connection.stream.pending_call import PendingCall
@@ -75,8 +75,6 @@ if TYPE_CHECKING:
 
 IDLE_CHECK_SECONDS: Final = 3.0
 """The interval at which `retire_when_idle` checks. It ends a session of the default TTL before its first renewal."""
-
-ENDED_BY_OPERATOR: Final = "ended by an operator"
 
 
 class Session:
@@ -104,9 +102,9 @@ class Session:
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.warn: Final = requester.warnings.warn
         self.warn_once: Final = registry.warn_once
-        self.requester: Final = requester
+        self.requester: Requester = requester
         self._now = requester.clock.now
-        self.request_timeout: Final = request_timeout
+        self.request_timeout: float = request_timeout
         self._callbacks = callbacks
         self._registry = registry
         self._background = BackgroundTasks()
@@ -116,7 +114,7 @@ class Session:
         self._acknowledged_cleanups = 0
         self._is_store_silent = False
         """Whether no such task has succeeded during the last wait for one on this event loop, or since."""
-        self._is_ended_by_client = False
+        self.is_ended_by_client: bool = False
         """Whether the client, rather than the cluster, has ended the session. It then sends releases of its own."""
         self._keeper = LeaseKeeper(self, requester, lease, on_renewed)
         self.try_seconds: Final[float] = min(HEDGED_TRY_SECONDS, request_timeout)
@@ -155,7 +153,7 @@ class Session:
                 self.clean_up(hold)
         self.end_if_retired_and_idle()
 
-    def _is_passed_to_own_loop(self, step: Callable[..., object], *arguments: object) -> bool:
+    def _pass_to_own_loop(self, step: Callable[..., object], *arguments: object) -> bool:
         """On another event loop, pass `step` to the session's and return True. `resume_on_new_loop` makes up for a closed loop."""
         loop = self.ended.get_loop()
         if find_running_loop() in (loop, None):
@@ -258,108 +256,16 @@ class Session:
             if (loss := hold.find_exceeded_limit(self._now())) is not None:
                 self.end(loss[1], code=loss[0])
 
-    async def send_release(self, hold: ClientHold, first: FirstTry | None = None) -> bool:
-        """Send a release, and return whether it was acknowledged. `first` is set if a blocking client already tried it once.
-
-        A release that fails or is cancelled goes on in the background. It names the lock's token, so a repeat is always safe.
-        """
-        # The fast path can report neither a failure, nor the result of a transaction that has kept the lock.
-        fits_fast_path = hold.outcome is None and hold.kept is None
-        entry = release_entry(self.id, hold.token) if fits_fast_path else None
-        try:
-            request = cleanup.build_release(hold)
-            requester = self.requester.find_local() or self.requester
-            # Another event loop cannot wait for this loop's future.
-            ended = self.ended if requester is self.requester else None
-            final = await requester.send_with_place(
-                request, FINISHING, entry=entry, ended=ended, first=first
-            )
-            response = final.response
-            if response.code is not None:  # an older cluster may accept a simpler release
-                give_up_at = self._now() + self.request_timeout
-                response = await cleanup.send_with_fallback(
-                    requester, request, give_up_at, ended, response
-                )
-        except HoldfastError as error:
-            self.clean_up(hold)
-            self.warn(
-                "release of token %d is not acknowledged, retrying in the background: %s",
-                hold.token,
-                error,
-            )
-            return False
-        except BaseException as error:
-            self.clean_up(hold)
-            if isinstance(error, asyncio.CancelledError):
-                await self.wait_for_cleanup(hold)
-            raise
-        if response.code is None:
-            self._forget_released(hold)
-            return True
-        is_first_copy = response is final.response and not final.may_have_acted
-        await self._follow_refused_release(hold, response, is_first_copy=is_first_copy)
-        return False
+    def send_release(
+        self, hold: ClientHold, first: FirstTry | None = None
+    ) -> Coroutine[Any, Any, bool]:
+        """Send the release that follows `prepare_release`, and return whether it was acknowledged. `release.py` has the cases."""
+        return send_release(self, hold, first)
 
     def forget(self, hold: ClientHold) -> None:
         """Stop tracking `hold` after its release is acknowledged. Thread-safe. If `is_open` is false, call `mark_ended` next."""
         self._holds.pop(hold, None)
         hold.drop_references()
-
-    def _forget_released(self, hold: ClientHold) -> None:
-        """Forget `hold`, and end the session if it was only waiting for this release."""
-        self.forget(hold)
-        if not self.is_open:
-            self.end_if_retired_and_idle()
-
-    async def _follow_refused_release(
-        self, hold: ClientHold, refusal: Response, *, is_first_copy: bool
-    ) -> None:
-        """Handle the `refusal` of a release. `is_first_copy` says that no earlier copy of the request can have acted."""
-        if refusal.code in cleanup.HOLD_ENDED_CODES:
-            await self._follow_release_of_ended_hold(hold, refusal, is_first_copy=is_first_copy)
-        else:
-            self.warn(
-                "release of token %d was refused: %s", hold.token, error_from_response(refusal)
-            )
-            self.clean_up(hold)
-
-    async def _follow_release_of_ended_hold(
-        self, hold: ClientHold, refusal: Response, *, is_first_copy: bool
-    ) -> None:
-        """Handle the `refusal` of a release whose hold the store no longer has. On evidence, mark the lock as lost."""
-        ended = decode_problem(refusal.body).ended
-        cause = f"it had ended before its release ({error_from_response(refusal)})"
-        if ended != "completed":  # by a cancelled call
-            log_lost_locks([hold], cause)
-        if self._is_evidence_of_loss(hold, ended, is_first_copy=is_first_copy):
-            if ended == "forced":
-                hold.lose_at_release(LossCode.FORCED, ENDED_BY_OPERATOR)
-            else:
-                hold.lose_at_release(LossCode.SESSION_ENDED, cause)
-            self._call_on_lost(hold.hooks, hold.grant, hold.context)
-        self.end_if_cluster_ended_it(refusal)
-        self._forget_released(hold)
-        await asyncio.sleep(0)  # the callbacks begin before the block raises
-
-    def _is_evidence_of_loss(
-        self, hold: ClientHold, ended: str | None, *, is_first_copy: bool
-    ) -> bool:
-        """Return whether a refused release shows that the lock was taken away, rather than ended by its holder or after its work.
-
-        Without evidence the block must end normally, or its caller would repeat finished work:
-
-            time 0  the work is finished, and its release takes effect, but the response is lost
-            time 1  the lease ends, or the store forgets the release
-            time 2  the repeated release is refused
-
-        An attempt of `once` has no need of this, because its completion reports a loss, and its other results must stay.
-        """
-        if hold.is_attempt or ended == "completed":
-            return False
-        if ended == "forced":
-            return True
-        is_own_end = hold.has_tried_completion or self._is_ended_by_client
-        return is_first_copy and not is_own_end and self._now() < self.lease.deadline
 
     # -- releasing and cancelling in the background
 
@@ -387,7 +293,7 @@ class Session:
         if hold.users:
             return
         hold.abandon()  # requested becomes withdrawn, granted given back, and delivered released
-        if self._is_passed_to_own_loop(self.clean_up, hold):
+        if self._pass_to_own_loop(self.clean_up, hold):
             return
         was_granted = hold.token != 0
         if was_granted:
@@ -525,7 +431,7 @@ class Session:
     async def _raise_refusal(self, hold: ClientHold, response: Response) -> NoReturn:
         """Raise the exception for a refused request about a hold. A `not_held` refusal also marks the hold as lost locally."""
         error = error_from_response(response, hold.response.keys)
-        if not self._is_passed_to_own_loop(self._follow_refusal, hold, response):
+        if not self._pass_to_own_loop(self._follow_refusal, hold, response):
             self._follow_refusal(hold, response)
         elif response.code in cleanup.HOLD_ENDED_CODES:
             is_forced = decode_problem(response.body).ended == "forced"
@@ -591,24 +497,26 @@ class Session:
         for stop_body in list(hold.users.values()):
             if stop_body is not None:
                 stop_body()
-        self._call_on_lost(hold.hooks, hold.grant, hold.context)
+        self.call_on_lost(hold)
         hold.context = None
         return True
 
-    def _call_on_lost(self, hooks: Hooks, grant: object, context: Context | None) -> None:
+    def call_on_lost(self, hold: ClientHold) -> None:
+        """Start the `on_lost` callbacks of a lock, on the session's event loop."""
+        self._start_on_lost(hold.hooks, hold.grant, hold.context)
+
+    def _start_on_lost(self, hooks: Hooks, grant: object, context: Context | None) -> None:
         if grant is None:
             return  # a background release of the same hold has just finished
-        if not self._is_passed_to_own_loop(self._call_on_lost, hooks, grant, context):
+        if not self._pass_to_own_loop(self._start_on_lost, hooks, grant, context):
             self._callbacks.spawn_callbacks(hooks.on_lost, grant, context=context)
 
     # -- ending
 
     def end(self, reason: str, *, code: LossCode = LossCode.SESSION_ENDED) -> None:
         """End the session and mark all its locks as lost. Send any remaining release and cancel requests in the background."""
-        if not (
-            self.ended.done() or self._is_passed_to_own_loop(partial(self.end, reason, code=code))
-        ):
-            self._is_ended_by_client = True
+        if not (self.ended.done() or self._pass_to_own_loop(partial(self.end, reason, code=code))):
+            self.is_ended_by_client = True
             lost, requests = self._end_locally(reason, code)
             work = self._clean_up_at_cluster(requests, self.lease.ttl, may_close=not lost)
             self._callbacks.spawn(work, "close")
@@ -622,7 +530,7 @@ class Session:
         """
         if self.ended.done():
             return
-        self._is_ended_by_client = True
+        self.is_ended_by_client = True
         lost, requests = self._end_locally("the client was closed", LossCode.CLOSED)
         kept = set(select_kept(lost))
         for hold in lost:
@@ -687,9 +595,7 @@ class Session:
             self._follow_cluster_end(response.code)
 
     def _follow_cluster_end(self, evidence: object) -> None:
-        if not (
-            self.ended.done() or self._is_passed_to_own_loop(self._follow_cluster_end, evidence)
-        ):
+        if not (self.ended.done() or self._pass_to_own_loop(self._follow_cluster_end, evidence)):
             self._end_locally(f"the cluster ended the session ({evidence})", LossCode.SESSION_ENDED)
 
     def _on_push(self, forced: tuple[int, ...] | None) -> None:

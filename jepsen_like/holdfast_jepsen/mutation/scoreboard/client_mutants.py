@@ -15,7 +15,7 @@ from holdfast.connection.crowded_keys import CrowdedKeyBackoff
 from holdfast.connection.requester import FinalResponse, Requester
 from holdfast.locking import core
 from holdfast.locking.waiter import State, Waiter
-from holdfast.sessions import session
+from holdfast.sessions import release, session
 from holdfast.sessions.known_cluster import KnownCluster
 from holdfast.sessions.pool import SessionPool
 from holdfast.sessions.request_ids import RequestIdAllocator
@@ -55,7 +55,7 @@ CLIENT_MUTANTS: Final = (
     _mutant("settles-open-requests", "a client settles request ids whose outcome it does not know",
             (RequestIdAllocator, "settled_before", lambda _, request_id: request_id - 1), scenario="hedged-locks"),
     _mutant("refused-release-ignored", "a block ends normally although its release is refused as forced",
-            (session.Session, "_is_evidence_of_loss", lambda *_, **__: False), scenario="hedged-locks"),
+            (release, "_is_evidence_of_loss", lambda *_, **__: False), scenario="hedged-locks"),
     _mutant("direct-try-forgotten", "the event loop forgets the unanswered try of a direct stream",
             (driver.BlockingDriver, "_exchange", Edit("return UnansweredTry", "return None if keys else UnansweredTry")),
             scenario="blocking-threads"),
@@ -68,7 +68,7 @@ CLIENT_MUTANTS: Final = (
     _mutant("place-leaked", "an acquire whose wait has ended in a line keeps its place",
             (Waiter, "end", _keep_place_of_last_try), scenario=OVERLOAD),
     _mutant("finishing-last", "releases and completions queue behind new acquires",
-            (session, "FINISHING", NEW), scenario=OVERLOAD),
+            (session, "FINISHING", NEW), (release, "FINISHING", NEW), scenario=OVERLOAD),
     _mutant("admission-unbounded", "every request gets a place at once",
             (core, "_choose_capacity", lambda _: CAPACITY._replace(places=10_000)), scenario=OVERLOAD),
     _mutant("silence-ignored", "in an outage, each queued call waits for a place and then for its own timeout",
