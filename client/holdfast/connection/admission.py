@@ -11,8 +11,19 @@ A *waiter* is an acquire with a wait. The client's waiters for one key form a *l
     holder seat   the same, for a waiter that gets neither, but whose task or thread holds a lock
     turn          a seat for a limited time, for a waiter at the front that gets none of the three (`turns.py`)
 
-Each kind is counted by a `Gate`, and `Admission.__init__` says which program needs it. `locking/waiter.py` takes a waiter
-through them. Renewals, and the opening and closing of sessions, need no permit.
+A waiter keeps its kind of seat when it moves up in its line. While no next seat is free, a front is only the line's first waiter.
+With 2 seats and 1 next seat, and the keys a, b and c held by other clients:
+
+    a1 waits for a    it is first in its line, and takes a seat
+    a2 waits for a    it takes the next seat
+    a3 waits for a    no next seat is free, so it is held back
+    b1 waits for b    it takes the other seat
+    c1 waits for c    it is first in its line, but no seat is free, so it takes turns
+    a1 is granted     c1 takes that seat in place of its next turn; a2 is now first, but keeps the next seat, so a3 stays held back
+    a2 is granted     a3 is first, finds no seat, and takes turns
+
+Each kind of permit is counted by a `Gate`, and `Admission.__init__` says which program needs it. `locking/waiter.py` takes a
+waiter through them. Renewals, and the opening and closing of sessions, need no permit.
 
 Admission may delay a call, but never starves or refuses it:
 
@@ -94,8 +105,8 @@ class Admission:
         self.crowded_key_permits: Final = Gate(CROWDED_KEY_PERMITS)
         """For retries that have left their places (`crowded_keys.py`)."""
 
-        self.front: int = WAITERS_PER_KEY_MAX
-        """The full length of a line's front."""
+        self.front_max: int = WAITERS_PER_KEY_MAX
+        """The length of a line's front, unless the next seats are all taken (`measure_front`)."""
         self.lines: Final[dict[str, Line]] = {}
         self.held_back: Final[dict[object, dict[Wakeup, None]]] = {}
         """The waiters that sleep behind a front, in order. They are grouped by task or thread, or under `WANTS_HOLDER_SEAT`."""
@@ -116,7 +127,7 @@ class Admission:
         if self.lines:
             waiters_ahead = max([len(self.lines.get(key, ())) for key in keys])
         seats = self.seats if waiters_ahead == 0 else self.next_seats
-        return self.places.has_room() and seats.has_room() and waiters_ahead < self.front
+        return self.places.has_room() and seats.has_room() and waiters_ahead < self.front_max
 
     # -- seats and turns
 
@@ -152,7 +163,7 @@ class Admission:
 
     def measure_front(self) -> int:
         """Return how many waiters of a line are its front now: only the first, while the others would find no next seat."""
-        return self.front if self.next_seats.has_room() else 1
+        return self.front_max if self.next_seats.has_room() else 1
 
     def join_line(self, key: str, waiter: object) -> Line:
         """Add `waiter` to the end of the line for `key`, and return that line."""
@@ -168,7 +179,7 @@ class Admission:
         if len(line) == 0:
             del self.lines[line.key]
         else:
-            line.wake_first(self.front)
+            line.wake_first(self.front_max)
 
     def add_held_back(self, group: object, wakeup: Wakeup) -> None:
         """List a waiter that goes to sleep behind a front."""

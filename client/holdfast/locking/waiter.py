@@ -13,8 +13,8 @@ A waiter has at most one permit, and its state says which. `TRANSITIONS` has all
 2. A waiter whose task or thread holds a lock may skip its lines, because the store must see its wait to detect a deadlock.
 3. A waiter for several keys joins their lines in sorted order, and each only from the front of the one before. So two waiters
    never hold each other back.
-4. Only the store refuses. A wait that ends in the client makes a last try, unless the store has refused an equal request
-   since that end.
+4. Only the store refuses. A wait that ends in the client makes a last try, unless the latest refusal in its line is for
+   the same keys and mode, and not older than that end.
 """
 
 import math
@@ -56,6 +56,7 @@ class Event(StrEnum):
     GOT_PLACE = auto()
     GOT_SEAT = auto()
     GOT_TURN = auto()
+    ASKS_FIRST = auto()  # a new waiter keeps its place for a request that does not wait
     BEHIND_FRONT = auto()  # a new waiter finds the front of its line full
     NO_SEAT = auto()  # the waiter is at the front, but the seats are taken
     REFUSED = auto()  # the store says that a key is held, and the wait goes on
@@ -65,6 +66,7 @@ class Event(StrEnum):
 TRANSITIONS: Final[dict[State, dict[Event, State]]] = {
     State.ASKING: {
         Event.GOT_SEAT: State.SEATED,
+        Event.ASKS_FIRST: State.ASKING,
         Event.BEHIND_FRONT: State.IN_LINE,
         Event.REFUSED: State.IN_LINE,
     },
@@ -149,24 +151,23 @@ class Waiter:
         """The lines that the waiter has joined. If it is held back, then in the last one."""
 
     async def begin(self, *, is_sent: bool) -> None:
-        """Admit the first request. `is_sent` says that a blocking caller has already sent it, with its wait.
-
-        The first of these cases applies:
-
-            the request is sent already                  SEATED, beyond the limit if need be
-            a seat is free, and few waiters are seated   SEATED
-            a seat is free, or it is at the front        stays ASKING, to learn whether the key is held
-            it has several keys                          stays ASKING: another key may be done, which ends the acquire at once
-            otherwise                                    IN_LINE, without a request
-        """
+        """Admit the first request. `is_sent` says that a blocking caller has already sent it, with its wait."""
         is_at_front = self._join_lines()
         seats = self._find_free_seats(is_at_front)
-        sits_at_once = seats is not None and self._admission.has_few_seated()
-        asks_first = seats is not None or is_at_front or len(self._keys) > 1
-        if is_sent or sits_at_once:
+        if is_sent:
+            # The request is at the store, so it counts even beyond the limit.
             self._return_permit()
             self._sit(seats or self._admission.seats)
-        elif not asks_first:
+        elif seats is not None and self._admission.has_few_seated():
+            self._return_permit()
+            self._sit(seats)
+        elif seats is not None or is_at_front:
+            # The key may be free, which a place is enough to find out.
+            self._move(Event.ASKS_FIRST)
+        elif len(self._keys) > 1:
+            # It is behind a front, but another of its keys may be done, which ends the acquire at once.
+            self._move(Event.ASKS_FIRST)
+        else:
             await self._wait_for_next_permit(Event.BEHIND_FRONT)
 
     async def wait_after_refusal(self, refusal: Response) -> None:
@@ -174,9 +175,9 @@ class Waiter:
         # A request that does not wait may have been decided as soon as it was sent. One that waits is refused when it ends.
         has_waited = self._state is not State.ASKING
         true_at = self._clock.now() if has_waited else refusal.sent_at
-        line = self._lines[-1]
-        line.note_refusal(LastRefusal(self._keys, self._mode, true_at, refusal))
-        self._raise_if_refused_since_deadline(line)
+        self._lines[-1].note_refusal(LastRefusal(self._keys, self._mode, true_at, refusal))
+        if true_at >= self.deadline.ends_at:
+            raise self._build_timeout(refusal)
         self._turn_planner.note_refusal(refusal)
         await self._wait_for_next_permit(Event.REFUSED)
 
@@ -197,6 +198,9 @@ class Waiter:
     def _move(self, event: Event) -> None:
         self._state = TRANSITIONS[self._state][event]
 
+    def _build_timeout(self, refusal: Response) -> Exception:
+        return error_from_response(replace(refusal, code="wait_timeout"), self._keys)
+
     # -- the three states without a permit
 
     async def _wait_for_next_permit(self, event: Event) -> None:
@@ -213,9 +217,7 @@ class Waiter:
         if self._state is State.AWAITING_TURN:
             await self._wait_for_turn()
         if self._state is State.AWAITING_PLACE:
-            await self._admission.places.enter(CONTINUING, self.deadline.ends_at)
-            self._move(Event.GOT_PLACE)
-            self._raise_if_refused_since_deadline(line)
+            await self._wait_for_place(line)
 
     async def _wait_in_line(self) -> None:
         while self._state is State.IN_LINE:
@@ -261,6 +263,14 @@ class Waiter:
         else:
             self._sit(seats)
             turns.leave()
+
+    async def _wait_for_place(self, line: Line) -> None:
+        """Queue for a place. Raise if another waiter's refusal in `line` has meanwhile answered the last try (rule 4)."""
+        await self._admission.places.enter(CONTINUING, self.deadline.ends_at)
+        self._move(Event.GOT_PLACE)
+        refusal = line.find_refusal(self._keys, self._mode, since=self.deadline.ends_at)
+        if refusal is not None:
+            raise self._build_timeout(refusal)
 
     async def _finishes_by(self, time: float, waiting: Awaitable[None]) -> bool:
         try:
@@ -323,9 +333,8 @@ class Waiter:
 
     def _needs_next_seat(self) -> bool:
         """Return whether this waiter, which is at the front, is behind the first waiter of one of its lines."""
-        is_whole_front = self._admission.measure_front() == 1
-        if is_whole_front:
-            return False  # no next seat is free, and its last line must have somebody at the store
+        if self._admission.measure_front() == 1:
+            return False  # it is first in its last line, which must have somebody at the store
         return not all(line.is_among_first(self, 1) for line in self._lines)
 
     def _may_skip(self) -> bool:
@@ -338,9 +347,3 @@ class Waiter:
         """Return the time at which one of the waiter's lines, or the queue for turns, has last moved."""
         granted_at = max(line.granted_at for line in self._lines)
         return max(granted_at, self._admission.turns_moved_at)
-
-    def _raise_if_refused_since_deadline(self, line: Line) -> None:
-        """Raise `NotAcquired` if the store has refused these keys, to any waiter, at or after the end of this wait (rule 4)."""
-        refusal = line.find_refusal(self._keys, self._mode, since=self.deadline.ends_at)
-        if refusal is not None:
-            raise error_from_response(replace(refusal, code="wait_timeout"), self._keys)

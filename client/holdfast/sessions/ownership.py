@@ -15,7 +15,15 @@ The first of these cases that applies decides. The *acquirer* is the task or thr
     by the context      3. its last call for the key got the lock, or was the acquirer's repeat       own
     by the key object   4. it passes the granted call's object, which no other known call has used    handed over
                         5. its context has another call, or only refused calls have used its object   foreign
-    without evidence    6. nothing suggests that it has ever asked for the key                        handed over
+    without evidence    6. none of the above                                                          handed over
+
+A lock that is handed over to its own acquirer is "own". Cases 3 to 5 use the context's *last call* for the key, with three limits:
+
+* The search covers only the newest `RECENT_CALLS_MAX` calls, for speed. It covers all if there may be a rival: if anybody was
+  recently refused the key, the claimant has a remembered call for it, or the client has lost a lock on it.
+* For a task, a private record may not count (`_is_hidden_from`). The context then has no last call.
+* A context keeps only `REFUSALS_MAX` refusals. If a thread's context has that many, its remembered call stands in for a missing
+  one. Otherwise a thread's calls in other contexts do not count, because a pool lends it to other callers.
 """
 
 from __future__ import annotations
@@ -54,12 +62,11 @@ class _Claimant:
 class _ContextFacts:
     """What the claimant's context says about the key."""
 
-    has_made_last_call: bool
-    """Whether the claimant itself has made the context's last call for the key."""
+    has_asked_itself: bool
+    """Whether the claimant has a remembered call for the key, or the context's newest record of the key is its own."""
     last_call: AcquireRecord | None
-    """That call, unless it is hidden from the claimant (`_is_hidden_from`)."""
     last_key_object: str | None
-    """The key object of `last_call`, or of a call that the context has dropped."""
+    """The key object of `last_call`, or of the remembered call that stands in for it."""
 
 
 def judge_claim(
@@ -128,9 +135,8 @@ def _is_rival_task(claimant: _Claimant, context: _ContextFacts) -> bool:
         finally:
             await hf.release_lock(key)
     """
-    if not claimant.is_task or claimant.caller is claimant.acquirer:
-        return False
-    return claimant.remembered_call is not None or context.has_made_last_call
+    is_other_task = claimant.is_task and claimant.caller is not claimant.acquirer
+    return is_other_task and context.has_asked_itself
 
 
 def _has_context_of_grant(claimant: _Claimant, context: _ContextFacts) -> bool:
@@ -188,19 +194,20 @@ def _hand_over(claimant: _Claimant) -> Claim:
 
 
 def _search_context(claimant: _Claimant, *, was_lost: bool) -> _ContextFacts:
-    """Find the context's last call for the key. Only a contended key is worth searching beyond the recent calls."""
+    """Find the context's last call for the key, within the three limits at the top of this module."""
     client = claimant.granted.client
     key = claimant.key_object
     call, later_refusals = evidence.find_last_call(client, key)
-    if call is None and (was_lost or _is_contended(claimant)):
+    is_remembered = claimant.remembered_call is not None
+    if call is None and (was_lost or is_remembered or _is_refused_key_text(claimant)):
         call, later_refusals = evidence.find_last_call(client, key, calls_max=math.inf)
+    has_asked_itself = is_remembered or (call is not None and call.is_by(claimant.caller))
     if call is None:
         dropped = _find_dropped_key_object(claimant, later_refusals)
-        return _ContextFacts(has_made_last_call=False, last_call=None, last_key_object=dropped)
-    has_made_last_call = call.is_by(claimant.caller)
+        return _ContextFacts(has_asked_itself, last_call=None, last_key_object=dropped)
     if _is_hidden_from(claimant, call):
-        return _ContextFacts(has_made_last_call, last_call=None, last_key_object=None)
-    return _ContextFacts(has_made_last_call, call, call.key)
+        return _ContextFacts(has_asked_itself, last_call=None, last_key_object=None)
+    return _ContextFacts(has_asked_itself, last_call=call, last_key_object=call.key)
 
 
 def _is_hidden_from(claimant: _Claimant, call: AcquireRecord) -> bool:
@@ -221,10 +228,8 @@ def _find_dropped_key_object(claimant: _Claimant, refusals: int) -> str | None:
     return claimant.remembered_call.key_object
 
 
-def _is_contended(claimant: _Claimant) -> bool:
-    """Return whether the claimant has a remembered call for the key, or anybody was recently refused a key with the same text."""
-    if claimant.remembered_call is not None:
-        return True
+def _is_refused_key_text(claimant: _Claimant) -> bool:
+    """Return whether a recent refused call, of any caller, was for an equal key."""
     return claimant.key_object in claimant.refused_keys.copy()  # other threads append to it
 
 

@@ -13,7 +13,7 @@ Invariants:
 * A waiter learns its number only after it is queued. It polls at once if its notification may have come before that.
 * A waiter keeps no connection or transaction open.
 * Only a few waiters poll at a time, so that they cannot crowd out the release that they wait for. New and notified ones
-  have an allowance of their own.
+  have an allowance of their own. A waiter that is notified while it queues for an ordinary poll stays in that queue.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class WaiterWakeups:
         default_factory=lambda: asyncio.Semaphore(URGENT_POLLS_AT_ONCE_MAX)
     )
     notified: deque[int] = field(default_factory=lambda: deque(maxlen=REMEMBERED_MAX))
-    """The waiter numbers of the latest notifications."""
+    """The waiter numbers of the latest notifications. A number stays until newer ones displace it, also after its poll."""
     received: int = 0
     """The count of notifications received. `wake_all` adds `REMEMBERED_MAX`, so that a starting waiter assumes it missed one."""
     queued: dict[tuple[str, int], FirstPoll] = field(default_factory=dict)

@@ -130,7 +130,7 @@ class AdmissionMachine(RuleBasedStateMachine):
             World(Capacity(places, seats, holders)),
             World(Capacity(UNLIMITED, UNLIMITED)),
         )
-        self.unlimited.admission.front = UNLIMITED
+        self.unlimited.admission.front_max = UNLIMITED
         self.in_both(World.prepare)
 
     @rule(calls=list_calls(WAITING_KINDS + PROMPT_KINDS))
