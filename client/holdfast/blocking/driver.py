@@ -1,7 +1,7 @@
 """The blocking client's driver, which sends lock and `once` requests on the calling thread, bypassing the event loop.
 
 A *direct try* saves two thread switches. It uses the thread's own WebSocket, or calls a store (`stores/direct_calls.py`). The
-thread finishes only a prompt success by itself. Admission, waiting, retries and renewals happen on the event loop:
+thread finishes only a prompt success by itself. Admission, longer waits, retries and renewals happen on the event loop:
 
     calling thread    choose the holder --> a direct try, if allowed -- granted -----------> take delivery
                                                  |                                             ^      |

@@ -94,7 +94,8 @@ class Admission:
         self.seats: Final = Gate(capacity.seats)
         """For the first waiter of each line. If waiters kept places instead, they would starve the releases that they wait for."""
         self.next_seats: Final = Gate(math.ceil(capacity.seats / 4))
-        """For the rest of each front. If these shared `seats`, a batch on many busy keys would starve a waiter for another key."""
+        """For the rest of each front. If these shared `seats`, a batch on many busy keys would take eight seats for each key,
+        and starve a waiter for another key of a seat: it would get only turns, and lose its position at the store after each."""
         self.holder_seats: Final = Gate(capacity.holders)
         """For a caller that holds a lock and skips a line. Without them, two transfers that lock two accounts in opposite order
         would starve behind the waiters that they block, and the store would never see their deadlock."""

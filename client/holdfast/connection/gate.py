@@ -5,7 +5,7 @@ import heapq
 import itertools
 import math
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, TypeAlias
 
 OLDEST_EVERY: Final = 8
@@ -28,7 +28,7 @@ class _RankedTicket(NamedTuple):
 class Gate:
     """A fixed number of permits, and a queue of the callers that wait for one.
 
-    A caller takes a permit with `try_enter`, `enter_now` or `enter`, and returns it exactly once with `leave` or `leave_soon`.
+    A caller takes a permit with `try_enter`, `enter_now` or `enter`, and returns it exactly once with one of the `leave` methods.
 
     A returned permit goes to the queued caller with the lowest rank, and among equal ranks to the earliest. But every
     `OLDEST_EVERY`th permit that is handed to the queue goes to the oldest caller, whatever its rank.
@@ -82,15 +82,6 @@ class Gate:
         finally:
             self._remove_from_queue(ticket)
 
-    async def wait_for_room(self, rank: float, patient_until: float) -> None:
-        """Queue like `enter`, but leave the permit free, so that the caller can take it before it is next suspended.
-
-        If the caller does not, the queue gets the permit in the next iteration of the event loop.
-        """
-        await self.enter(rank, patient_until)
-        self._free += 1
-        asyncio.get_running_loop().call_soon(self._admit_queued)
-
     def leave(self) -> None:
         """Return a permit, which goes to a queued caller if there is one."""
         self._free += 1
@@ -104,6 +95,14 @@ class Gate:
         100,000 would pass the gate within one iteration, and keep the loop from renewing the lease.
         """
         asyncio.get_running_loop().call_soon(self.leave)
+
+    def leave_to_reenter(self) -> None:
+        """Return a permit, but leave it free, so that the caller can take it again before it is next suspended.
+
+        If the caller does not, the queue gets the permit in the next iteration of the event loop.
+        """
+        self._free += 1
+        asyncio.get_running_loop().call_soon(self._admit_queued)
 
     def fail(self, build_error: Callable[[], Exception], ended_by: float = math.inf) -> None:
         """Raise an error in each queued caller whose `patient_until` is at most `ended_by`: by default, in all of them."""
@@ -147,9 +146,9 @@ class Wakeup:
     def __init__(self) -> None:
         self._closed_gate = Gate(permits=0)
 
-    async def wait(self) -> None:
+    def wait(self) -> Awaitable[None]:
         """Sleep until `wake` or `fail` is called."""
-        await self._closed_gate.enter()
+        return self._closed_gate.enter()
 
     def wake(self) -> None:
         """End the sleep. This has no effect if the sleep is over."""

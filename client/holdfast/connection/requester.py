@@ -479,7 +479,7 @@ class Requester:
         """Return None when the next try may be sent, or an earlier try's response if one arrives first. Raise if no try is left.
 
         `failed` is None if the last try is only slow. A node's `retry_after` never extends the caller's own wait, which ends at
-        `wait_until`.
+        `wait_until`. `is_budgeted` says whether this retry needs the budget; `RetryState.is_budgeted` decides that for hedges.
         """
         now = self.clock.now()
         if failed is None:

@@ -1,19 +1,20 @@
 """The acquire loop, which asks the store for a lock until it is granted or finally refused.
 
     1. admission  ---->  2. one request  ---->  3. the decision to try again  ---->  an exception
-                           |     ^                        |
-                           v     +------------------------+
-                        the lock
+         ^                     |                          |
+         |                     +--> the lock              |
+         +------------------------------------------------+
 
 Step 1 takes a place. A call with a wait passes it to a `Waiter`, which admits each of its requests. Step 2 makes an
 `AcquireRequest`, and withdraws it unless it brings the lock. Step 3 decides by its outcome:
 
     the outcome                                 a call without a wait        a call with a wait
     "a key is held"                             raises `NotAcquired`         goes on as its `Waiter` says
-    "the caller waits for its own lock"         (does not happen)            pauses; that lock is being released
-    lapsed, or "the session has ended"          asks on a new session        asks on a new session
+    "the caller waits for its own lock"         (does not happen)            pauses, if that lock is being released
+    lapsed, or "the session has ended"          asks again, up to 3 times    asks again, also while its wait lasts
     any other refusal                           raises it                    raises it
 
+* A request after the end of a session opens a new one. If that happens too often, the call raises `SessionLost`.
 * An acquire is admitted before it opens a session or takes a request id, so a queued one has nothing to withdraw.
 * A grant reaches the caller only while its session is certainly alive. A lock that is granted too late is released.
 * Cancellation never leaks a lock. The request is withdrawn if the task is cancelled before the grant is delivered, and the task
@@ -41,6 +42,8 @@ from holdfast.results.refusals import HELD_CODES
 from holdfast.sessions.hold import ClientHold
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
     from holdfast.connection.transport import Response
     from holdfast.locking.acquire_steps import AcquireCall, AcquireSteps
     from holdfast.options import LockOptions
@@ -66,7 +69,7 @@ class Takeover(NamedTuple):
         sent it, and has a refusal or no response     continues it under the same request id, without queueing for a place
         a grant, on a session that is not healthy     checks the grant like one of its own
 
-    The loop returns a hold that is granted but not delivered. The calling thread must then take delivery (`ClientHold.enter`) or
+    The loop returns a hold that the caller has not entered. The calling thread must then take delivery (`ClientHold.enter`) or
     give the hold back. After an exception, that thread also gives back the hold of its own request, which is safe to repeat.
     """
 
@@ -104,19 +107,21 @@ class AcquireLoop:
 
     async def run(self) -> ClientHold:
         """Return the lock, or raise the reason why the caller does not get it."""
-        if self._begun_request is None:
-            caller_name = self._steps.check_call(self._call)
-        else:
-            caller_name = self._begun_request.caller_name  # its thread has checked the call
+        begun = self._begun_request  # its thread has checked the call
+        caller_name = self._steps.check_call(self._call) if begun is None else begun.caller_name
         if not self._try_take_place():
             await self._queue_for_place()
+            self._wait_from = self._clock.now()  # so that a long batch costs no call its lock
         try:
             if self._wait_seconds > 0:
-                await self._begin_wait()
-            outcome = await self._request_once(caller_name)
-            while not isinstance(outcome, ClientHold):
-                await self._prepare_next_request(outcome)
+                self._pass_place_to_waiter()
+            while True:
+                if self._waiter is not None:
+                    await self._waiter.wait_for_permit()
                 outcome = await self._request_once(caller_name)
+                if isinstance(outcome, ClientHold):
+                    break
+                await self._prepare_next_request(outcome)
         except BaseException as error:
             self._leave_admission(is_granted=False)  # first, because the withdrawal needs a place
             if isinstance(error, asyncio.CancelledError) and self._last_hold is not None:
@@ -140,20 +145,18 @@ class AcquireLoop:
                 self._begun_request = None
         return self._admission.places.try_enter()
 
-    async def _queue_for_place(self) -> None:
-        """Wait for a place, without a time limit. The caller's wait begins afterwards, so a long batch costs no call its lock."""
+    def _queue_for_place(self) -> Awaitable[None]:
+        """Wait for a place, without a time limit. The caller's wait begins afterwards."""
         self._steps.check_open()
         is_holding = self._steps.holds.is_holding(self._call.holder)
         rank = CONTINUING if is_holding else rank_new_acquire()
-        await self._admission.places.enter(rank, self._started_at + self._wait_seconds)
-        self._wait_from = self._clock.now()
+        return self._admission.places.enter(rank, self._started_at + self._wait_seconds)
 
-    async def _begin_wait(self) -> None:
-        """Pass the place to a `Waiter`, and wait until it admits the first request."""
+    def _pass_place_to_waiter(self) -> None:
         wait_until = self._wait_from + self._wait_seconds
         self._waiter = Waiter(self._steps.requester, self._steps.holds, self._call, wait_until)
         is_sent = self._begun_request is not None and self._begun_request.direct_outcome is not None
-        await self._waiter.begin(is_sent=is_sent)
+        self._waiter.begin(is_sent=is_sent)
 
     def _leave_admission(self, *, is_granted: bool) -> None:
         if self._waiter is None:
@@ -220,7 +223,7 @@ class AcquireLoop:
     # -- 3. the decision to try again
 
     async def _prepare_next_request(self, refusal: Response | Lapse) -> None:
-        """Return when the next request may begin, or raise if there is none. The table at the top has the cases."""
+        """Raise unless the acquire should go on, and pause if it must. The table at the top has the cases."""
         if refusal is Lapse.LAPSED or refusal.code in NEW_SESSION_CODES:
             await self._pause_before_new_session()
             return
@@ -229,7 +232,7 @@ class AcquireLoop:
         wait_until = self._find_end_of_wait()
         if self._waiter is not None and refusal.code in HELD_CODES:
             self._steps.check_open()
-            await self._waiter.wait_after_refusal(refusal)
+            self._waiter.note_refusal(refusal)
         elif now < wait_until and _is_behind_own_release(refusal, self._call.options):
             await self._clock.sleep_until(min(now + OWN_RELEASE_SECONDS, wait_until))
         else:

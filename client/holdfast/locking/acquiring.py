@@ -2,12 +2,12 @@
 
     the caller                                                   the acquire
     holds the keys, and passes `reentrant=True`                  enters that lock again, and sends nothing
-    has an open transaction that keeps all the keys              enters that lock, and sends nothing
-    has an open transaction that keeps some of the keys          borrows those, and requests the others
-    has none of the keys                                         requests them (`acquire_loop.py`)
+    has one lender with all the keys                             enters that lock, and sends nothing
+    has lenders for only some of the keys                        borrows those, and requests the others
+    otherwise                                                    requests them (`acquire_loop.py`), or is refused its own lock
 
 A database transaction *keeps* the locks of a `once` call that has returned inside it, until it ends. Such a lock is a *lender*
-to the later calls of that transaction, which would otherwise wait for their own commit.
+of its `lock=` keys to the later calls of that transaction, which would otherwise wait for their own commit.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ class Acquirer:
         self.steps.check_open()
         if self._holds.is_holding(asyncio.current_task()):
             return  # it may re-enter its lock, which needs no place
-        await places.wait_for_room(rank_new_acquire(), self._requester.clock.now() + wait)
+        await places.enter(rank_new_acquire(), self._requester.clock.now() + wait)
+        places.leave_to_reenter()
 
     def acquire(
         self,

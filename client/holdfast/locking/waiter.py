@@ -18,7 +18,7 @@ A waiter has at most one permit, and its state says which. `TRANSITIONS` has all
 """
 
 import math
-from collections.abc import Awaitable
+from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from enum import StrEnum, auto
 from typing import Final
@@ -109,8 +109,7 @@ class Deadline:
 
     def count_from(self, moved_at: float) -> None:
         """Let a movable wait last for its whole length from the time `moved_at`."""
-        if self.is_movable:
-            self.ends_at = max(self.ends_at, moved_at + self._seconds)
+        self.ends_at = max(self.ends_at, moved_at + self._seconds)
 
     def begin_at_store(self, now: float) -> None:
         """Begin a movable wait again, and fix its end."""
@@ -126,8 +125,8 @@ class Deadline:
 class Waiter:
     """One acquire with a wait. It takes over the place of its acquire.
 
-    Call `begin` before the first request, `wait_after_refusal` after each answer that a key is held, and `end` however the acquire
-    ends. The first two return when the next request may be sent, or raise `NotAcquired`.
+    Call `begin` first, `wait_for_permit` before each request, `note_refusal` after each answer that a key is held, and `end`
+    however the acquire ends. `wait_for_permit` and `note_refusal` raise `NotAcquired` when the wait has failed.
     """
 
     def __init__(
@@ -150,8 +149,8 @@ class Waiter:
         self._lines: list[Line] = []
         """The lines that the waiter has joined. If it is held back, then in the last one."""
 
-    async def begin(self, *, is_sent: bool) -> None:
-        """Admit the first request. `is_sent` says that a blocking caller has already sent it, with its wait."""
+    def begin(self, *, is_sent: bool) -> None:
+        """Join the lines, and choose a way. `is_sent` says that a blocking caller has already sent its request, with its wait."""
         is_at_front = self._join_lines()
         seats = self._find_free_seats(is_at_front)
         if is_sent:
@@ -168,10 +167,24 @@ class Waiter:
             # It is behind a front, but another of its keys may be done, which ends the acquire at once.
             self._move(Event.ASKS_FIRST)
         else:
-            await self._wait_for_next_permit(Event.BEHIND_FRONT)
+            self._admission.places.leave_soon()
+            self._move(Event.BEHIND_FRONT)
 
-    async def wait_after_refusal(self, refusal: Response) -> None:
-        """Admit the next request, or raise `NotAcquired` if `refusal` was still true when the caller's wait ended."""
+    async def wait_for_permit(self) -> None:
+        """Go through the states without a permit, if the waiter is in one. Each leads to a permit, or to a state further down."""
+        # Only this line's refusal can spare the last try, even if the waiter goes on to join further lines.
+        line = self._lines[-1]
+        while self._state is State.IN_LINE:
+            self._advance_in_line()
+            if self._state is State.IN_LINE:
+                await self._sleep_behind_front()
+        if self._state is State.AWAITING_TURN:
+            await self._wait_for_turn()
+        if self._state is State.AWAITING_PLACE:
+            await self._wait_for_place(line)
+
+    def note_refusal(self, refusal: Response) -> None:
+        """Give up the permit, or raise `NotAcquired` if `refusal` was still true when the caller's wait ended."""
         # A request that does not wait may have been decided as soon as it was sent. One that waits is refused when it ends.
         has_waited = self._state is not State.ASKING
         true_at = self._clock.now() if has_waited else refusal.sent_at
@@ -179,7 +192,11 @@ class Waiter:
         if true_at >= self.deadline.ends_at:
             raise self._build_timeout(refusal)
         self._turn_planner.note_refusal(refusal)
-        await self._wait_for_next_permit(Event.REFUSED)
+        if has_waited:
+            self._return_permit()
+        else:
+            self._admission.places.leave_soon()
+        self._move(Event.REFUSED)
 
     def find_wait_ends(self) -> WaitEnds:
         """Return the limits of the request that is admitted now."""
@@ -203,47 +220,33 @@ class Waiter:
 
     # -- the three states without a permit
 
-    async def _wait_for_next_permit(self, event: Event) -> None:
-        """Return the permit because of `event`, and go through the states without one. Each leads to a permit, or further down."""
-        if self._state is State.ASKING:
-            self._admission.places.leave_soon()
-        else:
-            self._return_permit()
-        self._move(event)
-        # Only this line's refusal can spare the last try, even if the waiter goes on to join further lines.
-        line = self._lines[-1]
-        if self._state is State.IN_LINE:
-            await self._wait_in_line()
-        if self._state is State.AWAITING_TURN:
-            await self._wait_for_turn()
-        if self._state is State.AWAITING_PLACE:
-            await self._wait_for_place(line)
-
-    async def _wait_in_line(self) -> None:
-        while self._state is State.IN_LINE:
-            is_at_front = self._join_lines()
-            seats = self._find_free_seats(is_at_front)
-            if self._clock.now() >= self.deadline.find_fixed_end():
-                self._move(Event.WAIT_OVER)
-            elif seats is not None:
-                self._sit(seats)
-            elif is_at_front:
-                self._move(Event.NO_SEAT)
-            else:
-                await self._wait_behind_front()
-
-    async def _wait_behind_front(self) -> None:
-        """Sleep until the waiter may have reached the front or may skip it, but not beyond its deadline."""
-        self.deadline.count_from(self._find_last_movement())
-        if self._clock.now() >= self.deadline.ends_at:
+    def _advance_in_line(self) -> None:
+        """Leave the state `IN_LINE`, unless the waiter is still behind a front and has time left."""
+        is_at_front = self._join_lines()
+        seats = self._find_free_seats(is_at_front)
+        now = self._clock.now()
+        if now >= self.deadline.find_fixed_end():
             self._move(Event.WAIT_OVER)
-            return
+        elif seats is not None:
+            self._sit(seats)
+        elif is_at_front:
+            self._move(Event.NO_SEAT)
+        elif self.deadline.is_movable:
+            self.deadline.count_from(self._find_last_movement())
+            if now >= self.deadline.ends_at:
+                self._move(Event.WAIT_OVER)
+
+    async def _sleep_behind_front(self) -> None:
+        """Sleep until the waiter may have reached the front or may skip it, but not beyond its deadline."""
         wakeup = Wakeup()
         self._lines[-1].set_wakeup(self, wakeup)
         group = WANTS_HOLDER_SEAT if self._may_skip() else self._holder
         self._admission.add_held_back(group, wakeup)
         try:
-            await self._finishes_by(self.deadline.ends_at, wakeup.wait())
+            async with self._timeout_at(self.deadline.ends_at):
+                await wakeup.wait()
+        except TimeoutError:
+            return  # `_advance_in_line` decides whether the wait is over
         finally:
             self._admission.remove_held_back(group, wakeup)
 
@@ -251,7 +254,10 @@ class Waiter:
         """Queue for a turn. The waiter notices a seat that has become free only when its turn comes."""
         turns = self._admission.turns
         rank = self._turn_planner.choose_rank()
-        if not await self._finishes_by(self.deadline.find_fixed_end(), turns.enter(rank)):
+        try:
+            async with self._timeout_at(self.deadline.find_fixed_end()):
+                await turns.enter(rank)
+        except TimeoutError:
             self._move(Event.WAIT_OVER)
             return
         if self.deadline.is_movable:
@@ -272,13 +278,8 @@ class Waiter:
         if refusal is not None:
             raise self._build_timeout(refusal)
 
-    async def _finishes_by(self, time: float, waiting: Awaitable[None]) -> bool:
-        try:
-            async with self._clock.timeout(time - self._clock.now()):
-                await waiting
-        except TimeoutError:
-            return False
-        return True
+    def _timeout_at(self, time: float) -> AbstractAsyncContextManager[object]:
+        return self._clock.timeout(time - self._clock.now())
 
     # -- taking and returning permits
 

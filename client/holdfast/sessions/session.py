@@ -302,8 +302,7 @@ class Session:
         if request is not None and hold.state == "lost":
             self._release_lost_unused_hold(hold, request)
             return
-        is_finished = request is None or hold not in self._holds
-        if is_finished:
+        if request is None or hold not in self._holds:  # nothing is left to send
             self._settle_and_untrack(hold)
             hold.drop_references()
         elif not self._is_being_cleaned_up(hold) and not self.ended.done():

@@ -32,25 +32,22 @@ async def test_permit_that_is_left_soon_stays_taken_until_the_next_iteration_of_
     assert gate.free == 1
 
 
-async def test_caller_that_has_waited_for_room_takes_the_permit_ahead_of_the_queue():
-    async def wait_and_enter():
-        await gate.wait_for_room(0.0, 0.0)
-        return gate.try_enter()
-
-    gate = Gate(0)
-    first = await start(wait_and_enter())
-    second = await start(gate.enter())
-    gate.leave()
-    assert await first
+async def test_caller_that_leaves_to_reenter_takes_the_permit_ahead_of_the_queue():
+    gate = Gate(1)
+    gate.enter_now()
+    queued = await start(gate.enter())
+    gate.leave_to_reenter()
+    assert gate.try_enter()
+    await asyncio.sleep(0)
     assert len(gate.queued) == 1
-    second.cancel()
+    queued.cancel()
 
 
-async def test_queue_gets_the_permit_that_a_caller_has_waited_for_but_not_taken():
-    gate = Gate(0)
-    first = await start(gate.wait_for_room(0.0, 0.0))
-    second = await start(gate.enter())
-    gate.leave()
-    await first
+async def test_queue_gets_the_permit_of_a_caller_that_does_not_reenter():
+    gate = Gate(1)
+    gate.enter_now()
+    queued = await start(gate.enter())
+    gate.leave_to_reenter()
+    await asyncio.sleep(0)
     assert (gate.free, len(gate.queued)) == (0, 0)
-    await second
+    await queued

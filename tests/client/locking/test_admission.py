@@ -598,3 +598,28 @@ async def test_default_waits_under_outer_locks_outlast_their_line_without_deadlo
 
         shop.latency = 0.0
         assert await shop.run(map(post, range(30))) == list(range(30))
+
+
+def count_awaiting_coroutines(task):
+    count, awaited = 0, task.get_coro()
+    while hasattr(awaited, "cr_await"):
+        count, awaited = count + 1, awaited.cr_await
+    return count
+
+
+@pytest.mark.parametrize(
+    ("key", "seconds", "depth_max"),
+    [("free/{}", 0, 4), ("held/0", 5, 7), ("held/{}", 2.5, 7)],
+    ids=["for a place", "in a line", "for a turn"],
+)
+async def test_queued_call_is_only_a_few_coroutines_deep(shop, key, seconds, depth_max):
+    """Each level leaves garbage when a batch is cancelled. Collecting it stalls the event loop, which can cost the lease."""
+    await shop.run(shop.other.acquire_lock(f"held/{number}") for number in range(60))
+    calls = await shop.start(shop.cycle(key.format(number), wait=60) for number in range(60))
+    await shop.cluster.advance(seconds)
+    depth = count_awaiting_coroutines(calls[-1])
+    for each in calls:
+        each.cancel()
+    await shop.cluster.run(asyncio.wait(calls))
+    await shop.cluster.advance(5)
+    assert 2 < depth <= depth_max

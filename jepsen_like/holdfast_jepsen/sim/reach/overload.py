@@ -66,7 +66,7 @@ PROBES: Final[tuple[Probe, ...]] = (
     Probe("a finishing request overtakes queued acquires", Gate, "enter",
           before=lambda gate, rank=0, *_: rank == FINISHING and NEW in _list_ranks(gate)),
     Probe("the oldest call gets a place ahead of its rank", Gate, "_admit_queued", before=_admits_overtaken_caller),
-    Probe("a waiter is held back in a line", Waiter, "_wait_behind_front"),
+    Probe("a waiter is held back in a line", Waiter, "_sleep_behind_front"),
     Probe("a holder skips a line", Waiter, "_sit", before=lambda waiter, seats: seats is waiter._admission.holder_seats),
     Probe("a waiter takes a turn at the store", Waiter, "_begin_turn"),
     Probe("a call for a crowded key leaves its place to a queued call", CrowdedKeyBackoff, "_leave_place",
