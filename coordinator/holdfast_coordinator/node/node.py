@@ -532,6 +532,7 @@ class Node:
             if origin.boot != boot:
                 continue  # submitted before this node restarted
             # A retry that takes over a waiter directly follows the earlier try's `Detached`.
+            # The first outcome gets the last one here, which is never a `Detached`.
             _, preceding_outcome = outcomes[number - 1]
             is_takeover = type(preceding_outcome) is Detached
             orphan = self._submissions.record_outcome(

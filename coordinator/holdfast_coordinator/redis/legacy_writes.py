@@ -45,7 +45,7 @@ def translate_transaction(
     occupant = state.occupants.get(transaction.writes[0].key)
     if type(occupant) is Hold:
         return _translate_write_to_hold(state, transaction, occupant, new_session)
-    return _translate_write_to_free_keys(state, transaction, new_session)
+    return _translate_write_to_unheld_keys(state, transaction, new_session)
 
 
 def _without_latch_of_final_unlock(transaction: RedisTransaction) -> RedisTransaction:
@@ -73,7 +73,7 @@ def _covers_exactly_one_lock(state: State, transaction: RedisTransaction) -> boo
     return all(read.key in keys for read in transaction.reads)
 
 
-def _translate_write_to_free_keys(
+def _translate_write_to_unheld_keys(
     state: State, transaction: RedisTransaction, new_session: Callable[[], str]
 ) -> Acquire | None:
     write = transaction.writes[0]

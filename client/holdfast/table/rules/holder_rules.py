@@ -41,14 +41,9 @@ def complete(state: State, origin: Origin, operation: Complete, out: OutcomeList
     if refusal is not None or hold is None:
         out.append((origin, refusal or _answer_retried_complete(state, operation)))
         return None
-    keys = keys_receiving_result(hold)
-    if type(operation) is CompleteKeys:
-        keys = tuple([key for key in keys if key in operation.keys])
-    refusal = _check_hold_is_exclusive(hold) or _check_keys_to_complete(
-        state, hold, operation, keys
-    )
-    if refusal is not None:
-        out.append((origin, refusal))
+    keys = _check_hold_is_exclusive(hold) or _select_keys_to_complete(state, hold, operation)
+    if isinstance(keys, Refused):
+        out.append((origin, keys))
         return None
     digest = doubts.read_attempt_digest(hold)
     _end_completed_hold(state, hold, keys, operation.result)
@@ -59,19 +54,22 @@ def complete(state: State, origin: Origin, operation: Complete, out: OutcomeList
     return run_first_steps(_send_result_and_grant_waiters(state, hold, closures, out))
 
 
-def _check_keys_to_complete(
-    state: State, hold: Hold, operation: Complete, keys: tuple[str, ...]
-) -> Refused | None:
-    """Return a refusal if `operation` selects no key or one outside `keys`, or if a plain lock's results do not fit."""
+def _select_keys_to_complete(
+    state: State, hold: Hold, operation: Complete
+) -> tuple[str, ...] | Refused:
+    """Return the keys that get the result, or a refusal if the selection is wrong or a plain lock's results do not fit."""
+    keys = keys_receiving_result(hold)
     if type(operation) is CompleteKeys:
         selected = set(operation.keys)
         if not selected or not selected.issubset(keys):
             return field_conflict_refusal(
                 "keys", "keys must belong to this hold; an attempt can complete only its first key"
             )
+        keys = tuple([key for key in keys if key in selected])
     if hold.terms.attempt is not None:
-        return None
-    return check_result_capacity(state, len(keys), len(keys) * len(operation.result.encode()))
+        return keys
+    refusal = check_result_capacity(state, len(keys), len(keys) * len(operation.result.encode()))
+    return keys if refusal is None else refusal
 
 
 def _end_completed_hold(state: State, hold: Hold, keys: tuple[str, ...], result: str) -> None:
