@@ -326,9 +326,10 @@ export class Client {
     const optionsCopy = { ...options };
     const signals = [optionsCopy.signal, this.#closed.signal];
     const waitMs = definition.chooseWaitMs(optionsCopy);
+    // Timing: the call gets this place back only if it reaches `Admission.acquire` without an `await`.
     return admission.places
       .take(signals, admission.rankAcquire(), waitMs)
-      .then((place) => place.leaveSoon(() => prepareAndStart(argsCopy, optionsCopy)));
+      .then((place) => place.handOverTo(() => prepareAndStart(argsCopy, optionsCopy)));
   }
 
   #reconcile(functions: object, settings: Settings, signal?: AbortSignal, everyMs?: number) {

@@ -9,8 +9,8 @@
 // retired or full. A session that was replaced lives on until its locks are released.
 
 import { errorFromProblem, UnknownOutcome, Unreachable } from "../errors.js";
-import type { Answer, AskTerms } from "./ask.js";
-import type { AcquireCall } from "./call.js";
+import type { AcquireCall, Answer, AskTerms } from "./call.js";
+import { Withdrawals } from "./cleanup.js";
 import { now } from "./clock.js";
 import { runDetached } from "./context.js";
 import type { Hold } from "./hold.js";
@@ -18,7 +18,6 @@ import type { KnownCluster } from "./known.js";
 import { LAPSED, Session } from "./session.js";
 import { type Signals, throwIfAborted, untilAborted } from "./signals.js";
 import type { Transport } from "./transport.js";
-import { Withdrawals } from "./withdrawals.js";
 
 /** The sessions that one try may outlive before it gives up, once its wait is over. */
 const LAPSES_MAX = 3;
@@ -61,16 +60,15 @@ export class Acquirer {
 
   /** Make one admitted try, on as many sessions and with as many requests as that takes. */
   async #ask(call: AcquireCall, signals: Signals, terms: AskTerms): Promise<Answer<Hold>> {
-    const waitUntil = terms.timeoutFrom;
     let lapses = 0;
-    while (lapses <= LAPSES_MAX || now() < waitUntil) {
+    while (lapses <= LAPSES_MAX || now() < terms.waitUntil) {
       throwIfAborted(signals);
       if (this.#current?.acceptsAcquires()) {
         const answer = await this.#current.acquire(call, signals, terms);
         if (answer === LAPSED) lapses++;
         else if (!isWaitCutShort(answer, terms)) return answer;
       } else {
-        const opening = this.#awaitNextSession(call, waitUntil, lapses);
+        const opening = this.#awaitNextSession(call, terms, lapses);
         const session = await untilAborted(opening, call.signal);
         if (session.remainingMs() === 0) lapses++;
       }
@@ -81,9 +79,9 @@ export class Acquirer {
   }
 
   /** Start or join the opening of a session. If that fails but the call should try again, return the current session. */
-  async #awaitNextSession(call: AcquireCall, waitUntil: number, lapses: number): Promise<Session> {
+  async #awaitNextSession(call: AcquireCall, terms: AskTerms, lapses: number): Promise<Session> {
     try {
-      this.#opening ??= runDetached(() => this.#replaceSession(waitUntil)).finally(() => {
+      this.#opening ??= runDetached(() => this.#replaceSession(terms)).finally(() => {
         this.#opening = undefined;
       });
       return await this.#opening;
@@ -93,18 +91,18 @@ export class Acquirer {
       const current = this.#current;
       const hasLease = current !== undefined && current.remainingMs() > 0;
       // While the lease of a full session lasts, this may be only a stall. Without a lease, the cluster counts as down.
-      if (hasLease && now() < waitUntil) return current;
+      if (hasLease && now() < terms.waitUntil) return current;
       if (!hasLease) this.transport.admission.failQueued(explainFailedOpening(error));
       throw buildNoSessionError(call, lapses, error);
     }
   }
 
   /** Open a session, and make it the current one. */
-  async #replaceSession(waitUntil: number): Promise<Session> {
+  async #replaceSession(terms: AskTerms): Promise<Session> {
     const { ttlMs, owner, recallCluster } = this.settings;
     const unopened = new Session(this.transport, ttlMs, recallCluster(), this.#withdrawals);
     // Other calls share the opening, so this call's wait must not extend its timeout.
-    const timeoutFrom = Math.min(waitUntil, now());
+    const timeoutFrom = Math.min(terms.timeoutFrom, now());
     const session = await unopened.open(owner, timeoutFrom);
     void this.#current?.retire();
     if (this.closed.aborted) await session.retire();

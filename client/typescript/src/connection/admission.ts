@@ -11,17 +11,27 @@
 //     a permit            the retry for a key that the cluster is still clearing    16           crowded.ts
 //
 // An acquire without a wait takes a place, asks once, and is done. One that may wait for held keys is a *waiter* (waiter.ts).
-// 512 waiters may keep their seats for their whole wait, and further ones share the other seats in *turns* (turns.ts).
+// 512 waiters may keep their seats for their whole wait, and further ones share the other seats in *turns*.
 // Opening, renewing and closing a session pass no gate, so no queue can cost the client its locks.
 //
 // Invariants:
 // * Nobody has a place while it waits for a holder, a front, a seat or a permit. So a release never queues behind such a wait.
 // * Only the cluster refuses a lock. A wait that ends in the client makes a last try.
 // * A queued call fails only where its request would have failed too: on an abort, in an outage, or without a session.
+//
+// Differences from the Python client (client/holdfast/connection/admission.py):
+//
+//                          here                                          in Python
+//     a line               is for one list of keys, in the given order   is for one key, and a waiter joins several
+//     seats and turns      share one gate                                have four gates
+//     a holder that waits  stays in its line                             may skip its lines
+//     a front shrinks to 1 once a quarter of the kept seats are in use   once the next seats are used up
+//     turns grow           only on refusals that follow a turn           also by comparison with the first refusal
+//     the last try         is always made                                is left out if an equal request was just refused
+//     "permit"             is only for the retry of a crowded key        is the word for what any gate gives
 
 import { AsyncLocalStorage } from "node:async_hooks";
-import { type Answer, type Ask, askWithoutWaiting } from "./ask.js";
-import type { AcquireCall } from "./call.js";
+import { type AcquireCall, type Answer, type Ask, askWithoutWaiting } from "./call.js";
 import { Gate } from "./gate.js";
 import { Lines } from "./lines.js";
 import { Places, RANK } from "./places.js";
@@ -50,7 +60,11 @@ export class Admission {
     this.lines = new Lines(this.seats);
   }
 
-  /** Admit an acquire, and `ask` until it is granted, is refused for good, or has waited for `waitMs`. */
+  /**
+   * Admit an acquire, and `ask` until it is granted, is refused for good, or has waited for `waitMs`.
+   *
+   * Timing: the first place is requested before any `await`, so that the call gets a place that `Place.handOverTo` has freed.
+   */
   acquire<T>(call: AcquireCall, signals: Signals, ask: Ask<T>): Promise<Answer<T>> {
     const rank = call.rank ?? this.rankAcquire();
     if (call.waitMs === 0) {

@@ -1,6 +1,20 @@
-// What a caller wants from an acquire.
+// An acquire as its caller wants it (`AcquireCall`), and the terms of each of its tries (`AskTerms`).
+//
+// To *ask* is to make one try. The admission decides when to ask, and on which terms. It is given the function that does the
+// asking, so it knows nothing of sessions or nodes. Each try has three times, where 0 means "already over":
+//
+//     the try                          seatedUntil       waitUntil         timeoutFrom
+//     of a call without a wait         0                 0                 when it got its place (*)
+//     before a waiter joins its line   0                 end of the wait   end of the wait
+//     in a kept seat                   end of the wait   end of the wait   end of the wait
+//     on a turn                        end of the turn   end of the wait   end of the wait
+//     after a turn                     0                 end of the wait   the later of that and when it got its place (*)
+//     a waiter's last try              0                 0                 when it got its place (*)
+//
+// (*) Moved back by the time for which it has just queued without any node responding.
 
-import type { OnceAttempt } from "../wire.js";
+import type { OnceAttempt, Problem } from "../wire.js";
+import type { Place } from "./places.js";
 
 export interface AcquireCall {
   /** The keys, which are granted together. With an `attempt`, the first is the work's own key, and the rest are its `lock` keys. */
@@ -14,4 +28,35 @@ export interface AcquireCall {
   rank?: number;
   /** Set by `once` and `payment`: the work that the cluster records under the first key. */
   attempt?: OnceAttempt;
+}
+
+export interface AskTerms {
+  /** Until this time, the try waits at the cluster if a key is held. */
+  seatedUntil: number;
+  /** The end of the call's wait. Until this time, the try goes on however many of its sessions end. */
+  waitUntil: number;
+  /** The try fails if no node has answered by this time plus the client's `timeoutMs`. */
+  timeoutFrom: number;
+  /** Whether an earlier try has found the keys held, so that a long silence is no sign of a failed node. */
+  isBusy?: boolean;
+  /** The place of a try that does not wait. */
+  place?: Place;
+}
+
+/** The cluster's answer to a try: either the granted lock or a refusal. */
+export interface Answer<T> {
+  hold?: T;
+  problem?: Problem;
+}
+
+/** Makes one try. It rejects if the call is aborted or gets no answer. */
+export type Ask<T> = (terms: AskTerms) => Promise<Answer<T>>;
+
+/** Make a try that does not wait at the cluster, and free its `place` however it ends. */
+export function askWithoutWaiting<T>(
+  ask: Ask<T>,
+  place: Place,
+  { waitUntil = 0, timeoutFrom = place.timeoutFrom } = {},
+): Promise<Answer<T>> {
+  return ask({ seatedUntil: 0, waitUntil, timeoutFrom, place }).finally(() => place.leave());
 }

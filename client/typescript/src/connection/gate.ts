@@ -3,7 +3,7 @@
 // Each queued caller has a *rank*. When there is room, the lowest rank goes first, and equal ranks go in order of arrival.
 // That alone could starve the high ranks. So every eighth caller taken from the queue is the oldest, whatever its rank.
 //
-// Contract: a caller for which `tryEnter` or `enter` has given true is inside, and calls `leave` or `leaveSoon` exactly once.
+// Contract: a caller for which `tryEnter` or `enter` has given true is inside, and calls `leave` or `handOverTo` exactly once.
 // Any other caller is not inside, and calls neither.
 
 import { Unreachable } from "../errors.js";
@@ -72,14 +72,14 @@ export class Gate {
     });
   }
 
-  /** Leave, and let queued callers in while there is room. */
+  /** Leave, and let queued callers in while there is room. They count as inside at once, before their code resumes. */
   leave(): void {
     this.#taken--;
     this.#admitQueued();
   }
 
   /** Leave, but run the synchronous `step` before any queued caller is let in. An `enter` within `step` thus finds room. */
-  leaveSoon<T>(step: () => T): T {
+  handOverTo<T>(step: () => T): T {
     this.#taken--;
     try {
       return step();

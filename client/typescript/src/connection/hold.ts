@@ -4,28 +4,50 @@
 // * It becomes *invalid*, so that its work must stop. If the end of the lease or an operator is the cause, it is *lost*, which
 //   gives a warning. Otherwise the cause is its own end.
 // * Its holder *ends* it, by `release` or by storing a result with `complete`. A lost hold is still ended in this way.
+//
+// The outcomes of a release
+// -------------------------
+// `release` makes the hold invalid at once, and never throws. The first row that fits applies. *Gone* is the cluster's refusal
+// because it no longer has the hold or its session.
+//
+//     what happens                                      returns   warning           `throwIfTakenAway`
+//     the holder has ended the hold before              false     (nothing is sent, and nothing changes)
+//     the cluster confirms the release                  true      none              returns
+//     neither that nor gone arrives in time             false     (the release goes on in the background)
+//     gone, and the hold was invalid before             false     no further one    returns
+//     gone, because its result was stored               false     none              returns
+//     gone, because an operator has ended it            false     lost              throws
+//     gone, but an earlier try may have released it     false     refused release   returns
+//     gone, but the lease may have run out in transit   false     refused release   returns
+//     gone otherwise                                    false     lost              throws
+//
+// In the background, the release is repeated while the lease lasts. The same rows apply to its response, except that the
+// caller has its `false` already, and that an earlier try may always have released the hold.
 
 import { errorFromProblem, LockLost, UnknownOutcome, warn } from "../errors.js";
 import * as wire from "../wire.js";
-import { Cleanup, type Foreground, type OnCleanupEnd } from "./cleanup.js";
+import { Cleanup } from "./cleanup.js";
 import { now } from "./clock.js";
+import { runDetached } from "./context.js";
+import type { Lease } from "./lease.js";
 import { SILENCE_MS } from "./nodes.js";
 import { RANK } from "./places.js";
-import type { Response } from "./request.js";
 import type { Transport } from "./transport.js";
 
 /** What a hold needs from its `Session`, which documents these members. */
 export interface HoldSession {
   readonly id: string;
   readonly transport: Transport;
+  readonly lease: Lease;
   remainingMs(): number;
-  cleanUp(
-    cleanup: Cleanup,
-    foreground: Foreground,
-    onEnd: OnCleanupEnd,
-  ): Promise<Response<unknown> | undefined>;
   forget(token: number): void;
-  closeIfIdle(): Promise<void>;
+  closeIfIdle(options?: { isBackground: boolean }): Promise<void>;
+}
+
+/** What the client knew of a hold when its release began. */
+interface BeforeRelease {
+  wasValid: boolean;
+  leaseEndsAt: number;
 }
 
 export class Hold {
@@ -89,19 +111,41 @@ export class Hold {
     const { session } = this;
     const { token } = this.response;
     const leaseMs = session.remainingMs();
-    const certainUntil = now() + leaseMs;
-    const wasValid = leaseMs > 0 && !this.#loss;
+    const before = { wasValid: leaseMs > 0 && !this.#loss, leaseEndsAt: now() + leaseMs };
     this.#invalidate("it was released");
 
     const body = { session: session.id, token, outcome, error };
     const release = new Cleanup(session.transport, "locks/release", body);
     const timeoutMs = this.#chooseReleaseTimeoutMs(leaseMs, outcome);
-    const response = await session.cleanUp(release, { timeoutMs, isAdmitted }, (final) => {
-      session.forget(token);
-      if (wasValid && final?.problem)
-        this.#followRefusedRelease(final.problem, final.mayHaveActed, certainUntil);
-    });
-    return response !== undefined && !response.problem;
+    return await this.#sendRelease(release, before, { timeoutMs, isAdmitted });
+  }
+
+  /** Return whether the release is confirmed within `timeoutMs`. Without a final response, it goes on in the background. */
+  async #sendRelease(
+    release: Cleanup,
+    before: BeforeRelease,
+    { timeoutMs, isAdmitted }: { timeoutMs: number; isAdmitted: boolean },
+  ): Promise<boolean> {
+    const { session } = this;
+    const response = timeoutMs > 0 ? await release.send({ timeoutMs, isAdmitted }) : undefined;
+    if (!response) {
+      void runDetached(() => this.#releaseInBackground(release, before));
+      return false;
+    }
+
+    const { problem, mayHaveActed } = response;
+    session.forget(this.response.token);
+    if (problem) this.#judgeRefusal(problem, before, { mayBeRepeat: mayHaveActed });
+    await session.closeIfIdle();
+    return !problem;
+  }
+
+  async #releaseInBackground(release: Cleanup, before: BeforeRelease): Promise<void> {
+    const { session } = this;
+    const response = await release.repeatDuring(session.lease);
+    session.forget(this.response.token);
+    if (response?.problem) this.#judgeRefusal(response.problem, before, { mayBeRepeat: true });
+    await session.closeIfIdle({ isBackground: true });
   }
 
   /**
@@ -122,14 +166,18 @@ export class Hold {
   /**
    * Record a loss if a refused release proves one. Otherwise only warn, so that finished work is not repeated.
    *
-   * Unless it says `forced`, a refusal proves nothing if an earlier try may have released the hold, or if the lease may have
-   * run out while the release was in transit.
+   * These are the rows for "gone" in the table above. `mayBeRepeat` says that an earlier try may have released the hold.
    */
-  #followRefusedRelease(problem: wire.Problem, mayHaveActed: boolean, certainUntil: number): void {
+  #judgeRefusal(
+    problem: wire.Problem,
+    before: BeforeRelease,
+    { mayBeRepeat }: { mayBeRepeat: boolean },
+  ): void {
+    if (!before.wasValid) return;
     // A result whose response was lost has ended the hold.
     if (problem.ended === "completed") return;
-    const isLeaseCertain = now() < certainUntil || this.session.remainingMs() > 0;
-    if (problem.ended === "forced" || (isLeaseCertain && !mayHaveActed)) {
+    const isLeaseCertain = now() < before.leaseEndsAt || this.session.remainingMs() > 0;
+    if (problem.ended === "forced" || (isLeaseCertain && !mayBeRepeat)) {
       this.#wasTakenAway = true;
       this.#loss = {
         reason: `it had ended before its release: ${problem.detail}; see \`holdfast history\``,

@@ -55,7 +55,7 @@ export class Lines {
     return line !== undefined && !line.hasRoom();
   }
 
-  /** Return the line `name`. The caller enters it at once, and leaves its front with `leaveFront`. */
+  /** Return the line `name`. The caller enters it before any `await`, because `leaveFront` drops an empty line. */
   findOrCreate(name: string): Line {
     const line = this.#lines.get(name) ?? new Line(() => this.#chooseFrontSize());
     this.#lines.set(name, line);

@@ -1,9 +1,15 @@
 // A *place* is the right to have one request in flight that the cluster answers promptly: a release, a read, or an acquire
 // that does not wait for its keys. The request keeps its place through its retries.
+//
+// Outages
+// -------
+// A queued call has no timeout of its own, because a long queue is normal for a large batch. But if the cluster is down, the
+// batch would fail 128 calls at a time, each group after a whole timeout. So the client measures the *silence*: the time for
+// which all places have been taken and no response has come. When that nears the timeout, queued calls fail unsent.
 
 import { now } from "./clock.js";
+import { runDetached } from "./context.js";
 import { Gate } from "./gate.js";
-import { OutageWatch } from "./outage.js";
 import type { Signals } from "./signals.js";
 
 /** The order in which queued requests get a place, lowest first. Work that has begun goes before new work. */
@@ -15,6 +21,11 @@ export const RANK = {
   /** An acquire under no lock. Each enclosing lock lowers the rank by one, down to 1: see `Admission.runAsHolder`. */
   new: 5,
 };
+
+/** The silence is counted in steps of a timer. A blocked event loop thus adds only one step, and is not taken for an outage. */
+const STEPS_PER_TIMEOUT = 20;
+/** Queued calls fail at this part of the timeout, just before the requests in flight give up and pass their places on. */
+const OUTAGE_FRACTION = 0.94;
 
 /** The places of one client. */
 export class Places {
@@ -45,7 +56,7 @@ export class Places {
   }
 
   /**
-   * Queue for a place, however long that takes. Only an abort or an outage (outage.ts) ends the queuing, with an error.
+   * Queue for a place, however long that takes. Only an abort or an outage ends the queuing, with an error.
    *
    * @param waitMs How long the call may wait for its lock. It bears an outage for that much longer.
    */
@@ -82,7 +93,11 @@ export class Place {
     return this.#isTaken;
   }
 
-  /** The time from which the request's timeout counts. Time in the queue is not charged, unless no node was responding. */
+  /**
+   * The time from which the request's timeout counts: when it got the place, or the end of its wait if that is later.
+   *
+   * Time in the queue is thus not charged, except for a silence that still lasted when the request got the place.
+   */
   get timeoutFrom(): number {
     return this.#timeoutFrom;
   }
@@ -100,7 +115,8 @@ export class Place {
 
   /** Queue again after `leave`, for a request whose timeout counts from `timeoutFrom`. */
   async retake(signals: Signals, rank: number, timeoutFrom: number): Promise<void> {
-    await this.take(signals, rank, timeoutFrom - now());
+    const msUntilTimeoutBegins = timeoutFrom - now(); // negative if it has begun
+    await this.take(signals, rank, msUntilTimeoutBegins);
   }
 
   /** Free the place, unless it is free already. */
@@ -111,8 +127,53 @@ export class Place {
   }
 
   /** Free this taken place for an acquire that `step` starts synchronously. If it starts none, the next queued call gets it. */
-  leaveSoon<T>(step: () => T): T {
+  handOverTo<T>(step: () => T): T {
     this.#isTaken = false;
-    return this.gate.leaveSoon(step);
+    return this.gate.handOverTo(step);
+  }
+}
+
+/** Measures the silence, and fails the calls that queue for a place in an outage. */
+class OutageWatch {
+  #silentMs = 0;
+  #isRunning = false;
+
+  constructor(
+    private readonly places: Gate,
+    private readonly timeoutMs: number,
+  ) {}
+
+  /** Return when the current silence began, or the present time if there is none. */
+  findSilenceStart(): number {
+    return now() - this.#silentMs;
+  }
+
+  recordResponse(): void {
+    this.#silentMs = 0;
+  }
+
+  /** Start the watch unless it is running. It stops at the first step that finds a free place. */
+  start(): void {
+    if (this.#isRunning) return;
+    this.#isRunning = true;
+    runDetached(() => this.#scheduleStep());
+  }
+
+  #scheduleStep(): void {
+    const stepMs = this.timeoutMs / STEPS_PER_TIMEOUT;
+    setTimeout(() => this.#step(stepMs), stepMs).unref();
+  }
+
+  #step(stepMs: number): void {
+    if (this.places.hasRoom()) {
+      this.#isRunning = false;
+      this.#silentMs = 0;
+      return;
+    }
+    this.#scheduleStep();
+    this.#silentMs += stepMs;
+    const outageMs = this.timeoutMs * OUTAGE_FRACTION;
+    // A call's timeout begins when its wait for the lock ends, so only calls whose wait ended that long ago fail.
+    if (this.#silentMs > outageMs) this.places.failQueued("no node responds", now() - outageMs);
   }
 }

@@ -15,9 +15,8 @@
 import { randomBytes } from "node:crypto";
 import { errorFromProblem } from "../errors.js";
 import * as wire from "../wire.js";
-import type { Answer, AskTerms } from "./ask.js";
-import type { AcquireCall } from "./call.js";
-import { Cleanup, type Foreground, type OnCleanupEnd } from "./cleanup.js";
+import type { AcquireCall, Answer, AskTerms } from "./call.js";
+import { Cleanup, type Withdrawal, type Withdrawals } from "./cleanup.js";
 import { now } from "./clock.js";
 import { runDetached } from "./context.js";
 import { Hold, type HoldSession } from "./hold.js";
@@ -29,7 +28,6 @@ import type { Place } from "./places.js";
 import type { Response } from "./request.js";
 import type { Signals } from "./signals.js";
 import type { Transport } from "./transport.js";
-import type { Withdrawals } from "./withdrawals.js";
 
 /** A session without locks or requests is closed after this time, or after its TTL if that is shorter. */
 const IDLE_MS_MAX = 10_000;
@@ -49,7 +47,7 @@ export const LAPSED = Symbol("lapsed");
 
 export class Session implements HoldSession {
   readonly id = randomBytes(16).toString("hex");
-  readonly #lease: Lease;
+  readonly lease: Lease;
   /** The holds by their tokens. */
   readonly #holds = new Map<number, Hold>();
   /** The request ids that may still be sent or cancelled, in ascending order. */
@@ -67,7 +65,7 @@ export class Session implements HoldSession {
     private readonly known: KnownCluster,
     private readonly withdrawals: Withdrawals,
   ) {
-    this.#lease = new Lease(transport, this.id, ttlMs, {
+    this.lease = new Lease(transport, this.id, ttlMs, {
       onConfirmed: (clusterId, sentAt) => known.learn(this.#namedCluster, clusterId, sentAt),
       onForced: (token) => this.#holds.get(token)?.lose("an operator has ended the hold"),
       onEnd: (reason, cause) => {
@@ -79,7 +77,7 @@ export class Session implements HoldSession {
 
   /** Return the rest of the lease, and end the session if there is none. */
   remainingMs(): number {
-    return this.#lease.remainingMs();
+    return this.lease.remainingMs();
   }
 
   // Acquiring
@@ -106,7 +104,7 @@ export class Session implements HoldSession {
     try {
       response = await this.#sendAcquire(id, call, signals, terms);
     } catch (error) {
-      const hasLeaseEnded = error === this.#lease.signal.reason;
+      const hasLeaseEnded = error === this.lease.signal.reason;
       if (hasLeaseEnded) return LAPSED;
       await this.#withdraw(id, chooseWithdrawalWaitMs(signals, terms.place));
       throw error;
@@ -115,7 +113,7 @@ export class Session implements HoldSession {
 
     const { data: grant, problem } = response;
     if (problem) {
-      if (wire.isSessionGone(problem)) this.#lease.end("the cluster has ended the session");
+      if (wire.isSessionGone(problem)) this.lease.end("the cluster has ended the session");
       await this.closeIfIdle();
       return wire.isHoldGone(problem) ? LAPSED : { problem };
     }
@@ -152,7 +150,7 @@ export class Session implements HoldSession {
       place: terms.place,
       timeoutFrom: terms.timeoutFrom,
       silenceMs: terms.isBusy ? SILENCE_MS_MAX : SILENCE_MS,
-      signals: [...signals, this.#lease.signal],
+      signals: [...signals, this.lease.signal],
     });
   }
 
@@ -168,30 +166,23 @@ export class Session implements HoldSession {
   async #withdraw(id: number, timeoutMs: number): Promise<void> {
     const body = { session: this.id, request_id: id };
     const withdrawal = this.withdrawals.add(body, timeoutMs, () => this.#unsettled.delete(id));
-    const cancel = new Cleanup(this.transport, "locks/cancel", body);
-    await this.cleanUp(cancel, { timeoutMs, isAdmitted: true }, withdrawal.finish);
+    await this.#sendCancel(withdrawal, timeoutMs);
   }
 
-  /** Send a release or a cancel. Return its final response, or undefined if it goes on in the background while the lease lasts. */
-  async cleanUp(
-    cleanup: Cleanup,
-    foreground: Foreground,
-    onEnd: OnCleanupEnd,
-  ): Promise<Response<unknown> | undefined> {
-    const response = foreground.timeoutMs > 0 ? await cleanup.send(foreground) : undefined;
+  /** Without a final response within `timeoutMs`, the cancel goes on in the background while the lease lasts. */
+  async #sendCancel(withdrawal: Withdrawal, timeoutMs: number): Promise<void> {
+    const cancel = new Cleanup(this.transport, "locks/cancel", withdrawal.body);
+    const response = timeoutMs > 0 ? await cancel.send({ timeoutMs, isAdmitted: true }) : undefined;
     if (response) {
-      onEnd(response);
+      withdrawal.finish();
       await this.closeIfIdle();
-    } else {
-      void runDetached(() => this.#cleanUpInBackground(cleanup, onEnd));
+      return;
     }
-    return response;
-  }
-
-  async #cleanUpInBackground(cleanup: Cleanup, onEnd: OnCleanupEnd): Promise<void> {
-    const response = await cleanup.repeatDuring(this.#lease);
-    onEnd(response);
-    await this.closeIfIdle({ isBackground: true });
+    void runDetached(async () => {
+      await cancel.repeatDuring(this.lease);
+      withdrawal.finish();
+      await this.closeIfIdle({ isBackground: true });
+    });
   }
 
   /** Drop the hold `token`, which has ended. */
@@ -232,12 +223,12 @@ export class Session implements HoldSession {
 
   /** Start the lease, its renewals, and the time after which an idle session retires. */
   #begin(sentAt: number, granted: wire.Lease): void {
-    this.#lease.begin(sentAt, granted);
+    this.lease.begin(sentAt, granted);
     const retireIfIdle = () => {
       if (this.#isIdle()) void this.retire({ isBackground: true });
     };
     this.#idleTimer = setTimeout(retireIfIdle, Math.min(this.ttlMs, IDLE_MS_MAX)).unref();
-    this.#lease.keepRenewing(sentAt).catch((cause) => this.#lease.end("the renewal failed", cause));
+    this.lease.keepRenewing(sentAt).catch((cause) => this.lease.end("the renewal failed", cause));
   }
 
   /** Accept no more acquires, and close the session as soon as it has no hold. */
@@ -253,7 +244,7 @@ export class Session implements HoldSession {
       runDetached(() => this.#idleTimer?.refresh());
       return;
     }
-    this.#lease.end("the session is closed");
+    this.lease.end("the session is closed");
     const options = { timeoutMs: 2 * SILENCE_MS, isAdmitted: true, isBackground };
     // If this fails, the empty session expires.
     await Promise.allSettled([

@@ -10,41 +10,53 @@
 // place unused. It joins the line of its keys, reaches the front, takes a seat, and waits at the cluster for the rest of its
 // wait. On an idle client, none of these steps queues:
 //
-//     AWAITING_PLACE -> ASKING -> IN_LINE -> AWAITING_TURN -> SEATED -> ENDED
+//     AWAITING_PLACE -> HAS_PLACE -> IN_LINE -> AWAITING_SEAT -> SEATED -> ENDED
 //
 // Turns
 // -----
 // If the waiter may not keep its seat, it waits at the cluster only for a turn. It then asks without waiting, to learn who
 // holds the keys, which decides the length of its next turn. Then it queues for a seat again. It stays at the front throughout:
 //
-//     AWAITING_TURN -> ON_TURN -> AWAITING_PLACE -> ASKING -> AWAITING_TURN -> ...
+//     AWAITING_SEAT -> ON_TURN -> AWAITING_PLACE -> HAS_PLACE -> AWAITING_SEAT -> ...
 //
 // The end of the wait
 // -------------------
 // If the wait ends in a seat, the cluster's answer stands. If it ends in the client, the keys may well be free. So the waiter
 // leaves its line and makes a *last try*, without waiting. Either way, busy keys are reported as `wait_timeout`:
 //
-//     IN_LINE or AWAITING_TURN -> AWAITING_PLACE -> ASKING -> ENDED
+//     IN_LINE or AWAITING_SEAT -> AWAITING_PLACE -> HAS_PLACE -> ENDED
 //
 // A wait counts from the moment at which the waiter has its first place. One that the caller has chosen is never extended.
 // The *default wait* of `once` and `payment` is extended in two ways, so that a large batch for one customer does not time
 // out behind itself. Until the first seat, it counts from the line's last move (lines.ts). At the first seat, it begins again.
+//
+// An example
+// ----------
+// A client has one place, one seat to keep, and one for turns. A, B and C want three different keys, all held by others.
+//
+//     0.0 s  A comes to wait 5 s. It frees its place unused, and keeps a seat.                  SEATED
+//     0.1 s  B comes to wait 3 s. It asks first, is refused, and gets the other seat for 1 s.   ON_TURN
+//     0.2 s  C comes to wait 0.5 s. It asks first, is refused, and finds no seat.               AWAITING_SEAT
+//     0.4 s  C's key becomes free, which C cannot notice.
+//     0.7 s  C's wait ends in the client. Its last try is granted.                              ENDED
+//     1.1 s  B's turn ends. It asks, is refused, and begins a second turn.                      ON_TURN
+//     1.5 s  A is granted its key, and leaves its seat.                                         ENDED
+//     2.1 s  B's turn ends. It asks, is refused, and may now keep its next seat.                SEATED
+//     3.1 s  B's wait ends in its seat, with `wait_timeout` and no last try.                    ENDED
 
 import { isKeyBusy } from "../wire.js";
-import { type Answer, type Ask, askWithoutWaiting } from "./ask.js";
-import type { AcquireCall } from "./call.js";
+import { type AcquireCall, type Answer, type Ask, askWithoutWaiting } from "./call.js";
 import { now } from "./clock.js";
 import { type Line, type Lines, nameLine } from "./lines.js";
-import { type Places, RANK } from "./places.js";
-import { SEAT_RANK, type Seats } from "./seats.js";
+import { type Place, type Places, RANK } from "./places.js";
+import { SEAT_RANK, type Seats, Turns } from "./seats.js";
 import type { Signals } from "./signals.js";
-import { Turns } from "./turns.js";
 
 type State =
   | "AWAITING_PLACE" // queues for a place
-  | "ASKING" // has a place, for a try that does not wait
+  | "HAS_PLACE" // uses its place for a try that does not wait, or frees it unused
   | "IN_LINE" // queues for the front of its line
-  | "AWAITING_TURN" // is at the front, and queues for a seat, which may turn out to be a kept one
+  | "AWAITING_SEAT" // is at the front, and queues for a seat
   | "SEATED" // waits at the cluster, in a kept seat
   | "ON_TURN" // waits at the cluster, in a seat that it must pass on
   | "ENDED"; // has an answer or an error, and has left every gate
@@ -62,10 +74,10 @@ type Event =
 
 /** For each state, the events that can happen in it, and the state to which each leads. `Waiter.#advance` allows no others. */
 const TRANSITIONS: Record<State, Partial<Record<Event, State>>> = {
-  AWAITING_PLACE: { getPlace: "ASKING", end: "ENDED" },
-  ASKING: { joinLine: "IN_LINE", queueAgain: "AWAITING_TURN", end: "ENDED" },
-  IN_LINE: { reachFront: "AWAITING_TURN", runOutOfTime: "AWAITING_PLACE", end: "ENDED" },
-  AWAITING_TURN: {
+  AWAITING_PLACE: { getPlace: "HAS_PLACE", end: "ENDED" },
+  HAS_PLACE: { joinLine: "IN_LINE", queueAgain: "AWAITING_SEAT", end: "ENDED" },
+  IN_LINE: { reachFront: "AWAITING_SEAT", runOutOfTime: "AWAITING_PLACE", end: "ENDED" },
+  AWAITING_SEAT: {
     keepSeat: "SEATED",
     beginTurn: "ON_TURN",
     runOutOfTime: "AWAITING_PLACE",
@@ -83,12 +95,7 @@ interface Gates {
   readonly seats: Seats;
 }
 
-/**
- * One acquire that may wait. Call `run` once.
- *
- * A waiter awaits a gate only if `tryEnter` fails. It thus gets from its place into a free seat in one synchronous step, and
- * the next waiter of a batch decides on counts that include this one.
- */
+/** One acquire that may wait. Call `run` once. */
 export class Waiter<T> {
   #state: State = "AWAITING_PLACE";
   /** The end of the wait. There is none until the wait has begun. */
@@ -115,7 +122,7 @@ export class Waiter<T> {
       this.#advance("getPlace");
       this.#beginWait();
       if (this.#shouldAskFirst()) {
-        const firstAnswer = await askWithoutWaiting(this.ask, firstPlace, this.#waitUntil);
+        const firstAnswer = await this.#askFirst(firstPlace);
         if (!isKeyBusy(firstAnswer.problem)) return firstAnswer;
         this.#wasBusyAtFirstAsk = true;
       } else {
@@ -137,34 +144,44 @@ export class Waiter<T> {
 
   /** Go to the front, wait in one seat after another, and leave the line. Return undefined if the wait ends in the client. */
   async #waitInLine(): Promise<Answer<T> | undefined> {
+    const { lines, seats } = this.gates;
     this.#advance("joinLine");
-    const line = this.gates.lines.findOrCreate(this.#lineName);
+    const line = lines.findOrCreate(this.#lineName);
+    // Timing: a gate is awaited only if `tryEnter` fails. A waiter thus gets from its unused place into a free seat without
+    // an `await`, and `#shouldAskFirst` of the next waiter of a batch sees counts that include this one.
     const isAtFront = line.tryEnter() || (await this.#queueForFront(line));
     if (!isAtFront) return undefined;
 
     this.#advance("reachFront");
     try {
-      if (!this.gates.seats.tryEnter()) {
+      if (!seats.tryEnter()) {
         const hasSeat = await this.#queueForFirstSeat(line);
         if (!hasSeat) return undefined;
         line.recordMove();
       }
       if (this.call.hasDefaultWait) this.#beginWait();
 
-      for (;;) {
-        const seatedUntil = this.#keepSeatOrBeginTurn();
-        let answer = await this.#askInSeat(seatedUntil).finally(() => this.#leaveSeat());
-        if (this.#shouldTryAgain(answer, seatedUntil)) answer = await this.#askAfterTurn();
-        if (answer.hold) line.recordMove();
-        if (!this.#shouldTryAgain(answer, seatedUntil)) return answer;
+      // Take turns until a seat may be kept. Usually the first one may.
+      while (!seats.tryKeep()) {
+        const turnEndsAt = this.#beginTurn();
+        const isLastTurn = turnEndsAt >= this.#waitUntil;
+        const onTurn = await this.#askOnTurn(turnEndsAt);
+        if (isLastTurn || !isKeyBusy(onTurn.problem)) return moveLineIfGranted(line, onTurn);
 
-        this.#turns.end(answer.problem);
+        const afterTurn = await this.#askAfterTurn();
+        if (!isKeyBusy(afterTurn.problem)) return moveLineIfGranted(line, afterTurn);
+        this.#turns.end(afterTurn.problem);
+
         const hasSeat = await this.#queueForLaterSeat();
         if (!hasSeat) return undefined;
       }
+
+      const inKeptSeat = await this.#askInKeptSeat();
+      return moveLineIfGranted(line, inKeptSeat);
     } finally {
       this.#turns.giveUpLongTurn();
-      this.gates.lines.leaveFront(this.#lineName);
+      // Timing: the seat is free by now, so it does not count when the line chooses the size of its front.
+      lines.leaveFront(this.#lineName);
     }
   }
 
@@ -195,11 +212,6 @@ export class Waiter<T> {
     return seats.keptCount >= places.count / 2;
   }
 
-  /** Return whether the keys are still busy after a turn that did not cover the rest of the wait. */
-  #shouldTryAgain(answer: Answer<T>, seatedUntil: number): boolean {
-    return isKeyBusy(answer.problem) && seatedUntil < this.#waitUntil;
-  }
-
   /** Return the end of the wait, for a waiter that has had no seat yet. */
   #findEndBeforeFirstSeat(line: Line): number {
     if (!this.call.hasDefaultWait) return this.#waitUntil;
@@ -223,27 +235,28 @@ export class Waiter<T> {
     return this.gates.seats.enter(this.signals, SEAT_RANK.later, () => this.#waitUntil);
   }
 
-  /** Return the time until which the waiter may stay in the seat that it has just got. */
-  #keepSeatOrBeginTurn(): number {
-    if (this.gates.seats.tryKeep()) {
-      this.#advance("keepSeat");
-      this.#turns.giveUpLongTurn();
-      return this.#waitUntil;
-    }
+  /** Return the end of the turn that begins now. No turn outlasts the wait. */
+  #beginTurn(): number {
     this.#advance("beginTurn");
     const turnMs = this.#turns.begin();
     return Math.min(this.#waitUntil, now() + turnMs);
   }
 
-  #leaveSeat(): void {
-    if (this.#state === "SEATED") this.gates.seats.leaveKept();
-    else this.gates.seats.leave();
+  // Tries. Each `ask` method frees its place or seat however it ends.
+
+  #askFirst(place: Place): Promise<Answer<T>> {
+    const times = { waitUntil: this.#waitUntil, timeoutFrom: this.#waitUntil };
+    return askWithoutWaiting(this.ask, place, times);
   }
 
-  // Tries
+  #askInKeptSeat(): Promise<Answer<T>> {
+    this.#advance("keepSeat");
+    this.#turns.giveUpLongTurn();
+    return this.#waitAtCluster(this.#waitUntil).finally(() => this.gates.seats.leaveKept());
+  }
 
-  async #askInSeat(seatedUntil: number): Promise<Answer<T>> {
-    return this.ask({ seatedUntil, timeoutFrom: this.#waitUntil, isBusy: this.#wasBusyAtFirstAsk });
+  #askOnTurn(turnEndsAt: number): Promise<Answer<T>> {
+    return this.#waitAtCluster(turnEndsAt).finally(() => this.gates.seats.leaveAfterTurn());
   }
 
   async #askAfterTurn(): Promise<Answer<T>> {
@@ -251,8 +264,23 @@ export class Waiter<T> {
     const remainingWaitMs = this.#waitUntil - now();
     const place = await this.gates.places.take(this.signals, RANK.continuing, remainingWaitMs);
     this.#advance("getPlace");
-    return askWithoutWaiting(this.ask, place);
+    return askWithoutWaiting(this.ask, place, { waitUntil: this.#waitUntil });
   }
+
+  async #waitAtCluster(seatedUntil: number): Promise<Answer<T>> {
+    return this.ask({
+      seatedUntil,
+      waitUntil: this.#waitUntil,
+      timeoutFrom: this.#waitUntil,
+      isBusy: this.#wasBusyAtFirstAsk,
+    });
+  }
+}
+
+/** Return `answer`. A grant counts as a move of the line, which extends the default waits in it. */
+function moveLineIfGranted<T>(line: Line, answer: Answer<T>): Answer<T> {
+  if (answer.hold) line.recordMove();
+  return answer;
 }
 
 /** The cluster refuses a try without a wait as `held`, but the caller of a waiter has waited. */
