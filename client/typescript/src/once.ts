@@ -418,7 +418,8 @@ export class OnceCall {
   }
 
   async release(): Promise<void> {
-    await this.hold.release(this.outcome, this.outcome === "unused" ? undefined : this.errorName);
+    const error = this.outcome === "unused" ? undefined : this.errorName;
+    await this.hold.release(this.outcome, { error });
   }
 
   async runRecover(): Promise<unknown> {

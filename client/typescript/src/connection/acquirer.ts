@@ -1,15 +1,15 @@
 // The path of an acquire, and the choice of its session. Each step has one reason to repeat the step below it:
 //
 //     Admission.acquire   decides when to ask         asks again while the keys are held and the wait lasts
-//     Acquirer.#ask       finds an open session       sends again if the session ends, or one request was too short for the wait
-//     Session.acquire     sends one acquire           never repeats it, and cancels it if it fails
-//     Transport.post      finds a node that responds  repeats the identical request at other nodes, until the timeout
+//     Acquirer.#ask       finds an open session       makes a new request if the session ends, or one was too short for the wait
+//     Session.acquire     makes one request           never repeats it, and cancels it if it fails
+//     Transport.post      finds a node that responds  tries the identical request at other nodes, until the timeout
 //
 // All new acquires of a client use its *current* session. The first acquire opens it, and so does one that finds it ended,
 // retired or full. A session that was replaced lives on until its locks are released.
 
 import { errorFromProblem, UnknownOutcome, Unreachable } from "../errors.js";
-import type { AcquireCall, Answer, AskTerms } from "./call.js";
+import { type AcquireCall, type Answer, type AskTerms, quoteKeys } from "./call.js";
 import { Withdrawals } from "./cleanup.js";
 import { now } from "./clock.js";
 import { runDetached } from "./context.js";
@@ -19,7 +19,11 @@ import { LAPSED, Session } from "./session.js";
 import { type Signals, throwIfAborted, untilAborted } from "./signals.js";
 import type { Transport } from "./transport.js";
 
-/** The sessions that one try may outlive before it gives up, once its wait is over. */
+/**
+ * An ask gives up once its wait is over and it has had more lapses than this.
+ *
+ * A *lapse* is a request whose session or grant has ended too early (`LAPSED`), or a session whose lease is over before its use.
+ */
 const LAPSES_MAX = 3;
 
 interface SessionSettings {
@@ -48,7 +52,7 @@ export class Acquirer {
     const signals = [call.signal, this.closed];
     const ask = (terms: AskTerms) => this.#ask(call, signals, terms);
     const { hold, problem } = await this.transport.admission.acquire(call, signals, ask);
-    if (problem) throw errorFromProblem(problem, quoteKeys(call));
+    if (problem) throw errorFromProblem(problem, quoteKeys(call.keys));
     return hold as Hold;
   }
 
@@ -58,7 +62,7 @@ export class Acquirer {
     await this.#current?.retire();
   }
 
-  /** Make one admitted try, on as many sessions and with as many requests as that takes. */
+  /** Make one admitted ask, on as many sessions and with as many requests as that takes. */
   async #ask(call: AcquireCall, signals: Signals, terms: AskTerms): Promise<Answer<Hold>> {
     let lapses = 0;
     while (lapses <= LAPSES_MAX || now() < terms.waitUntil) {
@@ -68,18 +72,26 @@ export class Acquirer {
         if (answer === LAPSED) lapses++;
         else if (!isWaitCutShort(answer, terms)) return answer;
       } else {
-        const opening = this.#awaitNextSession(call, terms, lapses);
+        const opening = this.#replaceOrKeepSession(call, terms, lapses);
         const session = await untilAborted(opening, call.signal);
         if (session.remainingMs() === 0) lapses++;
       }
     }
     throw new UnknownOutcome(
-      `the session ended repeatedly during the acquire of ${quoteKeys(call)}; retry, or raise ttlMs`,
+      `the session ended repeatedly during the acquire of ${quoteKeys(call.keys)}; retry, or raise ttlMs`,
     );
   }
 
-  /** Start or join the opening of a session. If that fails but the call should try again, return the current session. */
-  async #awaitNextSession(call: AcquireCall, terms: AskTerms, lapses: number): Promise<Session> {
+  /**
+   * Start or join the opening of a session, and return the session that is current afterwards.
+   *
+   * That is still the old one if no node has answered while both its lease and the call's wait last. `#ask` then starts over.
+   */
+  async #replaceOrKeepSession(
+    call: AcquireCall,
+    terms: AskTerms,
+    lapses: number,
+  ): Promise<Session> {
     try {
       this.#opening ??= runDetached(() => this.#replaceSession(terms)).finally(() => {
         this.#opening = undefined;
@@ -111,13 +123,13 @@ export class Acquirer {
   }
 }
 
-/** Return whether a request has stopped waiting before the try should. One request waits for at most 30 s (`WAIT_MS_MAX`). */
+/** Return whether a request has stopped waiting before the ask should. One request waits for at most 30 s (`WAIT_MS_MAX`). */
 function isWaitCutShort(answer: Answer<Hold>, terms: AskTerms): boolean {
   return answer.problem?.code === "wait_timeout" && now() < terms.seatedUntil;
 }
 
 function buildNoSessionError(call: AcquireCall, lapses: number, cause: Error): Error {
-  const subject = quoteKeys(call);
+  const subject = quoteKeys(call.keys);
   const reason = explainFailedOpening(cause);
   if (lapses > 0) {
     return new UnknownOutcome(
@@ -134,8 +146,4 @@ function buildNoSessionError(call: AcquireCall, lapses: number, cause: Error): E
 function explainFailedOpening(error: Error): string {
   const lastFailure = error.cause as Error | undefined;
   return `no session could be opened: ${lastFailure?.message ?? "no node responded in time"}`;
-}
-
-function quoteKeys(call: AcquireCall): string {
-  return `'${call.keys.join("', '")}'`;
 }

@@ -16,7 +16,7 @@
 //
 // Invariants:
 // * Nobody has a place while it waits for a holder, a front, a seat or a permit. So a release never queues behind such a wait.
-// * Only the cluster refuses a lock. A wait that ends in the client makes a last try.
+// * Only the cluster refuses a lock. A wait that ends in the client makes a last ask.
 // * A queued call fails only where its request would have failed too: on an abort, in an outage, or without a session.
 //
 // Differences from the Python client (client/holdfast/connection/admission.py):
@@ -27,7 +27,7 @@
 //     a holder that waits  stays in its line                             may skip its lines
 //     a front shrinks to 1 once a quarter of the kept seats are in use   once the next seats are used up
 //     turns grow           only on refusals that follow a turn           also by comparison with the first refusal
-//     the last try         is always made                                is left out if an equal request was just refused
+//     the last ask         is always made                                is left out if an equal request was just refused
 //     "permit"             is only for the retry of a crowded key        is the word for what any gate gives
 
 import { AsyncLocalStorage } from "node:async_hooks";

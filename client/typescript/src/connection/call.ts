@@ -1,15 +1,19 @@
-// An acquire as its caller wants it (`AcquireCall`), and the terms of each of its tries (`AskTerms`).
+// An acquire as its caller wants it (`AcquireCall`), and the terms of each of its asks (`AskTerms`).
 //
-// To *ask* is to make one try. The admission decides when to ask, and on which terms. It is given the function that does the
-// asking, so it knows nothing of sessions or nodes. Each try has three times, where 0 means "already over":
+//     an *ask*      lasts from its admission to a grant or a refusal, and may take several requests   acquirer.ts
+//     a *request*   has one request id, on one session, and may take several tries                    session.ts
+//     a *try*       is one send of a request, to one node                                             request.ts
 //
-//     the try                          seatedUntil       waitUntil         timeoutFrom
+// The admission decides when to ask, and on which terms. It is given the function that does the asking, so it knows nothing
+// of sessions or nodes. Each ask has three times, where 0 means "already over":
+//
+//     the ask                          seatedUntil       waitUntil         timeoutFrom
 //     of a call without a wait         0                 0                 when it got its place (*)
 //     before a waiter joins its line   0                 end of the wait   end of the wait
 //     in a kept seat                   end of the wait   end of the wait   end of the wait
 //     on a turn                        end of the turn   end of the wait   end of the wait
 //     after a turn                     0                 end of the wait   the later of that and when it got its place (*)
-//     a waiter's last try              0                 0                 when it got its place (*)
+//     a waiter's last ask              0                 0                 when it got its place (*)
 //
 // (*) Moved back by the time for which it has just queued without any node responding.
 
@@ -31,32 +35,37 @@ export interface AcquireCall {
 }
 
 export interface AskTerms {
-  /** Until this time, the try waits at the cluster if a key is held. */
+  /** Until this time, the ask waits at the cluster if a key is held. */
   seatedUntil: number;
-  /** The end of the call's wait. Until this time, the try goes on however many of its sessions end. */
+  /** The end of the call's wait. Until this time, the ask goes on however many of its sessions end. */
   waitUntil: number;
-  /** The try fails if no node has answered by this time plus the client's `timeoutMs`. */
+  /** The ask fails if no node has answered by this time plus the client's `timeoutMs`. */
   timeoutFrom: number;
-  /** Whether an earlier try has found the keys held, so that a long silence is no sign of a failed node. */
+  /** Whether an earlier ask has found the keys held, so that a late response is no sign of a failed node. */
   isBusy?: boolean;
-  /** The place of a try that does not wait. */
+  /** The place of an ask that does not wait. */
   place?: Place;
 }
 
-/** The cluster's answer to a try: either the granted lock or a refusal. */
+/** The cluster's answer to an ask: either the granted lock or a refusal. */
 export interface Answer<T> {
   hold?: T;
   problem?: Problem;
 }
 
-/** Makes one try. It rejects if the call is aborted or gets no answer. */
+/** Makes one ask. It rejects if the call is aborted or gets no answer. */
 export type Ask<T> = (terms: AskTerms) => Promise<Answer<T>>;
 
-/** Make a try that does not wait at the cluster, and free its `place` however it ends. */
+/** Make an ask that does not wait at the cluster, and free its `place` however it ends. */
 export function askWithoutWaiting<T>(
   ask: Ask<T>,
   place: Place,
   { waitUntil = 0, timeoutFrom = place.timeoutFrom } = {},
 ): Promise<Answer<T>> {
   return ask({ seatedUntil: 0, waitUntil, timeoutFrom, place }).finally(() => place.leave());
+}
+
+/** Return `keys` as a message names them: `'a', 'b'`. */
+export function quoteKeys(keys: readonly string[]): string {
+  return `'${keys.join("', '")}'`;
 }

@@ -12,14 +12,13 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { isHoldGone } from "../wire.js";
 import { now } from "./clock.js";
 import type { Lease } from "./lease.js";
-import { SILENCE_MS } from "./nodes.js";
+import { PROMPT_RESPONSE_MS } from "./nodes.js";
 import { RANK } from "./places.js";
-import type { Response } from "./request.js";
+import { RESEND_PAUSE_MS, type Response } from "./request.js";
 import type { PostOptions, Transport } from "./transport.js";
 
-const RETRY_PAUSE_MS = 200;
-/** The time for which the end of a client, or of its process, waits for a withdrawal. It lets a second node answer for a silent one. */
-const WITHDRAWAL_MS = 2 * SILENCE_MS;
+/** The time for which the end of a client, or of its process, waits for a withdrawal. It lets a second node answer for a hung one. */
+const WITHDRAWAL_MS = 2 * PROMPT_RESPONSE_MS;
 /** The withdrawals that a closing client sends at a time. Each takes a connection, but no place. */
 const WITHDRAWAL_SENDERS = 32;
 
@@ -49,7 +48,7 @@ export class Cleanup {
     while (lease.remainingMs() > 0) {
       const response = await this.send({ signals: [lease.signal], isBackground: true });
       if (response) return response;
-      await sleep(RETRY_PAUSE_MS, undefined, { ref: false });
+      await sleep(RESEND_PAUSE_MS, undefined, { ref: false });
     }
     return undefined;
   }

@@ -26,11 +26,12 @@
 
 import { errorFromProblem, LockLost, UnknownOutcome, warn } from "../errors.js";
 import * as wire from "../wire.js";
+import { quoteKeys } from "./call.js";
 import { Cleanup } from "./cleanup.js";
 import { now } from "./clock.js";
 import { runDetached } from "./context.js";
 import type { Lease } from "./lease.js";
-import { SILENCE_MS } from "./nodes.js";
+import { PROMPT_RESPONSE_MS } from "./nodes.js";
 import { RANK } from "./places.js";
 import type { Transport } from "./transport.js";
 
@@ -41,7 +42,14 @@ export interface HoldSession {
   readonly lease: Lease;
   remainingMs(): number;
   forget(token: number): void;
-  closeIfIdle(options?: { isBackground: boolean }): Promise<void>;
+  windDownIfIdle(options?: { isBackground: boolean }): Promise<void>;
+}
+
+interface ReleaseDetails {
+  /** The name of the error that has ended the work. */
+  error?: string | undefined;
+  /** Whether the caller has a place or a seat already, so that the release must not queue for a place. */
+  isAdmitted?: boolean;
 }
 
 /** What the client knew of a hold when its release began. */
@@ -85,7 +93,7 @@ export class Hold {
   }
 
   #warnOfLoss(reason: string): void {
-    warn(`the lock '${this.response.keys.join("', '")}' was lost: ${reason}`, "lost");
+    warn(`the lock ${quoteKeys(this.response.keys)} was lost: ${reason}`, "lost");
   }
 
   #invalidate(reason: string, cause?: unknown): void {
@@ -98,13 +106,10 @@ export class Hold {
    * End the hold, unless it has ended. Return whether the cluster has confirmed that it had kept the hold until now.
    *
    * @param outcome Tells the next holder what has become of the work. `unused` means that it has not begun.
-   * @param error The name of the error that has ended the work.
-   * @param isAdmitted Whether the caller has a place or a seat already, so that the release must not queue for a place.
    */
   async release(
     outcome?: wire.ReleaseOutcome,
-    error?: string,
-    isAdmitted = false,
+    { error, isAdmitted = false }: ReleaseDetails = {},
   ): Promise<boolean> {
     if (this.#hasEnded) return false;
     this.#hasEnded = true;
@@ -136,7 +141,7 @@ export class Hold {
     const { problem, mayHaveActed } = response;
     session.forget(this.response.token);
     if (problem) this.#judgeRefusal(problem, before, { mayBeRepeat: mayHaveActed });
-    await session.closeIfIdle();
+    await session.windDownIfIdle();
     return !problem;
   }
 
@@ -145,7 +150,7 @@ export class Hold {
     const response = await release.repeatDuring(session.lease);
     session.forget(this.response.token);
     if (response?.problem) this.#judgeRefusal(response.problem, before, { mayBeRepeat: true });
-    await session.closeIfIdle({ isBackground: true });
+    await session.windDownIfIdle({ isBackground: true });
   }
 
   /**
@@ -154,7 +159,7 @@ export class Hold {
    * Only an unused hold is worth a request without a lease, because its expiry would suggest that its work had begun.
    */
   #chooseReleaseTimeoutMs(leaseMs: number, outcome: wire.ReleaseOutcome | undefined): number {
-    const usefulMs = outcome === "unused" ? Math.max(leaseMs, SILENCE_MS) : leaseMs;
+    const usefulMs = outcome === "unused" ? Math.max(leaseMs, PROMPT_RESPONSE_MS) : leaseMs;
     return Math.min(usefulMs, this.session.transport.timeoutMs);
   }
 
@@ -186,7 +191,7 @@ export class Hold {
       return;
     }
     warn(
-      `the release of the lock '${this.response.keys.join("', '")}' was refused, perhaps only because it was repeated or late: ${problem.detail}`,
+      `the release of the lock ${quoteKeys(this.response.keys)} was refused, perhaps only because it was repeated or late: ${problem.detail}`,
       "refused release",
     );
   }
@@ -206,7 +211,7 @@ export class Hold {
     this.#hasEnded = true;
     this.#invalidate("its work is done");
     this.session.forget(this.response.token);
-    await this.session.closeIfIdle();
+    await this.session.windDownIfIdle();
   }
 
   async #post(path: string, fields: object): Promise<void> {
@@ -226,7 +231,7 @@ export class Hold {
 
   #buildLoss(): LockLost {
     const loss = this.#loss ?? { reason: "the session has ended" };
-    const message = `the lock '${this.response.keys.join("', '")}' is no longer held: ${loss.reason}`;
+    const message = `the lock ${quoteKeys(this.response.keys)} is no longer held: ${loss.reason}`;
     return (loss.error ??= new LockLost(message, { cause: loss.cause }));
   }
 }

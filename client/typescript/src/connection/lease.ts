@@ -14,7 +14,8 @@ import { HoldfastError, LockLost } from "../errors.js";
 import * as wire from "../wire.js";
 import { now } from "./clock.js";
 import { runDetached } from "./context.js";
-import { SILENCE_MS } from "./nodes.js";
+import { PROMPT_RESPONSE_MS } from "./nodes.js";
+import { RESEND_PAUSE_MS } from "./request.js";
 import { createLastingController } from "./signals.js";
 import { armStandby, collectStandbyRenewals, disarmStandby } from "./standby.js";
 import type { Transport } from "./transport.js";
@@ -26,7 +27,6 @@ const RENEW_FRACTION = 1 / 3;
 const STANDBY_FRACTION = 0.45;
 /** An event loop that stays blocked for a TTL loses the session, whatever the standby has renewed. It is checked this often. */
 const WATCH_FRACTION = 0.1;
-const RETRY_PAUSE_MS = 200;
 
 /** What a lease tells its session. */
 interface LeaseListener {
@@ -87,11 +87,11 @@ export class Lease {
   /** Renew the lease until it ends. */
   async keepRenewing(openedAt: number): Promise<void> {
     const { signal } = this.#ended;
-    const silenceMs = Math.min(SILENCE_MS, this.ttlMs / 10);
+    const hedgeAfterMs = Math.min(PROMPT_RESPONSE_MS, this.ttlMs / 10);
     const options = {
       timeoutMs: Infinity,
       isAdmitted: true,
-      silenceMs,
+      hedgeAfterMs,
       signals: [signal],
       isBackground: true,
     };
@@ -108,7 +108,7 @@ export class Lease {
       if (wire.isSessionGone(problem)) this.end("the cluster has ended the session");
       if (data && this.remainingMs() > 0) this.#extend(sentAt, data);
       // Another refusal, as during the rotation of a token, may pass before the lease ends.
-      renewAt = data ? sentAt + this.ttlMs * RENEW_FRACTION : now() + RETRY_PAUSE_MS;
+      renewAt = data ? sentAt + this.ttlMs * RENEW_FRACTION : now() + RESEND_PAUSE_MS;
     }
   }
 

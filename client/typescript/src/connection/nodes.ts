@@ -1,6 +1,6 @@
 // The nodes of a cluster as one client sees them: their connections, and what its requests have learned about them.
 //
-// An *exchange* is one HTTP request to one node, with its response.
+// An *exchange* is one try of a request (call.ts) at one node, with its response.
 
 import * as http from "node:http";
 import * as https from "node:https";
@@ -11,10 +11,14 @@ import { now } from "./clock.js";
 import { keepLastValue, type TlsOptions } from "./credentials.js";
 import type { Target } from "./standby.js";
 
-/** The time after which a silent node's request also goes to the next node. It doubles each time. */
-export const SILENCE_MS = 1_000;
-/** Repeats a waiting acquire before its 30 s at the cluster are over, which keeps its place in the queue. */
-export const SILENCE_MS_MAX = 10_000;
+/** The time within which a healthy node responds. By default, a request then also goes to the next node, as a hedge. */
+export const PROMPT_RESPONSE_MS = 1_000;
+/**
+ * The time between hedges doubles up to this limit.
+ *
+ * It repeats a waiting acquire before its 30 s at the cluster are over, which keeps its place in the queue.
+ */
+export const HEDGE_AFTER_MS_MAX = 10_000;
 /** The time after which an unused connection is closed. */
 const IDLE_SOCKET_MS = 5_000;
 const TLS_READ_INTERVAL_MS = 1_000;
@@ -97,7 +101,7 @@ export class Nodes {
   recordDefiniteResponse({ node, sentAt }: Exchange): void {
     this.#preferred = node;
     this.#hasResponded = true;
-    const isPrompt = now() < sentAt + SILENCE_MS;
+    const isPrompt = now() < sentAt + PROMPT_RESPONSE_MS;
     if (isPrompt) this.#promptTrySentAt = Math.max(this.#promptTrySentAt, sentAt);
   }
 
@@ -121,7 +125,7 @@ export class Nodes {
 
   /** Charge a repeat to the budget, or return false. It is free if a later exchange has shown that the cluster is not slow. */
   tryChargeRepeat({ sentAt }: Exchange): boolean {
-    if (this.#promptTrySentAt > sentAt || now() >= sentAt + SILENCE_MS_MAX) return true;
+    if (this.#promptTrySentAt > sentAt || now() >= sentAt + HEDGE_AFTER_MS_MAX) return true;
     if (this.#repeatsSpentUntil > now()) return false;
     const earliest = now() - REPEAT_BURST * REPEAT_INTERVAL_MS;
     this.#repeatsSpentUntil = Math.max(this.#repeatsSpentUntil, earliest) + REPEAT_INTERVAL_MS;

@@ -1,16 +1,42 @@
-// The requests that open a session.
+// The requests that open a session, and what their responses show about the identity of the cluster.
 //
 // A client remembers the id of the cluster that it has used (known.ts), and *names* it when it opens a session, with its
 // *silence*: the time since it last heard from that cluster. Another cluster at the same address thus learns that it lacks
-// records of finished work, and refuses `once` and `payment`. Older nodes reject these fields, so they are dropped one by one.
+// records of finished work. It omits its own id from the response, and refuses `once` and `payment`. The silence decides to whom:
+//
+// * If both clusters were in use at the same time, this client is a *stray*: it has only reached the wrong one. It alone is refused.
+// * Otherwise the new cluster may be a *replacement* of the known one, which has lost its data. Other clients are refused too.
+//
+// So the silence must never be too short. It includes an allowance for the transit, and a request that takes longer is *late*:
+//
+//     1. The client last hears from cluster A.
+//     2. It sends a request that names A, with a short silence. The request is held up.
+//     3. A loses its data. Cluster B starts at its address, and finishes work for other clients.
+//     4. The request reaches B. By its silence, A was alive after that work, so B refuses only this client. Others may repeat work.
+//     5. The client sees that the request was late, and that the response has no id (`mustOpenAgain`).
+//     6. It opens another session, with the true silence and twice the allowance. B now learns that it is a replacement.
+//
+// Older nodes reject the silence or the id, so these fields are dropped one by one.
 
 import type * as wire from "../wire.js";
 import type { KnownCluster } from "./known.js";
 import type { Response } from "./request.js";
 import type { Transport } from "./transport.js";
 
+/** The time allowed for a request that opens a session to reach the lock table. */
+export const TRANSIT_MS = 1_000;
+/** The client's own refusal of `once` and `payment` at a cluster that `isForeign`. */
+export const FOREIGN_CLUSTER: wire.Problem = {
+  code: "cluster_replaced",
+  status: 409,
+  detail:
+    "this process has used another cluster at this address, whose records this one lacks, so finished work could happen again. Do not restart this worker: the nodes are too old to refuse the next one. If data is missing, start the nodes on their earlier data, or restore it. If this is the right cluster, end the block with `holdfast verification start --reason TEXT --operator NAME`",
+};
+
 interface Opening {
   response: Response<wire.Lease>;
+  /** Whether the client knew a cluster when the opening began. */
+  knewCluster: boolean;
   /** The cluster that the last request has named. */
   namedCluster: string | undefined;
   /** Whether the request took longer than `transitMs`, and so may have understated the silence. */
@@ -31,13 +57,20 @@ export async function requestSession(
     transport.post<wire.Lease>("sessions", () => ({ ...body, ...fields }), options);
   const namedCluster = known.id;
   if (!namedCluster)
-    return { response: await send({}), namedCluster, isLate: false, isForeign: false };
+    return {
+      response: await send({}),
+      knewCluster: false,
+      namedCluster,
+      isLate: false,
+      isForeign: false,
+    };
 
   const silenceMs = known.measureSilenceMs() + transitMs;
   let response = await send({ cluster_id: namedCluster, silence_ms: silenceMs });
   const isLate = !response.problem && silenceMs < known.measureSilenceMs();
   if (isNodeTooOld(response)) response = await send({ cluster_id: namedCluster });
-  if (!isNodeTooOld(response)) return { response, namedCluster, isLate, isForeign: false };
+  if (!isNodeTooOld(response))
+    return { response, knewCluster: true, namedCluster, isLate, isForeign: false };
 
   // The node is too old even for the id, so the client must judge this cluster itself.
   const listed = await transport.post<wire.Periods>("verification", () => undefined, options);
@@ -45,7 +78,29 @@ export async function requestSession(
   response = await send({});
   if (isAccepted && response.data && !response.data.cluster_id) known.forget();
   const isForeign = response.data?.cluster_id !== known.id;
-  return { response, namedCluster: undefined, isLate, isForeign };
+  return { response, knewCluster: true, namedCluster: undefined, isLate, isForeign };
+}
+
+/**
+ * Return whether the `granted` session must give way to a new one, because a cluster may have it without knowing the client's past.
+ *
+ * Call this after `known` has learned from the response.
+ */
+export function mustOpenAgain(opening: Opening, granted: wire.Lease, known: KnownCluster): boolean {
+  const mayBeTakenForStray = opening.isLate && !granted.cluster_id;
+  if (mayBeTakenForStray) return true;
+
+  // A first opening names no cluster, so none would refuse its session. If the endpoints lead to two clusters, the session must
+  // therefore exist only at the one that is known now. Another try may have reached the other, or another opening answered first.
+  const hasJustLearnedCluster = !opening.knewCluster && known.id !== undefined;
+  const mayExistElsewhere = opening.response.mayHaveActed || granted.cluster_id !== known.id;
+  return hasJustLearnedCluster && mayExistElsewhere;
+}
+
+/** Return whether the `granted` session is at another cluster than the known one, so that it serves only plain locks. */
+export function isAtOtherCluster(opening: Opening, granted: wire.Lease): boolean {
+  const isNameUnconfirmed = opening.namedCluster !== undefined && !granted.cluster_id;
+  return opening.isForeign || isNameUnconfirmed;
 }
 
 function isNodeTooOld({ problem }: Response<unknown>): boolean {

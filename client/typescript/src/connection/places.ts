@@ -4,7 +4,7 @@
 // Outages
 // -------
 // A queued call has no timeout of its own, because a long queue is normal for a large batch. But if the cluster is down, the
-// batch would fail 128 calls at a time, each group after a whole timeout. So the client measures the *silence*: the time for
+// batch would fail 128 calls at a time, each group after a whole timeout. So the client measures the *standstill*: the time for
 // which all places have been taken and no response has come. When that nears the timeout, queued calls fail unsent.
 
 import { now } from "./clock.js";
@@ -16,13 +16,13 @@ import type { Signals } from "./signals.js";
 export const RANK = {
   /** A release, a cancel, or a record of the work under a lock. */
   finishing: 0,
-  /** A read, a reconciler's acquire, or a further try of an acquire. */
+  /** A read, a reconciler's acquire, or a further ask of an acquire. */
   continuing: 4,
   /** An acquire under no lock. Each enclosing lock lowers the rank by one, down to 1: see `Admission.runAsHolder`. */
   new: 5,
 };
 
-/** The silence is counted in steps of a timer. A blocked event loop thus adds only one step, and is not taken for an outage. */
+/** The standstill is counted in steps of a timer. A blocked event loop thus adds only one step, and is not taken for an outage. */
 const STEPS_PER_TIMEOUT = 20;
 /** Queued calls fail at this part of the timeout, just before the requests in flight give up and pass their places on. */
 const OUTAGE_FRACTION = 0.94;
@@ -96,7 +96,7 @@ export class Place {
   /**
    * The time from which the request's timeout counts: when it got the place, or the end of its wait if that is later.
    *
-   * Time in the queue is thus not charged, except for a silence that still lasted when the request got the place.
+   * Time in the queue is thus not charged, except for a standstill that still lasted when the request got the place.
    */
   get timeoutFrom(): number {
     return this.#timeoutFrom;
@@ -108,7 +108,7 @@ export class Place {
     if (!this.gate.hasRoom()) this.outage.start();
     return this.gate.enter(signals, { rank, waitUntil }).then(() => {
       this.#isTaken = true;
-      this.#timeoutFrom = Math.max(waitUntil, this.outage.findSilenceStart());
+      this.#timeoutFrom = Math.max(waitUntil, this.outage.findStandstillStart());
       return this;
     });
   }
@@ -133,9 +133,9 @@ export class Place {
   }
 }
 
-/** Measures the silence, and fails the calls that queue for a place in an outage. */
+/** Measures the standstill, and fails the calls that queue for a place in an outage. */
 class OutageWatch {
-  #silentMs = 0;
+  #standstillMs = 0;
   #isRunning = false;
 
   constructor(
@@ -143,13 +143,13 @@ class OutageWatch {
     private readonly timeoutMs: number,
   ) {}
 
-  /** Return when the current silence began, or the present time if there is none. */
-  findSilenceStart(): number {
-    return now() - this.#silentMs;
+  /** Return when the current standstill began, or the present time if there is none. */
+  findStandstillStart(): number {
+    return now() - this.#standstillMs;
   }
 
   recordResponse(): void {
-    this.#silentMs = 0;
+    this.#standstillMs = 0;
   }
 
   /** Start the watch unless it is running. It stops at the first step that finds a free place. */
@@ -167,13 +167,13 @@ class OutageWatch {
   #step(stepMs: number): void {
     if (this.places.hasRoom()) {
       this.#isRunning = false;
-      this.#silentMs = 0;
+      this.#standstillMs = 0;
       return;
     }
     this.#scheduleStep();
-    this.#silentMs += stepMs;
+    this.#standstillMs += stepMs;
     const outageMs = this.timeoutMs * OUTAGE_FRACTION;
     // A call's timeout begins when its wait for the lock ends, so only calls whose wait ended that long ago fail.
-    if (this.#silentMs > outageMs) this.places.failQueued("no node responds", now() - outageMs);
+    if (this.#standstillMs > outageMs) this.places.failQueued("no node responds", now() - outageMs);
   }
 }

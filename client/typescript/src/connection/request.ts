@@ -3,7 +3,7 @@
 // The request begins at the preferred node, and goes round the nodes from there. What follows depends on its latest exchange:
 //
 //     it fails, or is refused for now   a *retry* at the next node, after a backoff
-//     it stays silent                   a *hedge* at the next node; the silent exchange stays open, and may still answer
+//     it gets no response               a *hedge* at the next node; the earlier exchange stays open, and may still answer
 //     its key is crowded                a retry at the same node, when crowded.ts allows it
 //
 // After the deadline, no retry or hedge goes to a further node, and the open exchanges get a moment to answer.
@@ -21,12 +21,14 @@ import {
   type Exchange,
   type Nodes,
   REPEAT_INTERVAL_MS,
-  SILENCE_MS,
-  SILENCE_MS_MAX,
+  PROMPT_RESPONSE_MS,
+  HEDGE_AFTER_MS_MAX,
 } from "./nodes.js";
 import type { Place } from "./places.js";
 import { onAbort, type Signals, throwIfAborted } from "./signals.js";
 
+/** The pause before a renewal or a cleanup, which must get through, starts over after its request has failed or was refused. */
+export const RESEND_PAUSE_MS = 200;
 /** The least time for which open exchanges outlast a timeout. After a blocked event loop, timers fire before responses are read. */
 const READ_MS = 50;
 const OPEN_EXCHANGES_MAX = 8;
@@ -43,7 +45,7 @@ export interface RequestOptions {
   /** The time from which an admitted request's timeout counts, such as the end of its caller's wait. */
   timeoutFrom?: number;
   /** The time before the first hedge. */
-  silenceMs?: number;
+  hedgeAfterMs?: number;
   /** The first of these to abort ends the request with its reason. */
   signals?: Signals;
   /** A background request does not keep the process alive. */
@@ -75,7 +77,7 @@ export class Request<T> {
   readonly #unreadEndings: [Exchange, Ending][] = [];
   #latest: Exchange | undefined;
   #nextSendAt = 0;
-  #silenceMs: number;
+  #hedgeAfterMs: number;
   /** Once the deadline has passed, the time at which the open exchanges are given up. */
   #cutOffAt: number | undefined;
   #failures = 0;
@@ -97,10 +99,10 @@ export class Request<T> {
     this.#signals = options.signals ?? [];
     this.#isBackground = options.isBackground ?? false;
     this.#isRenewal = timeoutMs === Infinity;
-    this.#silenceMs = options.silenceMs ?? SILENCE_MS;
+    this.#hedgeAfterMs = options.hedgeAfterMs ?? PROMPT_RESPONSE_MS;
     this.#timeoutFrom = timeoutFrom;
     // A request that has spent its timeout in the queue still gets the time for one response.
-    const earliestDeadline = now() + Math.min(timeoutMs, SILENCE_MS);
+    const earliestDeadline = now() + Math.min(timeoutMs, PROMPT_RESPONSE_MS);
     this.#deadline = Math.max(timeoutFrom + timeoutMs, earliestDeadline);
     this.#crowded = new CrowdedKeyBackoff(shared.admission, options.place, this.#signals);
   }
@@ -209,8 +211,8 @@ export class Request<T> {
   /** To cut off an exchange that has had no time for its response would turn `Unreachable` into `UnknownOutcome`. */
   #chooseCutOff(): number {
     const [oldest] = this.#open;
-    const silentAt = (oldest?.sentAt ?? 0) + Math.min(this.shared.timeoutMs, SILENCE_MS);
-    return Math.max(silentAt, now() + READ_MS);
+    const overdueAt = (oldest?.sentAt ?? 0) + Math.min(this.shared.timeoutMs, PROMPT_RESPONSE_MS);
+    return Math.max(overdueAt, now() + READ_MS);
   }
 
   #isOutOfTime(): boolean {
@@ -251,7 +253,7 @@ export class Request<T> {
   #repeat(latest: Exchange): void {
     const isHedge = this.#open.has(latest);
     if (isHedge) {
-      this.#silenceMs = Math.min(2 * this.#silenceMs, SILENCE_MS_MAX);
+      this.#hedgeAfterMs = Math.min(2 * this.#hedgeAfterMs, HEDGE_AFTER_MS_MAX);
       this.#needsNewConnection = true;
     }
     const [oldest] = this.#open;
@@ -261,7 +263,7 @@ export class Request<T> {
 
   #sendTo(node: number): void {
     const { nodes } = this.shared;
-    // Whatever has broken or silenced one connection, such as a balancer's failover, has hit the idle ones too.
+    // Whatever has broken or stalled one connection, such as a balancer's failover, has hit the idle ones too.
     if (this.#needsNewConnection) nodes.disconnectFrom(node);
     const exchange = nodes.send(node, this.path, this.buildBody(), this.#isBackground, (ending) => {
       this.#unreadEndings.push([exchange, ending]);
@@ -269,7 +271,7 @@ export class Request<T> {
     });
     this.#open.add(exchange);
     this.#latest = exchange;
-    this.#nextSendAt = now() + this.#silenceMs;
+    this.#nextSendAt = now() + this.#hedgeAfterMs;
   }
 
   #abandon(exchange: Exchange): void {

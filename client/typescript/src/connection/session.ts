@@ -22,8 +22,14 @@ import { runDetached } from "./context.js";
 import { Hold, type HoldSession } from "./hold.js";
 import type { KnownCluster } from "./known.js";
 import { Lease } from "./lease.js";
-import { SILENCE_MS, SILENCE_MS_MAX } from "./nodes.js";
-import { requestSession } from "./opening.js";
+import { PROMPT_RESPONSE_MS, HEDGE_AFTER_MS_MAX } from "./nodes.js";
+import {
+  FOREIGN_CLUSTER,
+  isAtOtherCluster,
+  mustOpenAgain,
+  requestSession,
+  TRANSIT_MS,
+} from "./opening.js";
 import type { Place } from "./places.js";
 import type { Response } from "./request.js";
 import type { Signals } from "./signals.js";
@@ -33,14 +39,6 @@ import type { Transport } from "./transport.js";
 const IDLE_MS_MAX = 10_000;
 /** The cluster stores 10,000 outcomes of a session, and frees none that follow a waiting acquire. */
 const UNSETTLED_IDS_MAX = 1_000;
-/** The time allowed for a request that opens a session to reach the lock table. */
-const TRANSIT_MS = 1_000;
-const FOREIGN_CLUSTER: wire.Problem = {
-  code: "cluster_replaced",
-  status: 409,
-  detail:
-    "this process has used another cluster at this address, whose records this one lacks, so finished work could happen again. Do not restart this worker: the nodes are too old to refuse the next one. If data is missing, start the nodes on their earlier data, or restore it. If this is the right cluster, end the block with `holdfast verification start --reason TEXT --operator NAME`",
-};
 
 /** The result of an acquire whose session, or whose grant, has ended before the caller could get the lock. It may be repeated. */
 export const LAPSED = Symbol("lapsed");
@@ -114,16 +112,19 @@ export class Session implements HoldSession {
     const { data: grant, problem } = response;
     if (problem) {
       if (wire.isSessionGone(problem)) this.lease.end("the cluster has ended the session");
-      await this.closeIfIdle();
+      await this.windDownIfIdle();
+      // "Gone" says that the session or the grant has ended, not that the keys are refused. A new request may get them.
       return wire.isHoldGone(problem) ? LAPSED : { problem };
     }
 
     const hold = new Hold(this, { ...grant, keys: [...call.keys] });
-    // The lease is checked before the hold is listed, because a hold that nobody has had must not be reported as lost.
-    const isValid = this.remainingMs() > 0;
+    // `remainingMs` ends an overdue lease, which reports all listed holds as lost. Nobody has had this hold, so list it afterwards.
+    const hasLease = this.remainingMs() > 0;
     this.#holds.set(grant.token, hold);
-    if (isValid) return { hold };
-    await hold.release("unused", undefined, true);
+    if (hasLease) return { hold };
+
+    // The grant has come too late to be relied on. The cluster may still have it, and must learn that no work has begun.
+    await hold.release("unused", { isAdmitted: true });
     return LAPSED;
   }
 
@@ -149,7 +150,7 @@ export class Session implements HoldSession {
       isAdmitted: true,
       place: terms.place,
       timeoutFrom: terms.timeoutFrom,
-      silenceMs: terms.isBusy ? SILENCE_MS_MAX : SILENCE_MS,
+      hedgeAfterMs: terms.isBusy ? HEDGE_AFTER_MS_MAX : PROMPT_RESPONSE_MS,
       signals: [...signals, this.lease.signal],
     });
   }
@@ -175,13 +176,13 @@ export class Session implements HoldSession {
     const response = timeoutMs > 0 ? await cancel.send({ timeoutMs, isAdmitted: true }) : undefined;
     if (response) {
       withdrawal.finish();
-      await this.closeIfIdle();
+      await this.windDownIfIdle();
       return;
     }
     void runDetached(async () => {
       await cancel.repeatDuring(this.lease);
       withdrawal.finish();
-      await this.closeIfIdle({ isBackground: true });
+      await this.windDownIfIdle({ isBackground: true });
     });
   }
 
@@ -192,32 +193,24 @@ export class Session implements HoldSession {
 
   // Opening and closing
 
-  /** Return an open session: this one, or a successor if a cluster may have this one without knowing the client's past. */
+  /** Return an open session: this one, or a successor if the opening must be repeated (opening.ts). */
   async open(owner: string, timeoutFrom?: number, transitMs = TRANSIT_MS): Promise<Session> {
     const { known, transport, ttlMs } = this;
-    const knewCluster = known.id !== undefined;
     const body = { session: this.id, ttl_ms: ttlMs, owner };
     const opening = await requestSession(transport, known, body, { timeoutFrom, transitMs });
-    const { data: granted, problem, sentAt, mayHaveActed } = opening.response;
+    const { data: granted, problem, sentAt } = opening.response;
     if (problem) throw errorFromProblem(problem, "no session could be opened");
     this.#namedCluster = opening.namedCluster;
     this.#isForeign = opening.isForeign;
-    this.#begin(sentAt, granted);
+    this.#begin(sentAt, granted); // also lets `known` learn the id in the response
 
-    // The endpoints may lead to two clusters, and a repeated request may have opened this session at both.
-    const hasJustLearnedCluster = !knewCluster && known.id !== undefined;
-    const mayBeAtOtherCluster =
-      hasJustLearnedCluster && (mayHaveActed || granted.cluster_id !== known.id);
-    // A late request has understated the silence, so a replacement may have taken this client for a stray.
-    const mayBeMisjudged = opening.isLate && !granted.cluster_id;
-    if (mayBeAtOtherCluster || mayBeMisjudged) {
+    if (mustOpenAgain(opening, granted, known)) {
       void this.retire();
       const successor = new Session(transport, ttlMs, known, this.withdrawals);
       return successor.open(owner, undefined, 2 * transitMs);
     }
 
-    const isNameUnconfirmed = this.#namedCluster !== undefined && !granted.cluster_id;
-    if (this.#isForeign || isNameUnconfirmed) known.reportReplacement();
+    if (isAtOtherCluster(opening, granted)) known.reportReplacement();
     return this;
   }
 
@@ -234,18 +227,22 @@ export class Session implements HoldSession {
   /** Accept no more acquires, and close the session as soon as it has no hold. */
   async retire({ isBackground = false } = {}): Promise<void> {
     this.#isRetired = true;
-    await this.closeIfIdle({ isBackground });
+    await this.windDownIfIdle({ isBackground });
   }
 
-  /** Close a retired session that has no hold and no request. For any other idle session, start the time until it is retired. */
-  async closeIfIdle({ isBackground = false } = {}): Promise<void> {
+  /**
+   * Take an idle session one step towards its end. Call this whenever a hold or an acquire is over.
+   *
+   * A retired session is closed. For any other, the idle timer restarts, which retires it later.
+   */
+  async windDownIfIdle({ isBackground = false } = {}): Promise<void> {
     if (!this.#isIdle() || !this.remainingMs()) return;
     if (!this.#isRetired) {
       runDetached(() => this.#idleTimer?.refresh());
       return;
     }
     this.lease.end("the session is closed");
-    const options = { timeoutMs: 2 * SILENCE_MS, isAdmitted: true, isBackground };
+    const options = { timeoutMs: 2 * PROMPT_RESPONSE_MS, isAdmitted: true, isBackground };
     // If this fails, the empty session expires.
     await Promise.allSettled([
       this.transport.post("sessions/close", () => ({ session: this.id }), options),
@@ -264,5 +261,5 @@ function chooseWithdrawalWaitMs(signals: Signals, place: Place | undefined): num
   if (!isAborted) return 0;
   // Calls for a crowded key have left their places, so a whole batch of them would send its cancels at once.
   if (place && !place.isTaken) return 0;
-  return SILENCE_MS;
+  return PROMPT_RESPONSE_MS;
 }

@@ -22,7 +22,7 @@
 // The end of the wait
 // -------------------
 // If the wait ends in a seat, the cluster's answer stands. If it ends in the client, the keys may well be free. So the waiter
-// leaves its line and makes a *last try*, without waiting. Either way, busy keys are reported as `wait_timeout`:
+// leaves its line and makes a *last ask*, without waiting. Either way, busy keys are reported as `wait_timeout`:
 //
 //     IN_LINE or AWAITING_SEAT -> AWAITING_PLACE -> HAS_PLACE -> ENDED
 //
@@ -38,11 +38,11 @@
 //     0.1 s  B comes to wait 3 s. It asks first, is refused, and gets the other seat for 1 s.   ON_TURN
 //     0.2 s  C comes to wait 0.5 s. It asks first, is refused, and finds no seat.               AWAITING_SEAT
 //     0.4 s  C's key becomes free, which C cannot notice.
-//     0.7 s  C's wait ends in the client. Its last try is granted.                              ENDED
+//     0.7 s  C's wait ends in the client. Its last ask is granted.                              ENDED
 //     1.1 s  B's turn ends. It asks, is refused, and begins a second turn.                      ON_TURN
 //     1.5 s  A is granted its key, and leaves its seat.                                         ENDED
 //     2.1 s  B's turn ends. It asks, is refused, and may now keep its next seat.                SEATED
-//     3.1 s  B's wait ends in its seat, with `wait_timeout` and no last try.                    ENDED
+//     3.1 s  B's wait ends in its seat, with `wait_timeout` and no last ask.                    ENDED
 
 import { isKeyBusy } from "../wire.js";
 import { type AcquireCall, type Answer, type Ask, askWithoutWaiting } from "./call.js";
@@ -54,7 +54,7 @@ import type { Signals } from "./signals.js";
 
 type State =
   | "AWAITING_PLACE" // queues for a place
-  | "HAS_PLACE" // uses its place for a try that does not wait, or frees it unused
+  | "HAS_PLACE" // uses its place for an ask that does not wait, or frees it unused
   | "IN_LINE" // queues for the front of its line
   | "AWAITING_SEAT" // is at the front, and queues for a seat
   | "SEATED" // waits at the cluster, in a kept seat
@@ -87,6 +87,9 @@ const TRANSITIONS: Record<State, Partial<Record<Event, State>>> = {
   ON_TURN: { endTurn: "AWAITING_PLACE", end: "ENDED" },
   ENDED: {},
 };
+
+/** The outcome of a wait that has ended in the client, in the queue for the front or for a seat. The keys may be free. */
+const NEEDS_LAST_ASK = Symbol("needs last ask");
 
 /** What the waiters of one client share. */
 interface Gates {
@@ -129,8 +132,8 @@ export class Waiter<T> {
         firstPlace.leave();
       }
 
-      const answer = await this.#waitInLine();
-      if (answer) return reportBusyAsTimeout(answer);
+      const outcome = await this.#waitInLine();
+      if (outcome !== NEEDS_LAST_ASK) return reportBusyAsTimeout(outcome);
 
       this.#advance("runOutOfTime");
       const lastPlace = await places.take(this.signals, RANK.continuing);
@@ -142,21 +145,21 @@ export class Waiter<T> {
     }
   }
 
-  /** Go to the front, wait in one seat after another, and leave the line. Return undefined if the wait ends in the client. */
-  async #waitInLine(): Promise<Answer<T> | undefined> {
+  /** Go to the front, wait in one seat after another, and leave the line. */
+  async #waitInLine(): Promise<Answer<T> | typeof NEEDS_LAST_ASK> {
     const { lines, seats } = this.gates;
     this.#advance("joinLine");
     const line = lines.findOrCreate(this.#lineName);
     // Timing: a gate is awaited only if `tryEnter` fails. A waiter thus gets from its unused place into a free seat without
     // an `await`, and `#shouldAskFirst` of the next waiter of a batch sees counts that include this one.
     const isAtFront = line.tryEnter() || (await this.#queueForFront(line));
-    if (!isAtFront) return undefined;
+    if (!isAtFront) return NEEDS_LAST_ASK;
 
     this.#advance("reachFront");
     try {
       if (!seats.tryEnter()) {
         const hasSeat = await this.#queueForFirstSeat(line);
-        if (!hasSeat) return undefined;
+        if (!hasSeat) return NEEDS_LAST_ASK;
         line.recordMove();
       }
       if (this.call.hasDefaultWait) this.#beginWait();
@@ -173,7 +176,7 @@ export class Waiter<T> {
         this.#turns.end(afterTurn.problem);
 
         const hasSeat = await this.#queueForLaterSeat();
-        if (!hasSeat) return undefined;
+        if (!hasSeat) return NEEDS_LAST_ASK;
       }
 
       const inKeptSeat = await this.#askInKeptSeat();
@@ -242,7 +245,7 @@ export class Waiter<T> {
     return Math.min(this.#waitUntil, now() + turnMs);
   }
 
-  // Tries. Each `ask` method frees its place or seat however it ends.
+  // Asks. Each `ask` method frees its place or seat however it ends.
 
   #askFirst(place: Place): Promise<Answer<T>> {
     const times = { waitUntil: this.#waitUntil, timeoutFrom: this.#waitUntil };
@@ -283,7 +286,7 @@ function moveLineIfGranted<T>(line: Line, answer: Answer<T>): Answer<T> {
   return answer;
 }
 
-/** The cluster refuses a try without a wait as `held`, but the caller of a waiter has waited. */
+/** The cluster refuses an ask without a wait as `held`, but the caller of a waiter has waited. */
 function reportBusyAsTimeout<T>(answer: Answer<T>): Answer<T> {
   if (!isKeyBusy(answer.problem)) return answer;
   return { problem: { ...answer.problem, code: "wait_timeout" } };
