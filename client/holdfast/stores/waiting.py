@@ -1,7 +1,7 @@
 """Waiting for a lock in a SQL or Redis store, by notification and polling.
 
 These stores cannot keep a request open. So the first poll of an acquire puts it in the store's queue, and later polls ask whether
-it is granted. A store that can notify names the number of the waiter whose turn has come.
+it is granted. A store that can notify names the number of the waiter whose turn has come. `wait_for_grant` is the entry point:
 
     the first poll --> queued --> sleep until woken or due --> poll --> granted, or an error such as the end of the wait
                                              ^                  |
@@ -19,15 +19,12 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from abc import ABC, abstractmethod
 from collections import deque
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
-from holdfast.runtime.background import start_task, stop_tasks
 from holdfast.runtime.forks import ProcessLocal
-from holdfast.runtime.logs import log
 from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.table.outcomes import Granted
 from holdfast.wire import Code
@@ -56,8 +53,6 @@ REMEMBERED_MAX: Final = 256
 """The most notifications, and the most states of directly queued acquires, that a client keeps for waiters that are starting."""
 EXPIRY_MARGIN_SECONDS: Final = 0.002
 """The margin added to a deadline, so that a poll arrives just after the expiry rather than just before."""
-RECONNECT_SECONDS: Final = 1.0
-"""The delay between tries to listen for notifications. Waiters poll in the meantime."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,13 +60,13 @@ class QueuedAcquireState:
     """The state of an acquire that is waiting in a store's queue.
 
     `number` identifies the waiter in notifications. `blocked_ms` is the time until the first blocker expires, which triggers no
-    notification. `before` counts the waiters ahead. The last two are None if unknown.
+    notification. The last two are None if unknown.
     """
 
     number: int
     wait_left_ms: int
     blocked_ms: int | None
-    before: int | None = None
+    waiters_ahead: int | None = None
 
 
 PollResult: TypeAlias = Granted | QueuedAcquireState
@@ -152,95 +147,6 @@ class WaiterWakeups:
         return number in self.notified or may_be_forgotten
 
 
-class Listener(ABC):
-    """A lazily started, reconnecting receiver of a store's notifications."""
-
-    errors: ClassVar[tuple[type[Exception], ...]]
-    """The errors of a broken connection."""
-
-    def __init__(self, name: str, wakes: WaiterWakeups, clock: Clock) -> None:
-        self._name = name
-        self._wakes = wakes
-        self._clock = clock
-        self._task: asyncio.Task[None] | None = None
-        self._connect_attempted = asyncio.Event()
-        self._is_listening = self._is_closed = self._has_warned = False
-
-    async def ensure_listening(self) -> bool:
-        """Start listening if necessary, and return whether notifications are being received."""
-        if self._task is None:
-            self._task = start_task(self._listen_with_reconnect(), "listen")
-        await self._connect_attempted.wait()
-        return self._is_listening
-
-    async def aclose(self) -> None:
-        """Stop listening and close the connection."""
-        self._is_closed = True
-        await stop_tasks(self._task)
-
-    @abstractmethod
-    async def _listen(self) -> None:
-        """Connect, call `_note_attempt`, and deliver notifications. Returning ends the task."""
-
-    def _note_attempt(self, *, is_listening: bool) -> None:
-        self._is_listening = is_listening
-        if is_listening:
-            self._has_warned = False
-        self._connect_attempted.set()
-        self._wakes.wake_all()  # earlier notifications were missed
-
-    async def _listen_with_reconnect(self) -> None:
-        while True:
-            try:
-                return await self._listen()
-            except self.errors as error:
-                if self._is_closed:
-                    return None  # a connection error can mask this task's cancellation
-                if not self._has_warned:
-                    self._has_warned = True
-                    log.warning("%s failed, so waiters poll instead: %s", self._name, error)
-            self._note_attempt(is_listening=False)
-            await self._clock.sleep_until(self._clock.now() + RECONNECT_SECONDS)
-            if not self._wakes.by_number:
-                self._task = None  # the next waiter starts another, and polls meanwhile
-                return None
-
-
-class _PollingWaiter(NamedTuple):
-    number: int
-    loop: asyncio.AbstractEventLoop
-
-
-_polling: Final = ProcessLocal(dict[str, dict[asyncio.Event, _PollingWaiter]])
-"""The waiters in this process that get no notifications, by key and event. Each access is atomic."""
-
-
-def wake_polling_waiters(keys: Iterable[str]) -> None:
-    """Make this process's first waiter for each of `keys` poll now, if it gets no notifications. Thread-safe."""
-    for key in keys:
-        waiters = _polling.get().get(key, {}).copy()
-        if waiters:
-            first = min(waiters, key=lambda event: waiters[event].number)
-            with suppress(RuntimeError):  # its event loop has closed
-                waiters[first].loop.call_soon_threadsafe(first.set)
-
-
-def _add_polling_waiter(keys: Iterable[str], number: int, event: asyncio.Event) -> None:
-    waiter = _PollingWaiter(number, asyncio.get_running_loop())
-    for key in keys:
-        _polling.get().setdefault(key, {})[event] = waiter
-
-
-def _remove_polling_waiter(keys: Iterable[str], event: asyncio.Event) -> None:
-    by_key = _polling.get()
-    for key in keys:
-        waiters = by_key.get(key, {})
-        if event in waiters:
-            del waiters[event]
-            if not waiters:
-                by_key.pop(key, None)
-
-
 async def wait_for_grant(
     request: StoreAcquireRequest,
     poll: Callable[[bool], Awaitable[PollResult]],
@@ -285,7 +191,7 @@ async def wait_for_grant(
             result = await poller.poll_again(state)
             if isinstance(result, Granted):
                 return result
-            timer.adapt_to_progress(state.before, result.before)
+            timer.adapt_to_progress(state.waiters_ahead, result.waiters_ahead)
             state = result
     finally:
         wakes.unregister(request, number, woken)
@@ -347,7 +253,7 @@ class _Poller:
         """Return whether the waiter was woken, and either a recent notification names it, or it is the head of its queue."""
         if not self.woken.is_set():
             return False
-        return self.number in self.wakes.notified or state.before == 0
+        return self.number in self.wakes.notified or state.waiters_ahead == 0
 
 
 class _PollTimer:
@@ -372,7 +278,7 @@ class _PollTimer:
         if self._has_notifications:
             interval = POLL_FALLBACK_SECONDS
         else:
-            waiters_ahead = state.before or 0
+            waiters_ahead = state.waiters_ahead or 0
             interval = min(self._pause * (1 + 2 * waiters_ahead), POLL_MAX_SECONDS)
         jitter = 0.5 + self._draw() / 2
         # No notification comes when the wait ends, or when a blocker expires.
@@ -394,3 +300,41 @@ class _PollTimer:
             seconds_per_waiter = (self._clock.now() - self._slept_at) / (ahead_before - ahead_now)
             paced = max(seconds_per_waiter / 10, POLL_FIRST_SECONDS)
             self._pause = min(paced, POLL_HEAD_SECONDS_MAX)
+
+
+# -- without notifications, a release wakes the waiters of its own process
+
+
+class _PollingWaiter(NamedTuple):
+    number: int
+    loop: asyncio.AbstractEventLoop
+
+
+_polling: Final = ProcessLocal(dict[str, dict[asyncio.Event, _PollingWaiter]])
+"""The waiters in this process that get no notifications, by key and event. Each access is atomic."""
+
+
+def wake_polling_waiters(keys: Iterable[str]) -> None:
+    """Make this process's first waiter for each of `keys` poll now, if it gets no notifications. Thread-safe."""
+    for key in keys:
+        waiters = _polling.get().get(key, {}).copy()
+        if waiters:
+            first = min(waiters, key=lambda event: waiters[event].number)
+            with suppress(RuntimeError):  # its event loop has closed
+                waiters[first].loop.call_soon_threadsafe(first.set)
+
+
+def _add_polling_waiter(keys: Iterable[str], number: int, event: asyncio.Event) -> None:
+    waiter = _PollingWaiter(number, asyncio.get_running_loop())
+    for key in keys:
+        _polling.get().setdefault(key, {})[event] = waiter
+
+
+def _remove_polling_waiter(keys: Iterable[str], event: asyncio.Event) -> None:
+    by_key = _polling.get()
+    for key in keys:
+        waiters = by_key.get(key, {})
+        if event in waiters:
+            del waiters[event]
+            if not waiters:
+                by_key.pop(key, None)

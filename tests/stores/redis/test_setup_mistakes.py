@@ -88,7 +88,7 @@ async def test_right_that_only_a_listing_needs_stops_only_the_listing(
 async def test_waiter_does_not_wait_for_the_reconnection_of_a_failed_listener(
     set_user: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("holdfast.stores.waiting.RECONNECT_SECONDS", 0.01)
+    monkeypatch.setattr("holdfast.stores.listener.RECONNECT_SECONDS", 0.01)
     url = set_user("resetchannels")
     async with holdfast.connect(url) as holder, holdfast.connect(url) as waiter:
         await hand_over(holder, waiter)
@@ -119,7 +119,7 @@ async def test_client_without_channels_warns_once_and_stops_trying_while_nobody_
     monkeypatch: pytest.MonkeyPatch,
     rules: str,
 ) -> None:
-    monkeypatch.setattr("holdfast.stores.waiting.RECONNECT_SECONDS", 0.01)
+    monkeypatch.setattr("holdfast.stores.listener.RECONNECT_SECONDS", 0.01)
     url = set_user(rules)
     async with holdfast.connect(url) as holder, holdfast.connect(url) as waiter:
         for _ in range(3):

@@ -33,6 +33,7 @@ from holdfast.stores import base
 from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.stores.direct_calls import DirectCalls
 from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
+from holdfast.stores.listener import Listener
 from holdfast.stores.redis.connections import (
     CONNECTIONS_MAX,
     RESPONSE_TIMEOUT_SECONDS,
@@ -51,7 +52,7 @@ from holdfast.stores.redis.functions import PREFIX
 from holdfast.stores.redis.route import SILENCE_SECONDS, Node, Route
 from holdfast.stores.redis.scripts import CHANNEL, SCRIPTS
 from holdfast.stores.transport import Store, convert_acquire
-from holdfast.stores.waiting import Listener, QueuedAcquireState, WaiterWakeups, wait_for_grant
+from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
 from holdfast.table.operations import Acquire, Operation, Release, ReleaseWithOutcome
 from holdfast.table.outcomes import Granted, Previous
 from holdfast.wire import MS_PER_SECOND, Code

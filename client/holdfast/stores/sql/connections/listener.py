@@ -15,9 +15,10 @@ import psycopg
 
 from holdfast.runtime.logs import log
 from holdfast.runtime.root_spans import suppress_root_spans
+from holdfast.stores.listener import Listener
 from holdfast.stores.sql.connections.borrowing import choose_caller, read_connection_parameters
 from holdfast.stores.sql.connections.notify import CHANNEL
-from holdfast.stores.waiting import Listener, WaiterWakeups
+from holdfast.stores.waiting import WaiterWakeups
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine

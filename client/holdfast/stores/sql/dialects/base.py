@@ -19,12 +19,13 @@ if TYPE_CHECKING:
     from sqlalchemy.exc import DBAPIError
 
     from holdfast.runtime.clock import Clock
+    from holdfast.stores.listener import Listener
     from holdfast.stores.sql.connections.deadlines import Watchdog
     from holdfast.stores.sql.losses.markers import Loss, Marker, StoredMarker
     from holdfast.stores.sql.losses.witnesses import Witnesses, WitnessFile
     from holdfast.stores.sql.schema.namespaces import Placement
     from holdfast.stores.store_address import StoreAddress
-    from holdfast.stores.waiting import Listener, WaiterWakeups
+    from holdfast.stores.waiting import WaiterWakeups
 
     ListenerFactory = Callable[[Watchdog, WaiterWakeups, Clock], Listener]
 
