@@ -9,9 +9,9 @@ thread finishes only a prompt success by itself. Admission, longer waits, retrie
                                                  v                                             |      v
     event loop                              `Acquirer.acquire` -------- granted ---------------+    acquire again, on the loop
 
-A direct try runs the thread-safe steps of the same `AcquireRequest` as the event loop. It takes no part in the admission: the
-number of streams, or of calls in a SQL store's queue, bounds what the threads send. It starts no monitoring either, so a lock
-with a time limit, or on a session that is not healthy, goes through the loop.
+A direct try runs the thread-safe steps of the same `AcquireRequest` as the event loop. It needs no permit, because the number
+of streams, or of calls in a SQL store's queue, bounds what the threads send; but it may not overtake a queued call. It starts no
+monitoring, so a lock with a time limit, or on a session that is not healthy, goes through the loop.
 
 A release, a mark and a completion also begin with a direct try. Unless it is acknowledged, the loop continues it as `first`.
 

@@ -8,11 +8,12 @@ But a pool lends its threads:
 
 That is no deadlock, so request 2 gets an identity of its own, and the thread is *split* from then on.
 
-    the thread holds                                    the holder        a call for the same key, unless it re-enters
-    nothing                                             the thread
-    a lock under which this call runs (`_is_under`)     that lock's       is refused at once
-    a lock of another task of its event loop            the thread        is refused at once, as a wait would block that task
-    a lock of an earlier job of its pool                a new identity    waits like any other caller
+    the thread holds                                                 the holder        a call for the same key
+    nothing                                                          the thread
+    a lock of this context and job                                   that lock's       re-enters, or is refused at once
+    the same of an earlier job, if the call would not wait           that lock's       re-enters, or is refused at once
+    any other lock, and the thread runs an event loop                the thread        is refused, as a wait would block the loop
+    any other lock                                                   a new identity    waits like any other caller
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ def _find_outer_holder(
     record = newest_record.get()
     while record is not None:
         hold = _find_lock_of_thread(record, client, thread)
-        if hold is not None and _is_under(hold, options, job):
+        if hold is not None and _should_share_holder(hold, options, job):
             if not options.reentrant or keys[0] in hold.response.keys:
                 return _holder_of(hold)
             newest = newest or _holder_of(hold)
@@ -78,18 +79,19 @@ def _find_lock_of_thread(
     hold = record.hold
     if hold is None or record.client != client or record.is_private:
         return None
-    return hold if _holder_of(hold).thread is thread.thread else None
+    is_same_thread = _holder_of(hold).thread is thread.thread  # an identity names its real thread
+    return hold if is_same_thread else None
 
 
 def _holder_of(hold: ClientHold) -> ThreadHolderIdentity:
     return cast("ThreadHolderIdentity", hold.holder)
 
 
-def _is_under(hold: ClientHold, options: LockOptions, job: object) -> bool:
-    """Return whether a call runs under `hold`, a lock of its own context and thread.
+def _should_share_holder(hold: ClientHold, options: LockOptions, job: object) -> bool:
+    """Return whether a call shares the holder of `hold`, a lock of its own context and thread.
 
-    The jobs of a pool may share their thread's context, as with `run_in_executor`. So a call that would wait is under the lock
-    only if its own job has acquired it, or an open transaction keeps it.
+    The jobs of a pool may share their thread's context, as with `run_in_executor`. So a call that would wait shares the holder
+    only if its own job has acquired the lock, or an open transaction keeps it.
     """
     would_wait = options.wait_seconds > 0 and not options.reentrant
     return not would_wait or hold.job is job or hold.kept is not None

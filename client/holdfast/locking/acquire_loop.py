@@ -136,7 +136,7 @@ class AcquireLoop:
         """Take a place if the call need not queue for one. `Takeover` explains the cases of a begun request."""
         begun = self._begun_request
         if begun is not None:
-            if begun.direct_outcome is not None:
+            if begun.is_sent:
                 self._admission.places.enter_now()
                 return True
             if not self._admission.is_clear(self._call.keys):
@@ -155,7 +155,7 @@ class AcquireLoop:
     def _pass_place_to_waiter(self) -> None:
         wait_until = self._wait_from + self._wait_seconds
         self._waiter = Waiter(self._steps.requester, self._steps.holds, self._call, wait_until)
-        is_sent = self._begun_request is not None and self._begun_request.direct_outcome is not None
+        is_sent = self._begun_request is not None and self._begun_request.is_sent
         self._waiter.begin(is_sent=is_sent)
 
     def _leave_admission(self, *, is_granted: bool) -> None:

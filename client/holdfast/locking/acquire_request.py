@@ -14,6 +14,14 @@ bring two locks. The event loop and a blocking caller's thread take a request th
     `Lapse.LAPSED`       the session has ended first
     `Unreachable`        no try can have acted
     `UnknownOutcome`     a try may have acted; `withdraw` then cancels the request in the background
+
+`Session.clean_up` undoes a request by the state of its hold, so the steps keep that state up to date:
+
+    `hold.refuse`        the request has certainly had no effect      nothing is sent
+    `hold.give_back`     before an outcome: it is *withdrawn*         a cancel is sent
+    `hold.give_back`     after a grant                                a release is sent
+
+Only the first change of state counts, and `refuse` and `accept` return False if a withdrawal came first.
 """
 
 from __future__ import annotations
@@ -89,6 +97,11 @@ class AcquireRequest:
         """The outcome of the try that a blocking caller has made on its own thread, if it has sent one."""
         self._steps = steps
         self._call = call
+
+    @property
+    def is_sent(self) -> bool:
+        """Whether a blocking caller has sent the request, so that it may have acted."""
+        return self.direct_outcome is not None
 
     def register(self) -> bool:
         """Take a request id, unless the request has one. Return False if the session accepts no more acquires."""

@@ -15,6 +15,13 @@ A waiter has at most one permit, and its state says which. `TRANSITIONS` has all
    never hold each other back.
 4. Only the store refuses. A wait that ends in the client makes a last try, unless the latest refusal in its line is for
    the same keys and mode, and not older than that end.
+
+A waiter in line takes the first of these that is free (`_find_free_seats`):
+
+    its position            first choice    then, if it holds a lock    otherwise
+    first in line           a seat          a holder seat               AWAITING_TURN
+    elsewhere in the front  a next seat     (one is always free, or else the front is only the first waiter)
+    behind the front                        a holder seat               stays IN_LINE
 """
 
 import math
@@ -151,8 +158,8 @@ class Waiter:
 
     def begin(self, *, is_sent: bool) -> None:
         """Join the lines, and choose a way. `is_sent` says that a blocking caller has already sent its request, with its wait."""
-        is_at_front = self._join_lines()
-        seats = self._find_free_seats(is_at_front)
+        self._join_lines()
+        seats = self._find_free_seats()
         if is_sent:
             # The request is at the store, so it counts even beyond the limit.
             self._return_permit()
@@ -160,14 +167,14 @@ class Waiter:
         elif seats is not None and self._admission.has_few_seated():
             self._return_permit()
             self._sit(seats)
-        elif seats is not None or is_at_front:
+        elif seats is not None or self._is_at_front():
             # The key may be free, which a place is enough to find out.
             self._move(Event.ASKS_FIRST)
         elif len(self._keys) > 1:
             # It is behind a front, but another of its keys may be done, which ends the acquire at once.
             self._move(Event.ASKS_FIRST)
         else:
-            self._admission.places.leave_soon()
+            self._admission.places.leave_soon()  # limits the calls that join lines at a time
             self._move(Event.BEHIND_FRONT)
 
     async def wait_for_permit(self) -> None:
@@ -195,7 +202,7 @@ class Waiter:
         if has_waited:
             self._return_permit()
         else:
-            self._admission.places.leave_soon()
+            self._admission.places.leave_soon()  # limits the calls that join lines at a time
         self._move(Event.REFUSED)
 
     def find_wait_ends(self) -> WaitEnds:
@@ -222,14 +229,14 @@ class Waiter:
 
     def _advance_in_line(self) -> None:
         """Leave the state `IN_LINE`, unless the waiter is still behind a front and has time left."""
-        is_at_front = self._join_lines()
-        seats = self._find_free_seats(is_at_front)
+        self._join_lines()
+        seats = self._find_free_seats()
         now = self._clock.now()
         if now >= self.deadline.find_fixed_end():
             self._move(Event.WAIT_OVER)
         elif seats is not None:
             self._sit(seats)
-        elif is_at_front:
+        elif self._is_at_front():
             self._move(Event.NO_SEAT)
         elif self.deadline.is_movable:
             self.deadline.count_from(self._find_last_movement())
@@ -262,8 +269,8 @@ class Waiter:
             return
         if self.deadline.is_movable:
             self._admission.note_turns_moved(self._clock.now())
-        is_at_front = self._join_lines()
-        seats = self._find_free_seats(is_at_front)
+        self._join_lines()
+        seats = self._find_free_seats()
         if seats is None:
             self._begin_turn()
         else:
@@ -311,32 +318,32 @@ class Waiter:
 
     # -- lines
 
-    def _join_lines(self) -> bool:
-        """Join as many lines as rule 3 allows. Return whether the waiter has joined all, and is at the front of the last."""
-        front = self._admission.measure_front()
-        while not self._lines or self._lines[-1].is_among_first(self, front):
-            if not self._keys_to_join:
-                return True
+    def _join_lines(self) -> None:
+        """Join as many further lines as rule 3 allows."""
+        while self._keys_to_join and (not self._lines or self._is_at_front()):
             key = self._keys_to_join.pop(0)
             self._lines.append(self._admission.join_line(key, self))
-        return False
 
-    def _find_free_seats(self, is_at_front: bool) -> Gate | None:
+    def _is_at_front(self) -> bool:
+        """Return whether the waiter is in the front of its last line. After `_join_lines`, it has then joined all its lines."""
+        return self._lines[-1].is_among_first(self, self._admission.measure_front())
+
+    def _is_first_in_line(self) -> bool:
+        """Return whether the waiter leads all its lines. While a front is one waiter, its last line is enough."""
+        is_front_single = self._admission.measure_front() == 1
+        lines = self._lines[-1:] if is_front_single else self._lines
+        return all(line.is_among_first(self, 1) for line in lines)
+
+    def _find_free_seats(self) -> Gate | None:
         """Return the gate that has a seat for this waiter now, or None."""
         admission = self._admission
-        if is_at_front:
-            seats = admission.next_seats if self._needs_next_seat() else admission.seats
+        if self._is_at_front():
+            seats = admission.seats if self._is_first_in_line() else admission.next_seats
             if seats.has_room():
                 return seats
         if admission.holder_seats.has_room() and self._may_skip():
             return admission.holder_seats
         return None
-
-    def _needs_next_seat(self) -> bool:
-        """Return whether this waiter, which is at the front, is behind the first waiter of one of its lines."""
-        if self._admission.measure_front() == 1:
-            return False  # it is first in its last line, which must have somebody at the store
-        return not all(line.is_among_first(self, 1) for line in self._lines)
 
     def _may_skip(self) -> bool:
         """Return whether the waiter may take a holder seat (rule 2)."""

@@ -6,11 +6,20 @@ calls are also *remembered* for their task or thread:
 
     event                                         evidence
     any `acquire_lock`                            a record in the current context (`record_call`)
-    it is granted                                 the lock names that record and its caller
-    it is refused                                 it is remembered, and the client keeps its key object
+    it is granted                                 the lock names that record (`HoldRegistry.finish_manual_acquire`)
+    it is refused                                 it is remembered, and its key object is kept (`HoldRegistry.note_refusal`)
     a task makes it with the blocking client      it is remembered
     ... and a pool's thread runs it               its record is *private*: it says nothing about other tasks
     a blocking caller releases its own lock       a further private record, with the end "released" (`record_release`)
+
+For example, with the asynchronous client and one key:
+
+    task A is granted the key           A's list: [A granted]
+    A starts the tasks B and C          their lists: [A granted]
+    B is refused the key                B's list: [B refused, A granted]; the others are unchanged
+    B starts the task D                 D's list: [B refused, A granted]
+
+So C's last call is the granted one, and C may release the lock. D's is the refused one.
 """
 
 from __future__ import annotations

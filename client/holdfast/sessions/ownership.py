@@ -11,16 +11,17 @@ got the lock, or another call. It has three kinds of evidence, which `evidence.p
 The first of these cases that applies decides. The *acquirer* is the task or thread whose call got the lock.
 
     by the caller       1. the claimant is a task, and the acquirer                                   own
-                        2. it is another task, and has asked for the key itself                       foreign
+    by the caller       2. it is another task, and has asked for the key itself                       foreign
     by the context      3. its last call for the key got the lock, or was the acquirer's repeat       own
     by the key object   4. it passes the granted call's object, which no other known call has used    handed over
-                        5. its context has another call, or only refused calls have used its object   foreign
-    without evidence    6. none of the above                                                          handed over
+    by the context      5. it has any other last call for the key                                     foreign
+    by the key object   6. it passes a refused call's object, which is not the granted call's         foreign
+    without evidence    7. none of the above                                                          handed over
 
 A lock that is handed over to its own acquirer is "own". Cases 3 to 5 use the context's *last call* for the key, with three limits:
 
-* The search covers only the newest `RECENT_CALLS_MAX` calls, for speed. It covers all if there may be a rival: if anybody was
-  recently refused the key, the claimant has a remembered call for it, or the client has lost a lock on it.
+* The search covers only the newest `RECENT_CALLS_MAX` calls, so an older one counts as none. It covers all if there may be a
+  rival: if anybody was recently refused the key, the claimant has a remembered call for it, or the client has lost a lock on it.
 * For a task, a private record may not count (`_is_hidden_from`). The context then has no last call.
 * A context keeps only `REFUSALS_MAX` refusals. If a thread's context has that many, its remembered call stands in for a missing
   one. Otherwise a thread's calls in other contexts do not count, because a pool lends it to other callers.
@@ -102,9 +103,11 @@ def judge_claim(
         return "own"
     if _has_key_object_of_grant(claimant, context):
         return _hand_over(claimant)
-    if _may_have_been_refused(claimant, context):
+    if _has_context_of_other_call(context):
         return "foreign"
-    # Case 6. A consumer thread acquires the lock, and puts its key on a queue for the worker thread that releases it.
+    if _has_key_object_of_refusal(claimant):
+        return "foreign"
+    # Case 7. A consumer thread acquires the lock, and puts its key on a queue for the worker thread that releases it.
     return _hand_over(claimant)
 
 
@@ -172,21 +175,27 @@ def _has_key_object_of_grant(claimant: _Claimant, context: _ContextFacts) -> boo
     return key is claimant.granted.key and not is_shared_object
 
 
-def _may_have_been_refused(claimant: _Claimant, context: _ContextFacts) -> bool:
-    """Case 5, foreign, to be safe: the context has another call for the key, or only refused calls have used the key object.
+def _has_context_of_other_call(context: _ContextFacts) -> bool:
+    """Case 5, foreign: the context has a call for the key that did not get this lock. It was refused, or got an earlier lock.
 
-    This is case 2 for threads, and for the child of a refused task:
+    This is case 2 for a thread, and for the child of a refused task:
 
         hf.acquire_lock(KEY)    # False: another thread holds it
         hf.release_lock(KEY)
     """
-    if context.last_key_object is not None:
-        return True
+    return context.last_key_object is not None
+
+
+def _has_key_object_of_refusal(claimant: _Claimant) -> bool:
+    """Case 6, foreign: a refused call has used the key object, and the granted call has not.
+
+    This is the program of case 4 when it is refused, and its release runs on a thread that has never seen the key.
+    """
     return claimant.key_object is not claimant.granted.key and _is_refused_key_object(claimant)
 
 
 def _hand_over(claimant: _Claimant) -> Claim:
-    """Return the claim of cases 4 and 6. A lock that comes back to its acquirer is that caller's own."""
+    """Return the claim of cases 4 and 7. A lock that comes back to its acquirer is that caller's own."""
     return "own" if claimant.caller is claimant.acquirer else "handed over"
 
 
