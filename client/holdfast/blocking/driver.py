@@ -121,8 +121,8 @@ class BlockingDriver:
         try:
             if session is not None and self._may_acquire_directly(call):
                 caller_name = self._steps.check_call(call)
-                request = AcquireRequest(self._steps, call, caller_name, session)
-                hold = request.hold  # known before anything is sent
+                hold = ClientHold(session, session.lease, self._clock, holder)
+                request = AcquireRequest(self._steps, call, caller_name, session, hold)
                 hold = self._acquire_directly(call, request, started_at)
             else:
                 hold = self._acquire_on_loop(call, Takeover(started_at))

@@ -39,6 +39,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from holdfast.connection.gate import Gate, Wakeup
+from holdfast.connection.hedging import HEDGED_TRY_SECONDS
 from holdfast.connection.line import Line
 from holdfast.connection.turns import LongTurns
 from holdfast.errors import Unreachable
@@ -88,6 +89,8 @@ class Admission:
     def __init__(self, capacity: Capacity = TABLE_CAPACITY, timeout: float = math.inf) -> None:
         self.capacity: Final = capacity
         self.timeout: Final = timeout
+        self.first_try_seconds: Final[float] = min(HEDGED_TRY_SECONDS, timeout)
+        """The time for the response to a first try on the stream that does not wait."""
 
         self.places: Final = Gate(capacity.places)
         """For prompt requests. Without them, a batch of 100,000 payments would starve its own releases and renewals."""

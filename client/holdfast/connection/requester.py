@@ -160,7 +160,7 @@ class Requester:
             await places.enter(rank, self.clock.now())
         try:
             if first is None and entry is not None:
-                first = await self.try_on_stream(entry, min(HEDGED_TRY_SECONDS, admission.timeout))
+                first = await self.try_on_stream(entry, admission.first_try_seconds)
             final = _ACKNOWLEDGED_AT_ONCE
             if first is not ACKNOWLEDGED:
                 give_up_at = self.clock.now() + admission.timeout
@@ -207,7 +207,7 @@ class Requester:
         finally:
             if sent.is_wait and waits is not None:
                 waits.discard(sent)
-        if not isinstance(result, Entry):
+        if result is None or isinstance(result, Exception):  # the call is slow, or has failed
             return sent.decode_outcome(result)
         return self.decode_first_response(
             entry, result, keys, sent.sent_at, sent.connection.endpoint

@@ -172,7 +172,8 @@ class AcquireLoop:
         self._begun_request = None
         if request is None:
             session = self._find_open_session() or await self._open_session()
-            request = AcquireRequest(self._steps, self._call, caller_name, session)
+            hold = ClientHold(session, session.lease, self._clock, self._call.holder)
+            request = AcquireRequest(self._steps, self._call, caller_name, session, hold)
         self._last_hold = request.hold
         has_lock = False
         try:
@@ -215,10 +216,12 @@ class AcquireLoop:
             if snapshots.readers and not hold.is_attempt:
                 snapshots.warn_of_old_snapshot(hold)
             is_valid = hold.enter(self._call.user, self._call.stop_body)
-        if is_valid:
-            request.session.start_monitoring(hold)
+        if not is_valid:
+            return False
+        request.session.start_monitoring(hold)
+        if self._admission.held_back:
             self._admission.wake_waiters_of(self._call.holder)
-        return is_valid
+        return True
 
     # -- 3. the decision to try again
 

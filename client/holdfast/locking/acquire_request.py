@@ -84,19 +84,17 @@ class Lapse(Enum):
     LAPSED = auto()
 
 
-class AcquireRequest:
+class AcquireRequest(msgspec.Struct, eq=False):
     """One request of `call` on `session`. All methods but `send` and `withdraw` are thread-safe."""
 
-    def __init__(
-        self, steps: AcquireSteps, call: AcquireCall, caller_name: str, session: Session
-    ) -> None:
-        self.session: Final = session
-        self.hold: Final = ClientHold(session, session.lease, session.requester.clock, call.holder)
-        self.caller_name: Final = caller_name
-        self.direct_outcome: GrantResponse | FirstTry | None = None
-        """The outcome of the try that a blocking caller has made on its own thread, if it has sent one."""
-        self._steps = steps
-        self._call = call
+    steps: AcquireSteps
+    call: AcquireCall
+    caller_name: str
+    session: Session
+    hold: ClientHold
+    """A new hold of that session."""
+    direct_outcome: GrantResponse | FirstTry | None = None
+    """The outcome of the try that a blocking caller has made on its own thread, if it has sent one."""
 
     @property
     def is_sent(self) -> bool:
@@ -113,15 +111,17 @@ class AcquireRequest:
 
     async def send(self, ends: WaitEnds) -> GrantResponse | Response | Lapse:
         """Send the request until its outcome is known: first on the stream, and then with retries."""
-        session = self.session
+        requester = self.session.requester
         first = self.direct_outcome
         if first is None:
-            wait = 0.0 if ends is NO_WAIT else ends.at_store - session.requester.clock.now()
+            wait = 0.0 if ends is NO_WAIT else ends.at_store - requester.clock.now()
             entry = self.build_entry(wait)
             if entry is not None:
-                seconds = wait + session.request_timeout if wait > 0.0 else session.try_seconds
-                first = await session.requester.try_on_stream(
-                    entry, seconds, self._call.keys, session.waiting_calls
+                seconds = requester.admission.first_try_seconds
+                if wait > 0.0:
+                    seconds = wait + self.session.request_timeout
+                first = await requester.try_on_stream(
+                    entry, seconds, self.call.keys, self.session.waiting_calls
                 )
         if isinstance(first, GrantResponse):
             return first
@@ -129,12 +129,12 @@ class AcquireRequest:
 
     def accept(self, response: GrantResponse) -> bool:
         """Make the granted lock the session's, ready for delivery. Return False if the request was withdrawn. Safe to repeat."""
-        self._steps.create_grant(self.hold, response, self._call.options)
-        return self.session.accept_grant(self.hold, self._call.user)
+        self.steps.create_grant(self.hold, response, self.call.options)
+        return self.session.accept_grant(self.hold, self.call.user)
 
     def withdraw(self) -> None:
         """Undo the request in the background: release its grant, or cancel it if it is unanswered. A refusal needs neither."""
-        self.hold.give_back(self._call.user)
+        self.hold.give_back(self.call.user)
         self.session.end_if_expired()
         self.session.clean_up(self.hold)
 
@@ -153,7 +153,7 @@ class AcquireRequest:
             self.hold.refuse()  # so there is nothing to cancel
             raise
         except UnknownOutcome as error:
-            keys = describe_keys(self._call.keys)
+            keys = describe_keys(self.call.keys)
             message = (
                 f"{keys} may have been acquired, and is being released in the background: {error}"
             )
@@ -197,7 +197,7 @@ class AcquireRequest:
         if final.may_have_acted and response.code not in FINAL_REFUSAL_CODES:
             raise UnknownOutcome(
                 "an attempt got no response, and its retry was refused before reaching the lock table"
-            ) from error_from_response(response, self._call.keys)
+            ) from error_from_response(response, self.call.keys)
         is_withdrawn = not self.hold.refuse()  # the refusal may then be the effect of the cancel
         self.session.end_if_cluster_ended_it(response)
         return Lapse.LAPSED if is_withdrawn else response
@@ -206,7 +206,7 @@ class AcquireRequest:
 
     def build_entry(self, wait: float) -> Entry | None:
         """Build the request for a first try on a stream, or return None if it needs the general path."""
-        call = self._call
+        call = self.call
         request_id = self.hold.request_id
         settled = self.session.ids.settled_before(request_id)
         if request_id - settled >= RETAINED_OUTCOMES_MAX:
@@ -219,7 +219,7 @@ class AcquireRequest:
 
     def _build_body(self, wait_ms: int) -> bodies.AcquireBody:
         """Build the request for a try on the general path."""
-        keys = self._call.keys
+        keys = self.call.keys
         return bodies.AcquireBody(
             key=keys[0] if len(keys) == 1 else None,
             keys=None if len(keys) == 1 else list(keys),
@@ -228,7 +228,7 @@ class AcquireRequest:
             wait_ms=wait_ms,
             settled=self.session.ids.settled_before(self.hold.request_id) or None,
             context=self.caller_name,
-            **self._call.options.body(),
+            **self.call.options.body(),
         )
 
 

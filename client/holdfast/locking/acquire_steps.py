@@ -181,7 +181,10 @@ class AcquireSteps:
         hold.response = response
         hold.token = response.token
         hold.hooks = self.settings.hooks
-        if options is not DEFAULTS:
+        if options is DEFAULTS:
+            grant = self._make_grant()
+        else:
+            grant = self.allocate_grant(options)
             hold.hooks = options.hooks.merged_with(hold.hooks)
             hold.is_attempt = type(options) is AttemptOptions
             hold.is_unclean_on_error = options.unclean_on_error
@@ -189,7 +192,7 @@ class AcquireSteps:
                 hold.time_limit = _build_time_limit(options, self._clock.now())
         if hold.hooks is not NO_HOOKS:
             hold.context = copy_context()
-        wrap_hold(self.allocate_grant(options), hold)
+        wrap_hold(grant, hold)
 
     def allocate_grant(self, options: LockOptions) -> Grant:
         """Return an empty grant of the class that suits the lock's mode, for `wrap_hold` to fill."""

@@ -74,8 +74,7 @@ class Acquirer:
         if tracing.recorder is not None:
             work = partial(self._reuse_or_request, call, takeover)
             return tracing.recorder.trace_acquire(work, keys, _expects_refusals(call))
-        may_have_lenders = len(self._holds.by_key) > 0
-        if options.reentrant or may_have_lenders:
+        if options.reentrant or self._holds.by_key:  # every lender is in that index
             return self._reuse_or_request(call, takeover)
         return AcquireLoop(self.steps, call, takeover).run()
 

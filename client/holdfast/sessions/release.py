@@ -50,7 +50,9 @@ class ReleasingSession(HoldSession, Protocol):
         """End the session if it no longer accepts acquires and has no holds."""
 
 
-async def send_release(session: ReleasingSession, hold: ClientHold, first: FirstTry | None) -> bool:
+async def send_release(
+    session: ReleasingSession, hold: ClientHold, first: FirstTry | None = None
+) -> bool:
     """Send the release of `hold`, and return whether it was acknowledged. `first` is a blocking caller's own try of it."""
     # The fast path can report neither a failure, nor the result of a transaction that has kept the lock.
     fits_fast_path = hold.outcome is None and hold.kept is None
@@ -82,7 +84,8 @@ async def send_release(session: ReleasingSession, hold: ClientHold, first: First
 
     if response.code is None:
         session.forget(hold)
-        session.end_if_retired_and_idle()
+        if not session.is_open:
+            session.end_if_retired_and_idle()
         return True
     if response.code in cleanup.HOLD_ENDED_CODES:
         is_first_copy = response is final.response and not final.may_have_acted

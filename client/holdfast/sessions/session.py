@@ -40,7 +40,6 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from holdfast import wire
 from holdfast.connection.admission import FINISHING
 from holdfast.connection.error_responses import error_from_response
-from holdfast.connection.hedging import HEDGED_TRY_SECONDS
 from holdfast.connection.requester import (
     SESSION_GONE_CODES,
 )
@@ -64,7 +63,7 @@ from holdfast.sessions.release import ENDED_BY_OPERATOR, send_release
 from holdfast.sessions.request_ids import RequestIdAllocator
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable
+    from collections.abc import Callable, Iterable
 
     from holdfast.connection.requester import FirstTry, Requester
     from holdfast.connection.stream.pending_call import PendingCall
@@ -117,8 +116,6 @@ class Session:
         self.is_ended_by_client: bool = False
         """Whether the client, rather than the cluster, has ended the session. It then sends releases of its own."""
         self._keeper = LeaseKeeper(self, requester, lease, on_renewed)
-        self.try_seconds: Final[float] = min(HEDGED_TRY_SECONDS, request_timeout)
-        """The time for the response to a first try that does not wait."""
         self.is_open: bool = True
         """Whether the session accepts new acquires while its lease lasts."""
         self.is_foreign: bool = False
@@ -256,11 +253,8 @@ class Session:
             if (loss := hold.find_exceeded_limit(self._now())) is not None:
                 self.end(loss[1], code=loss[0])
 
-    def send_release(
-        self, hold: ClientHold, first: FirstTry | None = None
-    ) -> Coroutine[Any, Any, bool]:
-        """Send the release that follows `prepare_release`, and return whether it was acknowledged. `release.py` has the cases."""
-        return send_release(self, hold, first)
+    send_release = send_release
+    """Send the release that follows `prepare_release`, and return whether it was acknowledged. `release.py` has the cases."""
 
     def forget(self, hold: ClientHold) -> None:
         """Stop tracking `hold` after its release is acknowledged. Thread-safe. If `is_open` is false, call `mark_ended` next."""
