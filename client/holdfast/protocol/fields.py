@@ -6,6 +6,7 @@ Each validator raises a 400 `Problem` that names the field, before the request r
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
@@ -79,6 +80,7 @@ def validate_prefix(value: str | None) -> str:
     return validate_key("prefix", value) if value else ""
 
 
+@lru_cache(maxsize=1024)  # every request of a session repeats its id
 def validate_session_id(value: str) -> str:
     """Validate and return a session id."""
     if not _SESSION_ID.fullmatch(value):

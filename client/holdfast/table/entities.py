@@ -207,8 +207,15 @@ def build_stored_grant(
     fingerprint: Fingerprint | None, hold: Hold, granted: Granted
 ) -> StoredAcquireOutcome:
     """Build the stored outcome of a granted request, with the fields needed to answer a retry."""
-    details = (granted.previous, granted.previous_horizon, granted.checkpoints)
-    return StoredAcquireOutcome(fingerprint, None, hold, None, *details)
+    return StoredAcquireOutcome(
+        fingerprint,
+        None,
+        hold,
+        None,
+        granted.previous,
+        granted.previous_horizon,
+        granted.checkpoints,
+    )
 
 
 class AcquireOutcomeCache(Struct, eq=False):

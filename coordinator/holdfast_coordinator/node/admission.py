@@ -133,7 +133,8 @@ class AdmissionController:
         self, operation: Operation, *, in_flight: int, waiting: int, tenant: str = ""
     ) -> bool:
         """Decide whether to admit an operation, and count it against its tenant if so."""
-        self._in_flight_peak = max(self._in_flight_peak, in_flight)
+        if in_flight > self._in_flight_peak:
+            self._in_flight_peak = in_flight
         is_admitted = self.has_capacity(in_flight, waiting, tenant) or (
             _has_priority(operation) and in_flight < IN_FLIGHT_MAX + PRIORITY_IN_FLIGHT_MAX
         )

@@ -160,7 +160,7 @@ class SubmissionTracker:
         acquire inherited its place in the queue from an earlier request with the same request id.
         """
         submission = self.outstanding.pop(sequence, None)
-        if isinstance(outcome, Queued):
+        if type(outcome) is Queued:
             if submission is None:
                 return None
             self.waiting[sequence] = submission
