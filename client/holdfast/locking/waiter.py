@@ -7,7 +7,8 @@ acquire may send the next request, and how long that request may wait at the sto
     on a busy client       ASKING -> IN_LINE -> SEATED                         first a request that does not wait
     with all seats taken   ASKING -> IN_LINE -> AWAITING_TURN -> ON_TURN -> AWAITING_PLACE -> ASKING, and so on
 
-A waiter has at most one permit, and its state says which. `TRANSITIONS` has all ways. They follow four rules:
+A waiter has at most one permit, which its state names, and returns it when it leaves that state. `TRANSITIONS` has all ways.
+They follow four rules:
 
 1. A waiter is held back only behind earlier waiters for one of its own keys.
 2. A waiter whose task or thread holds a lock may skip its lines, because the store must see its wait to detect a deadlock.
@@ -16,12 +17,12 @@ A waiter has at most one permit, and its state says which. `TRANSITIONS` has all
 4. Only the store refuses. A wait that ends in the client makes a last try, unless the latest refusal in its line is for
    the same keys and mode, and not older than that end.
 
-A waiter in line takes the first of these that is free (`_find_free_seats`):
+A waiter in line takes the first of these that is free (`_find_free_seat`):
 
-    its position            first choice    then, if it holds a lock    otherwise
-    first in line           a seat          a holder seat               AWAITING_TURN
-    elsewhere in the front  a next seat     (one is always free, or else the front is only the first waiter)
-    behind the front                        a holder seat               stays IN_LINE
+    its position    first choice    then, if it holds a lock    otherwise
+    FIRST           a seat          a holder seat               AWAITING_TURN
+    IN_FRONT        a next seat     (one is always free, or else the front is only the first waiter)
+    BEHIND_FRONT                    a holder seat               stays IN_LINE
 """
 
 import math
@@ -64,7 +65,7 @@ class Event(StrEnum):
     GOT_SEAT = auto()
     GOT_TURN = auto()
     ASKS_FIRST = auto()  # a new waiter keeps its place for a request that does not wait
-    BEHIND_FRONT = auto()  # a new waiter finds the front of its line full
+    HELD_BACK = auto()  # a new waiter finds the front of its line full
     NO_SEAT = auto()  # the waiter is at the front, but the seats are taken
     REFUSED = auto()  # the store says that a key is held, and the wait goes on
     WAIT_OVER = auto()  # the caller's wait has ended in the client
@@ -74,7 +75,7 @@ TRANSITIONS: Final[dict[State, dict[Event, State]]] = {
     State.ASKING: {
         Event.GOT_SEAT: State.SEATED,
         Event.ASKS_FIRST: State.ASKING,
-        Event.BEHIND_FRONT: State.IN_LINE,
+        Event.HELD_BACK: State.IN_LINE,
         Event.REFUSED: State.IN_LINE,
     },
     State.IN_LINE: {
@@ -99,6 +100,14 @@ TRANSITIONS: Final[dict[State, dict[Event, State]]] = {
     State.ENDED: {},
 }
 """The next state for each state and event. A waiter begins as `ASKING`, and `Waiter.end` leads from any state to `ENDED`."""
+
+
+class Position(StrEnum):
+    """Where a waiter stands in its lines."""
+
+    FIRST = auto()
+    IN_FRONT = auto()  # but not first
+    BEHIND_FRONT = auto()
 
 
 class Deadline:
@@ -149,7 +158,7 @@ class Waiter:
         self._keys = call.keys
         self._mode = call.options.mode
         self._state = State.ASKING
-        self._seats = self._admission.seats
+        self._seat_gate = self._admission.seats
         """The gate that has given the seat, in the state `SEATED`."""
         self._turn_planner = TurnPlanner(self._admission.long_turns)
         self._keys_to_join = sorted(set(call.keys))
@@ -159,23 +168,21 @@ class Waiter:
     def begin(self, *, is_sent: bool) -> None:
         """Join the lines, and choose a way. `is_sent` says that a blocking caller has already sent its request, with its wait."""
         self._join_lines()
-        seats = self._find_free_seats()
+        position = self._find_position()
+        seat_gate = self._find_free_seat(position)
         if is_sent:
             # The request is at the store, so it counts even beyond the limit.
-            self._return_permit()
-            self._sit(seats or self._admission.seats)
-        elif seats is not None and self._admission.has_few_seated():
-            self._return_permit()
-            self._sit(seats)
-        elif seats is not None or self._is_at_front():
+            self._sit(seat_gate or self._admission.seats)
+        elif seat_gate is not None and self._admission.has_few_seated():
+            self._sit(seat_gate)
+        elif seat_gate is not None or position is not Position.BEHIND_FRONT:
             # The key may be free, which a place is enough to find out.
             self._move(Event.ASKS_FIRST)
         elif len(self._keys) > 1:
             # It is behind a front, but another of its keys may be done, which ends the acquire at once.
             self._move(Event.ASKS_FIRST)
         else:
-            self._admission.places.leave_soon()  # limits the calls that join lines at a time
-            self._move(Event.BEHIND_FRONT)
+            self._move(Event.HELD_BACK)
 
     async def wait_for_permit(self) -> None:
         """Go through the states without a permit, if the waiter is in one. Each leads to a permit, or to a state further down."""
@@ -199,10 +206,6 @@ class Waiter:
         if true_at >= self.deadline.ends_at:
             raise self._build_timeout(refusal)
         self._turn_planner.note_refusal(refusal)
-        if has_waited:
-            self._return_permit()
-        else:
-            self._admission.places.leave_soon()  # limits the calls that join lines at a time
         self._move(Event.REFUSED)
 
     def find_wait_ends(self) -> WaitEnds:
@@ -211,16 +214,12 @@ class Waiter:
 
     def end(self, *, is_granted: bool) -> None:
         """Return the waiter's permit, and leave its lines."""
-        self._return_permit()
-        self._state = State.ENDED
+        self._change_state(State.ENDED)
         self._turn_planner.withdraw()
         for line in self._lines:
             if is_granted:
                 line.note_grant(self._clock.now())
             self._admission.leave_line(line, self)
-
-    def _move(self, event: Event) -> None:
-        self._state = TRANSITIONS[self._state][event]
 
     def _build_timeout(self, refusal: Response) -> Exception:
         return error_from_response(replace(refusal, code="wait_timeout"), self._keys)
@@ -230,13 +229,14 @@ class Waiter:
     def _advance_in_line(self) -> None:
         """Leave the state `IN_LINE`, unless the waiter is still behind a front and has time left."""
         self._join_lines()
-        seats = self._find_free_seats()
+        position = self._find_position()
+        seat_gate = self._find_free_seat(position)
         now = self._clock.now()
         if now >= self.deadline.find_fixed_end():
             self._move(Event.WAIT_OVER)
-        elif seats is not None:
-            self._sit(seats)
-        elif self._is_at_front():
+        elif seat_gate is not None:
+            self._sit(seat_gate)
+        elif position is not Position.BEHIND_FRONT:
             self._move(Event.NO_SEAT)
         elif self.deadline.is_movable:
             self.deadline.count_from(self._find_last_movement())
@@ -270,11 +270,11 @@ class Waiter:
         if self.deadline.is_movable:
             self._admission.note_turns_moved(self._clock.now())
         self._join_lines()
-        seats = self._find_free_seats()
-        if seats is None:
+        seat_gate = self._find_free_seat(self._find_position())
+        if seat_gate is None:
             self._begin_turn()
         else:
-            self._sit(seats)
+            self._sit(seat_gate)
             turns.leave()
 
     async def _wait_for_place(self, line: Line) -> None:
@@ -288,12 +288,32 @@ class Waiter:
     def _timeout_at(self, time: float) -> AbstractAsyncContextManager[object]:
         return self._clock.timeout(time - self._clock.now())
 
-    # -- taking and returning permits
+    # -- changes of state
 
-    def _sit(self, seats: Gate) -> None:
-        self._admission.take_seat(seats)
-        self._seats = seats
+    def _move(self, event: Event) -> None:
+        next_state = TRANSITIONS[self._state][event]
+        if next_state is not self._state:
+            self._change_state(next_state)
+
+    def _change_state(self, next_state: State) -> None:
+        """Return the permit of the current state, if it has one, and enter `next_state`."""
+        if self._state is State.ASKING and next_state is State.IN_LINE:
+            # Not at once, or a whole batch would pass through this one place into its lines, and stall the event loop.
+            self._admission.places.leave_soon()
+        elif self._state is State.ASKING:
+            self._admission.places.leave()
+        elif self._state is State.SEATED:
+            self._admission.leave_seat(self._seat_gate)
+        elif self._state is State.ON_TURN:
+            self._turn_planner.end_turn()
+            self._admission.leave_seat(self._admission.turns)
+        self._state = next_state
+        self._seated_until = NOT_WAITING
+
+    def _sit(self, seat_gate: Gate) -> None:
         self._move(Event.GOT_SEAT)
+        self._admission.take_seat(seat_gate)
+        self._seat_gate = seat_gate
         self._turn_planner.withdraw()
         self.deadline.begin_at_store(self._clock.now())
         self._seated_until = self.deadline.ends_at
@@ -306,41 +326,33 @@ class Waiter:
         turn_ends_at = now + self._turn_planner.begin_turn()
         self._seated_until = min(turn_ends_at, self.deadline.ends_at)
 
-    def _return_permit(self) -> None:
-        if self._state is State.SEATED:
-            self._admission.leave_seat(self._seats)
-        elif self._state is State.ON_TURN:
-            self._turn_planner.end_turn()
-            self._admission.leave_seat(self._admission.turns)
-        elif self._state is State.ASKING:
-            self._admission.places.leave()
-        self._seated_until = NOT_WAITING
-
     # -- lines
 
     def _join_lines(self) -> None:
         """Join as many further lines as rule 3 allows."""
-        while self._keys_to_join and (not self._lines or self._is_at_front()):
+        front_length = self._admission.measure_front()
+        while self._keys_to_join:
+            if self._lines and not self._lines[-1].is_among_first(self, front_length):
+                return
             key = self._keys_to_join.pop(0)
             self._lines.append(self._admission.join_line(key, self))
 
-    def _is_at_front(self) -> bool:
-        """Return whether the waiter is in the front of its last line. After `_join_lines`, it has then joined all its lines."""
-        return self._lines[-1].is_among_first(self, self._admission.measure_front())
+    def _find_position(self) -> Position:
+        front_length = self._admission.measure_front()
+        if not self._lines[-1].is_among_first(self, front_length):
+            return Position.BEHIND_FRONT
+        if front_length == 1:
+            return Position.FIRST  # of its last line, which must have somebody at the store
+        leads_all_lines = all(line.is_among_first(self, 1) for line in self._lines)
+        return Position.FIRST if leads_all_lines else Position.IN_FRONT
 
-    def _is_first_in_line(self) -> bool:
-        """Return whether the waiter leads all its lines. While a front is one waiter, its last line is enough."""
-        is_front_single = self._admission.measure_front() == 1
-        lines = self._lines[-1:] if is_front_single else self._lines
-        return all(line.is_among_first(self, 1) for line in lines)
-
-    def _find_free_seats(self) -> Gate | None:
+    def _find_free_seat(self, position: Position) -> Gate | None:
         """Return the gate that has a seat for this waiter now, or None."""
         admission = self._admission
-        if self._is_at_front():
-            seats = admission.seats if self._is_first_in_line() else admission.next_seats
-            if seats.has_room():
-                return seats
+        if position is Position.FIRST and admission.seats.has_room():
+            return admission.seats
+        if position is Position.IN_FRONT:
+            return admission.next_seats  # it has room, or the front would be only the first waiter
         if admission.holder_seats.has_room() and self._may_skip():
             return admission.holder_seats
         return None
