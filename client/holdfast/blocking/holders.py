@@ -8,12 +8,15 @@ But a pool lends its threads:
 
 That is no deadlock, so request 2 gets an identity of its own, and the thread is *split* from then on.
 
-    the thread holds                                                 the holder        a call for the same key
-    nothing                                                          the thread
-    a lock of this context and job                                   that lock's       re-enters, or is refused at once
-    the same of an earlier job, if the call would not wait           that lock's       re-enters, or is refused at once
-    any other lock, and the thread runs an event loop                the thread        is refused, as a wait would block the loop
-    any other lock                                                   a new identity    waits like any other caller
+A call for a key of its own holder enters that lock again if it is reentrant, and is otherwise refused at once. A call with
+another holder waits like any other caller. The first row that applies gives the holder:
+
+    the thread holds a lock    and                                                       the holder
+    no                                                                                   the thread
+    of this context            this job has acquired it, or a transaction keeps it       the holder of that lock
+    of this context            the call has no wait, or is reentrant                     the holder of that lock
+    any                        the thread runs an event loop, which a wait would block   the thread
+    any                                                                                  a new identity
 """
 
 from __future__ import annotations

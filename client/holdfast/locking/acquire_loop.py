@@ -100,6 +100,7 @@ class AcquireLoop:
             self._started_at = takeover.started_at
             self._begun_request = takeover.request
         self._wait_from = self._started_at
+        """The time from which the caller's wait counts: its call, or the end of its queueing for a place."""
         self._waiter: Waiter | None = None
         """The owner of the permit of a call with a wait. A call without one keeps its place until it ends."""
         self._last_hold: ClientHold | None = None
@@ -107,9 +108,13 @@ class AcquireLoop:
 
     async def run(self) -> ClientHold:
         """Return the lock, or raise the reason why the caller does not get it."""
-        begun = self._begun_request  # its thread has checked the call
-        caller_name = self._steps.check_call(self._call) if begun is None else begun.caller_name
-        if not self._try_take_place():
+        if self._begun_request is None:
+            caller_name = self._steps.check_call(self._call)
+            has_place = self._admission.places.try_enter()
+        else:
+            caller_name = self._begun_request.caller_name  # its thread has checked the call
+            has_place = self._adopt_or_discard(self._begun_request)
+        if not has_place:
             await self._queue_for_place()
             self._wait_from = self._clock.now()  # so that a long batch costs no call its lock
         try:
@@ -132,17 +137,15 @@ class AcquireLoop:
 
     # -- 1. admission
 
-    def _try_take_place(self) -> bool:
-        """Take a place if the call need not queue for one. `Takeover` explains the cases of a begun request."""
-        begun = self._begun_request
-        if begun is not None:
-            if begun.is_sent:
-                self._admission.places.enter_now()
-                return True
-            if not self._admission.is_clear(self._call.keys):
-                begun.hold.refuse()  # nothing was sent, so there is nothing to cancel
-                begun.session.clean_up(begun.hold)
-                self._begun_request = None
+    def _adopt_or_discard(self, begun: AcquireRequest) -> bool:
+        """Admit a blocking caller's request as `Takeover` says. Return whether the call has a place."""
+        if begun.is_sent:
+            self._admission.places.enter_now()
+            return True
+        if not self._admission.is_clear(self._call.keys):
+            begun.hold.refuse()  # nothing was sent, so there is nothing to cancel
+            begun.session.clean_up(begun.hold)
+            self._begun_request = None
         return self._admission.places.try_enter()
 
     def _queue_for_place(self) -> Awaitable[None]:

@@ -21,7 +21,7 @@ bring two locks. The event loop and a blocking caller's thread take a request th
     `hold.give_back`     before an outcome: it is *withdrawn*         a cancel is sent
     `hold.give_back`     after a grant                                a release is sent
 
-Only the first change of state counts, and `refuse` and `accept` return False if a withdrawal came first.
+Only the first change of state counts, so a withdrawn request stays withdrawn. `sessions/session.py` has all states of a hold.
 """
 
 from __future__ import annotations
@@ -198,7 +198,8 @@ class AcquireRequest(msgspec.Struct, eq=False):
             raise UnknownOutcome(
                 "an attempt got no response, and its retry was refused before reaching the lock table"
             ) from error_from_response(response, self.call.keys)
-        is_withdrawn = not self.hold.refuse()  # the refusal may then be the effect of the cancel
+        self.hold.refuse()
+        is_withdrawn = self.hold.state != "refused"  # the refusal may then be the cancel's effect
         self.session.end_if_cluster_ended_it(response)
         return Lapse.LAPSED if is_withdrawn else response
 
