@@ -10,7 +10,7 @@ calls are also *remembered* for their task or thread:
     it is refused                                 it is remembered, and its key object is kept (`HoldRegistry.note_refusal`)
     a task makes it with the blocking client      it is remembered
     ... and a pool's thread runs it               its record is *private*: it says nothing about other tasks
-    a blocking caller releases its own lock       a further private record, with the end "released" (`record_release`)
+    a blocking caller releases its own lock       a further record, the *release marker* (`record_release`)
 
 For example, with the asynchronous client and one key:
 
@@ -158,7 +158,7 @@ def record_release(granted: AcquireRecord, caller: object) -> None:
     """Record that `caller` has released its own lock. Tasks that it starts later may then release a newer lock on that key."""
     if granted.is_by(caller):
         record = add_record(granted.client, granted.key, caller)
-        record.is_private = True
+        record.is_release_marker = True
         record.end = "released"
 
 

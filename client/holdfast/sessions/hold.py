@@ -91,7 +91,9 @@ class AcquireRecord:
     end: str | None = None
     """How the acquire has ended: `refused`, `released`, or the code of the lock's loss."""
     is_private: bool = False
-    """Whether other tasks disregard this record, because it was made for a task on a pool's thread or marks a release."""
+    """Whether other tasks disregard this record, because a pool's thread has made the call for one task."""
+    is_release_marker: bool = False
+    """Whether the record stands for no new call, but says that its caller has released its lock on the key."""
 
     def is_by(self, caller: object) -> bool:
         """Return whether the task or thread `caller` has made this `acquire_lock` call."""

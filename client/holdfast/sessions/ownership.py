@@ -22,7 +22,7 @@ A lock that is handed over to its own acquirer is "own". Cases 3 to 5 use the co
 
 * The search covers only the newest `RECENT_CALLS_MAX` calls, so an older one counts as none. It covers all if there may be a
   rival: if anybody was recently refused the key, the claimant has a remembered call for it, or the client has lost a lock on it.
-* For a task, a private record may not count (`_is_hidden_from`). The context then has no last call.
+* For a task, a release marker or a private record may hide it (`_is_hidden_from`). The context then has no last call.
 * A context keeps only `REFUSALS_MAX` refusals. If a thread's context has that many, its remembered call stands in for a missing
   one. Otherwise a thread's calls in other contexts do not count, because a pool lends it to other callers.
 """
@@ -220,14 +220,23 @@ def _search_context(claimant: _Claimant, *, was_lost: bool) -> _ContextFacts:
 
 
 def _is_hidden_from(claimant: _Claimant, call: AcquireRecord) -> bool:
-    """Return whether `call` is a private record that a task must disregard. There are two kinds.
+    """Return whether the claimant is a task that must disregard `call`, the newest record of the key in its context.
 
-    * A pool's thread has made the call for another task, and now runs `hf.release_lock` for this one in the same context.
-    * The task's parent once held the key, and has released it. That must not keep the task from releasing a newer lock.
+    A release marker lets later children take over a newer lock:
+
+        time 0  task A acquires k with the blocking client, and releases it
+        time 1  task B acquires k, and passes the key to a new child of A
+        time 2  the child releases k; without the marker, A's old call would make that lock foreign (case 5)
+
+    A private record is in the context of a pool's thread, which serves many tasks. It counts for its own task, until its release.
     """
-    if not (call.is_private and claimant.is_task):
+    if not claimant.is_task:
         return False
-    return not call.is_by(claimant.caller) or call.end == "released"
+    if call.is_release_marker:
+        return True
+    if call.is_private:
+        return not call.is_by(claimant.caller) or call.end == "released"
+    return False
 
 
 def _find_dropped_key_object(claimant: _Claimant, refusals: int) -> str | None:
