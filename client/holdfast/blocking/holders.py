@@ -12,11 +12,11 @@ A call for a key of its own holder enters that lock again if it is reentrant, an
 another holder waits like any other caller. The first row that applies gives the holder:
 
     the thread holds a lock    and                                                       the holder
-    no                                                                                   the thread
     of this context            this job has acquired it, or a transaction keeps it       the holder of that lock
     of this context            the call has no wait, or is reentrant                     the holder of that lock
-    any                        the thread runs an event loop, which a wait would block   the thread
-    any                                                                                  a new identity
+    under its own identity     the thread runs an event loop, which a wait would block   the thread
+    under its own identity                                                               a new identity
+    otherwise                                                                            the thread
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from holdfast.sessions.evidence import newest_record
 
 if TYPE_CHECKING:
     from holdfast.options import LockOptions
-    from holdfast.sessions.hold import AcquireRecord, ClientHold
+    from holdfast.sessions.hold import ClientHold
     from holdfast.sessions.holds import HoldRegistry
 
 
@@ -66,28 +66,16 @@ def _find_outer_holder(
     newest = None
     record = newest_record.get()
     while record is not None:
-        hold = _find_lock_of_thread(record, client, thread)
-        if hold is not None and _should_share_holder(hold, options, job):
-            if not options.reentrant or keys[0] in hold.response.keys:
-                return _holder_of(hold)
-            newest = newest or _holder_of(hold)
+        hold = record.hold
+        if hold is not None and record.client == client and not record.is_private:
+            holder = cast("ThreadHolderIdentity", hold.holder)
+            is_same_thread = holder.thread is thread.thread  # an identity names its real thread
+            if is_same_thread and _should_share_holder(hold, options, job):
+                if not options.reentrant or keys[0] in hold.response.keys:
+                    return holder
+                newest = newest or holder
         record = record.previous
     return newest
-
-
-def _find_lock_of_thread(
-    record: AcquireRecord, client: int, thread: ThreadHolderIdentity
-) -> ClientHold | None:
-    """Return the lock that `record` lists, if `thread` has acquired it from `client`, under any identity, and still holds it."""
-    hold = record.hold
-    if hold is None or record.client != client or record.is_private:
-        return None
-    is_same_thread = _holder_of(hold).thread is thread.thread  # an identity names its real thread
-    return hold if is_same_thread else None
-
-
-def _holder_of(hold: ClientHold) -> ThreadHolderIdentity:
-    return cast("ThreadHolderIdentity", hold.holder)
 
 
 def _should_share_holder(hold: ClientHold, options: LockOptions, job: object) -> bool:

@@ -19,7 +19,8 @@ With 2 seats and 1 next seat, and the keys a, b and c held by other clients:
     a3 waits for a    no next seat is free, so it is held back
     b1 waits for b    it takes the other seat
     c1 waits for c    it is first in its line, but no seat is free, so it takes turns
-    a1 is granted     c1 takes that seat in place of its next turn; a2 is now first, but keeps the next seat, so a3 stays held back
+    a1 is granted     its seat is free; a2 is now first, but keeps the next seat, so a3 stays held back
+    c1's turn ends    it takes the free seat
     a2 is granted     a3 is first, finds no seat, and takes turns
 
 Each kind of permit is counted by a `Gate`, and `Admission.__init__` says which program needs it. `locking/waiter.py` takes a

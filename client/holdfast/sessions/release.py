@@ -1,6 +1,6 @@
 """The release for which a caller waits, and what its answer says about the lock.
 
-The lock already counts as released in the client (`Session.prepare_release`). The request takes a place ahead of all acquires, and
+The lock already counts as released in the client (`Session.prepare_release`). The request ranks first in the queue for places, and
 is retried for the client's `timeout`. It names the lock's token, so a repeat can never free another holder's lock.
 
     the outcome                               the result    and then
