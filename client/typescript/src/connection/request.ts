@@ -37,13 +37,17 @@ const BACKOFF_MS_MAX = 500;
 /** One node may refuse a retry with these although another has accepted the request. */
 const NODE_LOCAL_CODES = new Set(["limit_reached", "unauthenticated", "forbidden"]);
 
-export interface RequestOptions {
+/** What a request has from the admission. It is not spread into a copy of the options, which is slow in V8. */
+export interface Admitted {
   /** The place of an admitted request that names keys. The request leaves it while one of them is crowded. */
-  place?: Place | undefined;
+  place: Place | undefined;
+  /** The time from which an admitted request's timeout counts, such as the end of its caller's wait. */
+  timeoutFrom: number;
+}
+
+export interface RequestOptions {
   /** Only a renewal has `Infinity`. Its repeats are free, and its responses say nothing about admitted requests. */
   timeoutMs?: number;
-  /** The time from which an admitted request's timeout counts, such as the end of its caller's wait. */
-  timeoutFrom?: number;
   /** The time before the first hedge. */
   hedgeAfterMs?: number;
   /** The first of these to abort ends the request with its reason. */
@@ -94,8 +98,9 @@ export class Request<T> {
     private readonly path: string,
     private readonly buildBody: () => object | undefined,
     options: RequestOptions,
+    { place, timeoutFrom }: Admitted,
   ) {
-    const { timeoutMs = shared.timeoutMs, timeoutFrom = now() } = options;
+    const { timeoutMs = shared.timeoutMs } = options;
     this.#signals = options.signals ?? [];
     this.#isBackground = options.isBackground ?? false;
     this.#isRenewal = timeoutMs === Infinity;
@@ -104,7 +109,7 @@ export class Request<T> {
     // A request that has spent its timeout in the queue still gets the time for one response.
     const earliestDeadline = now() + Math.min(timeoutMs, PROMPT_RESPONSE_MS);
     this.#deadline = Math.max(timeoutFrom + timeoutMs, earliestDeadline);
-    this.#crowded = new CrowdedKeyBackoff(shared.admission, options.place, this.#signals);
+    this.#crowded = new CrowdedKeyBackoff(shared.admission, place, this.#signals);
   }
 
   async run(): Promise<Response<T>> {

@@ -117,7 +117,8 @@ export class Session implements HoldSession {
       return wire.isHoldGone(problem) ? LAPSED : { problem };
     }
 
-    const hold = new Hold(this, { ...grant, keys: [...call.keys] });
+    grant.keys = [...call.keys];
+    const hold = new Hold(this, grant);
     // `remainingMs` ends an overdue lease, which reports all listed holds as lost. Nobody has had this hold, so list it afterwards.
     const hasLease = this.remainingMs() > 0;
     this.#holds.set(grant.token, hold);

@@ -5,9 +5,9 @@ import { now } from "./clock.js";
 import type { TlsOptions } from "./credentials.js";
 import { Nodes } from "./nodes.js";
 import { RANK } from "./places.js";
-import { Request, type RequestOptions, type Response } from "./request.js";
+import { type Admitted, Request, type RequestOptions, type Response } from "./request.js";
 
-export interface PostOptions extends RequestOptions {
+export interface PostOptions extends RequestOptions, Partial<Admitted> {
   rank?: number;
   /** Whether the request needs no place, or its caller has one. Waiting for a second place could deadlock. */
   isAdmitted?: boolean;
@@ -38,13 +38,13 @@ export class Transport {
     if (options.place?.isTaken === false)
       await options.place.retake(signals, RANK.new, timeoutFrom);
     if (options.isAdmitted)
-      return new Request<T>(this, path, body, { ...options, timeoutFrom }).run();
+      return new Request<T>(this, path, body, options, { place: options.place, timeoutFrom }).run();
 
     const { places } = this.admission;
     const place = options.isBackground
       ? await places.takeInBackground(signals, rank)
       : await places.take(signals, rank);
-    const admitted = { ...options, place, timeoutFrom: place.timeoutFrom };
-    return new Request<T>(this, path, body, admitted).run().finally(() => place.leave());
+    const admitted = { place, timeoutFrom: place.timeoutFrom };
+    return new Request<T>(this, path, body, options, admitted).run().finally(() => place.leave());
   }
 }
