@@ -133,6 +133,9 @@ export class Request<T> {
       stopListening();
       this.#crowded.leavePermit();
       for (const { request } of this.#open) request.destroy();
+      // V8 can keep a finished request until its next full collection. Keeping its HTTP objects too costs a tenth of the cycles.
+      this.#latest = undefined;
+      this.#wake = undefined;
     }
   }
 
