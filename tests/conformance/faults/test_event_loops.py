@@ -250,7 +250,9 @@ def test_loops_closed_by_hand_leave_no_descriptors_or_threads_to_the_collector(
 
 
 UNCLOSED_PROGRAM = """
-import asyncio, sys, holdfast, uvloop
+import asyncio, logging, sys, holdfast, uvloop
+# On a busy machine, debug mode reports slow callbacks, also on the client's private loop.
+logging.getLogger("asyncio").addFilter(lambda record: not record.getMessage().startswith("Executing "))
 address, stream = sys.argv[1], sys.argv[2] != "plain"
 connect = lambda: holdfast.connect(address, stream=stream, timeout=60, ttl=120)
 shared = connect()
@@ -261,13 +263,11 @@ async def main(hf=None):
         async with hf.lock(sys.argv[3], wait=60):
             await hf.is_locked(sys.argv[3])
     await asyncio.gather(work(), work())
-    asyncio.get_running_loop().slow_callback_duration = 60
 
 for factory in (asyncio.new_event_loop, uvloop.new_event_loop):
     for client in (None, shared):
         for ending in sys.argv[4:]:
             loop = factory()
-            loop.slow_callback_duration = 60
             if ending == "runner":
                 with asyncio.Runner(loop_factory=lambda: loop) as runner:
                     runner.run(main(client))
