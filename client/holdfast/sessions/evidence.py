@@ -73,8 +73,8 @@ _requests: Final[
 
 def find_remembered_call(client: int, key: str, caller: object) -> RememberedCall | None:
     """Return the remembered call of `caller` for `key`, or None."""
-    requests = _requests.get(caller)
-    return None if requests is None else requests.get((client, key))
+    calls = _requests.get(caller)
+    return None if calls is None else calls.get((client, key))
 
 
 def find_last_call(
