@@ -191,7 +191,7 @@ class Admission:
         self.held_back.setdefault(group, {})[wakeup] = None
 
     def remove_held_back(self, group: object, wakeup: Wakeup) -> None:
-        """Remove a waiter whose sleep has ended."""
+        """Remove a waiter from `held_back`, after it was woken, has timed out or was cancelled."""
         del self.held_back[group][wakeup]
         if not self.held_back[group]:
             del self.held_back[group]

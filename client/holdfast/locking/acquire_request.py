@@ -92,7 +92,7 @@ class AcquireRequest(msgspec.Struct, eq=False):
     caller_name: str
     session: Session
     hold: ClientHold
-    """A new hold of that session."""
+    """The client's record of this request, and of the lock if it is granted. It must be new, and belong to `session`."""
     direct_outcome: GrantResponse | FirstTry | None = None
     """The outcome of the try that a blocking caller has made on its own thread, if it has sent one."""
 

@@ -166,7 +166,10 @@ class Waiter:
         """The lines that the waiter has joined. If it is held back, then in the last one."""
 
     def begin(self, *, is_sent: bool) -> None:
-        """Join the lines, and choose a way. `is_sent` says that a blocking caller has already sent its request, with its wait."""
+        """Join the lines of the keys, and decide whether to wait at the store, ask without waiting, or wait in the client.
+
+        `is_sent` says that a blocking caller has already sent its request, with its wait.
+        """
         self._join_lines()
         position = self._find_position()
         seat_gate = self._find_free_seat(position)

@@ -11,7 +11,7 @@ left of it at the cluster. This is its usual life, with the states of `handover.
     send_release                  the release is sent, and its caller waits for the answer (`release.py`)
     forget                        the release is acknowledged
 
-A hold that leaves this way goes to `clean_up`, which sends in the background what its state calls for (`cleanup.py`):
+A hold that ends in any other way goes to `clean_up`, which sends in the background what its state calls for (`cleanup.py`):
 
     refused          nothing      the store has granted nothing
     withdrawn        a cancel     the caller has left before the outcome was known
