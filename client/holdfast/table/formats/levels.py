@@ -25,6 +25,9 @@ data of a level that it does not know.
     11     the refusal of an acquire that would have made its own session is remembered (`refused_acquires.py`);
            expiries and the holds of ended sessions are cleaned up over several entries (`cleanup.py`);
            a `resolve` can expect a recorded outcome (`resolution.py`)
+    12     how the holds of a key ended does not depend on when they are cleaned up (`cleanup.py`);
+           a remembered refusal loses its result at that result's deadline (`refused_acquires.py`);
+           the guard of a `resolve` also covers whether the key is pending (`resolution.py`)
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
 an entry (`peer_levels.py`); docs/operations/upgrading.md gives the release of each level.
@@ -50,7 +53,7 @@ if TYPE_CHECKING:
 LOWEST_LEVEL: Final = 1
 """The oldest format level that this version supports."""
 
-HIGHEST_LEVEL: Final = 11
+HIGHEST_LEVEL: Final = 12
 """The newest format level that this version supports."""
 
 LEVEL_MAX: Final = 100
@@ -100,6 +103,15 @@ GRADUAL_CLEANUP_LEVEL: Final = 11
 
 GUARDED_RESOLVE_LEVEL: Final = 11
 """The format level from which a `resolve` can name the recorded outcome that it expects."""
+
+ORDERED_CLEANUP_LEVEL: Final = 12
+"""The format level from which the time of a cleanup does not change how the holds of a key have ended."""
+
+REFUSAL_RETENTION_LEVEL: Final = 12
+"""The format level from which a remembered refusal keeps a result only until that result's deadline."""
+
+PENDING_GUARD_LEVEL: Final = 12
+"""The format level from which the guard of a `resolve` can say whether the key was pending."""
 
 FIELD_LEVELS: Final[Mapping[type[Struct], Mapping[str, int]]] = {
     operations.OpenSession: {"session ttl_ms owner": 1},
