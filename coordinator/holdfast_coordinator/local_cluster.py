@@ -17,7 +17,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from signal import Signals
-from typing import Final, Self
+from typing import BinaryIO, Final, Self
 
 import aiohttp
 
@@ -218,7 +218,7 @@ class LocalCluster:
 
     async def _spawn(self, name: str, *options: str) -> None:
         command = (*self.build_command(name), *options)
-        with (self.directory / f"{name}.log").open("ab") as output:
+        with self._open_log(name) as output:
             self._processes[name] = await asyncio.create_subprocess_exec(
                 *command,
                 stdin=asyncio.subprocess.DEVNULL,
@@ -228,6 +228,9 @@ class LocalCluster:
                 start_new_session=self.starts_new_sessions,
                 process_group=None if self.starts_new_sessions else 0,
             )
+
+    def _open_log(self, name: str) -> BinaryIO:
+        return (self.directory / f"{name}.log").open("ab")
 
     def _read_log_tail(self, name: str) -> str:
         text = self.log(name).strip()

@@ -10,7 +10,7 @@ import asyncio
 import json
 import shutil
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import aiohttp
 
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from holdfast_jepsen.live.disks.slow_disk import SlowDisk
     from holdfast_jepsen.live.disks.small_disk import SmallDisk
+    from holdfast_jepsen.live.log_collector import LogCollector
     from holdfast_jepsen.live.net.network import Network
 
 HTTP_TIMEOUT = aiohttp.ClientTimeout(total=2.0)
@@ -53,6 +54,8 @@ class LiveCluster(LocalCluster):
         """The controls of the nodes that start on a disk that can be slowed."""
         self.small_disks: dict[str, SmallDisk] = {}
         """The disks that can be filled, by node."""
+        self.log_collectors: dict[str, LogCollector] = {}
+        """The collectors of the nodes that log to a pipe."""
         self._http = {name: network.client_address(name) for name in self.names}
         self.urls = [self.url(name) for name in self.names]
         for name in self.names:
@@ -77,6 +80,17 @@ class LiveCluster(LocalCluster):
         disk = self.slow_disks[name].launcher if name in self.slow_disks else ()
         prefix = (*die_with_parent_prefix(), *self.network.command_prefix(name), *disk)
         return (*prefix, sys.executable, "-m", *module, *serve)
+
+    def _open_log(self, name: str) -> BinaryIO:
+        if name in self.log_collectors:
+            return self.log_collectors[name].open_pipe()
+        return super()._open_log(name)
+
+    def log(self, name: str) -> str:
+        """Return a node's log, including the lines that its collector is about to read."""
+        if name in self.log_collectors:
+            self.log_collectors[name].copy_output()
+        return super().log(name)
 
     def is_running(self, name: str) -> bool:
         """Return whether the node's process is alive, even if it is paused."""

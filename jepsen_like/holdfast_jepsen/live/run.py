@@ -32,6 +32,7 @@ from holdfast_jepsen.live.cluster import LiveCluster
 from holdfast_jepsen.live.disks import small_disk
 from holdfast_jepsen.live.disks.slow_disk import SlowDisk
 from holdfast_jepsen.live.disks.small_disk import SmallDisk
+from holdfast_jepsen.live.log_collector import LogCollector
 from holdfast_jepsen.live.nemesis import outages
 from holdfast_jepsen.live.nemesis.clients import ClientNemesis
 from holdfast_jepsen.live.nemesis.damage import DamageNemesis
@@ -206,6 +207,9 @@ class LiveRun:
         for name in cluster.names:
             if any(kind in plan.DISK_OUTAGES for kind in kinds):
                 cluster.slow_disks[name] = SlowDisk(directory / f"{name}.disk")
+            if plan.UNREAD_LOGS in kinds:
+                cluster.log_collectors[name] = LogCollector(directory / f"{name}.log")
+                stack.callback(cluster.log_collectors[name].close)
             if "disk-full" in kinds:
                 disk = SmallDisk(cluster.data_dir(name))
                 cluster.small_disks[name] = await stack.enter_async_context(disk)

@@ -16,8 +16,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
 DROP_TABLES: Final = "drop-tables"
+UNREAD_LOGS: Final = "unread-logs"
 DISK_OUTAGES: Final = ("slow-leader-disk", "slow-disks", "hung-leader-disk", "hung-follower-disk")
-OUTAGES: Final = (*DISK_OUTAGES, "silent-leader", "silent-address")
+OUTAGES: Final = (*DISK_OUTAGES, "silent-leader", "silent-address", UNREAD_LOGS)
 """The fault kinds that `live.nemesis.outages` injects before all other faults of a live run."""
 OUTAGE_SECONDS_MAX: Final = 12.0
 """The longest duration of an outage in a live run, chosen to exceed the default lease."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+from signal import SIGHUP
 from typing import TYPE_CHECKING, Final
 
 import holdfast
@@ -18,7 +19,8 @@ from holdfast_jepsen.live.lock_holders import run_holders
 from holdfast_jepsen.live.nemesis.nemesis import ClusterNemesis, links_between
 from holdfast_jepsen.live.net.network import CLIENTS
 from holdfast_jepsen.live.net.round_robin_proxy import round_robin_proxy
-from holdfast_jepsen.nemesis.live_schedule import DISK_OUTAGES, OUTAGES
+from holdfast_jepsen.live.processes import poll
+from holdfast_jepsen.nemesis.live_schedule import DISK_OUTAGES, UNREAD_LOGS
 from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
@@ -35,6 +37,8 @@ SLOW_LEADER_SECONDS: Final = (0.05, 0.15, 0.35)
 SLOW_DISKS_SECONDS: Final = 0.5
 RECOVERY_SECONDS: Final = 2.0
 """How long the holders stay after an outage."""
+BACKLOG_TIMEOUT_SECONDS: Final = 10.0
+"""The time for a node to write the lines that it has kept back, on a busy machine."""
 
 
 def unsupported_faults() -> dict[str, str]:
@@ -44,12 +48,17 @@ def unsupported_faults() -> dict[str, str]:
 
 
 class OutageNemesis(ClusterNemesis):
-    """A cluster nemesis that also injects slow disks, hung disks and silent leaders while healthy clients hold locks."""
+    """A cluster nemesis that also injects slow or hung disks, silent leaders and unread logs while healthy clients hold locks."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        for kind in OUTAGES:
-            outage = self._delay_syncs if kind in DISK_OUTAGES else self._silence_leader
+        outages: dict[str, Outage] = {
+            **dict.fromkeys(DISK_OUTAGES, self._delay_syncs),
+            "silent-leader": self._silence_leader,
+            "silent-address": self._silence_leader,
+            UNREAD_LOGS: self._stop_log_collectors,
+        }
+        for kind, outage in outages.items():
             self._actions[kind] = functools.partial(self._with_holders, outage)
 
     async def _with_holders(self, outage: Outage, fault: Fault, rng: Rng) -> bool:
@@ -82,6 +91,21 @@ class OutageNemesis(ClusterNemesis):
     async def _silence_leader(self, fault: Fault, _: Rng, leader: str) -> bool:
         peers = [] if fault.kind == "silent-address" else self._others(leader)
         return await self._cut_for(links_between([leader], [*peers, CLIENTS]), fault)
+
+    async def _stop_log_collectors(self, fault: Fault, _: Rng, leader: str) -> bool:
+        """Leave the logs of all nodes unread, and return whether a line of the leader had to wait until the end."""
+        cluster = self._cluster
+        self.record_action(fault, "the log collectors of all nodes stop reading")
+        for name in filter(cluster.is_running, cluster.names):
+            cluster.log_collectors[name].stop_reading()
+            cluster.signal(name, SIGHUP)  # makes the node log a line
+        await asyncio.sleep(fault.duration / SECOND)
+        logged = len(cluster.log(leader))
+        for collector in cluster.log_collectors.values():
+            collector.resume_reading()
+        return await poll(
+            lambda: "config_reloaded" in cluster.log(leader)[logged:], BACKLOG_TIMEOUT_SECONDS
+        )
 
     async def _delay_syncs(self, fault: Fault, rng: Rng, leader: str) -> bool:
         names, seconds = {
