@@ -262,6 +262,11 @@ rows:
         text: 'About 1 KiB for each held lock.'
         queries:
           - {legend: '{{instance}}', expr: 'process_resident_memory_bytes{$C}'}
+      - title: Dropped log lines
+        unit: none
+        text: 'The log collector does not keep up. Audit lines and errors count as important.'
+        queries:
+          - {legend: '{{instance}} {{kind}}', expr: 'increase(holdfast_log_lines_dropped_total{$C}[15m])'}
       - title: Frames of peers refused
         unit: ops
         text: 'Another secret, another certificate, or noise.'

@@ -15,6 +15,7 @@ import trustme
 import holdfast
 from kit.cluster import ClusterFactory
 from kit.command import holdfast_command
+from kit.waiting import until
 
 pytestmark = pytest.mark.timeout(240)
 
@@ -107,7 +108,10 @@ async def test_https_clients_survive_failover_and_certificate_rotation(
             token = json.loads(await answer(environ, "show", "payments/3", "--json"))["holders"][0]
             force = ("force", "payments/3", "--reason", "a test", "--operator", "Ann")
             await answer(environ, *force, "--token", str(token["token"]))  # may be said again
-        logs = "".join(cluster.log(node) for node in cluster.names)
+        logs = await until(
+            lambda: "".join(map(cluster.log, cluster.names)),
+            lambda text: '"outcome": "done"' in text,
+        )
         audits = [json.loads(line) for line in logs.splitlines() if '"event": "audit"' in line]
         assert ("operator", "done") in [(each["identity"], each["outcome"]) for each in audits]
         assert "payments" not in logs

@@ -9,6 +9,8 @@ import sys
 import aiohttp
 import pytest
 
+from kit.waiting import until
+
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has 127.0.0.2")
 
 OPERATOR = "holdfast_the-operator-of-a-test"
@@ -62,4 +64,4 @@ async def test_node_listens_only_on_its_own_address_by_default(pod):
 async def test_node_warns_and_serves_if_its_loopback_port_is_taken(new_cluster, monkeypatch):
     monkeypatch.setenv("HOLDFAST_LISTEN_ON_LOOPBACK", "1")
     async with new_cluster(nodes=1) as cluster:
-        assert "not_on_loopback" in cluster.log("n1")
+        await until(lambda: "not_on_loopback" in cluster.log("n1"))

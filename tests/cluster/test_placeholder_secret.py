@@ -38,7 +38,7 @@ async def test_existing_cluster_with_a_placeholder_serves_warns_and_takes_a_new_
         assert list(elsewhere.parent.iterdir()) == [elsewhere]
 
         await cluster.start("n1", "n2")
-        assert "$.secret: is a placeholder" in cluster.log("n1")
+        await until(lambda: "$.secret: is a placeholder" in cluster.log("n1"))
         options = ("--bootstrap", "--log-format", "json", "--config", str(elsewhere))
         await cluster.start_without_waiting("n3", *options)
         await until(lambda: cluster.log("n3").count('"serving"') == 2, seconds_max=60)

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import pytest
 
@@ -21,6 +21,8 @@ from kit.requirements import cannot_run
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator, Sequence
     from pathlib import Path
+
+    from holdfast_jepsen.live.log_collector import LogCollector
 
 ClusterFactory = Callable[..., LocalCluster]
 """Takes the options of `LocalCluster`. The cluster runs inside `async with`, or inside `with run_in_background(...)`."""
@@ -44,6 +46,23 @@ class ForkedCluster(LocalCluster):
         process: Any = await server.start(arguments, self.directory / f"{name}.log")
         self._processes[name] = process
         return None
+
+
+class CollectedCluster(LocalCluster):
+    """A cluster of one node that logs to the pipe of `collector`."""
+
+    def __init__(self, collector: LogCollector, directory: Path, **options: Any) -> None:
+        super().__init__(directory, nodes=1, **options)
+        self._collector = collector
+
+    def _open_log(self, name: str) -> BinaryIO:
+        return self._collector.open_pipe()
+
+
+@pytest.fixture
+def new_collected_cluster(node_processes: None, tmp_path: Path) -> ClusterFactory:
+    """Return a factory of single nodes in `tmp_path`, whose first argument is the collector of the node's log."""
+    return lambda collector, **options: CollectedCluster(collector, tmp_path, **options)
 
 
 @pytest.fixture(scope="session")

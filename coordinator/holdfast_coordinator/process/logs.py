@@ -1,7 +1,8 @@
 """Configures a node's structured logging to standard error, as JSON or text.
 
 Every event has a name, with its cause in a field. Standard library loggers use the same format. Client-chosen keys,
-owners and sessions are never logged; `http` and `node` ensure that.
+owners and sessions are never logged; `http` and `node` ensure that. A call that logs never waits for the output
+(background_output.py).
 """
 
 from __future__ import annotations
@@ -14,11 +15,19 @@ import msgspec
 import structlog
 
 from holdfast.reading.escaping import escape_unprintable
+from holdfast_coordinator.process.background_output import (
+    BackgroundWriter,
+    find_background_writer,
+    unblock_standard_error,
+)
+from holdfast_coordinator.process.line_backlog import LineKind
 
 if TYPE_CHECKING:
+    from collections import Counter
     from collections.abc import Mapping
 
 ENV_FORMAT: Final = "HOLDFAST_LOG_FORMAT"
+AUDIT_LOGGER: Final = "holdfast.audit"
 
 Format = Literal["auto", "json", "console"]
 Level = Literal["debug", "info", "warning", "error"]
@@ -55,7 +64,9 @@ def configure_logging(settings: LogSettings, node: str, stream: TextIO | None = 
 
     Call it once per node process.
     """
-    stream = stream or sys.stderr
+    if stream is None:
+        unblock_standard_error()
+        stream = sys.stderr
     level = logging.getLevelNamesMapping()[settings.level.upper()]
     is_console = settings.format == "console" or (settings.format == "auto" and stream.isatty())
     shared: list[Any] = [
@@ -78,7 +89,12 @@ def configure_logging(settings: LogSettings, node: str, stream: TextIO | None = 
         if is_console
         else [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
     )
-    handler = logging.StreamHandler(stream)
+    writer = find_background_writer(stream)
+    handler = (
+        logging.StreamHandler(stream)
+        if writer is None
+        else _BackgroundHandler(writer, stream.encoding)
+    )
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
             foreign_pre_chain=[*shared, structlog.stdlib.ExtraAdder()],
@@ -91,6 +107,50 @@ def configure_logging(settings: LogSettings, node: str, stream: TextIO | None = 
     # Third-party libraries are too noisy below `warning`.
     for ours in ("holdfast", "holdfast_coordinator"):
         logging.getLogger(ours).setLevel(level)
+
+
+def count_dropped_lines() -> Mapping[LineKind, int]:
+    """Return how many lines of each kind this process has dropped from its standard error."""
+    writer = find_background_writer(sys.stderr)
+    return dict.fromkeys(LineKind, 0) if writer is None else writer.dropped
+
+
+class _BackgroundHandler(logging.Handler):
+    """A handler that passes lines to a `BackgroundWriter`, and marks audit lines and errors as important."""
+
+    def __init__(self, writer: BackgroundWriter, encoding: str) -> None:
+        super().__init__()
+        self._writer = writer
+        self._encoding = encoding
+        writer.set_loss_encoder(self._encode_loss)
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        """Emit a record without the handler's lock, which could deadlock with the writer's when a finalizer logs."""
+        self.emit(record)
+        return True
+
+    def emit(self, record: logging.LogRecord) -> None:
+        is_important = record.levelno >= logging.ERROR or record.name == AUDIT_LOGGER
+        kind = LineKind.IMPORTANT if is_important else LineKind.ROUTINE
+        try:
+            self._writer.write_line(self._encode_record(record), kind)
+        except Exception:  # noqa: BLE001 - reported as by any handler
+            self.handleError(record)
+
+    def _encode_record(self, record: logging.LogRecord) -> bytes:
+        return f"{self.format(record)}\n".encode(self._encoding, "backslashreplace")
+
+    def _encode_loss(self, lost: Counter[LineKind]) -> bytes:
+        """Build the line that reports dropped lines. It bypasses the backlog, so that it is never dropped itself."""
+        fields = {
+            "name": "holdfast.logs",
+            "levelname": "ERROR",
+            "msg": "log_lines_dropped",
+            "lines": lost.total(),
+            "important_lines": lost[LineKind.IMPORTANT],
+            "reason": "standard error did not accept them in time; check the log collector or the disk of the log file",
+        }
+        return self._encode_record(logging.makeLogRecord(fields))
 
 
 def _make_node_name_processor(node: str) -> Any:

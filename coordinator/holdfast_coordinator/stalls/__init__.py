@@ -1,6 +1,6 @@
 """Fast failure of a node whose event loop is blocked, usually by a disk that hangs.
 
-The loop itself writes a very fast journal, snapshots, small files and the log output, and it waits for a write of the journal that
+The loop itself writes a very fast journal, snapshots and small files, and it waits for a write of the journal that
 hangs on its thread. While such a call hangs, the operating system still accepts connections, so clients and proxies would wait for
 their timeouts. A thread therefore refuses requests on the loop's behalf:
 

@@ -43,8 +43,5 @@ def find_blocking_call(thread_id: int) -> BlockingCall:
     ]
     own = next((at for at, each in enumerate(frames) if each[0].startswith(_OWN_PACKAGE)), 0)
     module, _, function = frames[own]
-    if any(each[0] == "logging" for each in frames):
-        cause = StallCause.LOG
-    else:
-        cause = StallCause.DISK if module.startswith(_DISK_MODULES) else StallCause.OTHER
+    cause = StallCause.DISK if module.startswith(_DISK_MODULES) else StallCause.OTHER
     return BlockingCall(cause, f"{module}.{function}", tuple(each[:2] for each in frames[own:]))

@@ -24,7 +24,6 @@ log = structlog.get_logger("holdfast.stalls")
 
 _REASONS: Final = {
     StallCause.DISK: "the disk of the data directory does not respond; check the volume and the kernel log",
-    StallCause.LOG: "standard error does not accept output; check the log collector or the disk of the log file",
     StallCause.OTHER: "the event loop is blocked; check the machine for swapping and a lack of CPU time",
 }
 
@@ -46,7 +45,6 @@ class StallWatchdog:
         self._loop = asyncio.SelectorEventLoop()
         self._stopped = asyncio.Event()
         self._thread = threading.Thread(target=self._run, name="stall watchdog", daemon=True)
-        self._log_thread: threading.Thread | None = None
 
     def start(self) -> None:
         """Start the watchdog's thread."""
@@ -80,12 +78,10 @@ class StallWatchdog:
                 if detector.is_hung and not was_hung:
                     responder.listener.disconnect_clients()
             if not was_stalled:
-                self._log_stall(call)
+                _log_stall(call)
         elif was_stalled:
             self._stop_accepting()
-            self._watched_loop.call_soon_threadsafe(
-                lambda: log.warning("node_resumed", stalled_seconds=round(seconds, 1))
-            )
+            log.warning("node_resumed", stalled_seconds=round(seconds, 1))
 
     def _ping_watched_loop(self) -> BlockingCall | None:
         """Return the call that keeps the loop from answering the last ping, or else send the next ping."""
@@ -105,16 +101,8 @@ class StallWatchdog:
         for responder in self._responders:
             responder.stop_accepting()
 
-    def _log_stall(self, call: BlockingCall) -> None:
-        """Log a stall from another thread, because the log may be on the disk that hangs."""
-        if self._log_thread is None or not self._log_thread.is_alive():
-            self._log_thread = threading.Thread(
-                target=_write_stall_event, args=(call,), name="stall log", daemon=True
-            )
-            self._log_thread.start()
 
-
-def _write_stall_event(call: BlockingCall) -> None:
+def _log_stall(call: BlockingCall) -> None:
     log.error(
         "node_stalled", cause=call.cause.value, call=call.function, reason=_REASONS[call.cause]
     )

@@ -138,7 +138,7 @@ async def test_node_without_a_peer_resumes_from_its_own_files(new_cluster, does_
             if does_fault_pass:
                 overwrite_first_block(cluster.data_dir("n1"))
             assert await repeating == receipts
-        assert "store_repaired" in cluster.log("n1")
+        await until(lambda: "store_repaired" in cluster.log("n1"))
         assert "Traceback" not in cluster.log("n1")
 
 

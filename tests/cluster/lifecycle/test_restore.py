@@ -162,7 +162,7 @@ async def replace_emptied_node(cluster: LocalCluster, http: aiohttp.ClientSessio
     shutil.rmtree(cluster.data_dir("n3"))
     await cluster.start_without_waiting("n3", "--bootstrap")
     await until(lambda: is_awaiting_admission(cluster.data_dir("n3")))
-    assert "bootstrap_has_no_effect" in cluster.log("n3")
+    await until(lambda: "bootstrap_has_no_effect" in cluster.log("n3"))
     await readiness(http, cluster.url("n3"))
 
     async def try_to_admit() -> bool:

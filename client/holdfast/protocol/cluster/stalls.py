@@ -15,6 +15,7 @@ class StallCause(StrEnum):
 
     DISK = "disk"
     LOG = "log output"
+    """Only nodes before 0.6.0 wait for their log."""
     OTHER = "event loop"
 
 

@@ -9,6 +9,7 @@ import click
 
 from holdfast_coordinator.cli import config_loading
 from holdfast_coordinator.cli.processes import exit_with_parent
+from holdfast_coordinator.process.background_output import unblock_standard_error
 
 
 @click.command(short_help="Run one node in the foreground.")
@@ -53,6 +54,7 @@ def serve(
       2   could not start because of its configuration or data directory
       75  could not listen on its address; a later start may succeed
     """
+    unblock_standard_error()  # already for an error in the configuration
     if supervised_by is not None:
         exit_with_parent(supervised_by)
     path = config_loading.resolve_config_path(config_path)

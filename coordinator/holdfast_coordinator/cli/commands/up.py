@@ -17,11 +17,12 @@ import click
 from holdfast.cli import exit_codes
 from holdfast.cli.connection import ENDPOINTS_DEFAULT
 from holdfast.cli.options import json_option
-from holdfast.cli.output import fail, print_json, redirect_to_devnull
+from holdfast.cli.output import fail, print_json
 from holdfast.runtime.signals import signals_to_handle
 from holdfast_coordinator.cli import config_loading, local_nodes, processes
 from holdfast_coordinator.cli.node_logs import NodeLogs
 from holdfast_coordinator.cli.supervisor import Supervisor, SupervisorEvent
+from holdfast_coordinator.process import background_output
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 DATA_FOLDER: Final = Path("data")
@@ -58,6 +59,9 @@ def up(config_path: Path | None, no_restart: bool, show_logs: bool, as_json: boo
     from holdfast_coordinator.cli import placeholder_check
     from holdfast_coordinator.offline import bootstrap_check
 
+    # The supervisor must restart and stop its nodes even if nobody reads its output.
+    background_output.unblock_standard_output()
+    background_output.unblock_standard_error()
     path = _find_or_create_config(config_path)
     loaded = config_loading.load_config(path)
     if problem := bootstrap_check.find_missing_bootstrap_error(loaded):
@@ -119,26 +123,11 @@ async def _supervise_local_nodes(
 ) -> int:
     ready_urls = {node.name: f"{node.http_url}/readyz" for node in nodes}
     async with processes.SubprocessLauncher(command, ready_urls, logs, tls) as launcher:
-        report = _ignore_closed_stdout(report)
         supervisor = Supervisor([node.name for node in nodes], launcher, report, restart=restart)
         loop = asyncio.get_running_loop()
         for number in signals_to_handle(STOP_SIGNALS):
             loop.add_signal_handler(number, supervisor.request_stop)
         return await supervisor.run()
-
-
-def _ignore_closed_stdout(
-    report: Callable[[SupervisorEvent], None],
-) -> Callable[[SupervisorEvent], None]:
-    """Wrap an event callback so that a closed terminal or pipe does not disturb node supervision."""
-
-    def report_safely(event: SupervisorEvent) -> None:
-        try:
-            report(event)
-        except OSError:
-            redirect_to_devnull(sys.stdout)
-
-    return report_safely
 
 
 def _print_event_as_json(event: SupervisorEvent) -> None:

@@ -17,6 +17,7 @@ import structlog
 
 from holdfast import wire
 from holdfast.protocol.problems import Problem, bad_request
+from holdfast_coordinator.process.logs import AUDIT_LOGGER
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,7 +29,7 @@ SERIES_INTERVAL_SECONDS: Final = 10.0
 """How long repeats of a logged export or import call are collected before one audit line sums them up."""
 
 _SUMMED_FIELDS: Final = ("calls", "records")
-_log = structlog.get_logger("holdfast.audit")
+_log = structlog.get_logger(AUDIT_LOGGER)
 
 
 @dataclass(slots=True)

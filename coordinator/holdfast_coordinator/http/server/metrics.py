@@ -26,6 +26,7 @@ from holdfast.protocol.cluster.node_report import BackupSummary, LimitUsage, Rec
 from holdfast.table.once.succession import is_replacing_another
 from holdfast.wire import DoubtSummary
 from holdfast_coordinator.node.diagnostics import usage
+from holdfast_coordinator.process.logs import count_dropped_lines
 from holdfast_coordinator.raft.transport.rejections import ADVICE_BY_REASON
 
 if TYPE_CHECKING:
@@ -381,6 +382,9 @@ class _NodeMetricsCollector(Collector):
         yield _build_labelled(CounterMetricFamily, "raft_frames_rejected", text, "reason", rejected)
         text, snapshots = "Attempts to take a snapshot.", storage.snapshots.items()
         yield _build_labelled(CounterMetricFamily, "snapshots", text, "outcome", snapshots)
+        text = "Log lines that standard error did not accept in time, by kind."
+        dropped = [(kind.value, count) for kind, count in count_dropped_lines().items()]
+        yield _build_labelled(CounterMetricFamily, "log_lines_dropped", text, "kind", dropped)
 
     def _collect_limit_usage(self) -> Iterator[Metric]:
         machine, labels = self._node.machine, ("limit", "kind")

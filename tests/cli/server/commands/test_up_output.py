@@ -7,7 +7,6 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import click
 import pytest
 
 from holdfast.cli import output
@@ -32,20 +31,13 @@ def told(
     return [line for event in events for line in reporter.format_event(event).splitlines()]
 
 
-def test_closed_output_stream_does_not_abort_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Printing a message must not raise after the terminal has closed or the reader of a pipe has exited.
-
-    Otherwise `holdfast up | head` could abort before it has stopped the nodes that it started.
-    """
-    for name in ("stdout", "stderr"):
-        read_end, write_end = os.pipe()
-        os.close(read_end)
-        with os.fdopen(write_end, "w") as unread, monkeypatch.context() as patched:
-            patched.setattr(sys, name, unread)
-            tell = up._ignore_closed_stdout(lambda event: click.echo(event.event))
-            tell(SupervisorEvent("stopping"))
-            tell(SupervisorEvent("stopped"))
-            output.print_notice("lost the lock; stopping the command")
+def test_notice_to_a_closed_pipe_does_not_abort_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    read_end, write_end = os.pipe()
+    os.close(read_end)
+    with os.fdopen(write_end, "w") as unread, monkeypatch.context() as patched:
+        patched.setattr(sys, "stderr", unread)
+        output.print_notice("lost the lock; stopping the command")
+        assert os.path.samestat(os.fstat(write_end), Path(os.devnull).stat())
 
 
 def test_healthy_startup_prints_one_line_per_node_and_next_steps() -> None:

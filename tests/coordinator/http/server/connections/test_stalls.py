@@ -8,16 +8,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import http.client
-import io
 import json
-import logging
 import os
 import socket
 import ssl
 import threading
-from types import SimpleNamespace
 from typing import TYPE_CHECKING
-from unittest.mock import Mock
 
 import pytest
 import trustme
@@ -219,21 +215,3 @@ async def test_node_with_hung_disk_answers_redis_clients_with_a_loading_error(
             assert hang_disk(ping).startswith(b"-LOADING node n1 is stalled: its disk")
     finally:
         await redis.close()
-
-
-async def test_node_refuses_requests_while_a_write_to_its_logger_hangs(caller, monkeypatch):
-    responses = []
-
-    class HungStream(io.StringIO):
-        def write(self, text: str) -> int:
-            if "first" in text:
-                responses.extend(acquire(caller.port) for _ in range(2))
-            return super().write(text)
-
-    logger = logging.Logger("hung")
-    logger.addHandler(logging.StreamHandler(HungStream()))
-    same_log = SimpleNamespace(error=lambda event, **_: logger.error(event), warning=Mock())
-    monkeypatch.setattr(watchdog, "log", same_log)
-    with watching(caller.server.listener):
-        logger.error("first")
-    assert [parse_stall(body["detail"]).cause for _, body in responses] == [StallCause.LOG] * 2
