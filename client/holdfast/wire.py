@@ -86,6 +86,9 @@ ReleaseOutcome = Literal["failed", "unclean", "no_effect", "unused"]
 AttemptMark = Literal["lookup", "body", "pending", "not_done"]
 """What the holder of an attempt reports about the progress of the work."""
 
+PendingState = Literal["no", "yes", "overdue"]
+"""Whether a key waits for its provider's decision. An overdue key does so, but the time for its next lookup has passed."""
+
 FOUNDER: Final = "holdfast found"
 """The operator name that `holdfast found` records for a new cluster's first verification period.
 
@@ -112,6 +115,18 @@ ERROR_RESULT_PREFIX: Final = '{"$holdfast":["$error",'
 
 RESOLVED_NOTE_PREFIX: Final = '{"$holdfast":["$resolved",'
 """The start of a note that has an operator's result, as a JSON string."""
+
+RECORDED_PENDING: Final = '{"$holdfast": ["$pending"]}'
+RECORDED_OVERDUE: Final = '{"$holdfast": ["$overdue"]}'
+PENDING_BY_RECORDED: Final[dict[str, PendingState]] = {
+    "": "no",
+    RECORDED_PENDING: "yes",
+    RECORDED_OVERDUE: "overdue",
+}
+"""The values of `Closure.recorded` for a key without a result or a note.
+
+A result cannot be mistaken for a marker, because `normalize_prefix` would have removed its space.
+"""
 
 _read_json_value: Final = json.JSONDecoder().raw_decode
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import json
 
 import pytest
 
 import holdfast
+from holdfast import wire
 from kit.payments import CHARGEBACK, OPERATOR, PAID, Payment
 
 STORES = ("memory", "sqlite", "postgres", "mysql", "mariadb", "cluster")
@@ -16,7 +18,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
 
 def resolve(hf, seen, **decision):
-    return hf.resolve(seen.key, token=seen.token, recorded=seen.recorded, **decision, **OPERATOR)
+    recorded = json.loads(json.dumps(seen.recorded))  # as a web form would return it
+    return hf.resolve(seen.key, token=seen.token, recorded=recorded, **decision, **OPERATOR)
 
 
 async def test_outcome_that_was_recorded_after_the_read_is_kept(site, key):
@@ -33,10 +36,84 @@ async def test_outcome_that_was_recorded_after_the_read_is_kept(site, key):
     assert await asyncio.to_thread(race) == [PAID, CHARGEBACK]
 
 
+@pytest.mark.parametrize(("is_overdue", "check_after"), [(False, 600), (False, 0), (True, 600)])
+async def test_payment_that_became_pending_after_the_read_is_kept(
+    site, key, is_overdue, check_after
+):
+    hf = site.workers["blocking"]
+
+    def race():
+        payment = Payment(hf, key).call(fail="response")
+        if is_overdue:
+            payment.settle(holdfast.Processing(0))
+        seen = payment.closed
+        assert payment.settle(holdfast.Processing(check_after)).closed.token == seen.token
+        assert [resolve(hf, seen, **each) for each in DECISIONS.values()] == [False] * 3
+        return payment.settle(PAID).shop.booked
+
+    assert await asyncio.to_thread(race) == [PAID]
+
+
+async def test_once_key_that_became_pending_is_resolved_only_after_another_read(site, key):
+    hf = site.hf
+
+    async def recover():
+        raise holdfast.Pending(check_after=600)
+
+    @hf.once(key, recover=recover)
+    async def work() -> None:
+        raise TimeoutError
+
+    with pytest.raises(TimeoutError):
+        await work()
+    seen = (await hf.read_lock(key)).closed
+    with pytest.raises(holdfast.Pending):
+        await work()
+    now = (await hf.read_lock(key)).closed
+    assert (seen.recorded, seen.token) == ("", now.token)
+    assert not await resolve(hf, seen)
+    assert await resolve(hf, now)
+
+
+async def test_request_of_an_older_client_resolves_a_pending_key(site, raw, key):
+    payment = Payment(site.workers["blocking"], key)
+    for has_marker in (False, True):
+        await asyncio.to_thread(payment.call, holdfast.Processing(600))
+        seen = (await site.hf.read_lock(key)).closed
+        recorded = seen.recorded if has_marker else ""
+        reply = await raw.call(
+            "/locks/resolve", key=key, token=seen.token, recorded=recorded, **OPERATOR
+        )
+        assert (seen.by, reply.body["resolved"]) == ("pending", True)
+
+
 def leave_without_outcome(payment):
     seen = payment.call(fail="response").closed
-    payment.settle(holdfast.Processing()).settle(PAID, fail="find")
+    payment.settle(holdfast.UNKNOWN).settle(PAID, fail="find")
     return seen
+
+
+def leave_pending_for_longer(payment):
+    seen = payment.call(holdfast.Processing(600)).closed
+    payment.settle(holdfast.Processing(900))
+    return seen
+
+
+def leave_pending_until_due(payment):
+    seen = payment.call(holdfast.Processing(600)).closed
+    assert payment.settle(holdfast.Processing(0)).closed.by == "in_doubt"
+    return seen
+
+
+def leave_overdue(payment):
+    seen = payment.call(holdfast.Processing(0)).closed
+    payment.settle(None)
+    return seen
+
+
+def leave_result_that_resembles_a_marker(payment):
+    assert resolve(payment.hf, payment.call().closed, result=wire.RECORDED_PENDING)
+    return payment.closed
 
 
 def leave_unbooked(payment):
@@ -55,7 +132,17 @@ def leave_corrected(payment):
 
 
 @pytest.mark.parametrize(
-    "leave", [leave_without_outcome, leave_unbooked, leave_finished, leave_corrected]
+    "leave",
+    [
+        leave_without_outcome,
+        leave_pending_for_longer,
+        leave_pending_until_due,
+        leave_overdue,
+        leave_result_that_resembles_a_marker,
+        leave_unbooked,
+        leave_finished,
+        leave_corrected,
+    ],
 )
 async def test_decision_succeeds_after_lookups_without_news_and_when_it_is_repeated(
     site, key, leave

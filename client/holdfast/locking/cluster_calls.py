@@ -10,12 +10,13 @@ from sys import get_asyncgen_hooks
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast
 
 import msgspec
+from msgspec.structs import replace
 
 from holdfast import wire
 from holdfast.async_grant import require_string, retention_to_ms
 from holdfast.connection.admission import CONTINUING
 from holdfast.connection.endpoints import Endpoints
-from holdfast.connection.error_responses import error_from_response
+from holdfast.connection.error_responses import error_from_response, is_unsupported_field
 from holdfast.connection.export import ExportReader
 from holdfast.connection.failures import unreachable_error
 from holdfast.connection.requester import TRY_SECONDS
@@ -545,11 +546,11 @@ class ClusterCalls:
             retain: Seconds to keep `result`; the default is 30 days.
             new_idempotency_key: Give the reopened work a new `idempotency_key`, so that the provider does not replay its old
                 response. A request under the old one that is still on its way would then take effect too.
-            recorded: The `Closure.recorded` that the operator saw. If the key has recorded another outcome since, nothing
-                changes. A cluster needs format level 11 for it.
+            recorded: The `Closure.recorded` that the operator saw. If the key has recorded another outcome since, or has
+                become pending, nothing changes. A cluster needs format level 11 for it, and compares only the outcome below 12.
 
         Returns:
-            False if the key is not closed under `token`, or its outcome is not `recorded`. After a lost response, this same call
+            False if the key is not closed under `token`, or does not match `recorded`. After a lost response, this same call
             may have reopened it; with `recorded`, that gives True until the key is acquired again.
 
         Raises:
@@ -567,6 +568,17 @@ class ClusterCalls:
         request = bodies.ResolveClosedKeyBody(
             key, token, reason, operator, result, retain_ms, new_idempotency_key, recorded
         )
+        if recorded in wire.PENDING_BY_RECORDED:
+            request = replace(request, recorded="")
+            pending = wire.PENDING_BY_RECORDED[recorded]
+            try:
+                return await self._send_resolve(replace(request, pending=pending))
+            except Refused as refusal:
+                if not is_unsupported_field(refusal, "pending"):
+                    raise
+        return await self._send_resolve(request)
+
+    async def _send_resolve(self, request: bodies.ResolveClosedKeyBody) -> bool:
         return decode_response(await self._request_or_raise(request), ResolvedView).resolved
 
     # -- records that may be missing

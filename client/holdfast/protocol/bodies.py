@@ -214,6 +214,11 @@ class ResolveClosedKeyBody(msgspec.Struct, forbid_unknown_fields=True, frozen=Tr
 
     If the key has another one, nothing changes. From format level 11 on.
     """
+    pending: wire.PendingState | None = None
+    """Whether the key was read as pending: `yes` if `doubt.check_after_ms` was positive, `overdue` if it was 0, or else `no`.
+
+    If that has changed, other than from `yes` to `overdue`, the key stays as it is. Only with `recorded`; from format level 12 on.
+    """
 
 
 class SetVerificationBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

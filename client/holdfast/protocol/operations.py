@@ -308,9 +308,16 @@ def parse_resolve_request(
     """Build a validated `Resolve` from a request body, with a guard if the body names a recorded outcome."""
     request = _parse_resolution(body)
     if body.recorded is None:
+        if body.pending is not None:
+            raise bad_request(
+                "pending", "requires recorded, which is empty for a key without an outcome"
+            )
         return request
     recorded = fields.validate_payload_size("recorded", body.recorded, wire.RECORDED_BYTES_MAX)
-    return operations.ResolveIfUnchanged(request, recorded)
+    if recorded in (wire.RECORDED_PENDING, wire.RECORDED_OVERDUE):
+        # An older client, or a program in another language, has passed on a `Closure.recorded` as it is.
+        recorded = ""
+    return operations.ResolveIfUnchanged(request, recorded, body.pending)
 
 
 def _parse_resolution(body: bodies.ResolveClosedKeyBody) -> operations.Resolve:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal, TypeAlias
 
-from holdfast.wire import read_error_name
+from holdfast.wire import RECORDED_OVERDUE, RECORDED_PENDING, read_error_name
 
 ClosedBy: TypeAlias = Literal["delay", "in_doubt", "pending", "done"]
 
@@ -81,8 +81,17 @@ class Closure:
 
     @property
     def recorded(self) -> str:
-        """The recorded outcome, for `resolve`: the result, or else a payment's note, or else an empty string."""
-        return self.result or (None if self.doubt is None else self.doubt.note) or ""
+        """The guard for `resolve`: the result, a payment's note, a marker of a pending or overdue key, or else an empty string."""
+        doubt = self.doubt
+        if self.result:
+            return self.result
+        if doubt is not None and doubt.note:
+            return doubt.note
+        if self.by == "pending":
+            return RECORDED_PENDING
+        if doubt is not None and doubt.check_after is not None:
+            return RECORDED_OVERDUE
+        return ""
 
     @property
     def failed(self) -> bool:

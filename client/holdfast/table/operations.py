@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 
 from holdfast.portable import PortableRecord
 from holdfast.table.containers.values import ImmutableRecord
-from holdfast.wire import AttemptMark
+from holdfast.wire import AttemptMark, PendingState
 from holdfast.wire import ReleaseOutcome as ReleaseOutcome
 
 INTEGER_64_MAX: Final = 2**63 - 1
@@ -274,10 +274,14 @@ class ResolveWithNewIdempotencyKey(Resolve, tag=27, frozen=True):
 
 
 class ResolveIfUnchanged(_ArrayEncodedStruct, tag=33, frozen=True):
-    """An operator's `request`, which applies only if the key still has the outcome `recorded`. An empty text means no outcome."""
+    """An operator's `request`, which applies only if the key still has the outcome `recorded`. An empty text means no outcome.
+
+    `pending` says whether the operator saw the key as pending. If it is None, only the outcome is compared.
+    """
 
     request: Resolve | ResolveDone | ResolveWithNewIdempotencyKey
     recorded: str
+    pending: PendingState | None = None
 
 
 class SetVerification(_ArrayEncodedStruct, tag=28, frozen=True):

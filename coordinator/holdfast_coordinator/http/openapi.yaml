@@ -343,12 +343,12 @@ paths:
         with the same result changes nothing, and `resolved` is true again. The done record gets a new token, so that an outdated request
         cannot reopen it; use that token to correct or reopen it.
 
-        A lookup can record a payment's outcome without changing the token. Send `recorded`, so that such an outcome is not discarded:
-        `resolved` is false if the key's outcome differs. With `recorded`, a repeated reopening is true again until the key is acquired.
+        A lookup can record a payment's outcome, or make a key pending, without changing the token. So send `recorded` and `pending`:
+        `resolved` is false if the key differs from them. With `recorded`, a repeated reopening is true again until the key is acquired.
       requestBody: {$ref: "#/components/requestBodies/Resolve"}
       responses:
         "200":
-          description: "`resolved` says whether the token and `recorded` matched."
+          description: "`resolved` says whether the token, `recorded` and `pending` matched."
           content:
             application/json: {schema: {$ref: "#/components/schemas/Resolved"}}
         "400": {$ref: "#/components/responses/BadRequest"}
@@ -1790,6 +1790,13 @@ components:
             The recorded outcome that the operator saw: the key's `result`, or else its `doubt.note`, or else an empty text.
 
             If the key has another one, nothing changes. From format level 11 on.
+        pending:
+          type: [string, 'null']
+          enum: ['no', overdue, 'yes', null]
+          description: |-
+            Whether the key was read as pending: `yes` if `doubt.check_after_ms` was positive, `overdue` if it was 0, or else `no`.
+
+            If that has changed, other than from `yes` to `overdue`, the key stays as it is. Only with `recorded`; from format level 12 on.
       if: {type: object}
       then:
         anyOf:

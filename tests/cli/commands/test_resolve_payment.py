@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from unittest import mock
 
 import click
@@ -123,8 +124,15 @@ def test_question_says_that_a_finished_payment_loses_its_outcome(site, at_termin
 
 @pytest.mark.parametrize("is_from_file", [False, True])
 @pytest.mark.parametrize("result", ["", "ch_2"])
+@pytest.mark.parametrize(
+    ("news", "fail", "words"),
+    [
+        (PAID, "book", "paid but not booked: ch_1"),
+        (holdfast.Processing(600), None, "now processing|pending at the provider"),
+    ],
+)
 def test_outcome_that_is_recorded_just_before_the_request_arrives_is_not_discarded(
-    site, monkeypatch, tmp_path, is_from_file, result
+    site, monkeypatch, tmp_path, is_from_file, result, news, fail, words
 ):
     hf, _, _, resolve = site
     payment, send = Payment(hf, "race").call(fail="response"), holdfast.AsyncClient.resolve
@@ -134,13 +142,16 @@ def test_outcome_that_is_recorded_just_before_the_request_arrives_is_not_discard
     )
 
     async def send_late(*arguments, **options):
-        await asyncio.to_thread(payment.settle, PAID, fail="book")
+        await asyncio.to_thread(payment.settle, news, fail=fail)
         return await send(*arguments, **options)
 
     monkeypatch.setattr(holdfast.AsyncClient, "resolve", send_late)
     for_key = ("race", "--token", token, *(("--result", result) if result else ()))
     done = resolve(*(("--from", file, "--text") if is_from_file else for_key))
-    assert (done.exit_code, "paid but not booked: ch_1" in done.output) == (1, True)
+    assert done.exit_code == 1
+    assert re.search(words, done.output)
+    assert payment.closed.token == token
+    payment.shop.status = PAID
     assert payment.call().shop.booked == [PAID]
 
 
@@ -166,9 +177,45 @@ def test_command_works_below_the_format_level_of_the_guard(new_cluster, at_termi
         quiet, late = (Payment(hf, key).call(holdfast.Processing()) for key in ("quiet", "late"))
         with pytest.raises(holdfast.Refused, match="format level 11"):
             hf.resolve("quiet", token=quiet.closed.token, recorded="", **OPERATOR)
-        at_terminal(lambda: True, lambda: bool(late.settle(PAID, fail="book")))
+        at_terminal(
+            lambda: bool(quiet.settle(holdfast.Processing(0))),
+            lambda: bool(late.settle(PAID, fail="book")),
+        )
         assert (reopen(quiet).exit_code, quiet.closed) == (0, None)
         assert (reopen(late).exit_code, late.call().shop.booked) == (1, [PAID])
+
+
+def test_only_the_outcome_is_compared_at_format_level_11(new_cluster):
+    cluster = new_cluster(nodes=1, settings="format_level_max: 11")
+    with run_in_background(cluster), holdfast.connect_sync(cluster.endpoints) as hf:
+        block_until(lambda: '"format_level": 11' in cluster.log(cluster.names[0]))
+        pending = Payment(hf, "pending").call(holdfast.Processing(600))
+        accepted = Payment(hf, "accepted").call(fail="response")
+        paid = Payment(hf, "paid").call(fail="response")
+        seen = [each.closed for each in (pending, accepted, paid)]
+        accepted.settle(holdfast.Processing(600))
+        paid.settle(PAID, fail="book")
+        answers = [
+            hf.resolve(each.key, token=each.token, recorded=each.recorded, **OPERATOR)
+            for each in seen
+        ]
+    assert answers == [True, True, False]
+
+
+def test_command_works_with_a_node_that_does_not_know_the_field_pending(site, monkeypatch):
+    hf, _, _, resolve = site
+    payment = Payment(hf, "pending").call(holdfast.Processing(600))
+    send = holdfast.AsyncClient._send_resolve
+
+    async def send_to_old_node(client, request):
+        if request.pending is not None:
+            raise holdfast.BadRequest("pending: there is no such field", field="pending")
+        assert request.recorded == ""
+        return await send(client, request)
+
+    monkeypatch.setattr(holdfast.AsyncClient, "_send_resolve", send_to_old_node)
+    done = resolve("pending", "--token", payment.closed.token)
+    assert (done.exit_code, payment.closed) == (0, None)
 
 
 def test_command_works_with_a_node_that_does_not_know_the_guard(site, monkeypatch):

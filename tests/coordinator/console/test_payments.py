@@ -103,9 +103,27 @@ async def test_outcome_that_is_recorded_while_the_request_travels_is_kept(cluste
     assert (await to_thread(payment.call)).shop.booked == [PAID]
 
 
-async def test_key_is_resolved_below_the_format_level_of_the_guard(new_cluster, page):
-    async with new_cluster(nodes=1, settings="format_level_max: 10") as old:
-        await until(lambda: '"format_level": 10' in old.log("n1"))
+async def test_key_that_becomes_pending_while_the_request_travels_needs_a_new_decision(
+    cluster, hf, page
+):
+    payment = await to_thread(Payment(hf, "accepted").call, fail="response")
+
+    async def send_late(route):
+        await to_thread(payment.settle, holdfast.Processing(600))
+        await route.continue_()
+
+    await page.route("**/v1/locks/resolve", send_late)
+    await page.goto(f"{cluster.url('n1')}/ui/#/lock/accepted")
+    for answer in ('"processing". Nothing was changed.', "The key is open."):
+        await page.reload()
+        await button(page, "Resolve as not done").click()
+        await expect(await confirm(page, "Resolve and reopen")).to_contain_text(answer)
+
+
+@pytest.mark.parametrize("level", [10, 11])
+async def test_key_is_resolved_below_the_format_level_of_the_guard(new_cluster, page, level):
+    async with new_cluster(nodes=1, settings=f"format_level_max: {level}") as old:
+        await until(lambda: f'"format_level": {level}' in old.log("n1"))
         with holdfast.connect_sync(old.url("n1")) as hf:
             await to_thread(Payment(hf, "old", find=None).call, fail="response")
         await page.goto(f"{old.url('n1')}/ui/#/lock/old")

@@ -154,7 +154,8 @@ class Walk:
             how = self.draw.choice(({}, {"new_idempotency_key": True}, done))
             body = {"key": key, "token": closed["token"], "reason": "r", "operator": "o"}
             seen = closed["result"] or closed.get("doubt", {}).get("note", "")
-            guard = self.draw.choice(({}, {"recorded": seen}, {"recorded": ""}))
+            whole = {"recorded": seen, "pending": self.draw.choice(("no", "yes", "overdue"))}
+            guard = self.draw.choice(({}, {"recorded": seen}, {"recorded": ""}, whole))
             for _ in range(1 + len(guard)):
                 await self.call("/locks/resolve", **body, **how, **guard)
 

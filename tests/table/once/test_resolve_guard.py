@@ -22,6 +22,9 @@ INVALID = (
 )
 CASES = {
     "resolve refused for another outcome",
+    "resolve refused for pending=no",
+    "resolve refused for pending=yes",
+    "resolve refused for pending=overdue",
     "guarded Resolve repeated",
     "guarded ResolveDone repeated",
     "guarded ResolveWithNewIdempotencyKey repeated",

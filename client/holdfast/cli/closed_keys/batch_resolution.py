@@ -1,7 +1,7 @@
 """Applies an operator's decisions for `holdfast resolve --from`, skipping the keys that have changed since the export.
 
 Invariants:
-* Each key is read again and compared with its row. The decision is then sent with the exported fencing token and the outcome that
+* Each key is read again and compared with its row. The decision is then sent with the exported fencing token and the state that
   was compared, so that it discards no outcome that the list did not show. A decision never replaces a result.
 * A request whose outcome is unknown is repeated only after the same check, so nothing is applied twice.
 """

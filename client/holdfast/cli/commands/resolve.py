@@ -254,8 +254,10 @@ def _fail_unresolved(request: _KeyRequest, seen: holdfast.Closure | None) -> NoR
     if seen is not None:
         now = call_client_or_exit(request.endpoints, lambda client: client.read_lock(key)).closed
         if now is not None and now.recorded != seen.recorded:
+            has_outcome = now.recorded not in wire.PENDING_BY_RECORDED
+            change = "recorded another outcome" if has_outcome else "changed"
             fail(
-                f"{key!r} has recorded another outcome in the meantime, so nothing was changed; it is now "
+                f"{key!r} has {change} in the meantime, so nothing was changed; it is now "
                 f"{format_closed_key_reason(now)}; check it with `holdfast show`",
                 exit_codes.FAILED,
             )

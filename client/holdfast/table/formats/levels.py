@@ -143,7 +143,10 @@ FIELD_LEVELS: Final[Mapping[type[Struct], Mapping[str, int]]] = {
     operations.Resolve: {"key token reason operator": 1},
     operations.ResolveDone: {"key token reason operator result retain_ms": 5},
     operations.ResolveWithNewIdempotencyKey: {"key token reason operator": 8},
-    operations.ResolveIfUnchanged: {"request recorded": GUARDED_RESOLVE_LEVEL},
+    operations.ResolveIfUnchanged: {
+        "request recorded": GUARDED_RESOLVE_LEVEL,
+        "pending": PENDING_GUARD_LEVEL,
+    },
     operations.SetVerification: {"action prefix duration_ms reason operator": 8},
     operations.ImportRecords: {"records floor prefix operator": 8},
     portable.PortableRecord: {"key digest result retain_ms doubt generation": 8},

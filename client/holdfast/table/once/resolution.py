@@ -6,8 +6,10 @@ from typing import NamedTuple
 
 from holdfast.table.entities import Closure
 from holdfast.table.once.doubts import repeats_operator_result
+from holdfast.table.once.moment import Moment
 from holdfast.table.operations import ResolveDone, ResolveIfUnchanged, ResolveWithNewIdempotencyKey
 from holdfast.table.outcomes import UNCLEAN, Previous, is_unresolved_unclean_end
+from holdfast.wire import PendingState
 
 
 class ResolveDecision(NamedTuple):
@@ -42,27 +44,47 @@ def decide_resolution(
     return ResolveDecision(named, is_unclean) if is_resolvable else ResolveDecision()
 
 
+def classify_pending(state: Moment, closure: Closure | None) -> PendingState:
+    """Return whether the key with the record `closure` is pending, overdue or neither."""
+    if closure is None or closure.details is None or closure.details.check_at_ms is None:
+        return "no"
+    return "yes" if closure.details.check_at_ms > state.cluster_time_ms else "overdue"
+
+
 def decide_guard(
     operation: ResolveIfUnchanged,
     decision: ResolveDecision,
     closure: Closure | None,
     last: Previous | None,
     generation: int | None,
+    pending: PendingState,
 ) -> bool | None:
-    """Return True if `operation` is in effect already, False if the key's recorded outcome differs, and None to apply `decision`.
+    """Return True if `operation` is in effect already, False if the key is not as it expects, and None to apply `decision`.
 
     `last` is None while the key is held, and `generation` is the version of its idempotency key. The token is not enough:
 
         time 0  the operator reads a payment in doubt, with token 17 and no outcome
         time 1  a lookup records `Paid`, and fails to book it; the token stays 17
         time 2  the operator's request arrives, and would discard `Paid`
+
+    Nor is the outcome enough: a lookup that finds `Processing` records none, and changes only `pending`.
     """
     if decision.is_repeat:
         return True
     if decision.target is None and _is_reopened(operation, closure, last, generation):
         return True
     found = "" if closure is None else closure.result or closure.note or ""
-    return None if found == operation.recorded else False
+    if found != operation.recorded or _has_pending_changed(operation.pending, pending):
+        return False
+    return None
+
+
+def _has_pending_changed(seen: PendingState | None, now: PendingState) -> bool:
+    """Return whether a key's pending state differs from the one that was `seen`, other than by the passing of time."""
+    if seen is None:
+        return False
+    has_become_due = seen == "yes" and now == "overdue"
+    return now != seen and not has_become_due
 
 
 def _is_reopened(

@@ -16,7 +16,12 @@ from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.limits.definitions import REPORTED_FORCED_TOKENS_MAX
 from holdfast.table.once import done_records, doubts, generations
 from holdfast.table.once.attempts import check_result_capacity
-from holdfast.table.once.resolution import ResolveDecision, decide_guard, decide_resolution
+from holdfast.table.once.resolution import (
+    ResolveDecision,
+    classify_pending,
+    decide_guard,
+    decide_resolution,
+)
 from holdfast.table.operations import (
     ForceRelease,
     ForceReleaseWithin,
@@ -212,7 +217,7 @@ def resolve_done(
 def resolve_if_unchanged(
     state: State, origin: Origin, operation: ResolveIfUnchanged, out: OutcomeList
 ) -> Steps | None:
-    """Apply an operator's request, unless its key has recorded another outcome than the one that the operator saw."""
+    """Apply an operator's request, unless its key's outcome or pending state is not the one that the operator saw."""
     if refusal := check_guarded_resolve(operation):
         out.append((origin, refusal))
         return None
@@ -222,7 +227,9 @@ def resolve_if_unchanged(
     decision = _decide(state, request, result, closure)
     last = None if key in state.occupants else state.history.last_hold(key)
     generation = generations.find_generation(state, key)
-    if (is_resolved := decide_guard(operation, decision, closure, last, generation)) is not None:
+    pending = classify_pending(state, closure)
+    is_resolved = decide_guard(operation, decision, closure, last, generation, pending)
+    if is_resolved is not None:
         out.append((origin, Resolved(is_resolved)))
         return None
     if type(request) is ResolveDone:

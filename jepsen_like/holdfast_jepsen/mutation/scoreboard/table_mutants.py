@@ -11,7 +11,7 @@ from typing import Any, Final
 from holdfast import wire
 from holdfast.table import cleanup
 from holdfast.table.formats import snapshot
-from holdfast.table.once import attempts, doubts, import_rules, portable_records
+from holdfast.table.once import attempts, doubts, import_rules, portable_records, resolution
 from holdfast.table.once.attempts import check_mark_fits
 from holdfast.table.redis import redis_rules
 from holdfast.table.rules import holder_rules, lock_rules
@@ -56,6 +56,8 @@ TABLE_MUTANTS: Final = (
     _mutant("recovery-takes-pending", "an attempt that is no lookup takes over a pending key",
             (attempts, "may_take_over_in_doubt_key", Edit("attempt.lookup or not closure.is_pending", "True")),
             scenario="attempts"),
+    _mutant("resolve-discards-pending", "a guarded resolve succeeds although its key has become pending",
+            (resolution, "_has_pending_changed", Edit("seen is None", "seen in (None, 'no')")), scenario="attempts"),
     _mutant("late-lookup-mark", "a delayed lookup mark undoes the body mark",
             (holder_rules, "check_mark_fits", _undo_body_mark), scenario="attempts"),
     _mutant("arguments-survive", "kept arguments stay in the session after their attempt has ended",

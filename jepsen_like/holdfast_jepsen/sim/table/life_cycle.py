@@ -10,7 +10,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
-from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL, GUARDED_RESOLVE_LEVEL, PAYMENTS_LEVEL
+from holdfast.table.formats.levels import (
+    DOUBT_DETAILS_LEVEL,
+    GUARDED_RESOLVE_LEVEL,
+    PAYMENTS_LEVEL,
+    PENDING_GUARD_LEVEL,
+)
 from holdfast.table.operations import (
     Acquire,
     Attempt,
@@ -58,6 +63,8 @@ PAYMENT_SHARE: Final = 0.35
 """The share of the steps that are those of a payment, from format level 9 on."""
 GUARDED_SHARE: Final = 0.1
 """The share of the steps that are a `resolve` with an expected outcome, from format level 11 on."""
+PENDING_GUARDS: Final[tuple[wire.PendingState | None, ...]] = (None, "no", "no", "yes", "overdue")
+"""What such a `resolve` says about the pending state, from format level 12 on. Most keys are not pending."""
 
 
 def draw_next_step(rng: random.Random, model: ReferenceModel, key: str) -> Operation:
@@ -108,14 +115,17 @@ def draw_payment_step(rng: random.Random, model: ReferenceModel, key: str) -> Op
 def draw_guarded_resolution(
     rng: random.Random, model: ReferenceModel, key: str
 ) -> ResolveIfUnchanged:
-    """Draw a `resolve` that expects the outcome of `key` or an outdated one. It mostly names the record or the last hold."""
+    """Draw a `resolve` that expects the state of `key` or an outdated one. It mostly names the record or the last hold."""
     closure, last = model.closure(key), model.last_ends.get(key)
     tokens = [each.token for each in (closure, closure, last) if each is not None]
     token = rng.choice((*tokens, *tokens, model.generation(key) or model.token))
     renewal = ResolveWithNewIdempotencyKey(key, token, "it bounced", "olga")
     request = renewal if rng.random() < 0.25 else _draw_resolution(rng, key, token)
     outcome = (closure and (closure.result or closure.note)) or ""
-    return ResolveIfUnchanged(request, rng.choice((outcome, outcome, "", rng.choice(VALUES))))
+    recorded = rng.choice((outcome, outcome, "", rng.choice(VALUES)))
+    if model.level < PENDING_GUARD_LEVEL:
+        return ResolveIfUnchanged(request, recorded)
+    return ResolveIfUnchanged(request, recorded, rng.choice(PENDING_GUARDS))
 
 
 def _draw_recovery_step(rng: random.Random, model: ReferenceModel, key: str) -> Operation | None:

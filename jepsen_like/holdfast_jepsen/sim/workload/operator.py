@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from holdfast.table.formats.levels import GUARDED_RESOLVE_LEVEL
+from holdfast.table.formats.levels import GUARDED_RESOLVE_LEVEL, PENDING_GUARD_LEVEL
+from holdfast.table.once.resolution import classify_pending
 from holdfast.table.operations import ForceRelease, Resolve, ResolveDone, ResolveIfUnchanged
 from holdfast.table.outcomes import ForceReleased, Refused
 from holdfast.table.redis.redis_keys import SESSION_PREFIX
@@ -118,10 +119,14 @@ class Operator:
             self._resolve(server, Resolve(*about), closure)
 
     def _resolve(self, server: Server, request: Resolve, seen: Closure) -> None:
-        """Send `request` as the command does: with the outcome that was seen, if the cluster's format level allows it."""
+        """Send `request` as the command does: with what was seen, as far as the cluster's format level allows it."""
         assert server.node is not None
-        is_guarded = server.node.machine.level >= GUARDED_RESOLVE_LEVEL
-        operation = ResolveIfUnchanged(request, seen.note or "") if is_guarded else request
+        machine = server.node.machine
+        operation: Request = request
+        if machine.level >= PENDING_GUARD_LEVEL and not seen.note:
+            operation = ResolveIfUnchanged(request, "", classify_pending(machine.state, seen))
+        elif machine.level >= GUARDED_RESOLVE_LEVEL:
+            operation = ResolveIfUnchanged(request, seen.note or "")
         self._send(server, operation, None)
 
     def _force(self, server: Server, hold: Hold) -> None:

@@ -317,6 +317,8 @@ async def test_resolving_a_key_as_done_needs_permission_and_is_audited_without_t
         ({"result": {"charge": 1}}, "result"),
         ({"result": "r", "new_idempotency_key": True}, "new_idempotency_key"),
         ({"new_idempotency_key": "yes"}, "new_idempotency_key"),
+        ({"pending": "no"}, "pending"),
+        ({"recorded": "", "pending": "maybe"}, "pending"),
         ({"result": "é" * 2_049}, "result"),
     ],
 )

@@ -32,7 +32,7 @@ from holdfast.stores.sql.schema.tables import records
 from holdfast.table.entities import Closure
 from holdfast.table.once import doubts
 from holdfast.table.once.attempts import check_mark_fits
-from holdfast.table.once.resolution import decide_guard, decide_resolution
+from holdfast.table.once.resolution import classify_pending, decide_guard, decide_resolution
 from holdfast.table.operations import ResolveIfUnchanged
 from holdfast.table.outcomes import Ended, Previous
 from holdfast.wire import Code
@@ -168,7 +168,7 @@ def resolve_closed_key(
 ) -> Resolution | None:
     """Reopen an in-doubt or done key, or store `done` as its result. Return None if `token` matches nothing to resolve.
 
-    `guard` is the request if it names a recorded outcome. None is also returned if the key has another one.
+    `guard` is the request if it names a recorded outcome. None is also returned if the key is not as it expects.
     A stored result gets a new token, so that a second operator who still has the old token cannot reopen finished work.
     """
     require_table(connection, records)
@@ -182,7 +182,8 @@ def resolve_closed_key(
     )
     if guard is not None:
         generation = generations.read_generations(connection, [key]).get(key)
-        is_resolved = decide_guard(guard, decision, record, last, generation)
+        pending = classify_pending(found[key].moment, record) if key in found else "no"
+        is_resolved = decide_guard(guard, decision, record, last, generation, pending)
         if is_resolved is not None:
             return Resolution(result) if is_resolved else None
     if decision.target is None:

@@ -9,6 +9,7 @@ const RETAIN_DAYS_MAX = 30;
 const DAY_MS = 86_400_000;
 const PREVIEW_ROWS_MAX = 200;
 const REQUESTS_AT_ONCE = 4; // leaves some of the browser's six connections for polling
+const PENDING_BY_STATE = { pending: "yes", overdue: "overdue" };
 
 const REOPEN_EFFECTS = {
   in_doubt: "The next request gets the lock and runs the work again; a once() function does so without calling recover. If the work was done, it happens twice.",
@@ -112,20 +113,31 @@ async function sendIfUnchanged(closed, body, onSend) {
   const change = await findChange();
   if (change) return change;
   onSend?.();
-  const { resolved } = await sendGuarded({ key: closed.key, token: closed.token, ...body }, closed.result ?? closed.doubt?.note ?? "");
+  const { resolved } = await sendGuarded({ key: closed.key, token: closed.token, ...body }, listGuards(closed));
   if (!resolved) return (await findChange()) || { kind: "changed", why: "it was resolved or acquired just now" };
   if (body.result === undefined || !willBook(closed)) return { kind: "resolved" };
   return hasDecision((await read()).closed, body.result) ? { kind: "resolved", awaitsBooking: true } : { kind: "finished", why: NOT_AWAITING };
 }
 
-// Below format level 11, a cluster refuses `recorded` and compares only the token. A call can then record an outcome after the read.
-async function sendGuarded(request, recorded) {
-  try {
-    return await callApi("locks/resolve", { ...request, recorded });
-  } catch (problem) {
-    if (!(problem instanceof ApiError && (problem.problem.field === "recorded" || problem.message.includes("format level")))) throw problem;
-    return callApi("locks/resolve", request);
+// The guards that describe `closed`, the strongest first. `pending` needs format level 12, and `recorded` level 11.
+function listGuards(closed) {
+  const recorded = closed.result ?? closed.doubt?.note ?? "";
+  if (recorded !== "") return [{ recorded }];
+  const pending = PENDING_BY_STATE[getState(closed)] ?? "no";
+  return [{ recorded, pending }, { recorded }];
+}
+
+// Send the first guard that the cluster supports. Without any, it compares only the token, and misses a change after the read.
+async function sendGuarded(request, guards) {
+  for (const guard of guards) {
+    try {
+      return await callApi("locks/resolve", { ...request, ...guard });
+    } catch (problem) {
+      const isUnsupported = problem instanceof ApiError && (problem.problem.field in guard || problem.message.includes("format level"));
+      if (!isUnsupported) throw problem;
+    }
   }
+  return callApi("locks/resolve", request);
 }
 
 const hasDecision = (closed, result) => closed?.payment?.state === "decided" && parseJson(closed.doubt.note).$holdfast[1] === result;
