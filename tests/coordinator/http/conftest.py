@@ -127,6 +127,8 @@ class FakeNode:
             if isinstance(outcome, Queued):
                 self._streamed[origin] = submission
                 self.queued.set()
+                if self._waits_end_at_once:
+                    self.advance(getattr(submission.operation, "wait_ms", 0))
             else:
                 submission.respond(outcome)
 

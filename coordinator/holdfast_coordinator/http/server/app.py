@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import importlib.resources
 from dataclasses import dataclass
+from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
@@ -342,6 +343,12 @@ class HttpServer:
         await self._runner.cleanup()
 
 
+def _apply_access_to_connections(server: web.Server, registry: IdentityRegistry) -> None:
+    for connection in server.connections:
+        if isinstance(connection, connections.HttpConnection):
+            connection.apply_access(registry)
+
+
 async def start_http(
     node: NodePort,
     host: str,
@@ -395,6 +402,7 @@ async def start_http(
     counts.usage_sources.append(connection_limiter.measure_usage)
     counts.open_connections.set_function(lambda: connection_limiter.count)
     fast_path = app[FAST_PATH_APP_KEY] if connections.can_use_fast_path() else None
+    app[ACCESS_APP_KEY].on_replaced(partial(_apply_access_to_connections, server))
 
     def connection() -> connections.HttpConnection:
         protocol = _ErrorReportingConnection(

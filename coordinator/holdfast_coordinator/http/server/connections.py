@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     import ssl
     from collections.abc import Callable
 
+    from holdfast_coordinator.access import IdentityRegistry
     from holdfast_coordinator.http.server.fast_path import FastPathRequest, HttpFastPath
     from holdfast_coordinator.process.server_certificates import ReloadingServerTlsContext
 
@@ -64,6 +65,9 @@ IPV6_NETWORK_BITS: Final = 64
 
 DISCARD_BYTES_MAX: Final = 256 * 1024
 """The most unread data that is discarded when a stalled node disconnects a client."""
+
+PIPELINED_BYTES_MAX: Final = 64 * 1024
+"""Bytes buffered behind a fast-path request at which reading pauses. Until then, a waiter's disconnect is noticed at once."""
 
 END_OF_HEADERS: Final = b"\r\n\r\n"
 
@@ -209,7 +213,8 @@ class HttpConnection(web.RequestHandler, SlotHoldingProtocol):
         if data and (self._unparsed_data or self._fast_request is not None):
             # Pipelined requests are parsed after the current response has been sent.
             self._unparsed_data += data
-            if self._fast_request is not None and self.transport is not None:
+            is_full = len(self._unparsed_data) >= PIPELINED_BYTES_MAX
+            if is_full and self._fast_request is not None and self.transport is not None:
                 self.transport.pause_reading()
         else:
             self._dispatch_data(data)
@@ -264,12 +269,13 @@ class HttpConnection(web.RequestHandler, SlotHoldingProtocol):
             if request is not None:
                 messages.clear()
                 parser.message_consumed()
-                # No request outlasts the keep-alive timeout, so the connection is not closed as idle.
+                # aiohttp takes the connection for idle. Only a wait for a lock can outlast its timeout.
                 self._next_keepalive_close_time = self._loop.time() + self.keepalive_timeout
                 self._cancel_header_timer()
                 if isinstance(request, bytes):
                     transport.write(request)
                 else:
+                    self._next_keepalive_close_time += request.wait_ms / wire.MS_PER_SECOND
                     self._fast_request = request
                     self._is_between_requests = False
                     self._request_in_progress = True
@@ -287,6 +293,7 @@ class HttpConnection(web.RequestHandler, SlotHoldingProtocol):
         if transport is None:
             return
         transport.write(response)
+        self._next_keepalive_close_time = self._loop.time() + self.keepalive_timeout
         if self._handler_waiter is not None and not self._handler_waiter.done():
             self._handler_waiter.set_result(None)  # shutdown is waiting for this response
         if self._close and not self._force_close:
@@ -294,6 +301,17 @@ class HttpConnection(web.RequestHandler, SlotHoldingProtocol):
         elif self._unparsed_data:
             transport.resume_reading()
             self._loop.call_soon(self._dispatch_buffered_data)
+
+    def apply_access(self, registry: IdentityRegistry) -> None:
+        """Apply reloaded identities to the fast-path request in progress, which may be waiting for a lock."""
+        if self._fast_request is not None:
+            self._fast_request.abort_if_revoked(registry)
+
+    def _abandon_fast_request(self) -> None:
+        request = self._fast_request
+        if request is not None:
+            self._fast_request = None
+            request.on_disconnect()
 
     def on_request_started(self) -> None:
         """Cancel the header timeout when a request reaches its handler."""
@@ -323,7 +341,9 @@ class HttpConnection(web.RequestHandler, SlotHoldingProtocol):
         self._start_write_timer_if_unsent()
 
     def force_close(self) -> None:
-        """Close the connection, limiting the time for flushing unsent data."""
+        """Abandon any fast-path request and close the connection, limiting the time for flushing unsent data."""
+        # With TLS, `connection_lost` waits for the client, and a stopping node must withdraw its waiters first.
+        self._abandon_fast_request()
         self._start_write_timer_if_unsent()
         super().force_close()
 
@@ -338,9 +358,7 @@ class HttpConnection(web.RequestHandler, SlotHoldingProtocol):
 
     def connection_lost(self, exc: BaseException | None) -> None:
         """Abandon any fast-path request, cancel the timers and release the connection slot."""
-        if self._fast_request is not None:
-            request, self._fast_request = self._fast_request, None
-            request.on_disconnect()
+        self._abandon_fast_request()
         super().connection_lost(exc)  # may start the write timer, so cancel afterwards
         for timer in (self._header_timer, self._write_timer):
             if timer is not None:

@@ -1,9 +1,9 @@
-"""The HTTP fast path: serves common lock and session requests without an aiohttp request object or task.
+"""The HTTP fast path: serves the requests of sessions, locks and payments without an aiohttp request object or task.
 
 Eligible requests are valid POSTs that arrived in one piece and set only `SUPPORTED_FIELDS`. All others take the general
 path (`routes`) with their body unread. Both paths use the definitions in `holdfast.protocol.calls`, and a differential
-test holds their responses and metrics equal. The fast path makes a third of the function calls and uses a tenth of the
-memory per pending request.
+test holds their responses and metrics equal. The fast path makes a third of the function calls.
+A node with rate limits leaves all acquires to the general path, without decoding them.
 
 While the node is overloaded, an acquire is rejected before its body is validated, so a 503 may replace a 400 or 403.
 Credentials are still checked first, because each tenant has its own share of the node's capacity.
@@ -37,44 +37,52 @@ from holdfast_coordinator.http.auth.ownership import (
     unscope_session_id,
 )
 from holdfast_coordinator.http.auth.rights import authorize
-from holdfast_coordinator.http.routes.holds import SESSION_AND_HOLD_PATHS
 from holdfast_coordinator.http.server import media, problem_responses
 from holdfast_coordinator.node.types import Submission, Unknown, overload_refusal
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from aiohttp import StreamReader
 
     from holdfast.table.operations import Operation
     from holdfast.table.outcomes import TableOutcome
-    from holdfast_coordinator.access import AccessRules
+    from holdfast_coordinator.access import AccessRules, IdentityRegistry
     from holdfast_coordinator.http.routes.handler_context import HandlerContext
     from holdfast_coordinator.http.server.rate_limits import RateLimiter
 
-ACQUIRE_PATH: Final = f"{wire.API_PREFIX}/locks/acquire"
-_ELIGIBLE_URL_PATHS: Final = (
-    ACQUIRE_PATH,
-    *(wire.API_PREFIX + path for path in SESSION_AND_HOLD_PATHS),
+ACQUIRE_PATH: Final = "/v1/locks/acquire"
+
+SUPPORTED_FIELDS: Final = {
+    "/v1/sessions": ("session", "ttl_ms", "owner", "cluster_id", "silence_ms"),
+    "/v1/sessions/renew": ("session",),
+    "/v1/sessions/close": ("session",),
+    ACQUIRE_PATH: (
+        *("key", "keys", "session", "ttl_ms", "wait_ms", "request_id", "settled", "owner"),
+        *("context", "mode", "limit", "on_unclean", "delay_ms", "require_clean", "attempt"),
+    ),
+    "/v1/locks/release": ("session", "token", "outcome", "error"),
+    "/v1/locks/complete": ("session", "token", "result", "retain_ms", "keys"),
+    "/v1/locks/checkpoint": ("session", "token", "value", "number"),
+    "/v1/locks/mark": ("session", "token", "mark", "check_after_ms", "note"),
+    "/v1/locks/cancel": ("session", "request_id"),
+}
+"""The routes of the fast path, and the body fields that it accepts on each. An audited route does not belong here.
+
+A request that sets any other field of its body type, such as a newly added one, takes the general path.
+"""
+
+SUPPORTED_ATTEMPT_FIELDS: Final = (
+    *("digest", "recover", "arguments", "lookup"),
+    *("any_digest", "verify", "payment", "reopen"),
 )
+"""The fields of an acquire's `attempt` that the fast path accepts."""
+
 FAST_PATH_REQUEST_LINES: Final = tuple(
-    f"POST {path} HTTP/1.1\r\n".encode() for path in _ELIGIBLE_URL_PATHS
+    f"POST {path} HTTP/1.1\r\n".encode() for path in SUPPORTED_FIELDS
 )
 """HTTP request lines of the requests that may take the fast path."""
-
-SUPPORTED_FIELDS: Final = frozenset(
-    {
-        *("session", "ttl_ms", "owner", "context", "request_id", "settled", "key", "keys"),
-        *("mode", "limit", "on_unclean", "delay_ms", "require_clean", "attempt"),
-        *("token", "outcome", "result", "retain_ms", "value", "number"),
-        *("digest", "recover", "verify"),
-    }
-)
-"""Fields of a request body, and of its `attempt`, that the fast path accepts.
-
-A request that sets any other field of its body type, such as `wait_ms` or a newly added field, takes the general path.
-"""
 
 CLIENT_CLOSED_STATUS: Final = 499
 """Status recorded in metrics when the client disconnects before the response; never sent."""
@@ -107,12 +115,16 @@ class _FastPathRoute(NamedTuple):
     """Name and default value of each body field outside `SUPPORTED_FIELDS`."""
 
 
-def _list_unsupported_defaults(body: type[msgspec.Struct]) -> tuple[tuple[str, object], ...]:
+def _list_unsupported_defaults(
+    body: type[msgspec.Struct], supported: Sequence[str]
+) -> tuple[tuple[str, object], ...]:
     fields = msgspec.structs.fields(body)
-    return tuple((each.name, each.default) for each in fields if each.name not in SUPPORTED_FIELDS)
+    return tuple((each.name, each.default) for each in fields if each.name not in supported)
 
 
-_UNSUPPORTED_ATTEMPT_DEFAULTS: Final = _list_unsupported_defaults(OnceAttemptBody)
+_UNSUPPORTED_ATTEMPT_DEFAULTS: Final = _list_unsupported_defaults(
+    OnceAttemptBody, SUPPORTED_ATTEMPT_FIELDS
+)
 
 
 def _sets_unsupported_field(route: _FastPathRoute, body: object) -> bool:
@@ -144,7 +156,7 @@ def _is_complete_plain_post(message: RawRequestMessage, body: StreamReader) -> b
 def _build_route(path: str) -> _FastPathRoute:
     """Derive a route's decoder and fast-path guard from its request body type."""
     definition = CALLS[path]
-    unsupported = _list_unsupported_defaults(definition.body)
+    unsupported = _list_unsupported_defaults(definition.body, SUPPORTED_FIELDS[path])
     return _FastPathRoute(
         path, f"POST {path}", definition, Decoder(definition.body).decode, unsupported
     )
@@ -184,7 +196,7 @@ class HttpFastPath:
         self.in_flight = in_flight
         self._access = access
         self._rates = rates
-        self._routes = {path: _build_route(path) for path in _ELIGIBLE_URL_PATHS}
+        self._routes = {path: _build_route(path) for path in SUPPORTED_FIELDS}
 
     def try_prepare_request(
         self, message: object, body: StreamReader, connection: ResponseSender
@@ -230,10 +242,7 @@ class HttpFastPath:
             return None  # the general path reports the same error
         if operation is None:
             return None
-        wants_msgpack = media.wants_msgpack(headers.get(hdrs.ACCEPT))
-        return FastPathRequest(
-            self, connection, route, identity, operation, wants_msgpack=wants_msgpack
-        )
+        return FastPathRequest(self, connection, route, identity, operation, message)
 
     def _decode_and_authorize(
         self, route: _FastPathRoute, identity: Identity, data: bytes, *, is_msgpack: bool
@@ -243,16 +252,16 @@ class HttpFastPath:
         Raises:
             Problem: The body is invalid, or `identity` has no right to the operation.
         """
+        if self._rates.has_rates and route.path == ACQUIRE_PATH:
+            return None  # checking a rate limit may have to wait for the lock table
         decoded = route.decode(data, msgpack=is_msgpack)
         if _sets_unsupported_field(route, decoded):
             return None
         operation = route.definition.operation(
             decoded, self.context.new_session, self.context.machine_limits
         )
-        keys = operation.keys if type(operation) is Acquire else None
-        if keys is not None and self._rates.has_rates:
-            return None
         if identity is not UNRESTRICTED_IDENTITY:
+            keys = operation.keys if type(operation) is Acquire else None
             authorize(identity, route.name, keys)
         return operation
 
@@ -272,12 +281,14 @@ class FastPathRequest(Submission):
         "_client_operation",
         "_connection",
         "_fast_path",
+        "_headers",
         "_identity",
         "_outcome",
         "_route",
         "_started_at",
         "_wants_msgpack",
         "is_answered",
+        "wait_ms",
     )
 
     def __init__(
@@ -287,17 +298,18 @@ class FastPathRequest(Submission):
         route: _FastPathRoute,
         identity: Identity,
         operation: Operation,
-        *,
-        wants_msgpack: bool,
+        message: RawRequestMessage,
     ) -> None:
         super().__init__(scope_session_id(identity, operation))
         self.is_answered = False
+        self.wait_ms = operation.wait_ms if type(operation) is Acquire else 0
         self._client_operation = operation
         self._fast_path = fast_path
         self._connection = connection
         self._route = route
         self._identity = identity
-        self._wants_msgpack = wants_msgpack
+        self._headers = message.headers
+        self._wants_msgpack = media.wants_msgpack(message.headers.get(hdrs.ACCEPT))
         self._outcome: TableOutcome | Unknown | None = None
         self._started_at = fast_path.context.metrics.now()
 
@@ -335,6 +347,16 @@ class FastPathRequest(Submission):
         self.is_answered = True
         self._record_completion("cancelled", CLIENT_CLOSED_STATUS)
         self._fast_path.context.node.abandon(self)
+
+    def abort_if_revoked(self, registry: IdentityRegistry) -> None:
+        """Abort the connection if the request's credential has lost a right in `registry`, as the general path does."""
+        transport = self._connection.transport
+        if transport is None or transport.is_closing():
+            return
+        authorization = self._headers.getall(hdrs.AUTHORIZATION, [])
+        identity = find_identity(registry, authorization, transport.get_extra_info("peercert"))
+        if identity is None or not identity.covers(self._identity):
+            transport.abort()
 
     def _encode_outcome(self, outcome: TableOutcome | Unknown) -> _RequestResult:
         definition = self._route.definition

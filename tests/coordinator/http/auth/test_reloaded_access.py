@@ -11,6 +11,7 @@ import pytest
 from holdfast.protocol import stream_wire as numbers
 from holdfast.protocol.views import ConfigReloadedView
 from holdfast_coordinator.config import TenantRateLimit
+from holdfast_coordinator.http.server import connections
 
 from ..access import access_of, bearer, grant, identity
 from ..stream.test_stream import connected
@@ -26,6 +27,12 @@ LOSSES = {
     ),
     "narrowed": access_of(OTHER, identity("worker", grant("acquire", "a/"), grant("read", "a/"))),
 }
+
+
+@pytest.fixture(autouse=True, params=["fast path", "general path"])
+def _on_both_paths(request, monkeypatch):
+    if request.param == "general path":
+        monkeypatch.setattr(connections, "can_use_fast_path", lambda: False)
 
 
 async def try_acquire(caller: Any, key: str, name: str = "worker", **fields: Any) -> int:

@@ -9,15 +9,23 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import json
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 import pytest
 from aiohttp import web
+from structlog.testing import capture_logs
 
+import holdfast
 from holdfast.protocol import calls
+from holdfast.table.formats.levels import ATTEMPTS_LEVEL, HIGHEST_LEVEL, PAYMENTS_LEVEL
+from holdfast.table.limits.definitions import Limits, Quota
 from holdfast.table.outcomes import Granted
-from holdfast_coordinator.http.server import connections
+from holdfast_coordinator.config import TenantRateLimit
+from holdfast_coordinator.http import Metrics
+from holdfast_coordinator.http.auth.rights import ROUTE_ACCESS_RULES
+from holdfast_coordinator.http.server import connections, fast_path
 from holdfast_coordinator.node.types import overload_refusal
 
 from ...access import (
@@ -169,6 +177,36 @@ async def test_fast_path_overload_responses_are_counted_in_metrics(caller, wire,
 
 
 SESSION = "s" * 32
+HOLD = {"session": SESSION, "token": "latest"}
+"""The fields that name the hold of the latest grant."""
+
+
+def attempt(key: str, **fields: Any) -> tuple[str, dict[str, Any]]:
+    return ACQUIRE, {
+        "key": key,
+        "session": SESSION,
+        "wait_ms": 5,
+        "attempt": {"digest": "d", **fields},
+    }
+
+
+ATTEMPT_CALLS = (
+    attempt("k/payment", payment=True, lookup=True, arguments="{}"),
+    ("/v1/locks/mark", HOLD | {"mark": "body"}),
+    ("/v1/locks/mark", HOLD | {"mark": "pending"}),
+    ("/v1/locks/mark", HOLD | {"mark": "pending", "check_after_ms": 0, "note": "paid"}),
+    ("/v1/locks/release", HOLD | {"outcome": "failed", "error": "Timeout"}),
+    ("/v1/locks/mark", HOLD | {"mark": "body"}),
+    attempt("k/payment"),
+    attempt("k/payment", payment=True, digest="other"),
+    attempt("k/payment", payment=True, digest="other", any_digest=True),
+    ("/v1/locks/complete", HOLD | {"result": "paid", "retain_ms": 9_000}),
+    attempt("k/payment", payment=True),
+    attempt("k/payment", reopen=True),
+    attempt("k/payment", payment=True, reopen=True),
+    attempt("k/once", recover=True, verify=True),
+    attempt("other payment", payment=True),
+)
 CALLS = (
     ("/v1/sessions", {"session": SESSION, "ttl_ms": 10_000}),
     ("/v1/sessions", {"session": "short", "ttl_ms": 10_000}),
@@ -183,37 +221,144 @@ CALLS = (
     ("/v1/locks/complete", {"session": SESSION, "token": 1, "result": "r", "retain_ms": 9_000}),
     ("/v1/locks/release", {"session": SESSION, "token": 1}),
     ("/v1/locks/cancel", {"session": SESSION, "request_id": 7}),
+    *ATTEMPT_CALLS,
+    ("/v1/sessions", {"ttl_ms": 10_000, "cluster_id": "c" * 32, "silence_ms": 5}),
     ("/v1/sessions/close", {"session": SESSION}),
     ("/v1/sessions/renew", {"session": SESSION}),
 )
 
 
-@pytest.mark.slow
+@pytest.fixture
+def served(monkeypatch) -> list[str]:
+    """Return the growing list of the URL paths of the requests that the fast path has served."""
+    paths = []
+    submit = fast_path.FastPathRequest.submit
+
+    def record(request: Any) -> None:
+        paths.append(request._route.path)
+        submit(request)
+
+    monkeypatch.setattr(fast_path.FastPathRequest, "submit", record)
+    return paths
+
+
+async def send_calls(port: int, kind: str) -> list[tuple[str, int, dict[str, str], bytes]]:
+    """Send `CALLS` in the encoding `kind`, and return the URL path, status, headers and body of each response."""
+    codec = getattr(msgspec, kind)
+    wire = Wire(*await asyncio.open_connection("127.0.0.1", port))
+    headers = [f"{name}: application/{kind}" for name in ("Content-Type", "Accept")]
+    headers.append(f"Authorization: Bearer {credential('worker')}")
+    responses = []
+    token = 1
+    for path, template in CALLS:
+        body = template | {"token": token} if template.get("token") == "latest" else template
+        wire.writer.write(request(path, codec.encode(body), *headers))
+        status, got, data = await wire.raw()
+        responses.append((path, status, {**got, "Date": ""}, data))
+        if path == ACQUIRE and status == 200:
+            token = codec.decode(data)["token"]
+    wire.writer.close()
+    return responses
+
+
+@dataclasses.dataclass
+class Setup:
+    """The settings of a node, and a text that some response to `CALLS` has under them."""
+
+    expected: bytes
+    access: Any = None
+    rates: tuple[TenantRateLimit, ...] = ()
+    quotas: tuple[Quota, ...] = ()
+    level: int = HIGHEST_LEVEL
+
+
+SETUPS = {
+    "default": Setup(b"doubt_note"),
+    "some keys": Setup(
+        b"forbidden", access_of(identity("worker", grant("acquire", "k", "a", "b")))
+    ),
+    "only reading": Setup(b"forbidden", access_of(identity("worker", grant("read")))),
+    "rate": Setup(b"quota.acquires_per_second", rates=(TenantRateLimit("k/", None, 4),)),
+    "quota": Setup(b"quota.holds", quotas=(Quota("k/", holds=1),)),
+    "first level of payments": Setup(b"doubt_note", level=PAYMENTS_LEVEL),
+    "first level of attempts": Setup(b"unknown operation", level=ATTEMPTS_LEVEL),
+}
+
+
 @pytest.mark.parametrize("kind", ["json", "msgpack"])
-@pytest.mark.parametrize("with_access", [False, True])
+@pytest.mark.parametrize("setup", SETUPS.values(), ids=SETUPS)
 async def test_fast_and_general_path_give_same_responses_and_metrics(
-    serve, make_node, monkeypatch, kind, with_access
+    serve, make_node, monkeypatch, kind, setup
 ):
-    access = access_of(identity("worker", grant("acquire", "k", "a", "b"))) if with_access else None
-    told = []
-    for is_direct in (True, False):
-        monkeypatch.setattr(connections, "can_use_fast_path", lambda it=is_direct: it)
-        node = make_node(waits_end_at_once=True)
-        caller = await serve(node, access=access, new_session=lambda: "n" * 32)
-        wire = Wire(*await asyncio.open_connection("127.0.0.1", caller.port))
-        headers = [f"{name}: application/{kind}" for name in ("Content-Type", "Accept")]
-        if with_access:
-            headers.append(f"Authorization: Bearer {credential('worker')}")
-        answers = []
-        for path, body in CALLS:
-            wire.writer.write(request(path, getattr(msgspec, kind).encode(body), *headers))
-            status, got, data = await wire.raw()
-            answers.append((path, status, {**got, "Date": ""}, data))
-        wire.writer.close()
-        counted = caller.server.metrics.render("")[0].decode().splitlines()
-        told.append((answers, [line for line in counted if _is_count_of_calls(line)]))
-    assert told[0] == told[1]
-    assert {status for _, status, _, _ in told[0][0]} >= {200, 201, 400, 409}
+    observed = []
+    for is_fast in (True, False):
+        monkeypatch.setattr(connections, "can_use_fast_path", lambda it=is_fast: it)
+        node = make_node(Limits(quotas=setup.quotas), waits_end_at_once=True)
+        node.level = setup.level
+        metrics = Metrics(now=lambda: 0.0)
+        caller = await serve(
+            node,
+            access=setup.access,
+            rates=setup.rates,
+            metrics=metrics,
+            new_session=lambda: "n" * 32,
+        )
+        with capture_logs() as logs:
+            responses = await send_calls(caller.port, kind)
+        counts = list(filter(_is_count_of_calls, metrics.render("")[0].decode().splitlines()))
+        observed.append((responses, counts, logs, node.submitted))
+        assert any(setup.expected in body for *_, body in responses)
+        assert all(status != 500 for _, status, *_ in responses)
+    assert observed[0] == observed[1]
+
+
+async def test_fast_path_serves_every_valid_request_on_every_listed_route(serve, make_node, served):
+    caller = await serve(make_node(waits_end_at_once=True))
+    responses = await send_calls(caller.port, "json")
+    assert served == [path for path, status, *_ in responses if status != 400]
+    assert set(served) == set(fast_path.SUPPORTED_FIELDS)
+
+
+def test_no_route_of_the_fast_path_is_audited():
+    assert not any(
+        ROUTE_ACCESS_RULES[f"POST {path}"].audited for path in fast_path.SUPPORTED_FIELDS
+    )
+
+
+@pytest.mark.parametrize("encoding", ["json", "msgpack"])
+async def test_fast_path_serves_all_requests_of_the_python_clients_payment_and_once(
+    caller, node, served, encoding
+):
+    async with holdfast.connect(caller.url, stream=False, encoding=encoding) as client:
+
+        @client.payment(
+            "pay/{order}", find=lambda *_: None, book=lambda *_: None, resend_for=timedelta(hours=1)
+        )
+        async def pay(order: int) -> holdfast.Outcome:
+            return holdfast.Paid(f"ch_{order}")
+
+        @client.once("mail/{order}")
+        async def mail(order: int) -> int:
+            return order
+
+        for order in range(10):
+            await pay(order)
+            await mail(order)
+    assert len(served) == len(node.submitted)
+    assert served.count(ACQUIRE) >= 20
+    assert served.count("/v1/locks/mark") >= 10
+    assert served.count("/v1/locks/complete") >= 20
+
+
+async def test_node_with_rate_limits_does_not_decode_an_acquire_on_the_fast_path(
+    serve, node, monkeypatch
+):
+    decoded = []
+    monkeypatch.setattr(fast_path.Decoder, "decode", lambda _, data, **__: decoded.append(data))
+    caller = await serve(node, rates=[TenantRateLimit("k", None, 5)])
+    wire = await opened(caller.port)
+    wire.writer.close()
+    assert decoded == []
 
 
 def _is_count_of_calls(line: str) -> bool:
@@ -232,47 +377,34 @@ async def test_fast_path_requests_bypass_the_aiohttp_request_handler(wire, node,
         assert (await wire.post("/v1/locks/release", released))[0] == 200
 
 
+@pytest.mark.parametrize("name", ["priority", "limit"])  # another route has a `limit`
 async def test_request_that_sets_a_newly_added_body_field_bypasses_the_fast_path(
-    serve, node, monkeypatch
+    serve, node, monkeypatch, name
 ):
     path = "/v1/sessions"
     definition = calls.CALLS[path]
-    extended = msgspec.defstruct("Extended", [("priority", int, 0)], bases=(definition.body,))
+    extended = msgspec.defstruct("Extended", [(name, int, 0)], bases=(definition.body,))
     monkeypatch.setitem(calls.CALLS, path, dataclasses.replace(definition, body=extended))
     wire = await opened((await serve(node)).port)
     general = []
     monkeypatch.setattr(
         connections.HttpConnection, "on_request_started", lambda _: general.append(path)
     )
-    for fields, expected in (({}, []), ({"priority": 0}, []), ({"priority": 1}, [path])):
+    for fields, expected in (({}, []), ({name: 0}, []), ({name: 1}, [path])):
         assert (await wire.post(path, {"ttl_ms": 10_000, **fields}))[0] == 201
         assert general == expected
     wire.writer.close()
 
 
-@pytest.mark.parametrize(
-    ("path", "fields", "is_general"),
-    [
-        (ACQUIRE, {"attempt": {"digest": "d", "recover": True}}, False),
-        (ACQUIRE, {"attempt": {"digest": "d", "verify": True}}, False),
-        (ACQUIRE, {"attempt": {"digest": "d", "arguments": ""}}, True),
-        (ACQUIRE, {"attempt": {"digest": "d", "lookup": True}}, True),
-        (ACQUIRE, {"attempt": {"digest": "d", "any_digest": True}}, True),
-        ("/v1/locks/release", {"outcome": "failed"}, False),
-        ("/v1/locks/release", {"outcome": "failed", "error": "Timeout"}, True),
-        ("/v1/locks/mark", {"mark": "body"}, True),
-    ],
-)
-async def test_details_of_an_attempt_take_the_general_path(
-    wire, monkeypatch, path, fields, is_general
+async def test_attempt_that_sets_an_unlisted_field_bypasses_the_fast_path(
+    wire, served, monkeypatch
 ):
-    general = []
-    monkeypatch.setattr(
-        connections.HttpConnection, "on_request_started", lambda _: general.append(path)
-    )
-    body = BODY if path == ACQUIRE else {"session": SESSION, "token": 1}
-    assert (await wire.post(path, body | fields))[0] != 400
-    assert bool(general) == is_general
+    unsupported = fast_path._list_unsupported_defaults(fast_path.OnceAttemptBody, ["digest"])
+    monkeypatch.setattr(fast_path, "_UNSUPPORTED_ATTEMPT_DEFAULTS", unsupported)
+    for key, fields in (("listed", {}), ("unlisted", {"arguments": ""})):
+        body = BODY | {"key": key, "attempt": {"digest": "d", **fields}}
+        assert (await wire.post(ACQUIRE, body))[0] == 200
+        assert served == [ACQUIRE]
 
 
 class _Pensive:
