@@ -1,5 +1,6 @@
-"""Lock cycles of the TypeScript client beside the Python async client, in alternating rounds on one cluster of three nodes.
+"""Lock cycles, `once` and `payment` of the TypeScript client beside the Python async client, in alternating rounds on three nodes.
 
+With `--baseline CHECKOUT`, the TypeScript client runs on this tree's nodes and on those of another checkout instead.
 Each client is one process. Build the package first: `npm ci && npm run build` in client/typescript.
 """
 
@@ -29,12 +30,14 @@ from rounds import (
 )
 
 BUILD: Final = FOLDER.parent / "client" / "typescript" / "dist" / "index.js"
+PYTHON_CLIENTS: Final = {"lock": "holdfast", "once": "holdfast-once", "payment": "holdfast-payment"}
 
 
 @contextlib.asynccontextmanager
-async def start_node_worker(endpoints: list[str], tasks: int) -> AsyncIterator[Load]:
-    """Start a Node.js process that runs lock cycles in `tasks` closed loops."""
-    arguments = (BUILD, ",".join(endpoints), str(TTL_SECONDS * 1000), str(tasks))
+async def start_node_worker(server: Server, call: str, tasks: int) -> AsyncIterator[Load]:
+    """Start a Node.js process that repeats `call` in `tasks` closed loops."""
+    endpoints = ",".join(server.address["endpoints"])
+    arguments = (BUILD, endpoints, str(TTL_SECONDS * 1000), str(tasks), call)
     pipe = asyncio.subprocess.PIPE
     process: Any = await asyncio.create_subprocess_exec(
         "node", FOLDER / "drivers/typescript_worker.mjs", *arguments, stdin=pipe, stdout=pipe
@@ -57,25 +60,42 @@ async def start_node_worker(endpoints: list[str], tasks: int) -> AsyncIterator[L
         await process.wait()
 
 
-async def measure_row(server: Server, tasks: int, rounds: int, seconds: float) -> str:
-    """Return the table row for one number of concurrent tasks."""
-    shape = Shape(f"{tasks} at a time", 1, tasks, is_async=True)
-    async with (
-        start_workers("holdfast", server.address, shape) as python,
-        start_node_worker(server.address["endpoints"], tasks) as node,
-    ):
-        contenders = {"TypeScript": Contender(server, node), "Python": Contender(server, python)}
-        summaries = await compare(shape.title, contenders, rounds, seconds)
-    low, median, high = compute_ratio(summaries["TypeScript"], summaries["Python"])
+async def start_cluster(stack: contextlib.AsyncExitStack, checkout: Path) -> Server:
+    """Start three nodes from the source in `checkout`. They stop when `stack` closes."""
+    directory = stack.enter_context(tempfile.TemporaryDirectory())
+    server = Server(environment={"PYTHONPATH": f"{checkout}/client:{checkout}/coordinator"})
+    stack.push_async_callback(server.stop)
+    await server.start(Path(directory))
+    return server
+
+
+async def measure_row(call: str, tasks: int, options: argparse.Namespace) -> str:
+    """Return the table row for one call and number of tasks. New nodes keep earlier rows' records out of its snapshots."""
+    shape = Shape(f"{call}, {tasks} at a time", 1, tasks, is_async=True)
+    async with contextlib.AsyncExitStack() as stack:
+        server = await start_cluster(stack, FOLDER.parent)
+        load = await stack.enter_async_context(start_node_worker(server, call, tasks))
+        contenders = {"TypeScript": Contender(server, load)}
+        if options.baseline:
+            baseline = await start_cluster(stack, options.baseline.resolve())
+            worker = start_node_worker(baseline, call, tasks)
+            contenders["baseline"] = Contender(baseline, await stack.enter_async_context(worker))
+        else:
+            worker = start_workers(PYTHON_CLIENTS[call], server.address, shape)
+            contenders["Python"] = Contender(server, await stack.enter_async_context(worker))
+        summaries = await compare(shape.title, contenders, options.rounds, options.seconds)
+    low, median, high = compute_ratio(*summaries.values())
     cells = " | ".join(
         f"{each['per_second']:,.0f} | {each['client_us']:.0f} + {each['server_us']:.0f}"
         for each in summaries.values()
     )
-    return f"| {tasks} | {cells} | {median:.2f} ({low:.2f} to {high:.2f}) |"
+    return f"| {call} | {tasks} | {cells} | {median:.2f} ({low:.2f} to {high:.2f}) |"
 
 
 async def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--calls", nargs="+", choices=PYTHON_CLIENTS, default=["lock", "payment"])
+    parser.add_argument("--baseline", type=Path, help="compare with the nodes of this checkout")
     parser.add_argument("--tasks", type=int, nargs="+", default=[1, 64])
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--seconds", type=float, default=2.0)
@@ -84,19 +104,15 @@ async def main() -> None:
         parser.error("--rounds must be 2 or more, for the quartiles")
     if not BUILD.exists():
         parser.error(f"{BUILD} is missing; run `npm ci && npm run build` in client/typescript")
-    server = Server()
-    with tempfile.TemporaryDirectory() as directory:
-        try:
-            await server.start(Path(directory))
-            rows = [
-                await measure_row(server, tasks, options.rounds, options.seconds)
-                for tasks in options.tasks
-            ]
-        finally:
-            await server.stop()
+    if options.baseline and not (options.baseline / "client" / "holdfast").is_dir():
+        parser.error(f"{options.baseline} is not a checkout of Holdfast")
+    rows = [
+        await measure_row(call, tasks, options) for call in options.calls for tasks in options.tasks
+    ]
+    other = "on the baseline" if options.baseline else "Python async"
     cpu = "CPU µs, client + nodes"
-    print(f"| tasks | TypeScript, cycles/s | {cpu} | Python async, cycles/s | {cpu} | ratio |")
-    print("| --- " * 6 + "|", *rows, sep="\n")
+    print(f"| call | tasks | TypeScript, calls/s | {cpu} | {other}, calls/s | {cpu} | ratio |")
+    print("| --- " * 7 + "|", *rows, sep="\n")
 
 
 if __name__ == "__main__":
