@@ -130,6 +130,7 @@ paths:
       description: |
         With `session_ref` or `token` (of a hold): that session, or none if it has ended. Otherwise those whose owner begins with `owner`:
         first those with holds, the oldest hold first, then those that wait, then the others. There is no next page: narrow `owner`.
+        Only holds and waits that the caller may read count, also for `token`, the order, and the `owner` of a session opened without one.
       parameters: [{$ref: "#/components/parameters/consistency"}]
       requestBody: {$ref: "#/components/requestBodies/ReadSessions"}
       responses:
@@ -542,7 +543,7 @@ paths:
       description: |
         The last link blocks all the others. If `cycle` is true, it waits for an earlier link, which is probably a deadlock. Requests that
         set `context` cannot form a cycle: the last one is refused with `deadlock`. The chain follows the oldest holder of each key, for at
-        most 20 links.
+        most 20 links, and only through keys that the caller may read.
       parameters: [{$ref: "#/components/parameters/consistency"}]
       requestBody: {$ref: "#/components/requestBodies/Explain"}
       responses:

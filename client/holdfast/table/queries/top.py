@@ -13,7 +13,7 @@ from typing import Final, Literal, NamedTuple
 
 from holdfast.table.entities import Hold, RedisKey, Session, Waiter
 from holdfast.table.queries.scanning import is_key_held_or_awaited
-from holdfast.table.rules.deadlocks import blocking_holds
+from holdfast.table.queries.views import find_permitted_blockers
 from holdfast.table.state import State
 from holdfast.table.table import visible_holds_on
 
@@ -151,13 +151,22 @@ class TopKeysSearch(_IncrementalTopSearch):
 
 
 class TopSessionsSearch(_IncrementalTopSearch):
-    """An incremental search for matching session ids: holders first (oldest hold first), then waiters, then the rest."""
+    """An incremental search for matching session ids: holders first (oldest hold first), then waiters, then the rest.
+
+    Only holds and waiters with a key that passes `permits` affect the order.
+    """
 
     def __init__(
-        self, matches: Callable[[Session], bool], limit: int, per_step: int = RECORDS_PER_STEP
+        self,
+        matches: Callable[[Session], bool],
+        limit: int,
+        per_step: int = RECORDS_PER_STEP,
+        *,
+        permits: Callable[[str], bool] = bool,
     ) -> None:
         super().__init__(limit, per_step)
         self._matches = matches
+        self._permits = permits
 
     def _records(self, state: State) -> Iterator[_Record]:
         return chain(state.holds.values(), state.waiters.values(), state.sessions.values())
@@ -165,7 +174,9 @@ class TopSessionsSearch(_IncrementalTopSearch):
     def _names(self, state: State, record: _Record) -> Iterator[str]:
         name = record.id if type(record) is Session else record.session
         session = state.find_open_session(name)
-        if session is not None and name not in self.found and self._matches(session):
+        if session is None or name in self.found or not self._matches(session):
+            return
+        if isinstance(record, Session) or any(map(self._permits, record.keys)):
             yield name
 
 
@@ -177,11 +188,14 @@ class HolderWaitLink(NamedTuple):
     waiter: Waiter | None
 
 
-def trace_wait_chain(state: State, key: str) -> tuple[list[HolderWaitLink], bool]:
+def trace_wait_chain(
+    state: State, key: str, permits: Callable[[str], bool] = bool
+) -> tuple[list[HolderWaitLink], bool]:
     """Return the chain of holders that wait for each other, starting at `key`, and whether it forms a cycle.
 
     The oldest hold of a shared key is followed. A cycle is only a possible deadlock: certain ones are refused, so this one
-    involves requests without a context, which may belong to any task of their session.
+    involves requests without a context, which may belong to any task of their session. The chain follows only keys that
+    pass `permits`.
     """
     links: list[HolderWaitLink] = []
     seen: set[int] = set()
@@ -190,18 +204,21 @@ def trace_wait_chain(state: State, key: str) -> tuple[list[HolderWaitLink], bool
         if hold.token in seen:
             return links, True
         seen.add(hold.token)
-        waiter = find_queued_request_of_holder(state, hold)
+        waiter = find_queued_request_of_holder(state, hold, permits)
         links.append(HolderWaitLink(key, hold, waiter))
         if waiter is None:
             break
-        key, hold = next(blocking_holds(state, waiter), (key, None))
+        key, hold = next(find_permitted_blockers(state, waiter, permits), (key, None))
     return links, False
 
 
-def find_queued_request_of_holder(state: State, hold: Hold) -> Waiter | None:
-    """Return the queued request of the task that owns `hold`, or None."""
+def find_queued_request_of_holder(
+    state: State, hold: Hold, permits: Callable[[str], bool] = bool
+) -> Waiter | None:
+    """Return the first request that the task of `hold` has queued for a key that passes `permits`, or None."""
     session = state.sessions.get(hold.session)  # a Redis key has none
     for waiter in ((session and session.waiters) or {}).values():
-        if None in (hold.context, waiter.context) or hold.context == waiter.context:
+        may_be_same_task = None in (hold.context, waiter.context) or hold.context == waiter.context
+        if may_be_same_task and any(map(permits, waiter.keys)):
             return waiter
     return None

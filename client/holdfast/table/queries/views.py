@@ -5,12 +5,13 @@ The views still contain secret session ids, which the API layer must hide.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final
 
 from msgspec.structs import replace
 
-from holdfast.table.entities import Closure, Queue, Waiter
+from holdfast.table.entities import Closure, Hold, Queue, Waiter
 from holdfast.table.once.closed_views import build_closed_key_view
 from holdfast.table.once.generations import find_generation
 from holdfast.table.outcomes import Blocker, ClosedView, Explanation, LockView, WaiterView
@@ -70,19 +71,31 @@ def _waiter_view(state: State, waiter: Waiter) -> WaiterView:
     )
 
 
-def explain_key(state: State, key: str, shown_max: int | None) -> Explanation:
-    """Return the state of a key and the holds that block each waiter."""
+def explain_key(
+    state: State, key: str, shown_max: int | None, permits: Callable[[str], bool] = bool
+) -> Explanation:
+    """Return the state of a key and the holds that block each waiter on keys that pass `permits`."""
     waiters = islice(state.queues.get(key, {}).values(), WAITERS_EXPLAINED_MAX)
     return Explanation(
         lock_view(state, key, shown_max),
-        tuple([_list_waiter_blockers(state, waiter) for waiter in waiters]),
+        tuple([_list_waiter_blockers(state, waiter, permits) for waiter in waiters]),
     )
 
 
-def _list_waiter_blockers(state: State, waiter: Waiter) -> tuple[Blocker, ...]:
+def find_permitted_blockers(
+    state: State, waiter: Waiter, permits: Callable[[str], bool]
+) -> Iterator[tuple[str, Hold]]:
+    """Yield (key, hold) for each hold that blocks `waiter` on a key that passes `permits`."""
+    keys = tuple(filter(permits, waiter.keys))
+    return blocking_holds(state, replace(waiter, keys=keys))
+
+
+def _list_waiter_blockers(
+    state: State, waiter: Waiter, permits: Callable[[str], bool]
+) -> tuple[Blocker, ...]:
     return tuple(
         [
             Blocker(key, hold.token, hold.session, hold.owner, hold.context)
-            for key, hold in islice(blocking_holds(state, waiter), BLOCKERS_MAX)
+            for key, hold in islice(find_permitted_blockers(state, waiter, permits), BLOCKERS_MAX)
         ]
     )

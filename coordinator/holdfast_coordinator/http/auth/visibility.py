@@ -1,11 +1,13 @@
 """Redaction of responses: removes the lock keys that an identity may not read.
 
 `rights` authorizes the requested key. These functions filter the other keys that appear in waiters, records and
-deadlock cycles.
+deadlock cycles. A query that selects, orders or truncates must filter first, with `build_read_check`, or its result would
+depend on the keys that it omits.
 """
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
@@ -13,13 +15,18 @@ import msgspec
 from holdfast_coordinator.access import Right
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from holdfast.protocol.history.history_views import ExplanationView
     from holdfast.protocol.views import DeadlockEdgeView, LockState, QueuedView
     from holdfast_coordinator.access import Identity
 
 WaiterViewT = TypeVar("WaiterViewT", bound="QueuedView")
+
+
+def build_read_check(identity: Identity) -> Callable[[str], bool]:
+    """Return a function that tells whether `identity` may read a lock key."""
+    return partial(identity.can_access, Right.READ)
 
 
 def filter_readable_keys(identity: Identity, keys: Iterable[str]) -> list[str]:
@@ -36,15 +43,10 @@ def redact_lock_state(identity: Identity, lock: LockState) -> LockState:
 
 
 def redact_explanation(identity: Identity, explanation: ExplanationView) -> ExplanationView:
-    """Return a lock's explanation without the keys and blockers that `identity` may not read."""
+    """Return a lock's explanation without the waiters' keys that `identity` may not read."""
     if identity.can_access_all_keys(Right.READ):
         return explanation
-    waiters = []
-    for waiter in explanation.waiters:
-        waits_for = [each for each in waiter.waits_for if identity.can_access(Right.READ, each.key)]
-        waiters.append(
-            msgspec.structs.replace(_redact_waiter(identity, waiter), waits_for=waits_for)
-        )
+    waiters = [_redact_waiter(identity, waiter) for waiter in explanation.waiters]
     return msgspec.structs.replace(explanation, waiters=waiters)
 
 

@@ -16,10 +16,15 @@ from holdfast.protocol.history.history_details import ExplanationSearch
 from holdfast.protocol.history.history_search import HistorySearch
 from holdfast.protocol.problems import Problem
 from holdfast.table.event_log import ArchiveDamaged, NoLongerKept
+from holdfast.table.queries.views import explain_key
 from holdfast.wire import HEADER_EXPORT_FORMAT, Code
 from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.auth.rights import authorize
-from holdfast_coordinator.http.auth.visibility import filter_readable_keys, redact_explanation
+from holdfast_coordinator.http.auth.visibility import (
+    build_read_check,
+    filter_readable_keys,
+    redact_explanation,
+)
 from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
     build_response,
@@ -75,7 +80,7 @@ class HistoryHandlers:
         authorize(identity, "GET /v1/locks/explain", (key,))
 
         def explain(machine: Machine) -> ExplanationSearch:
-            found = machine.explain(key, shown_max)
+            found = explain_key(machine.state, key, shown_max, build_read_check(identity))
             view = history_views.explanation_view(found, node.session_ref, shown_max)
             return ExplanationSearch(view, machine.event_log.last_revision)
 

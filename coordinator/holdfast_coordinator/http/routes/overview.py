@@ -23,9 +23,9 @@ from holdfast.protocol.cluster.node_report import NodeReportView
 from holdfast.results.reports import parse_node_report
 from holdfast.table.queries.scanning import is_key_held_or_awaited
 from holdfast.table.queries.top import TopKeysSearch, TopSessionsSearch, trace_wait_chain
-from holdfast_coordinator.access import Right
 from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.auth.rights import authorize, select_readable_keys
+from holdfast_coordinator.http.auth.visibility import build_read_check
 from holdfast_coordinator.http.routes.cluster import read_node_report
 from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
@@ -112,14 +112,9 @@ class OverviewHandlers:
         authorize(identity, "POST /v1/locks/wait-chain", (key,))
 
         def read_table(machine: Machine) -> WaitChain:
-            links, is_cycle = trace_wait_chain(machine.state, key)
+            links, is_cycle = trace_wait_chain(machine.state, key, build_read_check(identity))
             builder = OverviewBuilder(machine.state, identity, self._context.node.session_ref)
-            seen = [
-                builder.describe_chain_link(link)
-                for link in links
-                if identity.can_access(Right.READ, link.key)
-            ]
-            return WaitChain(key, seen, is_cycle)
+            return WaitChain(key, [builder.describe_chain_link(link) for link in links], is_cycle)
 
         return await self._context.respond_with_table_read(request, consistency, read_table)
 
@@ -130,6 +125,7 @@ class OverviewHandlers:
         body = await read_body(request, bodies.decode_sessions)
         read = operations.parse_sessions_request(body, context.limits.list_limit_max)
         select_readable_keys(identity, "")
+        permits = build_read_check(identity)
         is_listing = read.token is None and read.session_ref is None
         shown_max = ITEMS_PER_SESSION_MAX if is_listing else context.limits.waiters_shown_max
 
@@ -141,12 +137,15 @@ class OverviewHandlers:
         def find_candidates(state: State) -> Iterator[str | None]:
             """Yield the ids of the sessions that may match, and None between the steps of a search."""
             if read.token is not None:
-                if hold := state.holds.get(read.token):
+                hold = state.holds.get(read.token)
+                if hold is not None and any(map(permits, hold.keys)):
                     yield hold.session
             elif name := self._refs.get(read.session_ref or ""):
                 yield name
             else:
-                search, count = TopSessionsSearch(matches, sys.maxsize if is_listing else 1), 0
+                limit = sys.maxsize if is_listing else 1
+                search = TopSessionsSearch(matches, limit, permits=permits)
+                count = 0
                 while True:
                     is_complete, found = search.step(state), search.found
                     yield from reversed(list(islice(reversed(found), len(found) - count)))

@@ -17,7 +17,7 @@ from holdfast.table.queries.top import find_queued_request_of_holder
 from holdfast.table.table import read_visible_lease, remaining_lease_ms, visible_holds_on
 from holdfast.wire import document
 from holdfast_coordinator.access import Right
-from holdfast_coordinator.http.auth.visibility import filter_readable_keys
+from holdfast_coordinator.http.auth.visibility import build_read_check, filter_readable_keys
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -171,6 +171,7 @@ class OverviewBuilder:
         self._state = state
         self._identity = identity
         self._reads_all = identity.can_access_all_keys(Right.READ)
+        self._may_read = build_read_check(identity)
         self._session_ref = session_ref
 
     def describe_lock(self, key: str) -> ReadSteps[TopLock]:
@@ -178,7 +179,7 @@ class OverviewBuilder:
         state = self._state
         holds, queue = visible_holds_on(state, key), state.queues.get(key)
         hold = next(iter(holds), None)
-        wait = None if hold is None else find_queued_request_of_holder(state, hold)
+        wait = None if hold is None else find_queued_request_of_holder(state, hold, self._may_read)
         first = None if queue is None else next(iter(queue.values()))
         lock = TopLock(
             key,
@@ -189,7 +190,8 @@ class OverviewBuilder:
             None if first is None else state.cluster_time_ms - first.since_ms,
         )
         session = None if hold is None else state.sessions.get(hold.session)
-        yield ROW_COST + len((session and session.waiters) or ()) // 8  # for the search for `wait`
+        searched = len((session and session.waiters) or ())  # for `wait`
+        yield ROW_COST + (searched // 8 if self._reads_all else searched)
         return lock
 
     def describe_chain_link(self, link: HolderWaitLink) -> WaitChainLink:
@@ -206,14 +208,19 @@ class OverviewBuilder:
     ) -> ReadSteps[SessionRow | None]:
         """Summarize a session, listing at most `shown_max` of the holds and of the waits that it has at the first step.
 
-        A session without an owner takes the first that its holds or waits name. Returns None if the session has ended, if its
-        owner lacks the prefix, or if a restricted identity may read none of its keys.
+        A session without an owner takes the first that its readable holds or waits name. Returns None if the session has ended,
+        if its owner lacks the prefix, or if a restricted identity may read none of its keys.
         """
         if (session := self._state.find_open_session(name)) is None:
             return None
         holds, waits = list(session.holds.values()), list((session.waiters or {}).values())
         owner, remaining_ms = session.owner, remaining_lease_ms(self._state, session)
         yield ROW_COST + (len(holds) + len(waits)) // 16
+        if not self._reads_all:
+            holds = yield from self._select_readable(holds)
+            waits = yield from self._select_readable(waits)
+            if not (holds or waits):
+                return None
         owners = chain((each.owner for each in holds), (each.owner for each in waits))
         for named in () if owner else owners:
             if owner := named:
@@ -221,11 +228,6 @@ class OverviewBuilder:
             yield 1
         if not (owner or "").startswith(owner_prefix):
             return None
-        if not self._reads_all:
-            holds = yield from self._select_readable(holds)
-            waits = yield from self._select_readable(waits)
-            if not (holds or waits):
-                return None
         yield sum(ROW_COST + len(each.keys) for each in holds[:shown_max] + waits[:shown_max])
         return SessionRow(
             self._session_ref(name),

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import structlog
 
+from holdfast.table.queries import views
 from holdfast.table.queries.top import TopSessionsSearch
 from holdfast_coordinator.http.routes import locks, overview_views, sliced_read
 from holdfast_coordinator.http.routes.handler_context import HandlerContext
@@ -122,6 +123,80 @@ async def test_unreadable_keys_appear_in_no_response(serve, node):
         assert b"mine/1" in answer.raw
         assert b"secret" not in answer.raw
     assert (await post("me", "/v1/locks/wait-chain", {"key": "secret/1"})).code == "forbidden"
+
+
+class Tenants:
+    """A worker that may use all keys, and a reader of `mine/`."""
+
+    def __init__(self, caller: Any) -> None:
+        self._caller = caller
+
+    async def post(self, who: str, path: str, **body: Any) -> Any:
+        return (await self._caller.send("POST", f"/v1/{path}", json=body, headers=bearer(who))).body
+
+    async def acquire(self, keys: str, **fields: Any) -> Any:
+        return await self.post("all", "locks/acquire", keys=keys.split(), **fields)
+
+    async def list_owners(self, who: str, **selector: Any) -> list[str | None]:
+        found = await self.post(who, "sessions/read", **selector)
+        return [row["owner"] for row in found["sessions"]]
+
+
+@pytest.fixture
+async def tenants(serve, node):
+    everybody = identity("all", grant("read"), grant("acquire"))
+    access = access_of(everybody, identity("me", grant("read", "mine/")))
+    tenants = Tenants(await serve(node, access=access))
+    for session in (ALICE, BOB):
+        await tenants.post("all", "sessions", session=session, ttl_ms=60_000)
+    return tenants
+
+
+async def test_unreadable_hold_neither_names_nor_selects_nor_orders_a_session(tenants):
+    hidden = await tenants.acquire("secret/1", session=ALICE, owner="hidden")
+    await tenants.acquire("mine/1", session=BOB, owner="bob")
+    shown = await tenants.acquire("secret/2 mine/2", session=ALICE, owner="alice")
+    await tenants.acquire("secret/3", ttl_ms=60_000, owner="implicit")
+    assert await tenants.list_owners("all") == ["hidden", "bob", "implicit"]
+    assert await tenants.list_owners("me") == ["bob", "alice"]
+    assert await tenants.list_owners("me", owner="hid") == []
+    assert await tenants.list_owners("me", owner="ali") == ["alice"]
+    assert await tenants.list_owners("me", token=hidden["token"]) == []
+    assert await tenants.list_owners("me", token=shown["token"]) == ["alice"]
+
+
+async def test_unreadable_wait_changes_no_session_ranking_or_wait_chain(tenants, node):
+    async def read_all() -> list[Any]:
+        return [
+            await tenants.post("me", "sessions/read"),
+            await tenants.post("me", "locks/top"),
+            await tenants.post("me", "locks/wait-chain", key="mine/1"),
+        ]
+
+    await tenants.acquire("mine/1", session=ALICE)
+    await tenants.acquire("secret/1", session=BOB)
+    await tenants.acquire("mine/2", ttl_ms=60_000)
+    async with waiting(tenants, node, "mine/1", session=BOB):
+        before = await read_all()
+        async with waiting(tenants, node, "secret/1", session=ALICE, owner="hidden"):
+            assert (await tenants.post("all", "locks/wait-chain", key="mine/1"))["cycle"]
+            assert await read_all() == before
+            async with waiting(tenants, node, "mine/2", session=ALICE):
+                _, top, chain = await read_all()
+    assert top["locks"][0]["waits_for"] == ["mine/2"]
+    assert [link["key"] for link in chain["links"]] == ["mine/1", "mine/2"]
+
+
+async def test_unreadable_blocker_displaces_no_readable_one(tenants, node, monkeypatch):
+    monkeypatch.setattr(views, "BLOCKERS_MAX", 1)
+    await tenants.acquire("mine/1", session=ALICE)
+    for key in ("hidden/1", "mine/2"):
+        await tenants.acquire(key, session=BOB)
+    async with waiting(tenants, node, "hidden/1 mine/2", session=ALICE):
+        (waiter,) = (await tenants.post("me", "locks/explain", key="mine/2"))["waiters"]
+        chain = await tenants.post("me", "locks/wait-chain", key="mine/1")
+    assert [each["key"] for each in waiter["waits_for"]] == ["mine/2"]
+    assert [link["key"] for link in chain["links"]] == ["mine/1", "mine/2"]
 
 
 @pytest.mark.parametrize(("who", "count"), [("all", 60), ("me", 30)])

@@ -99,6 +99,27 @@ async def test_rate_limited_request_is_refused_before_submission(serve, node, cl
     assert (await caller.acquire("pay/2")).status == 200
 
 
+async def test_cancels_take_effect_while_every_quota_is_exhausted(serve, make_node, clock):
+    """A refused cancel would leave its acquire to be granted to a caller that has gone."""
+    node = make_node(Limits(quotas=(Quota(owner="batch", sessions=1, holds=1, waiters=0),)))
+    rates = [TenantRateLimit("pay/", None, 1), TenantRateLimit(None, "batch", 2)]
+    caller = await serve(node, rates=rates, metrics=Metrics(clock))
+    await caller.post("/v1/sessions", {"session": ALICE, "ttl_ms": 10_000, "owner": "batch"})
+    assert (await caller.acquire("pay/1", session=ALICE, request_id=1, owner="batch")).status == 200
+    for key, limit in (("pay/2", "quota.acquires_per_second"), ("other", "quota.holds")):
+        assert (await caller.acquire(key, session=ALICE)).body["limit"].startswith(limit)
+
+    implicit = {"session": "implicit-0123456789abcdef", "request_id": 1}
+    delayed = {"session": ALICE, "request_id": 2}
+    granted = {"session": ALICE, "request_id": 1}
+    for request in (implicit, delayed, granted):
+        assert (await caller.post("/v1/locks/cancel", request)).status != 429
+    for request in (implicit | {"ttl_ms": 10_000}, delayed):
+        clock.now += 1
+        assert "cancelled" in (await caller.acquire("pay/3", **request)).body["detail"]
+    assert not node.machine.state.holds
+
+
 async def test_metrics_name_no_tenant(serve, make_node, clock):
     """Metrics must not reveal the key prefix or lock owner to which a usage quota applies.
 
