@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from unittest.mock import Mock
 
 import pytest
 from snapshot_lives import Nodes
 from test_compactor import RealLife, words
 
-from holdfast_coordinator.raft.core.messages import ENTRY_OVERHEAD_BYTES
+from holdfast_coordinator.raft.core.messages import ENTRY_OVERHEAD_BYTES, encode_members_entry
 from holdfast_coordinator.raft.errors import SnapshotError
+from holdfast_coordinator.raft.membership.configuration import Member, split_snapshot_payload
 from holdfast_coordinator.raft.snapshot import compaction
 from holdfast_coordinator.raft.snapshot.compactor import write_capture
 from kit.waiting import until
@@ -65,6 +67,22 @@ async def test_entries_before_a_snapshot_are_freed_once_as_many_bytes_follow_it(
     for retained in (3, 0):
         life.propose(b"x" * 60)
         assert (await run_if_due(compactor), life.journal[0][1]) == (1, info.index - retained)
+
+
+@pytest.mark.parametrize(("offset", "is_covered"), [(0, False), (1, True), (3, True), (4, False)])
+def test_capture_takes_members_from_exactly_the_entries_of_its_job(life, offset, is_covered):
+    """The job covers three entries after its base. The members change `offset` entries after that base."""
+    life.propose(*words(10))
+    compactor, _ = build_inline_compactor(life)
+    plain, last, term = life.journal[-1]
+    change = encode_members_entry([Member("n1", ("127.0.0.1", 7701))], 0)
+    base = last + 1
+    for index in range(base, base + 5):
+        life.journal.add(change if index == base + offset else plain, index, term)
+    life.journal.deleteEntriesTo(3)
+    job = dataclasses.replace(compactor._build_job(), base=base, index=base + 3)
+    members, _ = split_snapshot_payload(compactor._capture(job).payload)
+    assert (members and members.index) == (base + offset if is_covered else None)
 
 
 def test_paused_or_disconnected_member_is_not_following():
