@@ -81,6 +81,8 @@ def _check_data_directories(poll: ClusterPoll) -> list[Finding]:
         advice = f"stop {node}, move its data directory away, start it with an empty one, and run: holdfast replace-node {node}"
         if needs_quorum:
             advice = f"put back the newest data directory if it exists. Only with a quorum of the other nodes: {advice}"
+        else:
+            advice = f"if the newest data directory exists, run {node} only on that one. Otherwise {advice}"
         findings.append(Finding("data directory", "bad", (node,), seen, advice))
     return findings
 

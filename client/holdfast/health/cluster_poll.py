@@ -78,9 +78,34 @@ def find_connected_nodes(poll: ClusterPoll) -> set[str]:
     return {peer.name for view in poll.views for peer in view.peers if peer.connected}
 
 
+def is_refused_duplicate(poll: ClusterPoll, report: NodeReport) -> bool:
+    """Return whether a report comes from a refused process, while another process takes part under the same name."""
+    view = view_of(report)
+    if report.ready or any(peer.connected for peer in view.peers):
+        return False
+    cluster = ClusterPoll(
+        tuple(each for each in poll.reports if view_of(each).cluster == view.cluster)
+    )
+    if report.node in _find_ready_nodes(cluster):
+        return True
+    return _has_excluded_itself(report) and report.node in find_connected_nodes(cluster)
+
+
+def _has_excluded_itself(report: NodeReport) -> bool:
+    return report.node in (view_of(report).refused_directories or {})
+
+
+def _find_ready_nodes(poll: ClusterPoll) -> set[str]:
+    return {each.node for each in poll.reports if each.ready and not _has_excluded_itself(each)}
+
+
 def find_rolled_back_nodes(poll: ClusterPoll) -> set[str]:
-    """Return the voters that are refused because their data directory is an older copy of itself."""
-    return (_find_refused(poll, "rolled back") & find_voters(poll)) - find_unadmitted_nodes(poll)
+    """Return the voters that are refused because their data directory is an older copy of itself.
+
+    Such a node closes all its connections. If a node of that name is connected, the refusal concerned a clone.
+    """
+    reported = _find_refused(poll, "rolled back") & find_voters(poll)
+    return reported - find_connected_nodes(poll) - find_unadmitted_nodes(poll)
 
 
 def find_unadmitted_nodes(poll: ClusterPoll) -> set[str]:
@@ -98,18 +123,20 @@ def find_unadmitted_nodes(poll: ClusterPoll) -> set[str]:
         report.node
         for report in poll.reports
         if report.leader is None
-        and report.node not in (view_of(report).refused_directories or {})
+        and not _has_excluded_itself(report)
         and (report.node in reported or (view_of(report).term == 0 and is_older_version))
     } & (find_voters(poll) - accepted)
 
 
 def _find_refused(poll: ClusterPoll, verdict: str) -> set[str]:
-    return {
+    """Return the names that some node has refused with `verdict`, except those under which a process is serving."""
+    refused = {
         name
         for report in poll.reports
         for name, reported in (view_of(report).refused_directories or {}).items()
         if reported == verdict
     }
+    return refused - _find_ready_nodes(poll)
 
 
 def find_refused_nodes(poll: ClusterPoll) -> set[str]:

@@ -31,6 +31,7 @@ from holdfast.health.cluster_poll import (
     find_non_members,
     find_refused_nodes,
     has_never_had_leader,
+    is_refused_duplicate,
 )
 from holdfast.health.config_concerns import check_config_concerns
 from holdfast.health.damaged_stores import check_stores, find_damaged_nodes
@@ -71,6 +72,9 @@ def diagnose(first: ClusterPoll, second: ClusterPoll, *, now_ms: int) -> list[Fi
     `now_ms` is Unix time in milliseconds, used only for certificate expiry.
     """
     findings = _check_nodes_respond(second)
+    findings += _check_duplicates(second)
+    first = _exclude_duplicates(first)
+    second = _exclude_duplicates(second)
     non_members = find_non_members(second)
     findings += map(_warn_of_non_member, sorted(non_members))
     first, second = _exclude_nodes(first, non_members), _exclude_nodes(second, non_members)
@@ -117,6 +121,21 @@ def _check_nodes_respond(poll: ClusterPoll) -> list[Finding]:
     if others := sorted(find_members(poll) - poll.by_node.keys()):
         seen += f"; --endpoints omits {', '.join(others)}"
     return findings or _build_ok_finding(poll, "answers", seen)
+
+
+def _check_duplicates(poll: ClusterPoll) -> list[Finding]:
+    names = {each.node for each in poll.reports if is_refused_duplicate(poll, each)}
+    seen = "two processes run as this node, as after cloning a machine; its peers accept one and reject the other"
+    advice = (
+        "keep both data directories. While the other nodes form a quorum, stop the process that is not at the member's "
+        "address (`holdfast members`), and run this check again (docs/operations/runbook.md#a-node-was-cloned)"
+    )
+    return [Finding("members", "bad", (name,), seen, advice) for name in sorted(names)]
+
+
+def _exclude_duplicates(poll: ClusterPoll) -> ClusterPoll:
+    reports = tuple(each for each in poll.reports if not is_refused_duplicate(poll, each))
+    return replace(poll, reports=reports)
 
 
 def _warn_of_non_member(name: str) -> Finding:

@@ -92,7 +92,9 @@ class EngineResources:
             and name not in network.connected_peers
             and registry.pending_replacements.get(name) != directory
         }
-        rolled_back = dict.fromkeys(guard.rolled_back_nodes, peers.ROLLED_BACK)
+        rolled_back = dict.fromkeys(
+            guard.rolled_back_nodes - network.connected_peers, peers.ROLLED_BACK
+        )
         return rolled_back | dict.fromkeys(unregistered, peers.DIRECTORY_MISMATCH)
 
     async def recover_and_listen(

@@ -363,6 +363,7 @@ class PeerRegistry:
             self.known[peer] = RegisteredDirectory(theirs.directory.hex(), 0)
         if self.founding:  # a founder was refused until it had begun too
             self._forget_refusal(peer, theirs.directory.hex())
+        self.refused.pop(peer, None)  # the registered directory is not lost
         self._known_without_handshake.discard(peer)
         self._finish_bootstrap_if_complete()
         if self._to_json_fields() != before:
@@ -553,7 +554,8 @@ def explain_refusal(node: str, code: str) -> str:
         case "rolled back":
             return (
                 f"the data directory of {node} was rolled back to an older copy, such as a VM snapshot, and may lack "
-                f"acknowledged writes. Stop {node}, move the directory away, start it with an empty one, and run: "
+                f"acknowledged writes. If the up-to-date directory still exists, as after cloning a machine, run {node} only "
+                f"on that one. Otherwise stop {node}, move the directory away, start it with an empty one, and run: "
                 f"holdfast replace-node {node}"
             )
         case "not admitted yet":

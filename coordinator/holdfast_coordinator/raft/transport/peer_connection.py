@@ -59,7 +59,7 @@ from holdfast_coordinator.raft.transport.frames import (
     pack_frame,
     verify_frame,
 )
-from holdfast_coordinator.raft.transport.rejections import TLS_HANDSHAKE_ABORTED
+from holdfast_coordinator.raft.transport.rejections import SECOND_PROCESS, TLS_HANDSHAKE_ABORTED
 from holdfast_coordinator.raft.transport.tls import (
     ANOTHER_NODES_CERTIFICATE,
     UNEXPECTED_TLS,
@@ -188,6 +188,9 @@ class ConnectionOwner(Protocol):
     receiver: NetworkListener
     stats: TransportStats
     idle_allowance_seconds: float
+
+    def find_connection(self, peer: str) -> PeerConnection | None:
+        """Return the established connection to `peer`, or None."""
 
     def register_connection(self, connection: PeerConnection) -> bool:
         """Register a new unauthenticated connection, returning False if it was closed instead."""
@@ -587,14 +590,33 @@ class PeerConnection(asyncio.Protocol):
     def _on_run_introduction(self, guard: RollbackGuard, theirs: RunIntroduction) -> None:
         self._peer_run, peer = theirs, self.peer or ""
         guard.check_self(peer, theirs)
+        established = self._network.find_connection(peer)
         if guard.is_rolled_back:
             self._send_verdict(HandshakeVerdict(ROLLED_BACK))
+        elif established is not None and established._is_with_another_process(theirs):
+            self._refuse_second_process(established)
         else:
             self._send_verdict(self._network.gate.check_peer(peer, self._peer_introduction))
 
-    def _send_verdict(self, verdict: HandshakeVerdict) -> None:
+    def _is_with_another_process(self, run: RunIntroduction) -> bool:
+        return self._peer_run is not None and self._peer_run.run_id != run.run_id
+
+    def _refuse_second_process(self, established: PeerConnection) -> None:
+        """End a handshake under the name of a connected peer, and record nothing about that peer's data directory.
+
+        A process with the same directory id gets no verdict. It may be the restarted peer, which only has to try again.
+        """
+        if self._peer_introduction.directory != established._peer_introduction.directory:
+            self._write_verdict(HandshakeVerdict(DIRECTORY_MISMATCH))
+        self._record_rejection(SECOND_PROCESS)
+        self._half_close()
+
+    def _write_verdict(self, verdict: HandshakeVerdict) -> None:
         body = msgpack.packb([KIND_VERDICT, verdict.code, verdict.admission])
         self._write(pack_frame(self._keys[0], VERDICT_SEQUENCE, body))
+
+    def _send_verdict(self, verdict: HandshakeVerdict) -> None:
+        self._write_verdict(verdict)
         if verdict.code != ACCEPTED:
             self._record_rejection(verdict.code)
             self._half_close()

@@ -1,7 +1,8 @@
 """A node's peer network, which listens, dials and keeps one connection to each peer.
 
 * The node with the lower name dials, so the two never race.
-* A new connection replaces the older one, which delivers nothing more (D4 in docs/internals/engine.md).
+* A new connection replaces the older one, which delivers nothing more (D4 in docs/internals/engine.md). It must come from the
+  same process, so that a clone cannot displace a connected node. A restarted node waits until its old connection has closed.
 * The number of unauthenticated connections is bounded.
 * The set of peers can change at run time (`set_members`). A non-member learns that it is rejected only after proving
   that it knows the secret.
@@ -240,6 +241,10 @@ class PeerNetwork:
         connection = self._connections.get(peer)
         if connection is not None:
             connection.close()
+
+    def find_connection(self, peer: str) -> PeerConnection | None:
+        """Return the established connection to `peer`, or None."""
+        return self._connections.get(peer)
 
     def register_connection(self, connection: PeerConnection) -> bool:
         """Register a new unauthenticated connection, returning False if the network has stopped.

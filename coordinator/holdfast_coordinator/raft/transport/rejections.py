@@ -16,6 +16,7 @@ LOG_REPEAT_SECONDS: Final = 3600.0
 """The interval at which a recurring rejection is logged again, so that it appears in recent logs."""
 
 TLS_HANDSHAKE_ABORTED = "TLS broken off"
+SECOND_PROCESS = "second process"
 
 _TLS_CONFIG_ADVICE = "check `raft_tls` on both nodes"
 _UNKNOWN_CA_ADVICE = (
@@ -26,6 +27,8 @@ ADVICE_BY_REASON: Final = {
     "wrong secret": "the peer has another cluster secret; configure the same secret on all nodes, or during a rotation "
     "finish each step on all nodes before the next",
     "another cluster": "the peer's cluster has a different name or incarnation (restore count); check its configuration",
+    SECOND_PROCESS: "another process is still connected under this name. Unless the node has just restarted, stop the "
+    "refused process, which may run on a cloned machine, and leave the connected one as it is",
     tls.NO_TLS: "the peer does not use TLS; set `raft_tls` on all nodes or on none",
     tls.UNEXPECTED_TLS: "the peer uses TLS and this node does not; set `raft_tls` on all nodes or on none",
     TLS_HANDSHAKE_ABORTED: (

@@ -29,9 +29,11 @@ from holdfast_coordinator.raft.core.replication import Replication
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
 from holdfast_coordinator.raft.scheduler import RoundScheduler
 from holdfast_coordinator.raft.snapshot import snapshots
+from holdfast_coordinator.raft.snapshot.compaction import Compactor
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore, SnapshotWriter
 from holdfast_coordinator.raft.storage import recovery, segments
 from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_coordinator.raft.transport.peer_connection import PeerConnection
 from holdfast_jepsen.mutation.scoreboard import store_mutants
 from holdfast_jepsen.mutation.scoreboard.mutant import Edit, Mutant
 
@@ -105,6 +107,7 @@ def _rewriting(journal: Journal, count: int) -> None:
 RAFT = "tests/coordinator/raft"
 DEVIATIONS, ELECTIONS = f"{RAFT}/core/test_deviations.py", f"{RAFT}/core/test_elections.py"
 JOURNAL, SNAPSHOTS = f"{RAFT}/storage", f"{RAFT}/snapshot"
+CAPTURED_MEMBERS = f"{SNAPSHOTS}/test_snapshot_schedule.py::test_capture_takes_members_from_exactly_the_entries_of_its_job"
 SKIP_ENTRY_VALIDATION = (messages, "validate_log_entry", lambda command, entry_bytes_max: None)
 
 UNIT_TESTED_MUTANTS = (
@@ -133,6 +136,15 @@ UNIT_TESTED_MUTANTS = (
     Mutant("unverified-snapshot", "a snapshot is acknowledged without verification",
            (SnapshotWriter, "verify_and_close", _unverified), (snapshots, "_read_verified_payload", snapshots._read_payload),
            weakens="D11", test=f"{SNAPSHOTS}/test_transfer.py::test_d11_snapshot_with_corrupt_chunk_is_never_acked"),
+    Mutant("first-members-missed", "a snapshot misses a change of the members in its first entry",
+           (Compactor, "_capture", Edit("job.base + 1", "job.base + 2")), weakens="members", test=CAPTURED_MEMBERS),
+    Mutant("last-members-missed", "a snapshot misses a change of the members in its last entry",
+           (Compactor, "_capture", Edit("job.index + 1", "job.index")), weakens="members", test=CAPTURED_MEMBERS),
+    Mutant("later-members-taken", "a snapshot has the members of the entry after its last",
+           (Compactor, "_capture", Edit("job.index + 1", "job.index + 2")), weakens="members", test=CAPTURED_MEMBERS),
+    Mutant("clone-displaces", "a clone takes the connections of its running original",
+           (PeerConnection, "_is_with_another_process", lambda self, run: False), weakens="members",
+           test=f"{RAFT}/membership/test_clones.py::test_second_process_is_refused_and_leaves_no_mark_on_the_original"),
     Mutant("applies-again", "an entry whose apply raised is applied again",
            (EntryApplier, "apply_committed", _applies_again), weakens="D12",
            test=f"{DEVIATIONS}::TestD12CallbackThatRaises::test_holdfast_does_not_reapply_entry_after_callback_raises",

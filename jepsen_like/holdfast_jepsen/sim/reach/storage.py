@@ -19,6 +19,7 @@ from holdfast_coordinator.raft.snapshot.attachments import AttachmentWriter
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
 from holdfast_coordinator.raft.snapshot.received_parts import ReceivedParts
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
+from holdfast_coordinator.raft.transport.peer_connection import PeerConnection
 from holdfast_coordinator.record_store.database import Database
 from holdfast_coordinator.record_store.history import HistoryArchive
 from holdfast_coordinator.record_store.rocksdb_records import RocksRecordStore
@@ -188,6 +189,7 @@ PROBES: Final[tuple[Probe, ...]] = (
           before=lambda guard, cause: "log entry" in cause),
     Probe("an excluded node meets another peer", RollbackGuard, "check_self",
           before=lambda guard, *_: guard.is_rolled_back),
+    Probe("a restarted node waits for its old connection to close", PeerConnection, "_refuse_second_process"),
     Probe("a refused node returns with its newest disk", RollbackGuard, "on_peer_accepted",
           before=lambda guard, peer, directory, _: guard.is_refused(peer, directory)),
 )  # fmt: skip

@@ -264,6 +264,41 @@ def test_doctor_reports_node_with_rolled_back_data_and_excludes_it_from_the_quor
     assert "start" not in majority.advice
 
 
+@pytest.mark.parametrize("verdict", ["rolled back", "another data directory"])
+@pytest.mark.parametrize("original", ["n1", "n2"])
+@pytest.mark.parametrize("polled", [NAMES, ("n3",)])
+def test_refusal_of_a_clone_changes_no_finding_about_its_connected_original(
+    verdict: str, original: str, polled: tuple[str, ...]
+) -> None:
+    """Nodes of 0.5.0 report such a refusal under the original's name."""
+    marked = look(n3={"refused_directories": {original: verdict}}).by_node
+    found = wrong(ClusterPoll(tuple(marked[name] for name in polled)))
+    assert found == wrong(ClusterPoll(tuple(look().by_node[name] for name in polled)))
+
+
+@pytest.mark.parametrize("state", [{"refused_directories": {"n1": "rolled back"}}, {"term": 0}, {}])
+def test_polled_clone_is_reported_once_and_its_original_stays_in_the_quorum(
+    state: dict[str, Any],
+) -> None:
+    clone = report("n1", 10.0, **cut_off("n1", "n1"), **NOT_READY, **state)
+    for reports in ((clone, *look().reports), (*look().reports, clone)):
+        (found,) = wrong(ClusterPoll(reports))
+        assert (found.check, found.nodes) == ("members", ("n1",))
+        assert found.advice.startswith("keep both data directories")
+
+
+def test_node_that_a_clone_has_displaced_is_reported_as_one_of_two_processes() -> None:
+    displaced = cut_off("n2", "n2") | NOT_READY | {"refused_directories": {"n2": "rolled back"}}
+    (found,) = wrong(look(n2=displaced))
+    assert found.seen.startswith("two processes run as this node")
+
+
+@pytest.mark.parametrize("state", [{}, cut_off("n3", "n3") | NOT_READY])
+def test_node_polled_at_two_addresses_is_not_taken_for_a_clone(state: dict[str, Any]) -> None:
+    reports = look(n3=state).reports
+    assert "members" not in {each.check for each in wrong(ClusterPoll((*reports, reports[2])))}
+
+
 @pytest.mark.parametrize("is_older_version", [False, True])
 def test_doctor_advises_an_offline_backup_when_only_one_node_still_has_its_data(
     is_older_version: bool,
