@@ -286,6 +286,8 @@ class HttpConnection(web.RequestHandler, SlotHoldingProtocol):
 
     def send_response(self, response: bytes) -> None:
         """Send the response to the current fast-path request and resume reading."""
+        if self._fast_request is not None and self._fast_request.wait_ms > 0:
+            self._next_keepalive_close_time = self._loop.time() + self.keepalive_timeout
         self._fast_request = None
         self._is_between_requests = True
         self._request_in_progress = False
@@ -293,7 +295,6 @@ class HttpConnection(web.RequestHandler, SlotHoldingProtocol):
         if transport is None:
             return
         transport.write(response)
-        self._next_keepalive_close_time = self._loop.time() + self.keepalive_timeout
         if self._handler_waiter is not None and not self._handler_waiter.done():
             self._handler_waiter.set_result(None)  # shutdown is waiting for this response
         if self._close and not self._force_close:
