@@ -10,6 +10,9 @@ Invariants while the table is behind:
   Only a *crowded* key, which has very many ended shared holds, takes several entries. Meanwhile an acquire may wait for the key or
   join its readers, and any other operation is told to try again. The key is then cleaned up first,
   and its first waiter does not time out.
+* From format level 12 on, the time of a cleanup changes no answer (`shared_ends.py`). The exceptions are listed in
+  docs/operations/sizing.md.
+* Finding the ended holds of a key visits at most a few of its healthy ones (`readers.py`).
 * An operation that reaches a small limit of holds, sessions or Redis keys first makes room under it (`limits/room.py`).
 * Keys with waiters do not wait for their turn: every entry also goes through the waiters, and cleans up what blocks them.
 * The other records are cleaned up oldest first, as far as `State.cleanup_allowance` reaches. Every key that is cleaned up reduces
@@ -26,7 +29,7 @@ from typing import Final
 
 from holdfast.table.containers.steps import Steps
 from holdfast.table.entities import Closure, RedisKey, SharedHoldGroup, Waiter
-from holdfast.table.formats.levels import GRADUAL_CLEANUP_LEVEL
+from holdfast.table.formats.levels import GRADUAL_CLEANUP_LEVEL, ORDERED_CLEANUP_LEVEL
 from holdfast.table.limits.room import make_room
 from holdfast.table.operations import (
     Acquire,
@@ -42,7 +45,9 @@ from holdfast.table.operations import (
 from holdfast.table.outcomes import Overloaded
 from holdfast.table.overdue import list_ended_holds
 from holdfast.table.rules.lock_rules import end_session, expire_due_record
+from holdfast.table.shared_ends import record_latest_ends
 from holdfast.table.state import OutcomeList, State
+from holdfast.table.table import are_keys_available
 
 KEYS_PER_ENTRY: Final = 512
 """The keys that are cleaned up by an entry that does not begin behind, or by a `CleanUp`. That takes about 6 ms."""
@@ -69,7 +74,8 @@ def clean_up_for_entry(state: State, elapsed_ms: int, out: OutcomeList) -> Steps
     else:
         is_gradual = state.level >= GRADUAL_CLEANUP_LEVEL
         state.cleanup_allowance = KEYS_PER_ENTRY if is_gradual else sys.maxsize
-        if state.deadlines.find_due(state.cluster_time_ms) is None:
+        first = state.deadlines.first()
+        if first is None or first[0] > state.cluster_time_ms:
             return ()
     return chain(_clean_up_oldest(state, out), _examine_waiters(state, elapsed_ms, out))
 
@@ -83,12 +89,8 @@ def clean_up_for_operation(
     """
     if type(operation) is ResolveIfUnchanged:
         operation = operation.request
-    keys, refusal = _list_named_keys(operation), None
-    for key in keys:
-        crowd = yield from _clean_up_key(state, key, out)
-        if crowd is not None and not _can_wait_or_join(operation, crowd, key in state.queues):
-            refusal, state.crowded_key = _TRY_AGAIN, key
-        yield
+    keys = _list_named_keys(operation)
+    can_proceed = yield from _clean_up_named_keys(state, operation, keys, out)
     hold = state.holds.get(getattr(operation, "token", None) or 0)
     if hold is not None and state.is_overdue(session := state.sessions[hold.session]):
         yield from end_session(state, session, "expired", out, (hold,))
@@ -98,7 +100,7 @@ def clean_up_for_operation(
     else:
         state.cleanup_allowance += len(keys) + isinstance(operation, OpenSession)
     yield from _clean_up_oldest(state, out)
-    return refusal
+    return None if can_proceed else _TRY_AGAIN
 
 
 def clean_up_everything(state: State, out: OutcomeList) -> Steps:
@@ -121,6 +123,34 @@ def _list_named_keys(operation: Operation) -> tuple[str, ...]:
     return (operation.key,) if isinstance(operation, ForceRelease | Resolve) else ()
 
 
+def _clean_up_named_keys(
+    state: State, operation: Operation, keys: tuple[str, ...], out: OutcomeList
+) -> Generator[None, None, bool]:
+    """Clean up the keys of an operation. The generator returns whether the operation can be decided despite crowded keys."""
+    can_proceed = True
+    crowded_keys: tuple[str, ...] = ()
+    for key in keys:
+        crowd = yield from _clean_up_key(state, key, out)
+        if crowd is not None:
+            crowded_keys += (key,)
+            if not _can_wait_or_join(operation, crowd, key in state.queues):
+                can_proceed = False
+                state.crowded_key = key
+        yield
+    record_latest_ends(state, crowded_keys)
+    if can_proceed and crowded_keys and _would_list_holders(state, operation):
+        can_proceed = False
+        state.crowded_key = crowded_keys[-1]
+    return can_proceed
+
+
+def _would_list_holders(state: State, operation: Operation) -> bool:
+    """Return whether an acquire is about to be refused with its keys' holders, whose count would visit a whole crowd."""
+    if type(operation) is not Acquire or state.level < ORDERED_CLEANUP_LEVEL:
+        return False
+    return operation.wait_ms == 0 and not are_keys_available(state, operation.keys, operation.terms)
+
+
 def _can_wait_or_join(operation: Operation, crowd: SharedHoldGroup, has_queue: bool) -> bool:
     """Return whether the ended holds that remain in `crowd` can at most make `operation` wait."""
     if type(operation) is not Acquire or operation.terms.limit != crowd.limit:
@@ -133,8 +163,10 @@ def _can_wait_or_join(operation: Operation, crowd: SharedHoldGroup, has_queue: b
 
 def _clean_up_oldest(state: State, out: OutcomeList) -> Steps:
     """Clean up overdue records in the order of their deadlines while the allowance lasts, and note whether any remain."""
-    find_due, now_ms = state.deadlines.find_due, state.cluster_time_ms
-    while (record := find_due(now_ms)) is not None and state.cleanup_allowance > 0:
+    while True:
+        record = yield from state.deadlines.find_due(state.cluster_time_ms)
+        if record is None or state.cleanup_allowance <= 0:
+            break
         if state.crowded_key is not None:
             if not (yield from _clean_up_key(state, state.crowded_key, out)):
                 state.crowded_key = None
@@ -145,7 +177,10 @@ def _clean_up_oldest(state: State, out: OutcomeList) -> Steps:
         yield
     state.is_behind = record is not None
     if record is None:
-        state.waiters_examined, state.crowded_key = 0, None
+        state.waiters_examined = 0
+        state.crowded_key = None
+        state.closes_while_behind = 0
+        state.recorded_ends.clear()
 
 
 def _examine_waiters(state: State, elapsed_ms: int, out: OutcomeList) -> Steps:
@@ -193,13 +228,10 @@ def _clean_up_key(
     if (type(occupant) is RedisKey or type(occupant) is Closure) and state.is_overdue(occupant):
         yield from expire_due_record(state, occupant, out) or ()
     holds = list_ended_holds(state, key, CROWDED_KEYS + 1)
-    if (
-        type(occupant) is SharedHoldGroup
-        and sum(len(each.keys) for each, _ in holds) > CROWDED_KEYS
-    ):
+    if type(occupant) is SharedHoldGroup and sum(len(each.keys) for each in holds) > CROWDED_KEYS:
         crowd = occupant
-    for hold, ended in holds:
-        yield from end_session(state, state.sessions[hold.session], ended, out, (hold,))
+    for hold in holds:
+        yield from end_session(state, state.sessions[hold.session], "expired", out, (hold,))
         if crowd is not None and state.cleanup_allowance <= -KEYS_PER_ENTRY:
             break
     while queue := state.queues.get(key):

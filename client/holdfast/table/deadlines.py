@@ -1,15 +1,21 @@
 """The expiry schedule of sessions, waiters, closed keys and Redis keys.
 
-The heap has a current item for each record: the item whose time equals the record's `scheduled_ms`. Extending a deadline
-leaves the heap alone; the item pops early and is pushed back. Shortening a deadline pushes a new item. Stale items are swept
-once they outnumber current ones. Items are ordered by deadline, then kind (session, wait, closure, Redis key), then id.
+Items are ordered by deadline, then kind (session, wait, closure, Redis key), then id.
+
+Sessions are renewed all the time, so their items are kept exact. Otherwise the entry that ends a long cleanup would meet a stale
+item of every healthy session.
+
+The other records are in a heap, in which the current item of each is the one whose time equals its `scheduled_ms`. Extending a
+deadline leaves the heap alone; the item pops early and is pushed back. Shortening a deadline pushes a new item. Stale items are
+swept once they outnumber current ones.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Generator, Mapping
 from typing import Any, Final
 
+from holdfast.table.containers.sorted_keys import SortedKeys
 from holdfast.table.containers.swept_heap import STALE_ITEMS_SLACK, LazyDeletionHeap
 from holdfast.table.entities import Closure, Occupant, RedisKey, Session, Waiter
 from holdfast.table.redis.redis_keys import RedisKeyspace
@@ -21,16 +27,24 @@ REDIS_KEY: Final = 3
 
 
 SWEEP_ITEMS_PER_ENTRY: Final = 256
-"""Stale heap items examined per log entry (about 0.1 ms). An entry creates at most 64 sessions and waiters."""
+"""Stale heap items examined per log entry (about 0.1 ms). An entry creates at most 64 waiters."""
 
 Item = tuple[int, int, str | int]
 Expiring = Session | Waiter | Closure | RedisKey
 
 
-class DeadlineHeap:
-    """A heap of the expiry times of sessions, waiters, closed keys and Redis keys."""
+class ExpirySchedule:
+    """The expiry times of sessions, waiters, closed keys and Redis keys."""
 
-    __slots__ = ("_closures", "_lookup_by_kind", "_redis", "_sessions", "_waiters", "heap")
+    __slots__ = (
+        "_closures",
+        "_lookup_by_kind",
+        "_redis",
+        "_sessions",
+        "_waiters",
+        "heap",
+        "leases",
+    )
 
     def __init__(
         self,
@@ -44,6 +58,7 @@ class DeadlineHeap:
         self._waiters = waiters
         self._closures = closures
         self._redis = redis
+        self.leases: SortedKeys[Item] = SortedKeys()
         self.heap: LazyDeletionHeap[Item] = LazyDeletionHeap()
         self.use_occupants(occupants)
 
@@ -54,19 +69,21 @@ class DeadlineHeap:
             record = occupants.get(key)
             return record if type(record) is RedisKey else None
 
-        self._lookup_by_kind: tuple[Callable[[Any], Expiring | None], ...]
-        self._lookup_by_kind = (
-            self._sessions.get,
-            self._waiters.get,
-            self._closures.get,
-            find_redis_key,
-        )
+        self._lookup_by_kind: dict[int, Callable[[Any], Waiter | Closure | RedisKey | None]] = {
+            WAIT: self._waiters.get,
+            CLOSURE: self._closures.get,
+            REDIS_KEY: find_redis_key,
+        }
 
     def schedule_session_expiry(self, session: Session) -> None:
         """Schedule the expiry of a session, if its lease has started."""
         if session.deadline_ms is not None:
-            session.scheduled_ms = session.deadline_ms
-            self.heap.push((session.deadline_ms, SESSION, session.id))
+            self.leases.add((session.deadline_ms, SESSION, session.id))
+
+    def cancel_session_expiry(self, session: Session) -> None:
+        """Take a session out of the schedule, before it is deleted or its deadline changes."""
+        if session.deadline_ms is not None:
+            self.leases.discard((session.deadline_ms, SESSION, session.id))
 
     def schedule_waiter_timeout(self, waiter: Waiter) -> None:
         """Schedule the timeout of a waiter."""
@@ -85,22 +102,32 @@ class DeadlineHeap:
             record.scheduled_ms = record.deadline_ms
             self.heap.push((record.deadline_ms, REDIS_KEY, record.key))
 
-    def find_due(self, now_ms: int) -> Expiring | None:
-        """Return the first record that is due at cluster time `now_ms`, or None. It stays first until it is removed or extended."""
-        heap = self.heap
-        items = heap.items
-        if not heap.aside and (not items or items[0][0] > now_ms):
-            return None  # the common case, checked once per entry
-        while (first := heap.first()) is not None and first[0] <= now_ms:
+    def first(self) -> Item | None:
+        """Return the earliest item, which may be stale, or None."""
+        lease = self.leases.first()
+        other = self.heap.first()
+        if lease is None or other is None:
+            return lease or other
+        return min(lease, other)
+
+    def find_due(self, now_ms: int) -> Generator[None, None, Expiring | None]:
+        """Find the first record that is due at cluster time `now_ms`, in one step for each stale item before it.
+
+        The generator returns the record, or None. The record stays first until it is removed or extended.
+        """
+        while (first := self.first()) is not None and first[0] <= now_ms:
             scheduled_ms, kind, name = first
+            if kind == SESSION:
+                return self._sessions[str(name)]
             record = self._lookup_by_kind[kind](name)
             is_current = record is not None and record.scheduled_ms == scheduled_ms
             if record is not None and is_current and (record.deadline_ms or 0) <= scheduled_ms:
                 return record
-            heap.pop()
+            self.heap.pop()
             if record is not None and is_current and record.deadline_ms is not None:
                 record.scheduled_ms = record.deadline_ms
-                heap.push((record.deadline_ms, kind, name))
+                self.heap.push((record.deadline_ms, kind, name))
+            yield
         return None
 
     def sweep(self, count: int = SWEEP_ITEMS_PER_ENTRY) -> None:
@@ -108,7 +135,7 @@ class DeadlineHeap:
         heap = self.heap
         if len(heap.items) <= STALE_ITEMS_SLACK and not heap.aside:  # too small to need sweeping
             return
-        records = len(self._sessions) + len(self._waiters) + len(self._closures) + self._redis.count
+        records = len(self._waiters) + len(self._closures) + self._redis.count
         if not heap.needs_no_sweep(records):
             heap.sweep(self._without_stale_deadlines, count)
 

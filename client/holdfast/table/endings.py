@@ -5,8 +5,10 @@ A failed hold is recorded as `released` with a flag, because clients of earlier 
 
 from __future__ import annotations
 
+from holdfast.table import shared_ends
 from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint_for_next_holder
 from holdfast.table.entities import Closure, Hold
+from holdfast.table.formats.levels import ORDERED_CLEANUP_LEVEL
 from holdfast.table.once import doubts
 from holdfast.table.operations import ReleaseOutcome
 from holdfast.table.outcomes import UNCLEAN, Ended, Previous, StoredClosedBy
@@ -37,6 +39,12 @@ def record_hold_end(
     `completed` lists the keys that a completed hold marks as done.
     """
     keys = hold.keys
+    if hold.terms.mode == "shared" and shared_ends.must_order_ends(state):
+        if state.find_open_session(hold.session) is None:
+            state.history.record_hold_end(hold.token, hold.session, keys, ending.ended, by_key={})
+            shared_ends.record_cleaned_hold(state, hold)
+            return
+        shared_ends.record_latest_ends(state, keys)
     leaves_first_key_as_found = (
         hold.terms.attempt is not None
         and not completed
@@ -91,11 +99,12 @@ def _keep_or_drop_checkpoints(state: State, hold: Hold, ending: Previous) -> Non
             drop_checkpoint(state, key)
 
 
-def predict_hold_end(state: State, hold: Hold, key: str, ended: Ended) -> Previous | None:
+def predict_hold_end(state: State, hold: Hold, key: str) -> Previous | None:
     """Return what `record_hold_end` will store for `key` when the hold of an ended session is cleaned up, or None if nothing."""
     attempt = hold.terms.attempt
     if attempt is not None and key == attempt.key and doubts.leaves_key_as_found(state, hold, None):
         return None
+    ended = state.sessions[hold.session].ended or "expired"
     ending = Previous(hold.token, ended, None, False, has_holder_abandoned_work(hold, ended, None))
     is_unfinished = ending.failed or ended in UNCLEAN
     return (
@@ -115,8 +124,18 @@ def list_closures_after_hold(
         return []
     is_delay, details = terms.on_unclean == "delay", doubts.describe_hold_end(state, hold)
     by: StoredClosedBy = "delay" if is_delay else "in_doubt"
-    deadline_ms = state.cluster_time_ms + terms.delay_ms if is_delay else None
+    deadline_ms = _find_start_of_delay(state, hold, ended) + terms.delay_ms if is_delay else None
+    if deadline_ms is not None and deadline_ms <= state.cluster_time_ms:
+        return []
     return [Closure(key, by, hold.token, ended, deadline_ms, details=details) for key in hold.keys]
+
+
+def _find_start_of_delay(state: State, hold: Hold, ended: Ended) -> int:
+    """Return the cluster time from which the delay after an unclean end counts, however late the hold is cleaned up."""
+    if ended != "expired" or state.level < ORDERED_CLEANUP_LEVEL:
+        return state.cluster_time_ms
+    end_ms, _, _ = state.sessions[hold.session].end
+    return end_ms
 
 
 def _build_unfinished_hold_record(

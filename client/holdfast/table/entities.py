@@ -30,6 +30,15 @@ from holdfast.wire import VerificationCause
 Fingerprint = tuple[tuple[str, ...], int | None, str | None, str | None, Terms]
 RequestId = int | str
 
+SessionEnd = tuple[int, int, str]
+"""The place of a session in the order in which sessions end: the cluster time, the number of its close or 0, and its id.
+
+Within a millisecond, the sessions that expire come first, and then those that are closed.
+"""
+
+HoldEnd = tuple[SessionEnd, int]
+"""The place of a hold among those that end with their sessions: the end of its session, and its token."""
+
 
 @final
 class Hold(Struct, eq=False, gc=False):
@@ -239,7 +248,9 @@ class Session(Struct, eq=False):
     the holds by context; `forced` are the tokens of holds that an operator ended, until the client releases them.
 
     A session whose deadline has passed has ended, but stays until its holds are cleaned up (`cleanup.py`). `ended` is set when that
-    cleanup begins. `remains` lists its waiters and holds in reverse order of cleanup; it is derived, and may be outdated.
+    cleanup begins. Each portion of it moves the deadline to the present, so that other overdue records get their turn; from format
+    level 12 on, `fixed_end` keeps the real end. `remains` lists the waiters and holds in reverse order of cleanup; it is derived,
+    and may be outdated.
     """
 
     id: str
@@ -247,7 +258,6 @@ class Session(Struct, eq=False):
     owner: str | None
     implicit: bool
     deadline_ms: int | None
-    scheduled_ms: int = 0
     holds: dict[int, Hold] = {}
     waiters: dict[int, Waiter] | None = None
     requests: AcquireOutcomeCache | None = None
@@ -255,7 +265,13 @@ class Session(Struct, eq=False):
     forced: list[int] | None = None
     is_stray: bool = False  # see `succession.py`
     ended: Ended | None = None
+    fixed_end: SessionEnd | None = None
     remains: list[Hold | Waiter] | None = None
+
+    @property
+    def end(self) -> SessionEnd:
+        """When the session has ended, or will end unless it is renewed or closed. Its lease must have started."""
+        return self.fixed_end or (self.deadline_ms or 0, 0, self.id)
 
 
 Queue = OrderedDict[int, Waiter]

@@ -90,6 +90,13 @@ class HoldAndSessionEndHistory:
             by_key = {key: end for key, end in by_key.items() if key not in unclean}
         self._record_last_holds(by_key)
 
+    def record_last_hold(self, key: str, end: Previous) -> None:
+        """Record how the last hold of one key has ended. This needs format level 7."""
+        if is_unresolved_unclean_end(end):
+            self._store_unclean_end(key, end)
+        else:
+            self._record_last_holds({key: end})
+
     def record_completed_key(self, token: int, key: str) -> None:
         """Remember a key that a hold has marked as done, for as long as its `complete` can be retried."""
         if token in self.endings:

@@ -94,7 +94,7 @@ def _newest_event_wall_ms(state: State) -> int:
 
 def _restart_leases(state: State) -> None:
     for session in state.sessions.values():
-        session.deadline_ms = state.cluster_time_ms + session.ttl_ms
+        state.move_deadline(session, state.cluster_time_ms + session.ttl_ms)
     for record in state.redis:
         if record.ttl_ms is not None:
             record.deadline_ms = state.cluster_time_ms + record.ttl_ms

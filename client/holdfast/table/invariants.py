@@ -6,6 +6,7 @@ entry; the product runs them only to verify a backup.
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.table.deadlines import CLOSURE, REDIS_KEY, SESSION, WAIT, Expiring
@@ -146,6 +147,9 @@ def _check_shared_hold_group(state: State, key: str, phase: SharedHoldGroup) -> 
         live = state.holds.get(token) is hold and key in hold.keys
         _assert_invariant(live and hold.terms.mode == "shared", "a shared key has an invalid hold")
         _assert_invariant(hold.terms.limit == phase.limit, "holders of a key disagree on its limit")
+    by_end = sorted(phase.holds.values(), key=lambda hold: state.sessions[hold.session].end)
+    indexed = list(state.readers.iterate_latest_first(key, phase, sys.maxsize))
+    _assert_invariant(indexed == by_end[::-1], "the index of a key's readers is wrong")
 
 
 def _check_closed_keys(state: State) -> None:
@@ -414,20 +418,23 @@ def _keeps_arguments(request: StoredAcquireOutcome) -> bool:
 
 
 def _check_deadlines(state: State) -> None:
+    leased = [each for each in state.sessions.values() if each.deadline_ms is not None]
+    leases = sorted((each.deadline_ms, SESSION, each.id) for each in leased)
+    scheduled = list(state.deadlines.leases.iterate_from((0, SESSION, "")))
+    _assert_invariant(scheduled == leases, "the schedule of the leases is wrong")
     heap = state.deadlines.heap
     records: dict[int, dict[Any, Any]]
-    records = {SESSION: state.sessions, WAIT: state.waiters, CLOSURE: state.closures}
+    records = {WAIT: state.waiters, CLOSURE: state.closures}
     records[REDIS_KEY] = {record.key: record for record in state.redis}
     current = sum(
         name in records[kind] and records[kind][name].scheduled_ms == scheduled_ms
         for scheduled_ms, kind, name in heap
     )
-    leases = sum(session.deadline_ms is not None for session in state.sessions.values())
     timed = sum(closure.deadline_ms is not None for closure in state.closures.values())
     timed += sum(record.deadline_ms is not None for record in state.redis)
-    expected = leases + len(state.waiters) + timed
+    expected = len(state.waiters) + timed
     _assert_invariant(current >= expected, "a deadline is missing from the expiry heap")
-    live = len(state.sessions) + len(state.waiters) + len(state.closures) + state.redis.count
+    live = len(state.waiters) + len(state.closures) + state.redis.count
     _assert_invariant(
         heap.needs_no_sweep(live) or len(heap.aside) > 0, "stale deadlines are not being swept"
     )
@@ -449,6 +456,9 @@ def _check_history(state: State) -> None:
     _assert_invariant(
         all(token not in state.holds for token in history.endings), "an ended hold is active"
     )
+    for key in state.recorded_ends:
+        is_needed = state.is_behind and type(state.occupants.get(key)) is SharedHoldGroup
+        _assert_invariant(is_needed, "the order of a key's ends has outlived its cleanup")
 
 
 def _check_usage_counts(state: State) -> None:

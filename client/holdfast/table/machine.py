@@ -12,9 +12,8 @@ The order of work within one entry is:
 4. **Newer boots.** Waiters without an idempotency key from older boots of a node are withdrawn, before an expiry could grant to
    one.
 5. **Expiries** of sessions, waits, closures and Redis keys, by deadline, then id. After step 3, everything past its
-   deadline has ended; from format level 11 on, later entries may clean it up (`cleanup.py`). A closure that an expiry makes
-   counts from now, so it outlives the entry. From format level 7 on, done records follow the others, a bounded number in each
-   entry (`done_records.py`), and then generations (`generations.py`).
+   deadline has ended; from format level 11 on, later entries may clean it up (`cleanup.py`). From format level 7 on, done
+   records follow the others, a bounded number in each entry (`done_records.py`), and then generations (`generations.py`).
 6. **Everything else**, in order. Each operation first cleans up the ended records that it touches.
 
 So a renewal acts before operations that stand ahead of it in the entry, also before those of its own node. That is safe: no
@@ -33,7 +32,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final
 
-from holdfast.table import cleanup, operations
+from holdfast.table import cleanup, operations, stored_refusals
 from holdfast.table.containers.steps import Steps, empty_steps_for_work_done, run_all_steps
 from holdfast.table.event_log import EventLog
 from holdfast.table.formats import levels, snapshot
@@ -49,7 +48,7 @@ from holdfast.table.queries.scanning import IN_USE, KeyFilter, KeyPageScan, clos
 from holdfast.table.redis import lease_rules, redis_migration, redis_rules
 from holdfast.table.rules import holder_rules, lock_rules, operator_rules
 from holdfast.table.state import OutcomeList, State
-from holdfast.table.table import migrate_to_stored_records, visible_holds_on
+from holdfast.table.table import find_visible_hold, migrate_to_stored_records
 from holdfast.wire import Due
 
 HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | None]]] = {
@@ -146,15 +145,7 @@ class Machine:
         """
         state = self.state
         if entry.level > state.level:
-            if state.level < levels.REDIS_KEYS_LEVEL <= entry.level:
-                yield from redis_migration.migrate_legacy_holds(state)
-            if state.level < levels.STORED_RECORDS_LEVEL <= entry.level:
-                yield from migrate_to_stored_records(state)
-            if state.level < levels.DOUBT_DETAILS_LEVEL <= entry.level:
-                yield from doubts.add_details_to_closed_keys(state)
-                import_rules.start_period_after_restore(state)
-            state.level = entry.level
-            yield from quotas.rebuild_usage(state)  # which keys a quota counts depends on the level
+            yield from self._raise_level(entry.level)
         before_ms = state.cluster_time_ms
         self._advance_time(entry)
         rest, newer_boots = self._deduplicate_and_renew_sessions(entry, before_ms, out)
@@ -187,6 +178,21 @@ class Machine:
             # No pause after each operation: an entry has at most 64, and a long one pauses by itself.
         state.deadlines.sweep()
         state.shard_if_large()
+
+    def _raise_level(self, level: int) -> Steps:
+        """Migrate the state to a higher format level."""
+        state = self.state
+        if state.level < levels.REDIS_KEYS_LEVEL <= level:
+            yield from redis_migration.migrate_legacy_holds(state)
+        if state.level < levels.STORED_RECORDS_LEVEL <= level:
+            yield from migrate_to_stored_records(state)
+        if state.level < levels.DOUBT_DETAILS_LEVEL <= level:
+            yield from doubts.add_details_to_closed_keys(state)
+            import_rules.start_period_after_restore(state)
+        if state.level < levels.REFUSAL_RETENTION_LEVEL <= level:
+            yield from stored_refusals.remove_stored_results(state)
+        state.level = level
+        yield from quotas.rebuild_usage(state)  # which keys a quota counts depends on the level
 
     def _advance_time(self, entry: Entry) -> None:
         """Advance cluster time by the entry's elapsed time.
@@ -257,8 +263,8 @@ class Machine:
 
     @property
     def next_deadline_ms(self) -> int | None:
-        """The earliest cluster time at which something may expire, or None. A renewal may have made it stale."""
-        first = self.state.deadlines.heap.first()
+        """The earliest cluster time at which something may expire, or None. That record may be gone or extended."""
+        first = self.state.deadlines.first()
         deadlines = (first and first[0], self.state.records.first_position(DONE))
         return min((each for each in deadlines if each is not None), default=None)
 
@@ -330,7 +336,7 @@ class Machine:
 
     def is_key_held_by_token(self, key: str, token: int) -> bool:
         """Return whether `token` currently holds `key`."""
-        return any(hold.token == token for hold in visible_holds_on(self.state, key))
+        return find_visible_hold(self.state, key, token) is not None
 
     def last_sequence(self, node: str, boot: int) -> int:
         """Return the sequence number of the last operation applied from this boot of a node, or 0."""

@@ -15,9 +15,10 @@ from __future__ import annotations
 import hashlib
 from typing import Any, Final
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from holdfast.table.containers.chained_dict import ChainedDict
+from holdfast.table.containers.steps import Steps
 from holdfast.table.entities import Fingerprint, RequestId
 from holdfast.table.formats.codec import encode_lock_options
 from holdfast.table.formats.packing import pack, unpack
@@ -27,7 +28,7 @@ REFUSALS_MAX: Final = 100_000
 """The number of refusals that are remembered. A typical one needs about 350 bytes of memory."""
 
 REFUSAL_BYTES_MAX: Final = 32 * 1024 * 1024
-"""The total size of the remembered refusals, one of which can carry a result or list a hundred holders."""
+"""The total size of the remembered refusals, one of which can list a hundred holders."""
 
 _CLOSED_VIEW_FIELDS: Final = 6
 
@@ -56,6 +57,16 @@ class RefusedAcquires:
         self.by_name.put(name, data)
         self.size += len(data)
 
+    def remove_results(self) -> Steps:
+        """Remove the results from the refusals, which keep their order."""
+        for name, data in self.by_name.iterate_items():
+            if b"already_done" in data or b"declined" in data:  # the others need no decoding
+                digest, fields = unpack(data)
+                changed = pack([digest, encode_refusal(without_result(decode_refusal(*fields)))])
+                self.by_name.put(name, changed)
+                self.size += len(changed) - len(data)
+            yield
+
     def find(
         self, session: str, request_id: RequestId, fingerprint: Fingerprint
     ) -> tuple[Refused, bool] | None:
@@ -74,6 +85,13 @@ def _name_request(session: str, request_id: RequestId) -> str:
 def _hash(fingerprint: Fingerprint) -> bytes:
     fields = pack([*fingerprint[:-1], encode_lock_options(fingerprint[-1])])
     return hashlib.blake2b(fields, digest_size=8).digest()
+
+
+def without_result(refusal: Refused) -> Refused:
+    """Return a refusal without the result of the done key that it describes, if any."""
+    if refusal.closed is None or refusal.closed.result is None:
+        return refusal
+    return replace(refusal, closed=replace(refusal.closed, result=None))
 
 
 def encode_refusal(refused: Refused) -> list[Any]:

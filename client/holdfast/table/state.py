@@ -12,10 +12,11 @@ from typing import Literal
 
 from holdfast import wire
 from holdfast.table.containers import sharded_dict
-from holdfast.table.deadlines import DeadlineHeap, Expiring
+from holdfast.table.deadlines import Expiring, ExpirySchedule
 from holdfast.table.entities import (
     Closure,
     Hold,
+    HoldEnd,
     Occupant,
     Queue,
     RedisKey,
@@ -32,6 +33,7 @@ from holdfast.table.limits.definitions import NODE_CHARS_MAX, ORIGINS_MAX, Limit
 from holdfast.table.once.open_keys import OpenKeyIndex
 from holdfast.table.operations import Origin
 from holdfast.table.outcomes import Ended, StoredCheckpoint, StoredClosedBy, TableOutcome
+from holdfast.table.readers import ReaderIndex
 from holdfast.table.redis.redis_keys import RedisKeyspace
 from holdfast.table.refused_acquires import RefusedAcquires
 
@@ -118,6 +120,7 @@ class State:
         "attachments",
         "checkpoints",
         "cleanup_allowance",
+        "closes_while_behind",
         "closures",
         "cluster_id",
         "cluster_time_ms",
@@ -144,6 +147,8 @@ class State:
         "periods",
         "predecessors",
         "queues",
+        "readers",
+        "recorded_ends",
         "records",
         "recoveries",
         "redis",
@@ -171,7 +176,10 @@ class State:
         self.cleanup_allowance = 0  # the keys that may be cleaned up now; negative after extra work
         self.waiters_examined = 0  # where the cleanup continues in `waiters`
         self.crowded_key: str | None = None  # whose cleanup a refused operation waits for
+        self.closes_while_behind = 0  # numbers the sessions that close during this cleanup
+        self.recorded_ends: dict[str, HoldEnd] = {}  # see `shared_ends.py`
         self.sessions: dict[str, Session] = {}
+        self.readers = ReaderIndex(self.sessions)
         self.holds: MutableMapping[int, Hold] = {}
         self.occupants: MutableMapping[str, Occupant] = {}
         self.redis = RedisKeyspace()
@@ -192,7 +200,7 @@ class State:
         self.queues: dict[str, Queue] = {}
         self.waiters: dict[int, Waiter] = {}
         self.attachments: dict[Origin, Waiter] = {}
-        self.deadlines = DeadlineHeap(
+        self.deadlines = ExpirySchedule(
             self.sessions, self.waiters, self.closures, self.occupants, self.redis
         )
         self.history = HoldAndSessionEndHistory(limits, self.records)
@@ -242,6 +250,15 @@ class State:
     def is_overdue(self, record: Expiring) -> bool:
         """Return whether the deadline of a record has passed. Such a record has ended, even if it is not yet cleaned up."""
         return record.deadline_ms is not None and record.deadline_ms <= self.cluster_time_ms
+
+    def move_deadline(self, session: Session, deadline_ms: int) -> None:
+        """Change the deadline of a session, and its place in the orders that depend on it."""
+        if session.deadline_ms == deadline_ms:
+            return
+        self.deadlines.cancel_session_expiry(session)
+        session.deadline_ms = deadline_ms
+        self.deadlines.schedule_session_expiry(session)
+        self.readers.note_moved_end(session)
 
     def find_open_session(self, name: str) -> Session | None:
         """Return the session with this id unless it has ended, or None."""

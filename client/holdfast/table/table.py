@@ -48,10 +48,12 @@ from holdfast.table.outcomes import (
     Refused,
     StoredCheckpoint,
 )
-from holdfast.table.overdue import read_occupant
+from holdfast.table.overdue import read_occupant, read_open_holds
 from holdfast.table.redis.redis_keys import describe_as_hold
 from holdfast.table.rules.refusals import closed_key_refusal, limit_reached, tokens_exhausted
+from holdfast.table.shared_ends import record_latest_ends
 from holdfast.table.state import OutcomeList, State
+from holdfast.table.stored_refusals import prepare_to_store
 
 
 def are_keys_available(state: State, keys: tuple[str, ...], terms: Terms) -> bool:
@@ -84,7 +86,7 @@ def holds_on(state: State, key: str) -> Collection[Hold]:
     occupant = read_occupant(state, key) if state.is_behind else state.occupants.get(key)
     if type(occupant) is Hold:
         return (occupant,)
-    return occupant.holds.values() if type(occupant) is SharedHoldGroup else ()
+    return read_open_holds(state, key, occupant) if type(occupant) is SharedHoldGroup else ()
 
 
 def visible_holds_on(state: State, key: str) -> Collection[Hold]:
@@ -93,6 +95,17 @@ def visible_holds_on(state: State, key: str) -> Collection[Hold]:
     if type(occupant) is RedisKey:
         return () if state.is_overdue(occupant) else (describe_as_hold(occupant),)
     return holds_on(state, key)
+
+
+def find_visible_hold(state: State, key: str, token: int) -> Hold | None:
+    """Return the visible hold of a key that has `token`, or None."""
+    group = state.occupants.get(key)
+    if type(group) is not SharedHoldGroup:
+        return next((each for each in visible_holds_on(state, key) if each.token == token), None)
+    hold = group.holds.get(token)
+    if hold is None or state.find_open_session(hold.session) is None:
+        return None
+    return hold
 
 
 def read_visible_lease(state: State, hold: Hold) -> tuple[int, int]:
@@ -247,6 +260,7 @@ def index_hold(state: State, session: Session, hold: Hold) -> None:
             if type(phase) is not SharedHoldGroup:
                 phase = occupants[key] = SharedHoldGroup(token, hold.terms.limit)
             phase.holds[token] = hold
+            state.readers.note_added_hold(key, phase, hold)
     if hold.terms.attempt is not None:
         state.tally.attempts_held += 1
         if hold.doubt is not None:
@@ -287,6 +301,7 @@ def end_hold(
         occupant = occupants[key]
         if type(occupant) is SharedHoldGroup:
             del occupant.holds[token]
+            state.readers.note_removed_hold(key, occupant, hold)
             if occupant.holds:
                 continue
         del occupants[key]
@@ -306,6 +321,7 @@ def end_hold(
     elif failed:
         attribution = (None, wire.REASON_FAILED)
     now_ms = state.cluster_time_ms
+    end_ms = now_ms if session.fixed_end is None else session.fixed_end[0]
     record: tuple[Any, ...] = (
         "ended",
         now_ms,
@@ -317,7 +333,7 @@ def end_hold(
         terms.mode,
         terms.limit,
         None,
-        now_ms - hold.granted_ms,
+        end_ms - hold.granted_ms,
         ended,
     )
     state.event_log.append(record + attribution if attribution else record, len(keys))
@@ -418,7 +434,7 @@ def refuse_waiter(state: State, waiter: Waiter, refusal: Refused, out: OutcomeLi
     session = state.sessions[waiter.session]
     if waiter.request_id is not None and session.requests is not None:
         request = session.requests.by_id[waiter.request_id]
-        request.waiter, request.refused = None, refusal
+        request.waiter, request.refused = None, prepare_to_store(state, refusal)
         if session.implicit:
             remember_refusal(state, session.id, waiter.request_id, request.fingerprint, refusal)
     if session.implicit:
@@ -435,7 +451,7 @@ def remember_refusal(
 ) -> None:
     """Remember the refusal of an acquire that has no session in which to store it, if the format level allows that."""
     if state.level >= REFUSED_ACQUIRES_LEVEL:
-        state.refused.remember(session, request_id, fingerprint, refusal)
+        state.refused.remember(session, request_id, fingerprint, prepare_to_store(state, refusal))
 
 
 def grant_unblocked_waiters(state: State, keys: Collection[str], out: OutcomeList) -> Steps | None:
@@ -458,6 +474,7 @@ def _grant_waiters_in_steps(state: State, keys: Collection[str], out: OutcomeLis
             continue  # if tokens are exhausted, the waiter times out
         if waiter.terms.attempt is not None and waiter.terms.attempt.reopen:
             done_records.forget_if_expired(state, waiter.keys[0])  # it may have waited beside one
+        record_latest_ends(state, waiter.keys)
         refusal = check_options_allow_grant(state, waiter.keys, waiter.terms)
         if refusal is not None:
             refuse_waiter(state, waiter, refusal, out)

@@ -5,6 +5,7 @@
 * `require_clean`: the key's previous hold ended cleanly or was resolved, as far as the cluster remembers it.
 
 The checker reads the events that watchers received. It does not compare events across a gap in their revisions.
+The event of an expiry is written by the cleanup, so it may follow later ends. Its `held_ms` gives the real time.
 """
 
 from __future__ import annotations
@@ -30,12 +31,18 @@ def check(history: History, events: Mapping[int, EventRecord]) -> list[str]:
     found: list[str] = []
     unclean: dict[str, EventRecord] = {}
     """The event that ended each key's last hold, if that end was unclean and is unresolved."""
+    granted_ms: dict[int, int] = {}
+    clean_ms: dict[str, int] = {}
+    """The time of each key's last event that was a clean end or a resolution."""
     before = 0
+    gap_ms = -1
     for revision in sorted(events):
         if revision != before + 1:
             unclean.clear()
+            gap_ms = events[revision].cluster_ms
         before, record = revision, events[revision]
         if record.kind == "granted":
+            granted_ms[record.token] = record.cluster_ms
             for key in record.keys:
                 end = unclean.pop(key, None)
                 wrong = end is not None and _describe_violation(record, end, asked)
@@ -44,11 +51,22 @@ def check(history: History, events: Mapping[int, EventRecord]) -> list[str]:
                     what = f"token {record.token} was granted on {key}, and {wrong}"
                     found.append(Violation(what, grant.returned if grant else None))
         elif record.kind == "ended" and record.ended in UNCLEAN:
-            unclean.update(dict.fromkeys(record.keys, record))
+            end = _date_back(record, granted_ms)
+            for key in record.keys:
+                if end.mode != "shared" or end.cluster_ms > max(gap_ms, clean_ms.get(key, -1)):
+                    unclean[key] = end
         else:
             for key in record.keys:
                 unclean.pop(key, None)
+                clean_ms[key] = record.cluster_ms
     return found
+
+
+def _date_back(end: EventRecord, granted_ms: Mapping[int, int]) -> EventRecord:
+    """Return the event of an expiry with the time at which the lease ended, or with an earlier one if the grant is unknown."""
+    if end.ended != "expired" or end.held_ms is None:
+        return end
+    return end._replace(cluster_ms=granted_ms.get(end.token, 0) + end.held_ms)
 
 
 def _describe_violation(

@@ -17,7 +17,7 @@ from unittest import mock
 from holdfast.connection import admission, retry
 from holdfast.locking import acquire_request
 from holdfast.protocol.history import history_search
-from holdfast.table import cleanup, deadlines, event_log, last_holds, refused_acquires
+from holdfast.table import cleanup, deadlines, event_log, last_holds, readers, refused_acquires
 from holdfast.table.containers import chained_dict, sharded_dict, sorted_keys, steps, swept_heap
 from holdfast.table.formats import snapshot as table_snapshot
 from holdfast.table.formats import stored_records
@@ -41,12 +41,12 @@ from holdfast_coordinator.raft.transport import peer_connection
 from holdfast_coordinator.raft.transport import peer_network as transport
 from holdfast_coordinator.record_store import database, history_writer
 from holdfast_jepsen.checker.reference_model import ReferenceModelChecker
+from holdfast_jepsen.rng import Rng
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from holdfast.table.limits.definitions import Limits
-    from holdfast_jepsen.rng import Rng
 
 SHIPPED: Final = -1
 SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = (
@@ -118,6 +118,8 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((spare_copy,), "HEAD_BYTES", (1_000,)),
     # Heavy entries make the nodes throttle, so only the scenario `backlogs` has them.
     ((compaction,), "ENTRY_OVERHEAD_BYTES", (SHIPPED,)),
+    ((readers,), "UNINDEXED_HOLDS_MAX", (0, 2, SHIPPED)),
+    ((readers,), "ORDERS_PER_SESSION_MAX", (1, SHIPPED)),
 )
 """For each threshold: the modules that read it, its name, and the values to draw from (minimal, small and shipped)."""
 ALL_SHIPPED: Final = {name: SHIPPED for _, name, _ in SIZES}
@@ -174,3 +176,8 @@ def patch_thresholds(sizes: tuple[object, ...]) -> Iterator[None]:
                 value = getattr(owner, name) if size == SHIPPED else size
                 stack.enter_context(mock.patch.object(owner, name, value))
         yield
+
+
+def patch_only(**given: int) -> contextlib.AbstractContextManager[None]:
+    """Patch the thresholds that are given by name, and leave the others as they are."""
+    return patch_thresholds(draw(Rng(0, "unused"), ALL_SHIPPED | given))

@@ -22,6 +22,10 @@ def ended(revision: int, token: int, how: str, at_ms: int = 0) -> EventRecord:
     return EventRecord(revision, "ended", at_ms, 0, token, K, ended=how)
 
 
+def cleaned_up_late(revision: int, mode: str, lease_end_ms: int) -> EventRecord:
+    return ended(revision, 1, "expired", 90)._replace(mode=mode, held_ms=lease_end_ms)
+
+
 def resolved(revision: int, token: int) -> EventRecord:
     return EventRecord(revision, "resolved", 0, 0, token, K)
 
@@ -43,6 +47,18 @@ FORGOTTEN = Operation("c2", "acquire", K, "s2", 0, token=2, require_clean=True, 
         (DELAY, [ended(2, 1, "forced", 50), granted(3, 2, 150)], False),
         (CLEAN, [ended(2, 1, "expired"), granted(3, 2)], True),
         (CLEAN, [ended(2, 1, "completed"), granted(3, 2)], False),
+        (DELAY, [cleaned_up_late(2, "exclusive", 50), granted(3, 2, 149)], True),
+        (DELAY, [cleaned_up_late(2, "exclusive", 50), granted(3, 2, 150)], False),
+        (
+            CLEAN,
+            [ended(2, 7, "released", 50), cleaned_up_late(3, "shared", 51), granted(4, 2)],
+            True,
+        ),
+        (
+            CLEAN,
+            [ended(2, 7, "released", 50), cleaned_up_late(3, "shared", 50), granted(4, 2)],
+            False,
+        ),
         (FORGOTTEN, [ended(2, 1, "expired"), granted(3, 2)], False),
     ],
 )

@@ -255,7 +255,7 @@ def test_state_stays_bounded_after_10000_single_use_locks() -> None:
     assert event_log.last_revision == 20_000
     assert written < 100 * (event_log.last_revision - event_log.first_revision + 1)
     assert len(machine.snapshot()) - written < 10_000 + 100 * len(event_log.blocks)
-    assert len(machine.state.deadlines.heap) < 100
+    assert machine.state.deadlines.first() is None
     assert len(list(machine.state.history.previous.iterate_eviction_order())) < 200
 
 

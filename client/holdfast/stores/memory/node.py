@@ -159,9 +159,7 @@ class MemoryNode:
         with self._mutex:
             self._advance_time()
             state = self._machine.state
-            ending = state.sessions[session]
-            ending.deadline_ms = state.cluster_time_ms
-            state.deadlines.schedule_session_expiry(ending)
+            state.move_deadline(state.sessions[session], state.cluster_time_ms)
             self._apply_entry(0)
 
     # -- listeners

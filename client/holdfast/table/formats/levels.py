@@ -25,8 +25,8 @@ data of a level that it does not know.
     11     the refusal of an acquire that would have made its own session is remembered (`refused_acquires.py`);
            expiries and the holds of ended sessions are cleaned up over several entries (`cleanup.py`);
            a `resolve` can expect a recorded outcome (`resolution.py`)
-    12     how the holds of a key ended does not depend on when they are cleaned up (`cleanup.py`);
-           a remembered refusal loses its result at that result's deadline (`refused_acquires.py`);
+    12     how the holds of a key ended does not depend on when they are cleaned up (`shared_ends.py`, `endings.py`);
+           a refusal is stored without its result (`stored_refusals.py`);
            the guard of a `resolve` also covers whether the key is pending (`resolution.py`)
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
@@ -108,7 +108,7 @@ ORDERED_CLEANUP_LEVEL: Final = 12
 """The format level from which the time of a cleanup does not change how the holds of a key have ended."""
 
 REFUSAL_RETENTION_LEVEL: Final = 12
-"""The format level from which a remembered refusal keeps a result only until that result's deadline."""
+"""The format level from which a refusal is stored without its result, which therefore ends with its retention."""
 
 PENDING_GUARD_LEVEL: Final = 12
 """The format level from which the guard of a `resolve` can say whether the key was pending."""

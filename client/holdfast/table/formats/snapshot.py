@@ -27,6 +27,7 @@ from holdfast.table.formats.codec import decode_lock_options, encode_lock_option
 from holdfast.table.formats.levels import (
     DOUBT_DETAILS_LEVEL,
     LEVEL_MAX,
+    ORDERED_CLEANUP_LEVEL,
     REDIS_KEYS_LEVEL,
     REFUSED_ACQUIRES_LEVEL,
     STORED_RECORDS_LEVEL,
@@ -116,6 +117,7 @@ def encode_state(state: State, stored: StoredPart = "all") -> bytes:
             *(_encode_record_sections(state.records, stored) if has_store else ()),
             *((_encode_generations(state),) if state.level >= DOUBT_DETAILS_LEVEL else ()),
             *(_encode_level_11_sections(state) if state.level >= REFUSED_ACQUIRES_LEVEL else ()),
+            *(_encode_level_12_sections(state) if state.level >= ORDERED_CLEANUP_LEVEL else ()),
             *((_encode_periods(state),) if state.periods else ()),
         ]
     )
@@ -203,6 +205,7 @@ def _decode_sections_in_steps(
     if level >= DOUBT_DETAILS_LEVEL:
         readers += (_restore_generation,)
         readers += _LEVEL_11_READERS if level >= REFUSED_ACQUIRES_LEVEL else ()
+        readers += _LEVEL_12_READERS if level >= ORDERED_CLEANUP_LEVEL else ()
         readers += (_restore_period,) if sections.count > 3 + has_store + len(readers) else ()
     if sections.count != 3 + has_store + len(readers):
         raise ValueError(f"unexpected number of snapshot sections: {sections.count}")
@@ -231,9 +234,13 @@ def _restore_session(
     forced: list[int] | None,
     is_stray: bool = False,
     ended: outcomes.Ended | None = None,
+    end_ms: int | None = None,
+    close_number: int = 0,
 ) -> None:
     session = state.sessions[name] = entities.Session(name, ttl_ms, owner, implicit, deadline_ms)
     session.forced, session.is_stray, session.ended = forced, is_stray, ended
+    if end_ms is not None:
+        session.fixed_end = (end_ms, close_number, name)
     state.deadlines.schedule_session_expiry(session)
     if state.limits.quotas:
         quotas.adjust_session_usage(state, session, 1)
@@ -449,6 +456,25 @@ _LEVEL_11_READERS: Final = (_restore_refused_acquire, _restore_cleanup_progress)
 """The decoders of the sections that format level 11 adds before the optional one of the verification periods."""
 
 
+def _encode_level_12_sections(state: State) -> list[Any]:
+    ends = [[key, *session_end, token] for key, (session_end, token) in state.recorded_ends.items()]
+    return [[[state.closes_while_behind]], ends]
+
+
+def _restore_close_count(state: State, count: int) -> None:
+    state.closes_while_behind = count
+
+
+def _restore_recorded_end(
+    state: State, key: str, end_ms: int, close_number: int, session: str, token: int
+) -> None:
+    state.recorded_ends[key] = ((end_ms, close_number, session), token)
+
+
+_LEVEL_12_READERS: Final = (_restore_close_count, _restore_recorded_end)
+"""The decoders of the sections that format level 12 adds after those of level 11."""
+
+
 def _encode_periods(state: State) -> list[Any]:
     return [[prefix, *astuple(period)] for prefix, period in state.periods.items()]
 
@@ -483,6 +509,7 @@ def _encode_session(session: entities.Session) -> list[Any]:
         session.deadline_ms,
         session.forced or None,
         *later,
+        *(session.fixed_end or ())[:2],  # without the id
     ]
 
 

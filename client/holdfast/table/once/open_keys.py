@@ -73,7 +73,9 @@ class OpenKeyIndex:
         self._unsorted = [*state.recoveries, *state.closures]
         self._unsorted.reverse()
         self._changed: set[str] = set()
-        self._groups = {each: SortedKeys() for each in ("pending", "doubts", "checks")}
+        self._groups: dict[str, SortedKeys[str]] = {
+            each: SortedKeys() for each in ("pending", "doubts", "checks")
+        }
         self._timers: list[tuple[int, str]] = []
         """A heap of check times. An outdated one is dropped when it is due."""
 

@@ -32,9 +32,7 @@ def set_lease(state: State, origin: Origin, operation: SetLease, out: OutcomeLis
         out.append((origin, refusal))
         return
     session.ttl_ms = operation.ttl_ms
-    session.deadline_ms = state.cluster_time_ms + operation.ttl_ms
-    if session.deadline_ms < session.scheduled_ms:
-        state.deadlines.schedule_session_expiry(session)
+    state.move_deadline(session, state.cluster_time_ms + operation.ttl_ms)
     out.append((origin, Renewed(remaining_lease_ms(state, session))))
 
 

@@ -55,5 +55,6 @@ def migrate_legacy_holds(state: State) -> Steps:
                 record = convert_legacy_hold(state, hold, key)
                 index_key(state, record)
                 state.deadlines.schedule_redis_key_expiry(record)
-            del state.holds[hold.token], state.sessions[hold.session]
+            del state.holds[hold.token]
+            state.deadlines.cancel_session_expiry(state.sessions.pop(hold.session))
         yield

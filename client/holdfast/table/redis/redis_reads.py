@@ -11,7 +11,12 @@ from typing import Final
 from holdfast.table.entities import Closure, Hold, RedisKey, SharedHoldGroup
 from holdfast.table.event_log import NoLongerKept
 from holdfast.table.operations import RedisListing, RedisRead
-from holdfast.table.overdue import read_last_hold, read_occupant
+from holdfast.table.overdue import (
+    read_last_deadline_ms,
+    read_last_hold,
+    read_occupant,
+    read_open_holds,
+)
 from holdfast.table.redis.redis_keys import add_database_prefix, strip_database_prefix
 from holdfast.table.state import State
 
@@ -45,8 +50,9 @@ def read_deadline_ms(state: State, key: str) -> int | None:
         return 0
     if isinstance(occupant, RedisKey | Closure):
         return occupant.deadline_ms
-    holds = (occupant,) if isinstance(occupant, Hold) else occupant.holds.values()
-    return max(state.sessions[hold.session].deadline_ms or 0 for hold in holds)
+    if isinstance(occupant, Hold):
+        return state.sessions[occupant.session].deadline_ms or 0
+    return read_last_deadline_ms(state, key, occupant)
 
 
 def is_read_current(state: State, read: RedisRead) -> bool:
@@ -100,5 +106,6 @@ def predates_separation(state: State, key: str) -> bool:
         return False
     if isinstance(occupant, RedisKey):
         return occupant.epoch < state.redis.epoch
-    token = next(iter(occupant.holds)) if isinstance(occupant, SharedHoldGroup) else occupant.token
-    return token <= state.redis.switch_token
+    if isinstance(occupant, SharedHoldGroup):
+        occupant = next(iter(read_open_holds(state, key, occupant)))
+    return occupant.token <= state.redis.switch_token

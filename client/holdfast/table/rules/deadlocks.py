@@ -16,16 +16,17 @@ The graph is not stored. The search runs only when a task that holds a lock is a
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from itertools import takewhile
 from typing import Final
 
 from holdfast.table.entities import Hold, RedisKey, Session, SharedHoldGroup, Waiter
+from holdfast.table.formats.levels import ORDERED_CLEANUP_LEVEL
 from holdfast.table.limits.definitions import DEADLOCK_STEPS_MAX
 from holdfast.table.operations import Acquire, Origin, Terms
 from holdfast.table.outcomes import DeadlockEdge
-from holdfast.table.overdue import read_occupant
+from holdfast.table.overdue import read_occupant, read_open_holds
 from holdfast.table.redis.redis_keys import describe_as_hold
 from holdfast.table.state import State
 from holdfast.table.table import holds_on
@@ -116,11 +117,19 @@ class _DeadlockSearch:
             ):
                 continue
             self.held.add(key)
-            for hold in holds_on(self.state, key):
+            for hold in self._list_holds_to_visit(key):
                 self.steps += 1
                 if self.steps >= DEADLOCK_STEPS_MAX:
                     return
-                yield key, hold
+                if self.state.find_open_session(hold.session) is not None:
+                    yield key, hold
+
+    def _list_holds_to_visit(self, key: str) -> Collection[Hold]:
+        """Return the holds of a key that cost a step each. From format level 12 on, ended readers do too, which bounds the work."""
+        occupant = self.state.occupants.get(key)
+        if type(occupant) is SharedHoldGroup and self.state.level >= ORDERED_CLEANUP_LEVEL:
+            return occupant.holds.values()
+        return holds_on(self.state, key)
 
     def _is_blocked_by_all_readers(self, waiter: Waiter, key: str, phase: SharedHoldGroup) -> bool:
         if phase.limit is not None:
@@ -180,7 +189,7 @@ def blocking_holds(state: State, waiter: Waiter) -> Iterator[tuple[str, Hold]]:
         elif type(occupant) is SharedHoldGroup and _is_blocked_by_all_readers(
             state, waiter, key, occupant
         ):
-            for hold in occupant.holds.values():
+            for hold in read_open_holds(state, key, occupant):
                 yield key, hold
 
 

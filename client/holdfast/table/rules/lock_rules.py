@@ -27,6 +27,7 @@ from holdfast.table.entities import (
 from holdfast.table.formats.levels import (
     ATTEMPTS_LEVEL,
     BOUNDED_REFUSALS_LEVEL,
+    ORDERED_CLEANUP_LEVEL,
     REDIS_KEYS_LEVEL,
     REFUSED_ACQUIRES_LEVEL,
 )
@@ -73,6 +74,7 @@ from holdfast.table.rules.validation import (
     relax_for_retry,
 )
 from holdfast.table.state import OutcomeList, State
+from holdfast.table.stored_refusals import prepare_to_store
 from holdfast.table.table import (
     are_keys_available,
     check_options_allow_grant,
@@ -146,9 +148,9 @@ def renew_session(state: State, origin: Origin, operation: RenewSession, out: Ou
 
 
 def restart_lease(state: State, origin: Origin, session: Session, out: OutcomeList) -> None:
-    """Restart a lease and answer its renewal. The expiry heap picks up the later deadline lazily."""
+    """Restart a lease and answer its renewal."""
     if session.deadline_ms is not None:
-        session.deadline_ms = state.cluster_time_ms + session.ttl_ms
+        state.move_deadline(session, state.cluster_time_ms + session.ttl_ms)
     cluster_id = succession.tell_cluster_id(state, session)
     out.append((origin, Renewed(session.ttl_ms, tuple(session.forced or ()), cluster_id)))
 
@@ -189,7 +191,11 @@ def end_session(
         quotas.adjust_session_usage(state, session, -1)
         state.totals.expired_sessions += ended == "expired"
     ended = session.ended = session.ended or ended
-    session.deadline_ms, session.requests = state.cluster_time_ms, None
+    if session.fixed_end is None and state.level >= ORDERED_CLEANUP_LEVEL:
+        _fix_session_end(state, session)
+    if not state.is_overdue(session):
+        state.move_deadline(session, state.cluster_time_ms)
+    session.requests = None
     changed: dict[str, None] = {}
     for record in _take_remains(state, session, overdraft) if records is None else records:
         state.cleanup_allowance -= len(record.keys)
@@ -205,9 +211,18 @@ def end_session(
         remove_session(state, session, ended)
     else:
         state.is_behind = True
-        if session.scheduled_ms > state.cluster_time_ms:
-            state.deadlines.schedule_session_expiry(session)
+        state.move_deadline(session, state.cluster_time_ms)
     yield from grant_unblocked_waiters(state, changed, out) or ()
+
+
+def _fix_session_end(state: State, session: Session) -> None:
+    """Note that a session has ended at its deadline, or else that it ends now, after all others that await the cleanup."""
+    if state.is_overdue(session):
+        session.fixed_end = session.end
+        return
+    if state.is_behind:
+        state.closes_while_behind += 1
+    session.fixed_end = (state.cluster_time_ms, state.closes_while_behind, session.id)
 
 
 def _take_remains(state: State, session: Session, overdraft: int) -> Iterator[Hold | Waiter]:
@@ -246,6 +261,7 @@ def close_keys_after_hold(
 def remove_session(state: State, session: Session, ended: Ended) -> None:
     """Delete a session that has no holds or waiters left, and record how it ended."""
     del state.sessions[session.id]
+    state.deadlines.cancel_session_expiry(session)
     if state.limits.quotas:
         quotas.adjust_session_usage(state, session, -1)
     state.history.session_ended(session.id, ended)
@@ -338,7 +354,8 @@ def _replay_or_acquire(
     refusal = _grant_or_enqueue(state, origin, operation, session, out)
     if refusal is not None:
         if request_id is not None and session is not None:
-            request = StoredAcquireOutcome(acquire_retry_fingerprint(operation), refused=refusal)
+            stored = prepare_to_store(state, refusal)
+            request = StoredAcquireOutcome(acquire_retry_fingerprint(operation), refused=stored)
             store_request_outcome(session, request_id, request)
         else:
             _remember_if_sessionless(state, operation, refusal)

@@ -45,6 +45,7 @@ from holdfast.table.table import (
     check_tokens_not_exhausted,
     close_key,
     end_hold,
+    find_visible_hold,
     grant_unblocked_waiters,
     reopen_key,
     visible_holds_on,
@@ -103,13 +104,15 @@ def _select_holds_to_force(state: State, operation: ForceRelease) -> list[Hold]:
     A shared phase has one fence and ends as a whole, because the floor would exclude the remaining holders. The holds of a
     semaphore have no fence, so a single one can end. The named hold ends last, so that `previous` describes it.
     """
-    holds = list(visible_holds_on(state, operation.key))
-    named = [hold for hold in holds if hold.token == operation.token]
+    holds = visible_holds_on(state, operation.key)
     if operation.token is None:
-        return holds
-    if not named or named[0].terms.limit is not None:
-        return named
-    return [hold for hold in holds if hold is not named[0]] + named
+        return list(holds)
+    named = find_visible_hold(state, operation.key, operation.token)
+    if named is None:
+        return []
+    if named.terms.limit is not None:
+        return [named]
+    return [hold for hold in holds if hold.token != named.token] + [named]
 
 
 def _answer_retried_force_release(state: State, operation: ForceRelease) -> ForceReleased | Refused:

@@ -30,6 +30,7 @@ from holdfast.table.rules.refusals import (
     wait_ended_refusal,
 )
 from holdfast.table.state import OutcomeList, State
+from holdfast.table.stored_refusals import prepare_to_repeat
 from holdfast.table.table import (
     dequeue,
     fence_of,
@@ -142,7 +143,7 @@ def replay_refusal(state: State, operation: Acquire) -> Refused | None:
     if (known := state.refused.find(operation.session, operation.request_id, fingerprint)) is None:
         return None
     refusal, is_same_request = known
-    return refusal if is_same_request else _ID_REUSED
+    return prepare_to_repeat(state, refusal) if is_same_request else _ID_REUSED
 
 
 def replay_outcome(
@@ -181,7 +182,7 @@ def replay_outcome(
             granted = add_attempt_fields(state, hold, granted)
         out.append((origin, granted))
     elif request.refused is not None:
-        out.append((origin, request.refused))
+        out.append((origin, prepare_to_repeat(state, request.refused)))
 
 
 def _redirect_waiter_to_retry(

@@ -24,6 +24,7 @@ from holdfast.table.operations import (
 )
 from holdfast_jepsen.model.reference.records import ModelRequest, ModelSession, refused
 from holdfast_jepsen.model.reference.redis_keys import measure_sizes
+from holdfast_jepsen.model.reference.table import ORDER_LEVEL
 
 if TYPE_CHECKING:
     from holdfast.table.limits.definitions import Quota
@@ -70,11 +71,7 @@ def clean_up_for_operation(table: Table, operation: Operation) -> bool:
             keys += [each.key for each in op.records]
         case ForceRelease() | Resolve():
             keys.append(op.key)
-    may_proceed = True
-    for key in keys:
-        crowd = _clean_up_key(table, key)
-        if crowd and not (isinstance(op, Acquire) and _tolerates(op, crowd[0], table.queue(key))):
-            may_proceed, table.crowded_key = False, key
+    may_proceed = _clean_up_named_keys(table, op, keys)
     for hold in table.held():
         if hold.token == getattr(op, "token", None) and not hold.redis and table.has_ended(hold):
             table.end_session(table.session_of(hold), "expired", [hold])
@@ -84,6 +81,23 @@ def clean_up_for_operation(table: Table, operation: Operation) -> bool:
         table.allowance = real.KEYS_PER_ENTRY
     clean_up_oldest(table)
     return may_proceed
+
+
+def _clean_up_named_keys(table: Table, op: Operation, keys: list[str]) -> bool:
+    crowded, obstacle = [], None
+    for key in keys:
+        if crowd := _clean_up_key(table, key):
+            crowded.append(key)
+            if not (isinstance(op, Acquire) and _tolerates(op, crowd[0], table.queue(key))):
+                obstacle = key
+    table.record_latest_ends(tuple(crowded))
+    if crowded and obstacle is None and isinstance(op, Acquire) and table.level >= ORDER_LEVEL:
+        done = [each.key for each in table.closures if each.by == "done"]  # lists no holders
+        taken = [k for k in keys if k not in done and not table.is_available(k, op.terms)]
+        is_blocked = taken or any(map(table.queue, keys))
+        obstacle = crowded[-1] if is_blocked and op.wait_ms == 0 else None
+    table.crowded_key = obstacle or table.crowded_key
+    return obstacle is None
 
 
 def _tolerates(op: Acquire, ended: ModelRequest, queue: list[ModelRequest]) -> bool:
@@ -210,10 +224,11 @@ def _clean_up_for_waiter(table: Table, request: ModelRequest) -> None:
 
 def _clean_up_key(table: Table, key: str) -> list[ModelRequest]:
     """Remove the overdue records of a key. If its ended shared holds are too many, remove only some, and return all of them."""
-    crowd = [r for r in table.holding(key) if table.has_ended(r) and r.terms.mode == "shared"]
+    crowd = table.ended_readers(key)
     if sum(len(r.keys) for r in crowd) <= real.CROWDED_KEYS:
         crowd = []
-    for record in _list_overdue_occupants(table, key)[: real.CROWDED_KEYS + 1]:
+    overdue, count = _list_overdue_occupants(table, key), real.CROWDED_KEYS + 1
+    for record in overdue[-count:] if table.level >= ORDER_LEVEL else overdue[:count]:
         _end_occupant(table, record)
         if crowd and table.allowance <= -real.KEYS_PER_ENTRY:
             break
@@ -224,7 +239,7 @@ def _clean_up_key(table: Table, key: str) -> list[ModelRequest]:
 
 def _list_overdue_occupants(table: Table, key: str) -> list[ModelRequest | ModelClosure]:
     closures = [c for c in table.closures if c.key == key and table.has_passed(c.deadline)]
-    return [*closures, *filter(table.has_ended, table.holding(key))]
+    return [*closures, *(table.ended_readers(key) or filter(table.has_ended, table.holding(key)))]
 
 
 def _end_occupant(table: Table, record: ModelRequest | ModelClosure) -> None:

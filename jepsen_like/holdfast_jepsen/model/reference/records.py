@@ -26,6 +26,8 @@ class ModelSession:
     is_stray: bool = False
     ended: str | None = None
     """How the session ended, once the cleanup of its requests has begun."""
+    ended_at: tuple[int, int] | None = None
+    """From format level 12 on: the time of that end, and the number of the close or 0."""
 
 
 @dataclass(eq=False)
@@ -62,6 +64,8 @@ class ModelRequest:
     horizon: int = 0
     notes: tuple[StoredCheckpoint | None, ...] = ()
     forgotten: bool = False
+    recorded_keys: set[str] = field(default_factory=set)
+    """The keys that have recorded the end of this shared hold, or a later end, ahead of its cleanup."""
     doubt: ModelClosure | None = None
     """The in-doubt closure that this recovery attempt took over when it was granted."""
     marks: list[str] = field(default_factory=list)

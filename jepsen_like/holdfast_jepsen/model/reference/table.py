@@ -37,6 +37,8 @@ UNCLEAN = ("expired", "forced")
 FAILURES = ("failed", "unclean")
 STORE_LEVEL = 7
 REFUSALS_LEVEL = 11
+ORDER_LEVEL = 12
+RETENTION_LEVEL = 12
 
 
 def is_unresolved(end: Previous) -> bool:
@@ -149,6 +151,21 @@ class Table:
         """Return whether the lease of a waiting or granted request is over."""
         return self.has_passed(r.redis.deadline if r.redis else self.session_of(r).deadline)
 
+    def rank_end(self, hold: ModelRequest) -> tuple[int, int, str, int]:
+        """Return the place of a hold in the order in which holds end with their sessions."""
+        session = self.session_of(hold)
+        return (*(session.ended_at or (session.deadline or 0, 0)), session.name, hold.token)
+
+    def ended_readers(self, key: str) -> list[ModelRequest]:
+        """Return the shared holds of `key` whose sessions have ended; from format level 12 on, in the order of their ends."""
+        found = [r for r in self.holding(key) if r.terms.mode == "shared" and self.has_ended(r)]
+        return sorted(found, key=self.rank_end) if self.level >= ORDER_LEVEL else found
+
+    def find_end_time(self, hold: ModelRequest) -> int:
+        """Return the time at which a hold that is being removed has ended."""
+        ended_at = None if hold.redis else self.session_of(hold).ended_at
+        return self.now if ended_at is None else ended_at[0]
+
     def session(self, name: str) -> ModelSession | None:
         """Return the open session with this name, or None."""
         found = (s for s in self.sessions if s.name == name and not self.has_passed(s.deadline))
@@ -181,6 +198,17 @@ class Table:
             self.refusals.setdefault((session, name), (body, refusal))
         if len(self.refusals) > self.refusals_max:
             del self.refusals[next(iter(self.refusals))]
+
+    def repeat_refusal(self, refusal: Refused) -> Refused:
+        """Return the answer to the retry of a refused acquire. It describes a result only while the table still has that result."""
+        view = refusal.closed
+        if self.level < RETENTION_LEVEL or view is None or view.result is None:
+            return refusal
+        for each in [*self.closures, *(r.taken for r in self.held() if r.taken)]:
+            is_same = (each.key, each.by, each.token) == (view.key, "done", view.token)
+            if is_same and not self.has_passed(each.deadline):
+                return refusal
+        return refused(refusal.code)
 
     def waiting(self) -> list[ModelRequest]:
         """Return all waiting requests in arrival order."""
@@ -392,6 +420,7 @@ class Table:
             if any(each.key == request.keys[0] for each in self.lapsed):
                 self.count("result expired beside a waiter")
                 self.delete_lapsed_record(request.keys[0])
+            self.record_latest_ends(request.keys)
             refusal = self.check_options_allow_grant(request)
             if refusal is None:
                 self.emit(request.origin, self.grant(request))
@@ -529,9 +558,16 @@ class Table:
                     self.keep_checkpoint(key, evictable=failed)
                 else:
                     self.drop_checkpoint(key)
-        self.log_event("ended", request, held_ms=self.now - request.granted_at, ended=how, **said)
+        held_ms = self.find_end_time(request) - request.granted_at
+        self.log_event("ended", request, held_ms=held_ms, ended=how, **said)
+        keys = request.keys[1:] if is_bystander else request.keys
+        if request.terms.mode == "shared" and self.is_behind and self.level >= ORDER_LEVEL:
+            if self.has_ended(request):
+                self.record_shared_end(request, keys)
+                keys = ()
+            self.record_latest_ends(keys)
         ends = {}
-        for key in request.keys[1:] if is_bystander else request.keys:
+        for key in keys:
             ended = "released" if how == "completed" and key not in done else how
             if outcome == "unused" and self.is_unfinished(key):
                 self.count("unfinished end kept")
@@ -548,6 +584,25 @@ class Table:
         while len(self.endings) > room:
             del self.endings[0]
         self.close_after(request, outcome)
+
+    def record_latest_ends(self, keys: tuple[str, ...]) -> None:
+        """From format level 12 on, let each key record the last of its ended shared holds that await the cleanup."""
+        if self.is_behind and self.level >= ORDER_LEVEL:
+            for key in keys:
+                for hold in self.ended_readers(key)[-1:]:
+                    self.record_shared_end(hold, (key,))
+
+    def record_shared_end(self, hold: ModelRequest, keys: tuple[str, ...]) -> None:
+        """Record a shared hold of an ended session in those of `keys` that know of no later end."""
+        how: Any = self.find_session_end(hold.session)
+        for key in [key for key in keys if key not in hold.recorded_keys]:
+            if how in UNCLEAN:
+                self.remember_crash(key, Previous(hold.token, how))
+            else:
+                self.remember_ends({key: Previous(hold.token, how)})
+            for each in self.ended_readers(key):
+                if self.rank_end(each) <= self.rank_end(hold):
+                    each.recorded_keys.add(key)
 
     def remember_crash(self, key: str, end: Previous) -> None:
         """Record that the hold on `key` ended uncleanly, for example by expiry.
@@ -628,7 +683,9 @@ class Table:
         ends = (self.describe_end(request),) if self.level >= doubts.LEVEL else ()
         for key in request.keys:
             if terms.on_unclean == "delay":
-                until = self.now + terms.delay_ms
+                until = self.find_end_time(request) + terms.delay_ms
+                if self.has_passed(until):
+                    continue
                 self.close(ModelClosure(key, "delay", request.token, str(how), until, ends=ends))
             else:
                 self.close(ModelClosure(key, "in_doubt", request.token, str(how), None, ends=ends))
@@ -723,6 +780,12 @@ class Table:
         if session.ended is None and how == "expired":
             self.count("sessions expired")
         how = session.ended = session.ended or how
+        if session.ended_at is None and self.level >= ORDER_LEVEL:
+            if self.has_passed(session.deadline):
+                session.ended_at = (session.deadline or 0, 0)
+            else:
+                self.count("closes")
+                session.ended_at = (self.now, self.totals["closes"])
         session.deadline = self.now
         for request in self.requests_of(session) if only is None else only:
             self.allowance -= len(request.keys)
