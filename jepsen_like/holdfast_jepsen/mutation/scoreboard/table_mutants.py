@@ -9,10 +9,12 @@ from functools import partial
 from typing import Any, Final
 
 from holdfast import wire
-from holdfast.table import cleanup
+from holdfast.table import cleanup, endings, shared_ends, stored_refusals
 from holdfast.table.formats import snapshot
+from holdfast.table.machine import Machine
 from holdfast.table.once import attempts, doubts, import_rules, portable_records, resolution
 from holdfast.table.once.attempts import check_mark_fits
+from holdfast.table.readers import ReaderIndex
 from holdfast.table.redis import redis_rules
 from holdfast.table.rules import holder_rules, lock_rules
 from holdfast.table.state import State
@@ -80,6 +82,21 @@ TABLE_MUTANTS: Final = (
             (cleanup, "make_room", lambda *_: ()), scenario="live-limits"),
     _mutant("crowded-key-held", "an acquire is refused because of ended shared holds",
             (cleanup, "_can_wait_or_join", lambda *_: True), scenario="live-limits"),
+    _mutant("renewal-revives", "a renewal saves a session past its deadline that the cleanup has not reached",
+            (Machine, "_deduplicate_and_renew_sessions", Edit("session.deadline_ms > before_ms", "session.ended is None")),
+            scenario="live-limits"),
+    _mutant("cleanup-hides-crash", "the last shared hold to be cleaned up counts as the last to have ended",
+            (shared_ends, "must_order_ends", lambda _: False), scenario="live-limits"),
+    _mutant("closes-unordered", "sessions that close in one millisecond end in the order of their ids",
+            (lock_rules, "_fix_session_end", Edit("+= 1", "= 1")), scenario="live-limits"),
+    _mutant("delay-from-cleanup", "the delay after an expiry begins with its cleanup",
+            (endings, "_find_start_of_delay", lambda state, *_: state.cluster_time_ms), scenario="live-limits"),
+    _mutant("readers-all-visited", "a request visits all holders of a shared key",
+            (ReaderIndex, "note_added_hold", lambda *_: None), scenario="live-limits"),
+    _mutant("reader-not-moved", "the index of readers misses a renewal",
+            (ReaderIndex, "note_moved_end", lambda *_: None), scenario="live-limits"),
+    _mutant("refusal-keeps-result", "a stored refusal keeps a result that its key no longer has",
+            (stored_refusals, "without_result", lambda refusal: refusal), scenario="live-limits"),
     _mutant("expired-key-visible", "a Redis command sees an expired key that is not yet cleaned up",
             (redis_view, "read_occupant", State.find_occupant), scenario="redis-commands"),
     _mutant("version-kept", "a write that continues a Redis lock keeps its version",

@@ -10,13 +10,16 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.table import cleanup
+from holdfast.table import cleanup, shared_ends
 from holdfast.table.limits import limit_rules, room
+from holdfast.table.machine import Machine
 from holdfast.table.once import attempts, done_records, doubts, generations
+from holdfast.table.operations import Entry, RenewSession
 from holdfast.table.outcomes import Refused
+from holdfast.table.readers import ReaderIndex
 from holdfast.table.redis import redis_rules
 from holdfast.table.redis.redis_reads import read_version
-from holdfast.table.rules import holder_rules, lock_rules, operator_rules
+from holdfast.table.rules import holder_rules, lock_rules, operator_rules, repeats
 from holdfast_coordinator.node import limits_keeper
 from holdfast_coordinator.redis import view as redis_view
 from holdfast_coordinator.redis.requests import PendingCommands
@@ -24,7 +27,7 @@ from holdfast_coordinator.redis.view import KeyspaceView
 from holdfast_jepsen.nemesis.schedule import LIMIT_CHANGE
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.probes import Probe
-from holdfast_jepsen.sim.table import limit_lift, redis_port, walk
+from holdfast_jepsen.sim.table import bounded_work, limit_lift, redis_port, slow_cleanup, walk
 from holdfast_jepsen.workload.redis_port import REDIS_PORT
 
 if TYPE_CHECKING:
@@ -49,6 +52,14 @@ def _is_stale_read_of_same_lock(is_current: bool, state: State, read: Any) -> bo
 def _has_expired_generation(state: State, *, is_free: bool) -> bool:
     key, (_, deadline_ms) = next(iter(state.generations.items()))
     return deadline_ms <= state.cluster_time_ms and (key not in state.occupants) == is_free
+
+
+def _renews_untouched_ended_session(
+    machine: Machine, entry: Entry, before_ms: int, _: object
+) -> bool:
+    names = [each.session for _, each in entry.operations if type(each) is RenewSession]
+    sessions = filter(None, map(machine.state.sessions.get, names))
+    return any(not each.ended and 0 < (each.deadline_ms or 0) <= before_ms for each in sessions)
 
 
 PROBES: Final[tuple[Probe, ...]] = (
@@ -91,6 +102,13 @@ PROBES: Final[tuple[Probe, ...]] = (
     Probe("ended records fill a quota", room, "_list_overdue",
           after=lambda ended, state, records: ended and records is not state.redis),
     Probe("a request meets a crowded key", cleanup, "_can_wait_or_join"),
+    Probe("a session past its deadline is renewed before the cleanup reaches it", Machine, "_deduplicate_and_renew_sessions",
+          before=_renews_untouched_ended_session),
+    Probe("a shared hold is cleaned up after one that has ended later", shared_ends, "record_cleaned_hold",
+          before=lambda state, hold: not shared_ends._is_later_than_record(state, hold.keys[0], hold)),
+    Probe("a reader of many indexed keys becomes wide", ReaderIndex, "_make_wide"),
+    Probe("a refused acquire is repeated after its result is gone", repeats, "prepare_to_repeat",
+          after=lambda answer, _, stored: stored.closed and not answer.closed),
     Probe("a limit is lowered below its usage", limit_rules, "replace_limits", before=_is_below_usage),
     Probe("quotas change while requests wait", limit_rules, "replace_limits",
           before=lambda state, limits: state.waiters and limits.quotas != state.limits.quotas),
@@ -130,7 +148,9 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         "queue",
         (LIMIT_CHANGE, "kill"),
         lambda seed: (
-            walk.check_walks("cleanup", seed, 60)
+            slow_cleanup.check_runs(seed)
+            or bounded_work.check_runs(seed)
+            or walk.check_walks("cleanup", seed, 60)
             or walk.check_walks("limits", seed)
             or limit_lift.check_runs(seed)
         ),

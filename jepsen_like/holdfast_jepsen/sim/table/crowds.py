@@ -5,18 +5,22 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from holdfast import wire
 from holdfast.table.limits.definitions import Quota
 from holdfast.table.operations import (
     Acquire,
     Cancel,
     Checkpoint,
     CloseSession,
+    Complete,
     OpenSession,
     RedisTransaction,
     RedisWrite,
     RenewSession,
+    Resolve,
     Terms,
 )
+from holdfast_jepsen.sim.table import shared_holds
 from holdfast_jepsen.sim.table.operations import KEYS, WIDE
 
 if TYPE_CHECKING:
@@ -35,8 +39,11 @@ TERMS: Final = (
     Terms(),
 )
 REQUEST_IDS: Final[tuple[int | str, ...]] = (1, 1, 1, 1, 2, "1")
-THEMES: Final = ("quotas", "sessions", "readers", "refusals")
-"""What the records of a walk mostly fill: small quotas, a few sessions, one shared key, or the memory of refusals."""
+THEMES: Final = ("quotas", "sessions", "readers", "refusals", "ends")
+"""What the records of a walk mostly fill: small quotas, a few sessions, one shared key, or the memory of refusals.
+
+With "ends", the holds of a few shared keys end in every way.
+"""
 
 
 def draw_operation(rng: random.Random, model: ReferenceModel, theme: str) -> Operation:
@@ -45,6 +52,8 @@ def draw_operation(rng: random.Random, model: ReferenceModel, theme: str) -> Ope
     owner, key = rng.choice(("tenant", "other", "other")), rng.choice(("q/", "")) + name
     if theme == "sessions" and rng.random() < 0.8:
         return _draw_for_session(rng, model, name)
+    if theme == "ends":
+        return shared_holds.draw_operation(rng, model)
     if theme == "refusals":
         return _draw_repeat(rng, model)
     if theme == "readers" and not model.is_behind:
@@ -63,11 +72,19 @@ def draw_operation(rng: random.Random, model: ReferenceModel, theme: str) -> Ope
 
 
 def _draw_repeat(rng: random.Random, model: ReferenceModel) -> Operation:
-    """Return one of a few acquires that create their own session, or its cancel, so that most requests are late copies."""
+    """Return one of a few acquires that create their own session, or its cancel, so that most requests are late copies.
+
+    Now and then their key gets a result, or loses it.
+    """
     number = model.now // PERIOD_MS + rng.randrange(5)
     session, request_id = f"late{number}", rng.choice(REQUEST_IDS)
     if rng.random() < 0.25:
         return Cancel(session, request_id)
+    holds, done = model.holding(KEYS[0]), model.closure(KEYS[0])
+    if holds and rng.random() < 0.05:
+        return Complete(holds[0].session, holds[0].token, "paid", wire.RETAIN_MS_MIN)
+    if done and rng.random() < 0.1:
+        return Resolve(done.key, done.token, "it was a mistake", "olga")
     keys, wait_ms = (KEYS[rng.random() < 0.1],), rng.choice((0, 1, PERIOD_MS, PERIOD_MS))
     return Acquire(keys, session, PERIOD_MS, wait_ms, request_id, int(request_id == 2) or None)
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, Literal
 from holdfast.table.formats.levels import (
     ATTEMPTS_LEVEL,
     DOUBT_DETAILS_LEVEL,
+    GRADUAL_CLEANUP_LEVEL,
     HIGHEST_LEVEL,
     REDIS_KEYS_LEVEL,
     STORED_RECORDS_LEVEL,
@@ -48,6 +49,7 @@ INITIAL_LEVELS: Final = (
     *range(DOUBT_DETAILS_LEVEL, HIGHEST_LEVEL),
     HIGHEST_LEVEL - 1,
 )
+CLEANUP_LEVELS: Final = tuple(range(GRADUAL_CLEANUP_LEVEL - 1, HIGHEST_LEVEL + 1))
 WEIGHTS: Final[dict[Focus, dict[str, int]]] = {
     "attempts": {"life": 20, "general": 2, "favourite": 1, "edge": 1, "limits": 2, "redis": 1},
     "limits": {"life": 6, "general": 8, "favourite": 2, "edge": 3, "limits": 3, "redis": 1},
@@ -126,7 +128,7 @@ class _Walk:
     def __init__(self, focus: Focus, rng: random.Random) -> None:
         self._rng = rng
         self._limits = (crowds.LIMITS,) if focus == "cleanup" else INITIAL_LIMITS
-        self._levels = (HIGHEST_LEVEL - 1, HIGHEST_LEVEL) if focus == "cleanup" else INITIAL_LEVELS
+        self._levels = CLEANUP_LEVELS if focus == "cleanup" else INITIAL_LEVELS
         self._theme = rng.choice(crowds.THEMES)
         self._weights = {name: n * rng.choice((1, 2, 4)) for name, n in WEIGHTS[focus].items()}
         self._hot_keys = operations.KEYS[: rng.choice((1, 2, 2, 3))]
