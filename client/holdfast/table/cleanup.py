@@ -27,7 +27,7 @@ from collections.abc import Generator
 from itertools import chain, islice
 from typing import Final
 
-from holdfast.table.containers.steps import Steps
+from holdfast.table.containers.steps import Steps, empty_steps_for_work_done
 from holdfast.table.entities import Closure, RedisKey, SharedHoldGroup, Waiter
 from holdfast.table.formats.levels import GRADUAL_CLEANUP_LEVEL, ORDERED_CLEANUP_LEVEL
 from holdfast.table.limits.room import make_room
@@ -230,6 +230,8 @@ def _clean_up_key(
     holds = list_ended_holds(state, key, CROWDED_KEYS + 1)
     if type(occupant) is SharedHoldGroup and sum(len(each.keys) for each in holds) > CROWDED_KEYS:
         crowd = occupant
+        state.effort += len(holds)
+        yield from empty_steps_for_work_done(state)
     for hold in holds:
         yield from end_session(state, state.sessions[hold.session], "expired", out, (hold,))
         if crowd is not None and state.cleanup_allowance <= -KEYS_PER_ENTRY:

@@ -8,7 +8,8 @@ A renewal must stay cheap too. So a *wide* session, which holds many such keys, 
     order of "config"   a: 1,000   b: 9,000   c: 9,500
     wide sessions       w: 2,000   x: 2,500   y: 9,200      of which w and y hold "config"
 
-At time 3,000, the search for "config" visits x, w and a, and finds the holds of w and a. It never visits b, c or y.
+At time 3,000, the search for "config" visits x, w and a, and finds the holds of w and a. It does not visit b, c or y.
+If it meets more foreign sessions, such as x, than the key has wide readers, it visits those readers instead.
 
 The index is derived. Replicas may differ in which keys it covers and which sessions are wide, but never in what it finds.
 """
@@ -32,19 +33,20 @@ ORDERS_PER_SESSION_MAX: Final = 16
 
 @dataclass(slots=True)
 class _Reader:
-    """A session that holds indexed keys. `end` is its item in the orders, and the holds of each key are in token order."""
+    """A session that holds indexed keys. `end` is its item in the orders."""
 
     end: SessionEnd
-    holds_by_key: dict[str, dict[int, Hold]] = field(default_factory=dict)
+    keys: dict[str, None] = field(default_factory=dict)
     is_wide: bool = False
 
 
 @dataclass(slots=True)
 class _IndexedKey:
-    """The readers of one key: the order of those that are not wide, and the number of those that are."""
+    """The holds of one key, by session and in token order. Each of these sessions is either in `order` or in `wide_readers`."""
 
+    holds_by_session: dict[str, dict[int, Hold]] = field(default_factory=dict)
     order: SortedKeys[SessionEnd] = field(default_factory=SortedKeys)
-    wide_readers: int = 0
+    wide_readers: dict[str, _Reader] = field(default_factory=dict)
 
 
 class ReaderIndex:
@@ -72,9 +74,9 @@ class ReaderIndex:
         bound = (until_ms + 1, 0, "")
         ends = indexed.order.iterate_below(bound)
         if indexed.wide_readers:
-            ends = merge(ends, self._iterate_wide_readers(key, bound), reverse=True)
+            ends = merge(ends, self._iterate_wide_readers(indexed, bound), reverse=True)
         for _, _, session in ends:
-            yield from reversed(self._readers[session].holds_by_key[key].values())
+            yield from reversed(indexed.holds_by_session[session].values())
 
     def note_added_hold(self, key: str, group: SharedHoldGroup, hold: Hold) -> None:
         """Update the index after `hold` has joined the group of `key`."""
@@ -89,13 +91,10 @@ class ReaderIndex:
         """Update the index after `hold` has left the group of `key`."""
         if key not in self._keys:
             return
-        reader = self._readers[hold.session]
-        del reader.holds_by_key[key][hold.token]
-        if not reader.holds_by_key[key]:
-            self._leave_key(reader, key)
-        if not reader.holds_by_key:
-            self._wide_order.discard(reader.end)
-            del self._readers[hold.session]
+        holds = self._keys[key].holds_by_session[hold.session]
+        del holds[hold.token]
+        if not holds:
+            self._leave_key(hold.session, key)
         if not group.holds:
             del self._keys[key]
 
@@ -113,7 +112,7 @@ class ReaderIndex:
     def _list_orders(self, reader: _Reader) -> list[SortedKeys[SessionEnd]]:
         if reader.is_wide:
             return [self._wide_order]
-        return [self._keys[key].order for key in reader.holds_by_key]
+        return [self._keys[key].order for key in reader.keys]
 
     def _search_all_holds(self, group: SharedHoldGroup, until_ms: int) -> list[Hold]:
         sessions = self._sessions
@@ -121,39 +120,59 @@ class ReaderIndex:
         found.sort(key=lambda each: (sessions[each.session].end, each.token), reverse=True)
         return found
 
-    def _iterate_wide_readers(self, key: str, bound: SessionEnd) -> Iterator[SessionEnd]:
+    def _iterate_wide_readers(
+        self, indexed: _IndexedKey, bound: SessionEnd
+    ) -> Iterator[SessionEnd]:
+        """Yield the ends of a key's wide readers that are below `bound`, latest first."""
+        foreign_sessions = 0
         for end in self._wide_order.iterate_below(bound):
             _, _, session = end
-            if key in self._readers[session].holds_by_key:
+            if session in indexed.wide_readers:
                 yield end
+                continue
+            foreign_sessions += 1
+            if foreign_sessions > len(indexed.wide_readers):
+                earlier = [each.end for each in indexed.wide_readers.values() if each.end < end]
+                yield from sorted(earlier, reverse=True)
+                return
 
     def _add_hold(self, key: str, hold: Hold) -> None:
-        if hold.session not in self._readers:
-            self._readers[hold.session] = _Reader(self._sessions[hold.session].end)
-        reader = self._readers[hold.session]
-        if key not in reader.holds_by_key:
-            self._join_key(reader, key)
-        reader.holds_by_key[key][hold.token] = hold
+        holds_by_session = self._keys[key].holds_by_session
+        if hold.session not in holds_by_session:
+            self._join_key(hold.session, key)
+        holds_by_session[hold.session][hold.token] = hold
 
-    def _join_key(self, reader: _Reader, key: str) -> None:
-        if not reader.is_wide and len(reader.holds_by_key) >= ORDERS_PER_SESSION_MAX:
-            self._make_wide(reader)
-        reader.holds_by_key[key] = {}
+    def _join_key(self, session: str, key: str) -> None:
+        if session not in self._readers:
+            self._readers[session] = _Reader(self._sessions[session].end)
+        reader = self._readers[session]
+        if not reader.is_wide and len(reader.keys) >= ORDERS_PER_SESSION_MAX:
+            self._make_wide(session)
+        reader.keys[key] = None
+        indexed = self._keys[key]
+        indexed.holds_by_session[session] = {}
         if reader.is_wide:
-            self._keys[key].wide_readers += 1
+            indexed.wide_readers[session] = reader
         else:
-            self._keys[key].order.add(reader.end)
+            indexed.order.add(reader.end)
 
-    def _leave_key(self, reader: _Reader, key: str) -> None:
-        del reader.holds_by_key[key]
+    def _leave_key(self, session: str, key: str) -> None:
+        reader = self._readers[session]
+        del reader.keys[key]
+        indexed = self._keys[key]
+        del indexed.holds_by_session[session]
         if reader.is_wide:
-            self._keys[key].wide_readers -= 1
+            del indexed.wide_readers[session]
         else:
-            self._keys[key].order.discard(reader.end)
+            indexed.order.discard(reader.end)
+        if not reader.keys:
+            self._wide_order.discard(reader.end)
+            del self._readers[session]
 
-    def _make_wide(self, reader: _Reader) -> None:
+    def _make_wide(self, session: str) -> None:
+        reader = self._readers[session]
         reader.is_wide = True
         self._wide_order.add(reader.end)
-        for key in reader.holds_by_key:
+        for key in reader.keys:
             self._keys[key].order.discard(reader.end)
-            self._keys[key].wide_readers += 1
+            self._keys[key].wide_readers[session] = reader

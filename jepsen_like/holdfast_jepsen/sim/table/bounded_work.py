@@ -9,7 +9,7 @@ Three kinds of work do grow, and no run has them:
 * An entry answers all waiters of a key that it frees or closes, and all ended ones at the head of that key's queue. It also reads
   a whole queue for a repeated acquire, or in a search for a deadlock. `waiters_per_key_max` bounds these.
 * An entry passes the outdated deadlines of waiters and Redis keys, each once and in steps (`deadlines.py`).
-* A key that has a wide reader is searched among all wide sessions (`readers.py`). A run has at most two of them.
+* A search of a key visits its wide readers, or the ended wide sessions of other keys, whichever are fewer (`readers.py`).
 
 A copy that the interpreter makes in one line, such as the list of tokens in the answer to a close, is not seen.
 """
