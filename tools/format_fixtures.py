@@ -42,6 +42,7 @@ from holdfast.table.formats.levels import (
     GRADUAL_CLEANUP_LEVEL,
     HIGHEST_LEVEL,
     MEMBERSHIP_CHANGES_LEVEL,
+    ORDERED_CLEANUP_LEVEL,
     PAYMENTS_LEVEL,
     REDIS_KEYS_LEVEL,
     STORED_RECORDS_LEVEL,
@@ -334,6 +335,48 @@ def cleanup_operations() -> list[Operation]:
     ]
 
 
+def stored_result_operations(last_token: int) -> list[Operation]:
+    """Return operations of level 12, which store the refusal of a done key in a session and without one."""
+    session = "s" * 32
+    return [
+        OpenSession(session, 60_000, "worker-s"),
+        Acquire(("label",), session),
+        Complete(session, last_token + 1, '"label_1"', DAY_MS),
+        Acquire(("label",), session, request_id=1),
+        Acquire(("label",), "t" * 32, 60_000, request_id=1),
+    ]
+
+
+def pending_guard_operations(last_token: int) -> list[Operation]:
+    """Return operations of level 12: a key becomes pending, and only the last `resolve` expects that."""
+    session, token = "u" * 32, last_token + 1
+    request = Resolve("debit", token, "no charge", "on-call")
+    return [
+        Acquire(("debit",), session, 60_000, terms=Terms(attempt=Attempt("debit", "digest"))),
+        MarkAttempt(session, token, "pending", DAY_MS),
+        ReleaseWithOutcome(session, token, "failed"),
+        ResolveIfUnchanged(request, "", "no"),
+        ResolveIfUnchanged(request, "", "overdue"),
+        ResolveIfUnchanged(request, "", "yes"),
+    ]
+
+
+def shared_end_operations(last_token: int) -> list[Operation]:
+    """Return operations of level 12, after which a shared hold awaits its cleanup although its key has a later, unclean end."""
+    reader, batch = "v" * 32, "w" * 32
+    groups = [tuple(f"more/{hold}/{key}" for key in range(64)) for hold in range(48)]
+    return [
+        Acquire(("rates",), reader, 60_000, terms=Terms("shared")),
+        OpenSession(batch, 60_000, "worker-w"),
+        *(Acquire(keys, batch) for keys in groups),
+        Acquire(("rates",), batch, terms=Terms("shared")),
+        CloseSession(batch),
+        OpenSession("x" * 32, 60_000, "worker-x"),
+        CloseSession("x" * 32),
+        ReleaseWithOutcome(reader, last_token + 1, "unclean"),
+    ]
+
+
 def redis_operations() -> list[Operation]:
     """Return the operations of level 6, which create every kind of record that this level adds."""
     writes = (
@@ -411,6 +454,11 @@ def entries(level: int) -> list[bytes]:
     if level >= GRADUAL_CLEANUP_LEVEL:
         append(guarded_resolve_operations(machine_after(made).last_token))
         append(cleanup_operations())
+    if level >= ORDERED_CLEANUP_LEVEL:
+        append([build_set_limits(Limits(), machine_after(made).state.limits_revision)])
+        append(stored_result_operations(machine_after(made).last_token))
+        append(pending_guard_operations(machine_after(made).last_token))
+        append(shared_end_operations(machine_after(made).last_token))
     return made
 
 

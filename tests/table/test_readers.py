@@ -47,7 +47,7 @@ class SharedKeys:
         return [it for it in holds if self.sessions[it.session].deadline_ms <= until_ms][::-1]
 
 
-@given(st.lists(STEPS, min_size=30, max_size=60))
+@given(steps=st.lists(STEPS, min_size=30, max_size=60))
 @mock.patch.object(readers, "UNINDEXED_HOLDS_MAX", 1)
 @mock.patch.object(readers, "ORDERS_PER_SESSION_MAX", 1)
 @mock.patch.object(sorted_keys, "CHUNK_KEYS_MAX", 2)
