@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import itertools
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -18,7 +20,12 @@ from mixed_versions import MixedCluster
 
 import holdfast
 from holdfast import Declined, Paid, Reversed
-from holdfast.table.formats.levels import HIGHEST_LEVEL, PAYMENTS_LEVEL, STRAY_CLIENTS_LEVEL
+from holdfast.table.formats.levels import (
+    GRADUAL_CLEANUP_LEVEL,
+    HIGHEST_LEVEL,
+    PAYMENTS_LEVEL,
+    STRAY_CLIENTS_LEVEL,
+)
 from holdfast_jepsen.live.disks import slow_disk
 from holdfast_jepsen.raw_calls import raw_call
 from kit.archives import unpack
@@ -397,6 +404,80 @@ async def test_rolling_upgrade_from_0_4_serves_older_clients_and_then_makes_refu
                 holders = (await reader.read_lock(grant.key)).holders
                 assert [each.token for each in holders] == [grant.token]
                 assert len((await reader.list_locks("many/")).locks) == len(cluster.names)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(600)
+async def test_rolling_upgrade_from_0_5_in_the_middle_of_a_cleanup_keeps_the_replicas_equal(
+    node_processes: None, checkout: Callable[[str], Path], tmp_path: Path
+) -> None:
+    """Each node starts the new version, and the format level rises, while a large session of readers is being cleaned up."""
+    cluster = MixedCluster(tmp_path, checkout("0.5.0"), "limits: {keys_per_acquire_max: 256}")
+    duplicate = {"key": "label", "ttl_ms": 60_000, "session": "d" * 32, "request_id": 1}
+
+    async def call(path: str, **body: Any) -> Any:
+        for node in cluster.running * 10:
+            async with aiohttp.request("POST", f"{cluster.url(node)}/v1/{path}", json=body) as sent:
+                if sent.status < 500:
+                    return await sent.json(content_type=None)
+        raise AssertionError(f"no node decides {path}")
+
+    async def count_holds(node: str) -> float:
+        async with aiohttp.request("GET", f"{cluster.url(node)}/metrics") as response:
+            return float(
+                re.findall(r"^holdfast_locks_held\S* (\S+)", await response.text(), re.MULTILINE)[0]
+            )
+
+    async def open_large_session(name: str) -> str:
+        session = (await call("sessions", ttl_ms=600_000))["session"]
+        for hold in range(600):
+            keys = ["psp", *(f"{name}/{hold}/{each}" for each in range(255))]
+            await call("locks/acquire", keys=keys, mode="shared", session=session, request_id=hold)
+        return session
+
+    async def upgrade_during_a_cleanup(name: str) -> None:
+        batch = await open_large_session(name)
+        witness, paused = (each for each in cluster.names if each != name)
+        await cluster.kill(name, Signals.SIGTERM)
+        cluster.older.remove(name)
+        await call("sessions/close", session=batch)
+        cluster.signal(
+            paused, Signals.SIGSTOP
+        )  # without a quorum, the cleanup outlasts a slow start
+        await cluster.start_without_waiting(name)
+        await until(lambda: cluster.log(name).count('"event": "serving"') == 2)
+        cluster.signal(paused, Signals.SIGCONT)
+        assert await count_holds(witness) > 1
+
+    async def wait_for_cleanup() -> None:
+        for name in cluster.names:
+            await cluster.wait_ready(name)
+            await until(functools.partial(count_holds, name), lambda count: count == 1)
+
+    async with cluster, holdfast.connect(cluster.endpoints, ttl=60.0, timeout=60.0) as client:
+        await until(lambda: f'"format_level": {GRADUAL_CLEANUP_LEVEL}' in cluster.log("n1"))
+        grant = await client.lock("psp", mode="shared").acquire()
+        hold = await call("locks/acquire", key="label", ttl_ms=60_000)
+        done = {"session": hold["session"], "token": hold["token"], "result": "12 Main Street"}
+        await call("locks/complete", **done, retain_ms=5_000)
+        for name in cluster.names:
+            assert (await call("locks/acquire", **duplicate))["closed"]["result"] == done["result"]
+            await wait_for_cleanup()
+            await upgrade_during_a_cleanup(name)
+        await until(lambda: f'"format_level": {HIGHEST_LEVEL}' in cluster.log("n1"))
+        last = await call("locks/acquire", key="psp", mode="shared", ttl_ms=60_000)
+        await call("locks/release", session=last["session"], token=last["token"], outcome="unclean")
+        assert await count_holds("n1") > 2
+        await wait_for_cleanup()
+
+        late = await call("locks/acquire", **duplicate)
+        assert (late["code"], late.get("closed")) == ("already_done", None)
+        for name in cluster.names:
+            async with holdfast.connect(cluster.url(name), timeout=60.0) as reader:
+                lock = await reader.read_lock("psp")
+            assert [each.token for each in lock.holders] == [grant.token]
+            assert lock.previous.token == last["token"]
+            assert "replicas_differ" not in cluster.log(name)
 
 
 class MixedOnSlowDisk(MixedCluster):
