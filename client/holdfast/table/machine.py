@@ -327,12 +327,14 @@ class Machine:
             raise KeyError(key)
         return build_closed_key_view(self.state, closure)
 
-    def explain(self, key: str, shown_max: int | None = None) -> Explanation:
-        """Return the state of a key and the holds that block each waiter.
+    def explain(
+        self, key: str, shown_max: int | None = None, *, permits: Callable[[str], bool]
+    ) -> Explanation:
+        """Return the state of a key and the holds that block each waiter on keys that pass `permits`.
 
         `shown_max` limits the holders and waiters listed.
         """
-        return views.explain_key(self.state, key, shown_max)
+        return views.explain_key(self.state, key, shown_max, permits)
 
     def is_key_held_by_token(self, key: str, token: int) -> bool:
         """Return whether `token` currently holds `key`."""

@@ -543,7 +543,8 @@ paths:
       description: |
         The last link blocks all the others. If `cycle` is true, it waits for an earlier link, which is probably a deadlock. Requests that
         set `context` cannot form a cycle: the last one is refused with `deadlock`. The chain follows the oldest holder of each key, for at
-        most 20 links, and only through keys that the caller may read.
+        most 20 links, and only through keys that the caller may read. The links may be read at different moments, but those of a cycle
+        all existed together.
       parameters: [{$ref: "#/components/parameters/consistency"}]
       requestBody: {$ref: "#/components/requestBodies/Explain"}
       responses:

@@ -13,6 +13,7 @@ import msgspec
 
 from holdfast.table.formats.codec import decode_entry
 from holdfast.table.outcomes import Refused
+from holdfast.table.queries.views import permit_all_keys
 from holdfast.wire import Code
 from holdfast_jepsen.model.reference import views
 from holdfast_jepsen.model.reference.machine import ReferenceModel
@@ -171,7 +172,11 @@ class ReferenceModelChecker:
         key = keys[number // COMPARE_INTERVAL_ENTRIES % len(keys)]
         yield f"lock {key}", table.lock(key), views.lock(model, key)
         if number % EXPLAIN_INTERVAL_ENTRIES == 0:
-            yield f"what is explained of {key}", table.explain(key), views.explanation(model, key)
+            yield (
+                f"what is explained of {key}",
+                table.explain(key, permits=permit_all_keys),
+                views.explanation(model, key),
+            )
             if any(each.key == key for each in [*model.closures, *model.doubts_in_recovery()]):
                 listed = next(each for each in views.closed_keys(model) if each.key == key)
                 yield f"the listing of {key}", table.closure(key), listed

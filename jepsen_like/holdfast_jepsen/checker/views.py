@@ -9,7 +9,7 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from holdfast.table.queries.top import TopKeysSearch, TopSessionsSearch
-from holdfast.table.queries.views import explain_key
+from holdfast.table.queries.views import explain_key, permit_all_keys
 from holdfast.table.redis.redis_keys import describe_as_hold
 
 if TYPE_CHECKING:
@@ -62,11 +62,13 @@ def check_top_queries(state: State, limit: int, per_step: int) -> Iterator[str]:
     # Two keys with the same first waiter rank equally, so either may come first.
     waited = {key: (0, -len(queue), min(queue)) for key, queue in state.queues.items()}
     for by, ranks in (("held", held), ("waiters", {**held, **waited})):
-        keys = TopKeysSearch(by, ("",), limit, per_step)  # type: ignore[arg-type]
+        keys = TopKeysSearch(by, ("",), limit, per_step, permits=permit_all_keys)  # type: ignore[arg-type]
         while not keys.step(state):
             pass
         yield from _compare_ranking(f"the first keys by {by}", keys.keys, ranks, limit)
-    sessions = TopSessionsSearch(lambda session: session.ttl_ms > 0, limit, per_step)
+    sessions = TopSessionsSearch(
+        lambda session: session.ttl_ms > 0, limit, per_step, permits=permit_all_keys
+    )
     while not sessions.step(state):
         pass
     waiters = (each.session for each in state.waiters.values())
@@ -91,7 +93,7 @@ def _compare_ranking(
 
 def check_explanation(state: State, key: str) -> Iterator[str]:
     """Yield a violation message for each exclusive waiter on `key` for which the `explain` query lists the wrong blocking holds."""
-    explanation = explain_key(state, key, None)
+    explanation = explain_key(state, key, None, permits=permit_all_keys)
     for waiter, blockers in zip(
         state.queues.get(key, {}).values(), explanation.blockers, strict=False
     ):

@@ -26,6 +26,7 @@ from holdfast.table.operations import (
 )
 from holdfast.table.outcomes import Applied, Granted
 from holdfast.table.queries.top import TopKeysSearch, trace_wait_chain
+from holdfast.table.queries.views import permit_all_keys
 from holdfast_jepsen.doubles.entries import encode_entry
 
 
@@ -87,7 +88,7 @@ def test_waiter_for_a_redis_key_is_granted_it_and_told_how_the_previous_lock_end
     log = Log()
     log.write(("k", b"me", 500))
     log.apply(Acquire(("k",), "s", 5_000, wait_ms=9_000, context="task"))
-    assert log.machine.explain("k").blockers[0][0].owner == "worker"
+    assert log.machine.explain("k", permits=permit_all_keys).blockers[0][0].owner == "worker"
     assert log.machine.is_key_held_by_token("k", 1)
     (granted,) = [each for each in end(log) if isinstance(each, Granted)]
     assert (granted.previous[0].token, granted.previous[0].ended) == (1, ended)
@@ -113,11 +114,14 @@ def test_listing_of_the_oldest_locks_includes_redis_keys():
     log.write(("first", b"1"))
     log.apply(Acquire(("second",), "s", 5_000))
     log.write(("third", b"1"), ("fourth", b"1"))
-    search = TopKeysSearch("held", [""], 3, per_step=1)
+    search = TopKeysSearch("held", [""], 3, per_step=1, permits=permit_all_keys)
     while not search.step(log.machine.state):
         pass
     assert search.keys == ["first", "second", "third"]
-    assert [link.hold.token for link in trace_wait_chain(log.machine.state, "first")[0]] == [1]
+    with pytest.raises(StopIteration) as end:  # a Redis key has no waits to search
+        next(trace_wait_chain(log.machine.state, "first", permit_all_keys))
+    links, _ = end.value.value
+    assert [link.hold.token for link in links] == [1]
 
 
 @pytest.mark.parametrize("keep_holds", [True, False])

@@ -36,7 +36,7 @@ def events_dropped_problem(first_revision: int) -> Problem:
 
 
 def filter_events_by_prefix(
-    prefixes: tuple[str, ...], records: Iterable[EventRecord], permits: Callable[[str], bool] = bool
+    prefixes: tuple[str, ...], records: Iterable[EventRecord], permits: Callable[[str], bool]
 ) -> list[LockEventView]:
     """Return the events with a key that starts with one of `prefixes` and passes `permits`. Omit each event's other keys."""
     events = []

@@ -58,6 +58,7 @@ from holdfast.stores.transport import (
 )
 from holdfast.table.event_log import NoLongerKept as Dropped
 from holdfast.table.once.import_rules import WITH_RECORD, read_portable_record
+from holdfast.table.queries.views import permit_all_keys
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -186,7 +187,7 @@ class MemoryTransport:
 
 
 def _begin_explanation(body: bodies.ExplainBody, machine: Machine) -> ExplanationSearch:
-    explanation = machine.explain(operations.parse_explain_request(body))
+    explanation = machine.explain(operations.parse_explain_request(body), permits=permit_all_keys)
     view = explanation_view(explanation, session_ref, WAITERS_SHOWN_MAX)
     return ExplanationSearch(view, machine.event_log.last_revision)
 
@@ -246,7 +247,7 @@ class MemoryFeed:
                 detail = events_dropped_problem(first_revision).detail
                 raise NoLongerKept(detail, detail=detail, first_revision=first_revision) from None
             if records:
-                events = filter_events_by_prefix(self._prefixes, records)
+                events = filter_events_by_prefix(self._prefixes, records, permit_all_keys)
                 self.revision = records[-1].revision
                 return [parse_event_record(msgspec.to_builtins(each)) for each in events]
             with self._keeper:  # expiries produce events too

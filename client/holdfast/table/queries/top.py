@@ -6,21 +6,21 @@ oldest needs no full scan.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from heapq import nlargest, nsmallest
-from itertools import chain, islice
+from itertools import chain
 from typing import Final, Literal, NamedTuple
 
 from holdfast.table.entities import Hold, RedisKey, Session, Waiter
 from holdfast.table.queries.scanning import is_key_held_or_awaited
 from holdfast.table.queries.views import find_permitted_blockers
 from holdfast.table.state import State
-from holdfast.table.table import visible_holds_on
+from holdfast.table.table import find_visible_hold, read_visible_lease, visible_holds_on
 
 RankBy = Literal["waiters", "held"]
 
 RECORDS_PER_STEP: Final = 2_000
-"""Records examined per search step, which takes two to three milliseconds."""
+"""Records examined per search step, which takes two to three milliseconds. A hold or waiter counts once for each key."""
 
 CHAIN_LINKS_MAX: Final = 20
 """The maximum length of a reported chain of holders that wait for each other, chosen to fit a screen."""
@@ -29,7 +29,7 @@ _Record = Hold | Waiter | Session
 
 
 class _IncrementalTopSearch:
-    """An incremental search for the first `limit` distinct keys or session ids, at most `per_step` records at a time."""
+    """An incremental search for the first `limit` distinct keys or session ids, examining about `per_step` keys at a time."""
 
     def __init__(self, limit: int, per_step: int) -> None:
         self._limit = limit
@@ -43,20 +43,21 @@ class _IncrementalTopSearch:
         if state is not self._state:
             self._state, self.found, self._rest = state, {}, None
             # Most searches end here, without a copy of the records.
-            first = islice(self._records(state), self._per_step)
-            return self._collect_keys_or_session_ids(state, first)
+            return self._collect_keys_or_session_ids(state, self._records(state))
         if self._rest is None:
             self._rest = iter(list(self._records(state)))
-        return self._collect_keys_or_session_ids(state, islice(self._rest, self._per_step))
+        return self._collect_keys_or_session_ids(state, self._rest)
 
     def _collect_keys_or_session_ids(self, state: State, records: Iterator[_Record]) -> bool:
-        visited = 0
+        cost = 0
         for record in records:
-            visited += 1
             self.found.update(dict.fromkeys(self._names(state, record)))
             if len(self.found) >= self._limit:
                 return True
-        return visited < self._per_step
+            cost += 1 if isinstance(record, Session) else len(record.keys)
+            if cost >= self._per_step:
+                return False
+        return True
 
     def _records(self, state: State) -> Iterator[_Record]:
         raise NotImplementedError
@@ -78,7 +79,7 @@ class TopKeysSearch(_IncrementalTopSearch):
         limit: int,
         per_step: int = RECORDS_PER_STEP,
         *,
-        permits: Callable[[str], bool] = bool,
+        permits: Callable[[str], bool],
     ) -> None:
         super().__init__(limit, per_step)
         self._by = by
@@ -162,7 +163,7 @@ class TopSessionsSearch(_IncrementalTopSearch):
         limit: int,
         per_step: int = RECORDS_PER_STEP,
         *,
-        permits: Callable[[str], bool] = bool,
+        permits: Callable[[str], bool],
     ) -> None:
         super().__init__(limit, per_step)
         self._matches = matches
@@ -186,39 +187,61 @@ class HolderWaitLink(NamedTuple):
     key: str
     hold: Hold
     waiter: Waiter | None
+    lease: tuple[int, int]
+    """The TTL and the remaining lease of the hold, which cannot be read once it has ended."""
 
 
 def trace_wait_chain(
-    state: State, key: str, permits: Callable[[str], bool] = bool
-) -> tuple[list[HolderWaitLink], bool]:
+    state: State, key: str, permits: Callable[[str], bool]
+) -> Generator[int, None, tuple[list[HolderWaitLink], bool]]:
     """Return the chain of holders that wait for each other, starting at `key`, and whether it forms a cycle.
 
     The oldest hold of a shared key is followed. A cycle is only a possible deadlock: certain ones are refused, so this one
     involves requests without a context, which may belong to any task of their session. The chain follows only keys that
     pass `permits`.
+
+    Yields the cost of its work, in keys examined, and the table may change at every `yield`. Each link shows the moment at which
+    the search reached it. The chain stops at a link that has ended since, and is a cycle only if all its links still exist.
     """
     links: list[HolderWaitLink] = []
     seen: set[int] = set()
     hold = next(iter(visible_holds_on(state, key)), None)
     while hold is not None and len(links) < CHAIN_LINKS_MAX:
         if hold.token in seen:
-            return links, True
+            return links, all(_is_still_waiting(state, link) for link in links)
         seen.add(hold.token)
-        waiter = find_queued_request_of_holder(state, hold, permits)
-        links.append(HolderWaitLink(key, hold, waiter))
-        if waiter is None:
+        lease = read_visible_lease(state, hold)
+        waiter = yield from find_queued_request_of_holder(state, hold, permits)
+        link = HolderWaitLink(key, hold, waiter, lease)
+        links.append(link)
+        if waiter is None or not _is_still_waiting(state, link):
             break
         key, hold = next(find_permitted_blockers(state, waiter, permits), (key, None))
     return links, False
 
 
+def _is_still_waiting(state: State, link: HolderWaitLink) -> bool:
+    """Return whether both the hold and the queued request of `link` still exist."""
+    if link.waiter is None or link.waiter.number not in state.waiters:
+        return False
+    return find_visible_hold(state, link.key, link.hold.token) is not None
+
+
 def find_queued_request_of_holder(
-    state: State, hold: Hold, permits: Callable[[str], bool] = bool
-) -> Waiter | None:
-    """Return the first request that the task of `hold` has queued for a key that passes `permits`, or None."""
+    state: State, hold: Hold, permits: Callable[[str], bool]
+) -> Generator[int, None, Waiter | None]:
+    """Return the first request that the task of `hold` has queued for a key that passes `permits`, or None.
+
+    Yields the cost of its work, in keys examined. The table may change at every `yield`; the result is that of the first step.
+    """
     session = state.sessions.get(hold.session)  # a Redis key has none
-    for waiter in ((session and session.waiters) or {}).values():
+    if session is None or not session.waiters:
+        return None
+    waiters = list(session.waiters.values())
+    yield len(waiters) // 16  # for the copy
+    for waiter in waiters:
         may_be_same_task = None in (hold.context, waiter.context) or hold.context == waiter.context
+        yield len(waiter.keys) if may_be_same_task else 1
         if may_be_same_task and any(map(permits, waiter.keys)):
             return waiter
     return None

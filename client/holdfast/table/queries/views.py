@@ -29,6 +29,11 @@ BLOCKERS_MAX: Final = 100
 _EMPTY_QUEUE: Final = Queue()
 
 
+def permit_all_keys(_key: str) -> bool:
+    """Permit every key: the `permits` argument for a caller whose reads are not restricted."""
+    return True
+
+
 def lock_view(state: State, key: str, shown_max: int | None) -> LockView:
     """Return the state of one key, listing at most `shown_max` holders and waiters each."""
     queue = state.queues.get(key, _EMPTY_QUEUE)
@@ -72,7 +77,7 @@ def _waiter_view(state: State, waiter: Waiter) -> WaiterView:
 
 
 def explain_key(
-    state: State, key: str, shown_max: int | None, permits: Callable[[str], bool] = bool
+    state: State, key: str, shown_max: int | None, permits: Callable[[str], bool]
 ) -> Explanation:
     """Return the state of a key and the holds that block each waiter on keys that pass `permits`."""
     waiters = islice(state.queues.get(key, {}).values(), WAITERS_EXPLAINED_MAX)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
+from holdfast.table.queries.views import permit_all_keys
 from holdfast_coordinator.access import Right
 
 if TYPE_CHECKING:
@@ -26,6 +27,8 @@ WaiterViewT = TypeVar("WaiterViewT", bound="QueuedView")
 
 def build_read_check(identity: Identity) -> Callable[[str], bool]:
     """Return a function that tells whether `identity` may read a lock key."""
+    if identity.can_access_all_keys(Right.READ):
+        return permit_all_keys
     return partial(identity.can_access, Right.READ)
 
 

@@ -16,7 +16,6 @@ from holdfast.protocol.history.history_details import ExplanationSearch
 from holdfast.protocol.history.history_search import HistorySearch
 from holdfast.protocol.problems import Problem
 from holdfast.table.event_log import ArchiveDamaged, NoLongerKept
-from holdfast.table.queries.views import explain_key
 from holdfast.wire import HEADER_EXPORT_FORMAT, Code
 from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.auth.rights import authorize
@@ -80,7 +79,7 @@ class HistoryHandlers:
         authorize(identity, "GET /v1/locks/explain", (key,))
 
         def explain(machine: Machine) -> ExplanationSearch:
-            found = explain_key(machine.state, key, shown_max, build_read_check(identity))
+            found = machine.explain(key, shown_max, permits=build_read_check(identity))
             view = history_views.explanation_view(found, node.session_ref, shown_max)
             return ExplanationSearch(view, machine.event_log.last_revision)
 

@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from holdfast.table.entities import Session
-    from holdfast.table.machine import Machine
     from holdfast.table.state import State
 
 SESSION_REF_CACHE_SIZE: Final = 2_048
@@ -111,12 +110,12 @@ class OverviewHandlers:
         key = operations.parse_explain_request(await read_body(request, bodies.decode_explain))
         authorize(identity, "POST /v1/locks/wait-chain", (key,))
 
-        def read_table(machine: Machine) -> WaitChain:
-            links, is_cycle = trace_wait_chain(machine.state, key, build_read_check(identity))
-            builder = OverviewBuilder(machine.state, identity, self._context.node.session_ref)
+        def read_table(state: State) -> ReadSteps[WaitChain]:
+            links, is_cycle = yield from trace_wait_chain(state, key, build_read_check(identity))
+            builder = OverviewBuilder(state, identity, self._context.node.session_ref)
             return WaitChain(key, [builder.describe_chain_link(link) for link in links], is_cycle)
 
-        return await self._context.respond_with_table_read(request, consistency, read_table)
+        return build_response(request, await self._context.read_in_slices(read_table, consistency))
 
     async def list_sessions(self, request: web.Request) -> web.Response:
         """Respond with the sessions that match an owner prefix, a token or a session reference."""

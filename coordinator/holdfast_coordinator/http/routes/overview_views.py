@@ -175,23 +175,25 @@ class OverviewBuilder:
         self._session_ref = session_ref
 
     def describe_lock(self, key: str) -> ReadSteps[TopLock]:
-        """Summarize the oldest holder and the wait queue of a lock."""
+        """Summarize the oldest holder and the wait queue of a lock, as they are at the first step."""
         state = self._state
         holds, queue = visible_holds_on(state, key), state.queues.get(key)
         hold = next(iter(holds), None)
-        wait = None if hold is None else find_queued_request_of_holder(state, hold, self._may_read)
         first = None if queue is None else next(iter(queue.values()))
         lock = TopLock(
             key,
-            None if hold is None else self._describe_lease(hold),
-            [] if wait is None else filter_readable_keys(self._identity, wait.keys),
+            None if hold is None else self._describe_lease(hold, read_visible_lease(state, hold)),
+            [],
             len(holds),
             0 if queue is None else len(queue),
             None if first is None else state.cluster_time_ms - first.since_ms,
         )
-        session = None if hold is None else state.sessions.get(hold.session)
-        searched = len((session and session.waiters) or ())  # for `wait`
-        yield ROW_COST + (searched // 8 if self._reads_all else searched)
+        if hold is not None:
+            wait = yield from find_queued_request_of_holder(state, hold, self._may_read)
+            if wait is not None:
+                waits_for = filter_readable_keys(self._identity, wait.keys)
+                lock = msgspec.structs.replace(lock, waits_for=waits_for)
+        yield ROW_COST
         return lock
 
     def describe_chain_link(self, link: HolderWaitLink) -> WaitChainLink:
@@ -199,7 +201,7 @@ class OverviewBuilder:
         waits_for = () if link.waiter is None else link.waiter.keys
         return WaitChainLink(
             link.key,
-            self._describe_lease(link.hold),
+            self._describe_lease(link.hold, link.lease),
             filter_readable_keys(self._identity, waits_for),
         )
 
@@ -248,7 +250,7 @@ class OverviewBuilder:
             yield len(record.keys)
         return readable
 
-    def _describe_lease(self, hold: Hold) -> HolderLease:
+    def _describe_lease(self, hold: Hold, lease: tuple[int, int]) -> HolderLease:
         state = self._state
         return HolderLease(
             hold.token,
@@ -257,7 +259,7 @@ class OverviewBuilder:
             hold.context,
             hold.terms.mode,
             state.cluster_time_ms - hold.granted_ms,
-            *read_visible_lease(state, hold),
+            *lease,
             flag_redis_holder(hold.session),
         )
 

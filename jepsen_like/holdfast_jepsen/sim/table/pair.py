@@ -19,6 +19,7 @@ from holdfast.table.once import attempts, generations, verification
 from holdfast.table.once.import_rules import WITH_RECORD, read_portable_record
 from holdfast.table.operations import Entry, OpenSession, Operation, Origin
 from holdfast.table.outcomes import ClosedBy, Completed, Granted, Imported, Refused, TableOutcome
+from holdfast.table.queries.views import permit_all_keys
 from holdfast_jepsen.checker.reference_model import (
     apply_and_compare,
     compare_state,
@@ -301,7 +302,11 @@ class Pair:
         for comparison in compare_state(model, machine, dropped):
             expect(*comparison)
         for key in KEYS:
-            expect("an explanation", machine.explain(key), explanation(model, key))
+            expect(
+                "an explanation",
+                machine.explain(key, permits=permit_all_keys),
+                explanation(model, key),
+            )
             named = [each for each in model.events_after(dropped) if key in each.keys]
             expect("the events of a key", list(log.events_of_key(key, dropped)), named)
         held = [each for each in model.held() if not model.has_ended(each)]

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
 import pytest
 import structlog
 
 from holdfast.table.queries import views
-from holdfast.table.queries.top import TopSessionsSearch
+from holdfast.table.queries.top import TopKeysSearch, TopSessionsSearch
+from holdfast_coordinator.access import Identity
 from holdfast_coordinator.http.routes import locks, overview_views, sliced_read
 from holdfast_coordinator.http.routes.handler_context import HandlerContext
 
@@ -197,6 +198,85 @@ async def test_unreadable_blocker_displaces_no_readable_one(tenants, node, monke
         chain = await tenants.post("me", "locks/wait-chain", key="mine/1")
     assert [each["key"] for each in waiter["waits_for"]] == ["mine/2"]
     assert [link["key"] for link in chain["links"]] == ["mine/1", "mine/2"]
+
+
+@pytest.fixture
+async def unreadable_waits(tenants, node, monkeypatch):
+    """Let the holder of `mine/1` wait for 20 unreadable holds of 8 keys, and then for `mine/2`. A step examines 16 keys."""
+    monkeypatch.setattr(sliced_read, "STEP_COST", 16)
+    for search in (TopKeysSearch, TopSessionsSearch):
+        monkeypatch.setattr(search.__init__, "__defaults__", (16,))
+    await tenants.acquire("mine/1", session=ALICE)
+    hidden = [" ".join(f"secret/{number}/{part}" for part in range(8)) for number in range(20)]
+    async with AsyncExitStack() as stack:
+        for keys in (*hidden, "mine/2"):
+            await tenants.acquire(keys, session=BOB)
+            await stack.enter_async_context(waiting(tenants, node, keys, session=ALICE))
+        yield
+
+
+@pytest.mark.usefixtures("unreadable_waits")
+@pytest.mark.parametrize(
+    ("path", "body", "field", "count"),
+    [
+        ("locks/wait-chain", {"key": "mine/1"}, "links", 2),
+        ("locks/top", {}, "locks", 2),
+        ("sessions/read", {}, "sessions", 2),
+        ("locks/explain", {"key": "mine/2"}, "waiters", 1),
+    ],
+)
+async def test_reads_check_few_unreadable_keys_in_each_time_slice(
+    tenants, monkeypatch, path, body, field, count
+):
+    checks = [0]
+    can_access = Identity.can_access
+    run = HandlerContext.run_in_time_slice
+
+    def count_check(*arguments: Any) -> bool:
+        checks[-1] += 1
+        return can_access(*arguments)
+
+    def begin_slice(*arguments: Any) -> Any:
+        checks.append(0)
+        return run(*arguments)
+
+    monkeypatch.setattr(Identity, "can_access", count_check)
+    monkeypatch.setattr(HandlerContext, "run_in_time_slice", begin_slice)
+    assert len((await tenants.post("me", path, **body))[field]) == count
+    assert 0 < max(checks) <= 3 * sliced_read.STEP_COST
+
+
+@pytest.mark.usefixtures("unreadable_waits")
+@pytest.mark.parametrize(
+    ("path", "body", "field"),
+    [
+        ("locks/wait-chain", {"key": "mine/1"}, "links"),
+        ("locks/top", {"prefix": "mine/1"}, "locks"),
+    ],
+)
+async def test_holder_that_ends_during_the_search_for_its_wait_is_shown_as_it_was(
+    tenants, node, monkeypatch, path, body, field
+):
+    before = (await tenants.post("me", path, **body))[field][0]
+    checked = set()
+    can_access = Identity.can_access
+    run = HandlerContext.run_in_time_slice
+
+    def record_check(who: Identity, right: Any, key: str) -> bool:
+        checked.add(key)
+        return can_access(who, right, key)
+
+    def begin_slice(*arguments: Any) -> Any:
+        if "secret/0/0" in checked and node.machine.state.sessions:
+            node.advance(61_000)
+        return run(*arguments)
+
+    monkeypatch.setattr(Identity, "can_access", record_check)
+    monkeypatch.setattr(HandlerContext, "run_in_time_slice", begin_slice)
+    (row,) = (await tenants.post("me", path, **body))[field]
+    assert not node.machine.state.sessions
+    assert row["waits_for"] == ["mine/2"]
+    assert row["holder"]["remaining_ms"] == before["holder"]["remaining_ms"]
 
 
 @pytest.mark.parametrize(("who", "count"), [("all", 60), ("me", 30)])
