@@ -18,7 +18,6 @@ import os
 import select
 import sys
 import threading
-import time
 from collections import Counter
 from typing import TYPE_CHECKING, Final, TextIO
 
@@ -33,10 +32,12 @@ BACKLOG_BYTES_MAX: Final = 4 << 20
 """The bound of the unwritten output: about 20,000 log lines."""
 
 EXIT_SECONDS_MAX: Final = 1.0
-"""How long an exiting process waits for its backlog to be written."""
+"""How long an exiting process waits in total for its backlogs to be written."""
 
 RETRY_SECONDS: Final = 0.1
 """The pause after a failed write."""
+
+_standard_writers: Final[list[BackgroundWriter]] = []
 
 
 def unblock_standard_error() -> None:
@@ -59,8 +60,13 @@ def find_background_writer(stream: TextIO) -> BackgroundWriter | None:
 
 def _open_in_background(stream: TextIO) -> TextIO:
     writer = BackgroundWriter(stream.fileno())
-    atexit.register(writer.finish)  # runs after the traceback of an uncaught exception
+    _standard_writers.append(writer)
+    atexit.register(_finish_at_exit, writer)  # runs after the traceback of an uncaught exception
     return io.TextIOWrapper(writer, stream.encoding, stream.errors, line_buffering=True)
+
+
+def _finish_at_exit(writer: BackgroundWriter) -> None:
+    writer.finish(EXIT_SECONDS_MAX / len(_standard_writers))
 
 
 class BackgroundWriter(io.RawIOBase):
@@ -73,7 +79,8 @@ class BackgroundWriter(io.RawIOBase):
         self._encode_loss: Callable[[Counter[LineKind]], bytes] = _encode_loss_as_json
         # Its lock is reentrant, because the garbage collector can run a finalizer that writes.
         self._changed = threading.Condition()
-        self._is_finishing = False
+        self._finishing = threading.Event()
+        self._is_drained = False
         self._is_finished = False
         self._thread = threading.Thread(target=self._run, name="output writer", daemon=True)
         self._thread.start()
@@ -116,21 +123,21 @@ class BackgroundWriter(io.RawIOBase):
             self._backlog.add_line(line, kind)
             self._changed.notify()
 
-    def finish(self, seconds_max: float = EXIT_SECONDS_MAX) -> None:
-        """Wait until the backlog is written. Important lines get the second half of `seconds_max` to themselves.
+    def finish(self, seconds_max: float) -> None:
+        """Wait until the backlog is written or a write fails. Important lines get the second half of `seconds_max` to themselves.
 
-        The interpreter writes its last messages to the descriptor itself, so a blocked one is redirected to /dev/null.
+        The interpreter writes its last messages to the descriptor itself, so a blocked or failing one is redirected to /dev/null.
         """
         try:
             with self._changed:
-                self._is_finishing = True
+                self._finishing.set()
                 self._changed.notify()
             self._thread.join(seconds_max / 2)
             with self._changed:
                 self._backlog.expedite_important_lines()
             self._thread.join(seconds_max / 2)
         finally:  # also after Ctrl-C
-            if self._thread.is_alive() or not self._wait_until_writable(0):
+            if not self._is_drained or not self._wait_until_writable(0):
                 devnull = os.open(os.devnull, os.O_WRONLY)
                 os.dup2(devnull, self._descriptor)
                 os.close(devnull)
@@ -144,24 +151,31 @@ class BackgroundWriter(io.RawIOBase):
                 # A pipe takes this much whole or not at all, so processes that share one do not tear each other's lines.
                 batch = self._backlog.take_lines(select.PIPE_BUF)
                 if not batch and not lost:
-                    if self._is_finishing:
+                    if self._finishing.is_set():
+                        self._is_drained = True
                         return
                     self._changed.wait()
             if lost:
-                self._write_fully(self._encode_loss(lost))
+                if not self._write_fully(self._encode_loss(lost)):
+                    return
                 reported += lost
-            self._write_fully(batch)
+            if not self._write_fully(batch):
+                return
 
-    def _write_fully(self, data: bytes) -> None:
+    def _write_fully(self, data: bytes) -> bool:
+        """Write all of `data`, or return False if a write fails while the process exits."""
         while data:
             try:
                 written = os.write(self._descriptor, data)
             except BlockingIOError:
                 self._wait_until_writable(RETRY_SECONDS)
             except OSError:  # a full disk can get room again, and a named pipe another reader
-                time.sleep(RETRY_SECONDS)
+                if self._finishing.is_set():
+                    return False
+                self._finishing.wait(RETRY_SECONDS)
             else:
                 data = data[written:]
+        return True
 
     def _wait_until_writable(self, seconds_max: float) -> bool:
         _, writable, _ = select.select([], [self._descriptor], [], seconds_max)

@@ -152,5 +152,28 @@ def test_line_that_a_failed_write_has_cut_is_completed_later(pipe, monkeypatch, 
     monkeypatch.setattr(background_output, "os", SimpleNamespace(write=write))
     writer = BackgroundWriter(pipe.writer.fileno())
     writer.writelines([b"first\n", b"second\n"])
+    assert [pipe.reader.readline(), pipe.reader.readline()] == [b"first\n", b"second\n"]
     writer.finish(WITHIN_SECONDS)
-    assert pipe.reader.read1() == b"first\nsecond\n"
+
+
+def test_exit_does_not_retry_a_write_to_a_closed_pipe(pipe, monkeypatch):
+    monkeypatch.setattr(background_output, "RETRY_SECONDS", 10 * WITHIN_SECONDS)
+    pipe.reader.close()
+    writer = BackgroundWriter(pipe.writer.fileno())
+    writer.write(b"unread\n")
+    writer.finish(WITHIN_SECONDS)
+    assert not writer._thread.is_alive()
+    assert writer.write(b"late\n") == 5
+
+
+@pytest.mark.slow
+def test_both_standard_streams_share_one_second_at_exit():
+    program = """
+        import os
+        from holdfast_coordinator.process import background_output
+        background_output.BackgroundWriter.finish = lambda self, seconds: os.write(1, b"%f " % seconds)
+        background_output.unblock_standard_output()
+    """
+    with run_program(program, subprocess.PIPE) as process:
+        output, _ = process.communicate(timeout=WITHIN_SECONDS)
+    assert [float(seconds) for seconds in output.split()] == [0.5, 0.5]

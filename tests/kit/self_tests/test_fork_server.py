@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 
 from kit.fork_server import ForkServer
+from kit.waiting import until
 
 
 async def test_forked_command_has_the_directory_of_the_test_and_reports_its_output_and_status(
@@ -22,6 +23,7 @@ async def test_forked_node_has_the_environment_of_the_test_and_reports_its_fatal
 ):
     monkeypatch.setenv("HOLDFAST_LOG_FORMAT", "console")
     async with new_cluster(nodes=1) as cluster:
+        await until(lambda: "\n" in cluster.log("n1"))
         assert not cluster.log("n1").startswith("{")
         cluster.signal("n1", signal.SIGKILL)
         assert await cluster.wait_for_exit("n1") == -signal.SIGKILL
