@@ -13,7 +13,7 @@ The copy has the registered id, but has forgotten acknowledgements and votes:
   the evidence of one peer excludes it everywhere.
 * Evidence consists only of what the peer had synced before sending it, and of what Raft never takes back. A crash, a power
   cut or a truncation by a new leader therefore cannot look like a rollback.
-* A clone shares the directory id of its original. While the original is connected, a peer presents its evidence to the clone,
+* A clone shares the directory id of its original. While the original is live, a peer presents its evidence to the clone,
   but neither accepts it nor reads its verdict (`transport.peer_connection`).
 * A version without this handshake supplies no evidence and receives none. Only a leader notices its rollback, by a rejected
   append (`core.replication`).

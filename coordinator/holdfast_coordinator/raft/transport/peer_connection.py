@@ -80,6 +80,11 @@ DROPPED_SECRET_SECONDS = 1.0
 """The time for which a connection outlives its secret, so that its replacement can be established first."""
 PING_SECONDS = 0.5
 """The idle time after which an empty frame is sent as a keepalive."""
+LIVE_PING_PERIODS = 2.4
+"""The silence, in multiples of `PING_SECONDS`, after which another process may take over a peer's name.
+
+A healthy peer's frames can be two periods apart. A node that restarts without closing its connections waits this long.
+"""
 IDLE_TIMEOUT_SECONDS = 3.0
 """The time without any data from a peer after which its connection is closed."""
 PARTIAL_FRAME_BYTES_MIN = 64 * 1024
@@ -244,6 +249,8 @@ class PeerConnection(asyncio.Protocol):
         self._guard: RollbackGuard | None = None
         """The rollback guard, if both sides exchange the frames of run_frames.py."""
         self._peer_run: RunIntroduction | None = None
+        self._frames_at_contest: int | None = None
+        """The number of frames received when another process was last refused in favor of this connection."""
         self._reported_index = 0
         self._sequences = [0, 0]
         self._timer: asyncio.TimerHandle | None = None
@@ -593,22 +600,36 @@ class PeerConnection(asyncio.Protocol):
         established = self._network.find_connection(peer)
         if guard.is_rolled_back:
             self._send_verdict(HandshakeVerdict(ROLLED_BACK))
-        elif established is not None and established._is_with_another_process(theirs):
+        elif established and established.is_live and established._is_with_another_process(theirs):
             self._refuse_second_process(established)
         else:
             self._send_verdict(self._network.gate.check_peer(peer, self._peer_introduction))
+
+    @property
+    def is_live(self) -> bool:
+        """Whether data has arrived as recently as it does from a healthy peer."""
+        return self._now() - self._last_received_at <= LIVE_PING_PERIODS * PING_SECONDS
+
+    def _record_contest(self) -> bool:
+        """Note that another process was refused, and return whether the peer has sent a frame since the previous refusal."""
+        previous = self._frames_at_contest
+        self._frames_at_contest = self._sequences[1]
+        return previous is not None and self._sequences[1] > previous
 
     def _is_with_another_process(self, run: RunIntroduction) -> bool:
         return self._peer_run is not None and self._peer_run.run_id != run.run_id
 
     def _refuse_second_process(self, established: PeerConnection) -> None:
-        """End a handshake under the name of a connected peer, and record nothing about that peer's data directory.
+        """End a handshake under the name of a live peer, and record nothing about that peer's data directory.
 
         A process with the same directory id gets no verdict. It may be the restarted peer, which only has to try again.
+        The refusal is therefore counted and logged only on evidence that both processes run.
         """
         if self._peer_introduction.directory != established._peer_introduction.directory:
             self._write_verdict(HandshakeVerdict(DIRECTORY_MISMATCH))
-        self._record_rejection(SECOND_PROCESS)
+        do_both_run = established._record_contest()
+        if do_both_run:
+            self._record_rejection(SECOND_PROCESS)
         self._half_close()
 
     def _write_verdict(self, verdict: HandshakeVerdict) -> None:

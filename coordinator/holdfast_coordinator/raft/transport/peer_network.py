@@ -1,8 +1,8 @@
 """A node's peer network, which listens, dials and keeps one connection to each peer.
 
 * The node with the lower name dials, so the two never race.
-* A new connection replaces the older one, which delivers nothing more (D4 in docs/internals/engine.md). It must come from the
-  same process, so that a clone cannot displace a connected node. A restarted node waits until its old connection has closed.
+* A new connection replaces the older one, which delivers nothing more (D4 in docs/internals/engine.md). Another process must wait
+  until the older one has closed or missed a keepalive, so that a clone cannot displace a live node.
 * The number of unauthenticated connections is bounded.
 * The set of peers can change at run time (`set_members`). A non-member learns that it is rejected only after proving
   that it knows the secret.

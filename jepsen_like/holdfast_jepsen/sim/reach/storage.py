@@ -189,7 +189,7 @@ PROBES: Final[tuple[Probe, ...]] = (
           before=lambda guard, cause: "log entry" in cause),
     Probe("an excluded node meets another peer", RollbackGuard, "check_self",
           before=lambda guard, *_: guard.is_rolled_back),
-    Probe("a restarted node waits for its old connection to close", PeerConnection, "_refuse_second_process"),
+    Probe("a restarted node waits for its old connection to fall silent", PeerConnection, "_refuse_second_process"),
     Probe("a refused node returns with its newest disk", RollbackGuard, "on_peer_accepted",
           before=lambda guard, peer, directory, _: guard.is_refused(peer, directory)),
 )  # fmt: skip

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import shutil
+from collections import Counter
 
 import pytest
 from test_directory_gate import NAMES
@@ -34,14 +35,15 @@ def is_connected(cluster):
     return all(len(each.connected_peers) == 2 for each in cluster.engines.values())
 
 
-def count_rejections(cluster, reason=SECOND_PROCESS):
-    return min(cluster.engines[name].stats.frames_rejected[reason] for name in PEERS)
+def count_rejections(cluster):
+    return min(cluster.engines[name].stats.frames_rejected[SECOND_PROCESS] for name in PEERS)
 
 
 @pytest.mark.parametrize("directory", ["current", "outdated", "empty"])
 async def test_second_process_is_refused_and_leaves_no_mark_on_the_original(
-    cluster, elsewhere, caplog, directory
+    cluster, elsewhere, caplog, monkeypatch, directory
 ):
+    monkeypatch.setattr(peer_connection, "LIVE_PING_PERIODS", 1200)  # the machine may stall
     if directory != "empty":
         shutil.copytree(cluster.path / "n1", elsewhere.path / "n1")
     if directory == "outdated":
@@ -89,20 +91,30 @@ async def test_verdict_of_a_clone_that_arrives_after_the_original_connected_is_n
     assert "nothing to replace" in await cluster.replace("n2")
 
 
-async def test_restarted_node_joins_once_its_silent_connections_have_timed_out(
-    cluster, monkeypatch
+async def test_restarted_node_joins_before_its_silent_connections_time_out_and_is_not_reported(
+    cluster, monkeypatch, caplog
 ):
     """After a power cut, the peers are not told that the old connections are gone. Duplicates of the sockets imitate that."""
+    refusals = Counter()
+    refuse = peer_connection.PeerConnection._refuse_second_process
+
+    def count_and_refuse(connection, established):
+        refusals[established] += 1
+        refuse(connection, established)
+
+    monkeypatch.setattr(peer_connection.PeerConnection, "_refuse_second_process", count_and_refuse)
+    monkeypatch.setattr(peer_connection, "IDLE_TIMEOUT_SECONDS", 600)
     await until(lambda: is_connected(cluster))
     with contextlib.ExitStack() as sockets:
         for connection in cluster.engines["n1"]._resources.network._connections.values():
             sockets.enter_context(connection._transport.get_extra_info("socket").dup())
         with monkeypatch.context() as patch:
-            patch.setattr(peer_connection, "IDLE_TIMEOUT_SECONDS", 600)
+            patch.setattr(peer_connection, "LIVE_PING_PERIODS", 1200)
             await cluster.stop("n1")
             await cluster.start("n1")
-            await until(lambda: count_rejections(cluster) > 0)
+            await until(lambda: max(refusals.values(), default=0) > 2)
         await until(lambda: is_connected(cluster))
         await cluster.commit(b"grant")
-    assert count_rejections(cluster, "silent peer") > 0
+    assert count_rejections(cluster) == 0
+    assert SECOND_PROCESS not in caplog.text
     assert [cluster.refused(name) for name in NAMES] == [{}, {}, {}]

@@ -329,3 +329,15 @@ async def test_empty_batches_and_messages_to_unconnected_peers_write_nothing(pai
     assert not pair.one.wire.written
     assert pair.one.network.unsent_bytes("n3") == 0
     pair.one.network.disconnect("n3")
+
+
+async def test_connection_is_live_between_keepalives_and_not_after_a_missed_one(
+    pair: Pair, time: Time
+) -> None:
+    time.pass_by(PING_SECONDS)
+    time.pass_by(PING_SECONDS)
+    assert pair.two.connection.is_live
+    time.pass_by(PING_SECONDS)
+    assert not pair.two.connection.is_live
+    pair.carry()
+    assert pair.two.connection.is_live
