@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 from driver import Driver
-from msgspec.structs import replace
 
 from holdfast import wire
 from holdfast.table.formats.levels import REFUSAL_RETENTION_LEVEL
@@ -21,6 +20,8 @@ from holdfast.table.operations import (
 RETAIN_MS = 2_000
 RESULT = '"12 Main Street"'
 DECLINE = f'{wire.ERROR_RESULT_PREFIX},"message":{RESULT}}}'
+REOPEN = Attempt("label", "digest", recover=True, lookup=True, payment=True, reopen=True)
+LOOKUP = Acquire(("label",), "live", terms=Terms(attempt=REOPEN))
 
 
 @pytest.fixture(
@@ -65,21 +66,33 @@ def test_retry_gets_the_result_until_its_deadline_and_is_then_refused_without_it
     assert not has_result(table)
 
 
-def test_retry_does_not_get_the_result_of_later_work(duplicate):
+def test_retry_of_an_attempt_does_not_get_the_result_of_later_work_with_other_arguments():
     table = Driver()
+    duplicate = Acquire(
+        ("label",), "live", request_id=1, terms=Terms(attempt=Attempt("label", "a"))
+    )
     refuse_with_result(table, duplicate)
     table.apply(Resolve("label", 1, "wrong address", "olga"))
-    token = table.ask(Acquire(("label",), "live")).token
+    token = table.ask(Acquire(("label",), "live", terms=Terms(attempt=Attempt("label", "b")))).token
     table.apply(Complete("live", token, "another", RETAIN_MS))
     late = table.ask(duplicate)
     assert (late.code, late.closed) == ("already_done", None)
 
 
+@pytest.mark.parametrize("result", [RESULT, '"refunded"'])
+def test_retry_gets_the_result_that_a_lookup_has_stored_under_a_new_token(duplicate, result):
+    table = Driver()
+    refuse_with_result(table, duplicate)
+    token = table.ask(LOOKUP).token
+    table.apply(Complete("live", token, result, RETAIN_MS))
+    late = table.ask(duplicate)
+    assert (late.code, late.closed.result) == ("already_done", result)
+
+
 def test_retry_gets_the_result_during_and_after_a_lookup_that_changes_nothing(duplicate):
     table = Driver()
     first = refuse_with_result(table, duplicate)
-    lookup = replace(Attempt("label", "digest", True), lookup=True, payment=True, reopen=True)
-    token = table.ask(Acquire(("label",), "live", terms=Terms(attempt=lookup))).token
+    token = table.ask(LOOKUP).token
     assert table.ask(duplicate) == first
     table.apply(ReleaseWithOutcome("live", token, "no_effect"))
     assert table.ask(duplicate) == first

@@ -143,7 +143,7 @@ def replay_refusal(state: State, operation: Acquire) -> Refused | None:
     if (known := state.refused.find(operation.session, operation.request_id, fingerprint)) is None:
         return None
     refusal, is_same_request = known
-    return prepare_to_repeat(state, refusal) if is_same_request else _ID_REUSED
+    return prepare_to_repeat(state, refusal, operation.terms) if is_same_request else _ID_REUSED
 
 
 def replay_outcome(
@@ -182,7 +182,7 @@ def replay_outcome(
             granted = add_attempt_fields(state, hold, granted)
         out.append((origin, granted))
     elif request.refused is not None:
-        out.append((origin, prepare_to_repeat(state, request.refused)))
+        out.append((origin, prepare_to_repeat(state, request.refused, operation.terms)))
 
 
 def _redirect_waiter_to_retry(

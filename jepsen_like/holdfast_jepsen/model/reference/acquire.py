@@ -52,7 +52,11 @@ def acquire(table: Table, origin: Origin, op: Acquire) -> None:
 def check_implicit_session(table: Table, op: Acquire, body: object) -> Refused | None:
     """Return the refusal of an acquire with a TTL that was refused before, or that can neither create nor use its session."""
     if op.request_id is not None and (known := table.refusals.get((op.session, op.request_id))):
-        return table.repeat_refusal(known[1]) if known[0] in (None, body) else refused("conflict")
+        return (
+            table.repeat_refusal(known[1], op.terms)
+            if known[0] in (None, body)
+            else refused("conflict")
+        )
     if table.find_session_end(op.session):
         return table.build_missing_session_refusal(op.session)
     session, refusal = table.session(op.session), None
@@ -116,7 +120,7 @@ def apply_retry(
         table.emit(origin, refused("not_held", known.ended))
     else:
         assert known.refused is not None
-        table.emit(origin, table.repeat_refusal(known.refused))
+        table.emit(origin, table.repeat_refusal(known.refused, op.terms))
 
 
 def queue_length(keys: tuple[str, ...], among: list[ModelRequest]) -> int:

@@ -104,6 +104,7 @@ class Table:
     allowance: float = math.inf
     """The keys that may be cleaned up now."""
     crowded_key: str | None = None
+    crowds_of_entry: set[str] = field(default_factory=set)
     waiters_examined: int = 0
     refusals: dict[tuple[str, int | str], tuple[object, Refused]] = field(default_factory=dict)
     """The body and the refusal of acquires that have no session, by session and request id, oldest first."""
@@ -199,15 +200,20 @@ class Table:
         if len(self.refusals) > self.refusals_max:
             del self.refusals[next(iter(self.refusals))]
 
-    def repeat_refusal(self, refusal: Refused) -> Refused:
+    def repeat_refusal(self, refusal: Refused, terms: Terms) -> Refused:
         """Return the answer to the retry of a refused acquire. It describes a result only while the table still has that result."""
         view = refusal.closed
         if self.level < RETENTION_LEVEL or view is None or view.result is None:
             return refusal
         for each in [*self.closures, *(r.taken for r in self.held() if r.taken)]:
-            is_same = (each.key, each.by, each.token) == (view.key, "done", view.token)
-            if is_same and not self.has_passed(each.deadline):
-                return refusal
+            if (each.key, each.by) == (view.key, "done") and not self.has_passed(each.deadline):
+                answer = (
+                    refusal
+                    if each.token == view.token
+                    else self.check_closed_key_refusal(each, terms)
+                )
+                if answer is not None and answer.code == refusal.code:
+                    return answer
         return refused(refusal.code)
 
     def waiting(self) -> list[ModelRequest]:

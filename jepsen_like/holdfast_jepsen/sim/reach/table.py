@@ -108,7 +108,7 @@ PROBES: Final[tuple[Probe, ...]] = (
           before=lambda state, hold: not shared_ends._is_later_than_record(state, hold.keys[0], hold)),
     Probe("a reader of many indexed keys becomes wide", ReaderIndex, "_make_wide"),
     Probe("a refused acquire is repeated after its result is gone", repeats, "prepare_to_repeat",
-          after=lambda answer, _, stored: stored.closed and not answer.closed),
+          after=lambda answer, _, stored, __: stored.closed and not answer.closed),
     Probe("a limit is lowered below its usage", limit_rules, "replace_limits", before=_is_below_usage),
     Probe("quotas change while requests wait", limit_rules, "replace_limits",
           before=lambda state, limits: state.waiters and limits.quotas != state.limits.quotas),
