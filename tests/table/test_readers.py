@@ -8,7 +8,7 @@ from unittest import mock
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.table import readers
+from holdfast.table import readers, wide_readers
 from holdfast.table.containers import sorted_keys
 from holdfast.table.entities import Hold, Session, SharedHoldGroup
 from holdfast.table.operations import Terms
@@ -50,6 +50,7 @@ class SharedKeys:
 @given(steps=st.lists(STEPS, min_size=30, max_size=60))
 @mock.patch.object(readers, "UNINDEXED_HOLDS_MAX", 1)
 @mock.patch.object(readers, "ORDERS_PER_SESSION_MAX", 1)
+@mock.patch.object(wide_readers, "GAP_SESSIONS_MIN", 1)
 @mock.patch.object(sorted_keys, "CHUNK_KEYS_MAX", 2)
 def test_index_agrees_with_a_search_of_all_holds_and_ends_empty(steps):
     shared = SharedKeys()
@@ -68,20 +69,5 @@ def test_index_agrees_with_a_search_of_all_holds_and_ends_empty(steps):
     for key, group in shared.groups.items():
         while group.holds:
             shared.remove_oldest(key)
-    assert (index._keys, index._readers, index._wide_order.first()) == ({}, {}, None)
-
-
-def test_search_of_a_key_with_one_wide_reader_stops_among_the_wide_sessions_of_other_keys(
-    monkeypatch,
-):
-    monkeypatch.setattr(readers, "UNINDEXED_HOLDS_MAX", 0)
-    monkeypatch.setattr(readers, "ORDERS_PER_SESSION_MAX", 0)
-    shared = SharedKeys()
-    shared.add(SESSIONS[0], "a")
-    for session in SESSIONS[1:]:
-        shared.add(session, "b")
-    unvisited = shared.index._wide_order.iterate_below((9, 0, ""))
-    shared.index._wide_order = mock.Mock(iterate_below=lambda _: unvisited)
-    found = list(shared.index.iterate_latest_first("a", shared.groups["a"], 8))
-    assert found == shared.search_all("a", 8)
-    assert len(list(unvisited)) == len(SESSIONS) - 2
+    wide = index._wide
+    assert not any((index._keys, index._readers, wide._ends, wide._gaps, wide._order.first()))

@@ -546,8 +546,8 @@ class ClusterCalls:
             retain: Seconds to keep `result`; the default is 30 days.
             new_idempotency_key: Give the reopened work a new `idempotency_key`, so that the provider does not replay its old
                 response. A request under the old one that is still on its way would then take effect too.
-            recorded: The `Closure.recorded` that the operator saw. If the key has recorded another outcome since, or has
-                become pending, nothing changes. A cluster needs format level 11 for it, and compares only the outcome below 12.
+            recorded: The `Closure.recorded` that the operator saw. If the key has recorded another outcome since, or has none
+                and has become pending, nothing changes. A cluster needs format level 11, and compares only the outcome below 12.
 
         Returns:
             False if the key is not closed under `token`, or does not match `recorded`. After a lost response, this same call

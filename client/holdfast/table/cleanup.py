@@ -12,7 +12,7 @@ Invariants while the table is behind:
   and its first waiter does not time out.
 * From format level 12 on, the time of a cleanup changes no answer (`shared_ends.py`). The exceptions are listed in
   docs/operations/sizing.md.
-* Finding the ended holds of a key visits at most a few of its healthy ones (`readers.py`).
+* The ended holds of a key with many readers are found through an index (`readers.py`).
 * An operation that reaches a small limit of holds, sessions or Redis keys first makes room under it (`limits/room.py`).
 * Keys with waiters do not wait for their turn: every entry also goes through the waiters, and cleans up what blocks them.
 * The other records are cleaned up oldest first, as far as `State.cleanup_allowance` reaches. Every key that is cleaned up reduces
@@ -28,7 +28,7 @@ from itertools import chain, islice
 from typing import Final
 
 from holdfast.table.containers.steps import Steps, empty_steps_for_work_done
-from holdfast.table.entities import Closure, RedisKey, SharedHoldGroup, Waiter
+from holdfast.table.entities import Closure, Hold, RedisKey, SharedHoldGroup, Waiter
 from holdfast.table.formats.levels import GRADUAL_CLEANUP_LEVEL, ORDERED_CLEANUP_LEVEL
 from holdfast.table.limits.room import make_room
 from holdfast.table.operations import (
@@ -69,6 +69,7 @@ _TRY_AGAIN: Final = Overloaded(
 
 def clean_up_for_entry(state: State, elapsed_ms: int, out: OutcomeList) -> Steps | tuple[()]:
     """Set the allowance of an entry, and clean up overdue records with it. A closing session gets what is left."""
+    state.crowds_of_entry.clear()
     if state.is_behind:
         state.cleanup_allowance += KEYS_PER_MS * elapsed_ms
     else:
@@ -224,14 +225,17 @@ def _clean_up_key(
 
     A crowded key loses only as many holds as an overdraft of the allowance covers. The generator then returns the remaining ones.
     """
-    occupant, crowd = state.occupants.get(key), None
+    occupant = state.occupants.get(key)
     if (type(occupant) is RedisKey or type(occupant) is Closure) and state.is_overdue(occupant):
         yield from expire_due_record(state, occupant, out) or ()
-    holds = list_ended_holds(state, key, CROWDED_KEYS + 1)
-    if type(occupant) is SharedHoldGroup and sum(len(each.keys) for each in holds) > CROWDED_KEYS:
-        crowd = occupant
-        state.effort += len(holds)
+    crowd = None
+    if type(occupant) is SharedHoldGroup:
+        holds, is_crowded = _select_ended_readers(state, key)
+        crowd = occupant if is_crowded else None
+        state.effort += len(holds) + state.readers.take_effort()
         yield from empty_steps_for_work_done(state)
+    else:
+        holds = list_ended_holds(state, key)
     for hold in holds:
         yield from end_session(state, state.sessions[hold.session], "expired", out, (hold,))
         if crowd is not None and state.cleanup_allowance <= -KEYS_PER_ENTRY:
@@ -242,3 +246,19 @@ def _clean_up_key(
             break
         yield from end_session(state, session, "expired", out, (first,))
     return crowd
+
+
+def _select_ended_readers(state: State, key: str) -> tuple[list[Hold], bool]:
+    """Return the ended holds of a shared key that may be removed now, and whether they are part of a crowd.
+
+    When a whole fleet reconnects, every request meets the same crowd. Once an entry has spent its allowance,
+    it does not count a crowd again, and each request removes one hold.
+    """
+    if key in state.crowds_of_entry and state.cleanup_allowance <= 0:
+        holds = list_ended_holds(state, key, 1)
+        return holds, bool(holds)
+    holds = list_ended_holds(state, key, CROWDED_KEYS + 1)
+    is_crowded = sum(len(each.keys) for each in holds) > CROWDED_KEYS
+    if is_crowded and state.level >= ORDERED_CLEANUP_LEVEL:
+        state.crowds_of_entry.add(key)
+    return holds, is_crowded

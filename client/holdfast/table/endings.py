@@ -134,8 +134,7 @@ def _find_start_of_delay(state: State, hold: Hold, ended: Ended) -> int:
     """Return the cluster time from which the delay after an unclean end counts, however late the hold is cleaned up."""
     if ended != "expired" or state.level < ORDERED_CLEANUP_LEVEL:
         return state.cluster_time_ms
-    end_ms, _, _ = state.sessions[hold.session].end
-    return end_ms
+    return state.sessions[hold.session].end.time_ms
 
 
 def _build_unfinished_hold_record(

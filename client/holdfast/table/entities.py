@@ -11,7 +11,7 @@ msgspec's structs, which costs a third of a microsecond if the answer is no, sev
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import Literal, final
+from typing import Literal, NamedTuple, final
 
 from msgspec import Struct
 
@@ -30,11 +30,17 @@ from holdfast.wire import VerificationCause
 Fingerprint = tuple[tuple[str, ...], int | None, str | None, str | None, Terms]
 RequestId = int | str
 
-SessionEnd = tuple[int, int, str]
-"""The place of a session in the order in which sessions end: the cluster time, the number of its close or 0, and its id.
 
-Within a millisecond, the sessions that expire come first, and then those that are closed.
-"""
+class SessionEnd(NamedTuple):
+    """The place of a session in the order in which sessions end.
+
+    Within a millisecond, the sessions that expire come first, with the `close_number` 0, and then those that are closed.
+    """
+
+    time_ms: int
+    close_number: int
+    session: str
+
 
 HoldEnd = tuple[SessionEnd, int]
 """The place of a hold among those that end with their sessions: the end of its session, and its token."""
@@ -271,7 +277,7 @@ class Session(Struct, eq=False):
     @property
     def end(self) -> SessionEnd:
         """When the session has ended, or will end unless it is renewed or closed. Its lease must have started."""
-        return self.fixed_end or (self.deadline_ms or 0, 0, self.id)
+        return self.fixed_end or SessionEnd(self.deadline_ms or 0, 0, self.id)
 
 
 Queue = OrderedDict[int, Waiter]

@@ -19,22 +19,35 @@ from holdfast.table.outcomes import Previous, StoredCheckpoint
 from holdfast.table.state import State
 
 
-def list_ended_holds(state: State, key: str, count_max: int | None = None) -> list[Hold]:
-    """Return the holds of a key whose sessions have ended, in the order of their ends; at most the last `count_max`.
+def list_ended_holds(state: State, key: str, enough_keys: int = sys.maxsize) -> list[Hold]:
+    """Return the holds of a key whose sessions have ended, in the order in which to remove them.
 
-    Below format level 12, they are the first `count_max` in token order.
+    The list may be incomplete if its holds have `enough_keys` keys together.
     """
     occupant = state.occupants.get(key) if state.is_behind else None
     if type(occupant) is Hold:
         return [] if state.find_open_session(occupant.session) else [occupant]
     if type(occupant) is not SharedHoldGroup:
         return []
-    latest = list(islice(_iterate_ended_readers(state, key, occupant), count_max))
-    if state.level >= ORDERED_CLEANUP_LEVEL:
-        return latest[::-1]
-    if count_max is None or len(latest) < count_max:
-        return sorted(latest, key=lambda hold: hold.token)
-    ended = (each for each in occupant.holds.values() if state.find_session_end(each.session))
+    if state.level < ORDERED_CLEANUP_LEVEL:
+        return _list_in_token_order(state, key, occupant, enough_keys)
+    latest_first = []
+    key_count = 0
+    for hold in _iterate_ended_readers(state, key, occupant):
+        latest_first.append(hold)
+        key_count += len(hold.keys)
+        if key_count >= enough_keys:
+            break
+    return latest_first[::-1]
+
+
+def _list_in_token_order(
+    state: State, key: str, group: SharedHoldGroup, count_max: int
+) -> list[Hold]:
+    """Return the first ended holds of a shared key, as format level 11 requires. If there are any, this visits healthy ones too."""
+    if not any(_iterate_ended_readers(state, key, group)):
+        return []
+    ended = (each for each in group.holds.values() if state.find_session_end(each.session))
     return list(islice(ended, count_max))
 
 

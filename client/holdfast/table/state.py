@@ -125,6 +125,7 @@ class State:
         "cluster_id",
         "cluster_time_ms",
         "crowded_key",
+        "crowds_of_entry",
         "deadlines",
         "done",
         "effort",
@@ -176,6 +177,7 @@ class State:
         self.cleanup_allowance = 0  # the keys that may be cleaned up now; negative after extra work
         self.waiters_examined = 0  # where the cleanup continues in `waiters`
         self.crowded_key: str | None = None  # whose cleanup a refused operation waits for
+        self.crowds_of_entry: set[str] = set()  # the keys that this entry has found crowded
         self.closes_while_behind = 0  # numbers the sessions that close during this cleanup
         self.recorded_ends: dict[str, HoldEnd] = {}  # see `shared_ends.py`
         self.sessions: dict[str, Session] = {}

@@ -321,7 +321,7 @@ def end_hold(
     elif failed:
         attribution = (None, wire.REASON_FAILED)
     now_ms = state.cluster_time_ms
-    end_ms = now_ms if session.fixed_end is None else session.fixed_end[0]
+    end_ms = now_ms if session.fixed_end is None else session.fixed_end.time_ms
     record: tuple[Any, ...] = (
         "ended",
         now_ms,

@@ -17,7 +17,15 @@ from unittest import mock
 from holdfast.connection import admission, retry
 from holdfast.locking import acquire_request
 from holdfast.protocol.history import history_search
-from holdfast.table import cleanup, deadlines, event_log, last_holds, readers, refused_acquires
+from holdfast.table import (
+    cleanup,
+    deadlines,
+    event_log,
+    last_holds,
+    readers,
+    refused_acquires,
+    wide_readers,
+)
 from holdfast.table.containers import chained_dict, sharded_dict, sorted_keys, steps, swept_heap
 from holdfast.table.formats import snapshot as table_snapshot
 from holdfast.table.formats import stored_records
@@ -120,6 +128,7 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((compaction,), "ENTRY_OVERHEAD_BYTES", (SHIPPED,)),
     ((readers,), "UNINDEXED_HOLDS_MAX", (0, 2, SHIPPED)),
     ((readers,), "ORDERS_PER_SESSION_MAX", (1, SHIPPED)),
+    ((wide_readers,), "GAP_SESSIONS_MIN", (1, SHIPPED)),
 )
 """For each threshold: the modules that read it, its name, and the values to draw from (minimal, small and shipped)."""
 ALL_SHIPPED: Final = {name: SHIPPED for _, name, _ in SIZES}

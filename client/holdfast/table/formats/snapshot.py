@@ -240,7 +240,7 @@ def _restore_session(
     session = state.sessions[name] = entities.Session(name, ttl_ms, owner, implicit, deadline_ms)
     session.forced, session.is_stray, session.ended = forced, is_stray, ended
     if end_ms is not None:
-        session.fixed_end = (end_ms, close_number, name)
+        session.fixed_end = entities.SessionEnd(end_ms, close_number, name)
     state.deadlines.schedule_session_expiry(session)
     if state.limits.quotas:
         quotas.adjust_session_usage(state, session, 1)
@@ -468,7 +468,7 @@ def _restore_close_count(state: State, count: int) -> None:
 def _restore_recorded_end(
     state: State, key: str, end_ms: int, close_number: int, session: str, token: int
 ) -> None:
-    state.recorded_ends[key] = ((end_ms, close_number, session), token)
+    state.recorded_ends[key] = (entities.SessionEnd(end_ms, close_number, session), token)
 
 
 _LEVEL_12_READERS: Final = (_restore_close_count, _restore_recorded_end)
@@ -501,6 +501,7 @@ def _encode_hold_end_records(history: HoldAndSessionEndHistory) -> list[tuple[An
 
 def _encode_session(session: entities.Session) -> list[Any]:
     later = (session.is_stray, session.ended) if session.ended else (True,) * session.is_stray
+    end = session.fixed_end
     return [
         session.id,
         session.ttl_ms,
@@ -509,7 +510,7 @@ def _encode_session(session: entities.Session) -> list[Any]:
         session.deadline_ms,
         session.forced or None,
         *later,
-        *(session.fixed_end or ())[:2],  # without the id
+        *(() if end is None else (end.time_ms, end.close_number)),
     ]
 
 

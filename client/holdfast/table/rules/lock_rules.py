@@ -20,6 +20,7 @@ from holdfast.table.entities import (
     Hold,
     RedisKey,
     Session,
+    SessionEnd,
     StoredAcquireOutcome,
     Waiter,
     build_stored_grant,
@@ -193,7 +194,7 @@ def end_session(
     ended = session.ended = session.ended or ended
     if session.fixed_end is None and state.level >= ORDERED_CLEANUP_LEVEL:
         _fix_session_end(state, session)
-    if not state.is_overdue(session):
+    if not state.is_overdue(session):  # a close makes it overdue
         state.move_deadline(session, state.cluster_time_ms)
     session.requests = None
     changed: dict[str, None] = {}
@@ -211,7 +212,7 @@ def end_session(
         remove_session(state, session, ended)
     else:
         state.is_behind = True
-        state.move_deadline(session, state.cluster_time_ms)
+        state.move_deadline(session, state.cluster_time_ms)  # other overdue records go first
     yield from grant_unblocked_waiters(state, changed, out) or ()
 
 
@@ -222,7 +223,7 @@ def _fix_session_end(state: State, session: Session) -> None:
         return
     if state.is_behind:
         state.closes_while_behind += 1
-    session.fixed_end = (state.cluster_time_ms, state.closes_while_behind, session.id)
+    session.fixed_end = SessionEnd(state.cluster_time_ms, state.closes_while_behind, session.id)
 
 
 def _take_remains(state: State, session: Session, overdraft: int) -> Iterator[Hold | Waiter]:

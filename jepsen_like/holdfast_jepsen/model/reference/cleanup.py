@@ -37,6 +37,7 @@ LEVEL = 11
 
 def clean_up_for_entry(table: Table, elapsed_ms: int) -> None:
     """Remove the oldest overdue records. If some remain, also remove what blocks the next waiters."""
+    table.crowds_of_entry.clear()
     if table.is_behind:
         table.allowance += real.KEYS_PER_MS * elapsed_ms
     else:
@@ -225,16 +226,26 @@ def _clean_up_for_waiter(table: Table, request: ModelRequest) -> None:
 def _clean_up_key(table: Table, key: str) -> list[ModelRequest]:
     """Remove the overdue records of a key. If its ended shared holds are too many, remove only some, and return all of them."""
     crowd = table.ended_readers(key)
-    if sum(len(r.keys) for r in crowd) <= real.CROWDED_KEYS:
+    overdue = _list_overdue_occupants(table, key)[: real.CROWDED_KEYS + 1]
+    if crowd and key in table.crowds_of_entry and table.allowance <= 0:
+        overdue = [crowd[-1]]
+    elif not _is_crowd(crowd):
         crowd = []
-    overdue, count = _list_overdue_occupants(table, key), real.CROWDED_KEYS + 1
-    for record in overdue[-count:] if table.level >= ORDER_LEVEL else overdue[:count]:
+    elif table.level >= ORDER_LEVEL:
+        table.crowds_of_entry.add(key)
+        first = max(number for number in range(len(crowd)) if _is_crowd(crowd[number:]))
+        overdue = [*crowd[first:]]
+    for record in overdue:
         _end_occupant(table, record)
         if crowd and table.allowance <= -real.KEYS_PER_ENTRY:
             break
     while (queue := table.queue(key)) and table.has_ended(queue[0]):
         table.end_session(table.session_of(queue[0]), "expired", queue[:1])
     return crowd
+
+
+def _is_crowd(holds: list[ModelRequest]) -> bool:
+    return sum(len(r.keys) for r in holds) > real.CROWDED_KEYS
 
 
 def _list_overdue_occupants(table: Table, key: str) -> list[ModelRequest | ModelClosure]:

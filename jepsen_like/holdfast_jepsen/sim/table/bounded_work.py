@@ -9,7 +9,8 @@ Three kinds of work do grow, and no run has them:
 * An entry answers all waiters of a key that it frees or closes, and all ended ones at the head of that key's queue. It also reads
   a whole queue for a repeated acquire, or in a search for a deadlock. `waiters_per_key_max` bounds these.
 * An entry passes the outdated deadlines of waiters and Redis keys, each once and in steps (`deadlines.py`).
-* A search of a key visits its wide readers, or the ended wide sessions of other keys, whichever are fewer (`readers.py`).
+* If a key has many wide readers, and many wide sessions of other keys have ended, the first search of that key visits the smaller
+  of these two groups (`wide_readers.py`). Later searches are bounded again.
 
 A copy that the interpreter makes in one line, such as the list of tokens in the answer to a close, is not seen.
 """
@@ -99,7 +100,7 @@ class _LineCounter:
         return self.trace
 
 
-class _Table:
+class MeasuredTable:
     """A lock table, and the lines that its measured entries have executed."""
 
     def __init__(self, level: int) -> None:
@@ -109,10 +110,12 @@ class _Table:
         self._sequence = 0
 
     def prepare(self, *operations: Operation) -> None:
+        """Apply an entry without measuring it. None of its operations may be refused."""
         outcomes = self.machine.apply(self._build_entry(operations, 0))
         expect("the refusals", [each for _, each in outcomes if type(each) is Refused][:1], [])
 
     def measure(self, *operations: Operation, elapsed_ms: int = 0) -> None:
+        """Apply an entry, and append its description and its lines to `work`."""
         entry = self._build_entry(operations, elapsed_ms)
         counter = _LineCounter()
         outer_trace = sys.gettrace()
@@ -175,7 +178,7 @@ def compare_sizes(populations: list[Population], level: int, seed: int = 0) -> N
 def _measure_entries(
     populations: list[Population], requests: list[Operation], size: int, level: int
 ) -> list[tuple[str, int]]:
-    table = _Table(level)
+    table = MeasuredTable(level)
     table.prepare(
         OpenSession("caller", 60_000),
         Acquire(("config",), "caller", terms=READ),

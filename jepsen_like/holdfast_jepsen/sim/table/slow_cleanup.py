@@ -101,6 +101,7 @@ def _compare_speeds(rng: random.Random, level: int) -> None:
         CROWDED_KEYS=crowded_keys,
         UNINDEXED_HOLDS_MAX=rng.choice((0, 2, sizes.SHIPPED)),
         ORDERS_PER_SESSION_MAX=rng.choice((1, sizes.SHIPPED)),
+        GAP_SESSIONS_MIN=1,
         CHUNK_KEYS_MAX=2,
     ):
         _repeat_steps(rng, _Table(level), steps, ignored)
