@@ -328,7 +328,11 @@ class Machine:
         return build_closed_key_view(self.state, closure)
 
     def explain(
-        self, key: str, shown_max: int | None = None, *, permits: Callable[[str], bool]
+        self,
+        key: str,
+        shown_max: int | None = None,
+        *,
+        permits: Callable[[str], bool] = views.permit_all_keys,
     ) -> Explanation:
         """Return the state of a key and the holds that block each waiter on keys that pass `permits`.
 

@@ -13,7 +13,6 @@ import msgspec
 
 from holdfast.table.formats.codec import decode_entry
 from holdfast.table.outcomes import Refused
-from holdfast.table.queries.views import permit_all_keys
 from holdfast.wire import Code
 from holdfast_jepsen.model.reference import views
 from holdfast_jepsen.model.reference.machine import ReferenceModel
@@ -174,7 +173,7 @@ class ReferenceModelChecker:
         if number % EXPLAIN_INTERVAL_ENTRIES == 0:
             yield (
                 f"what is explained of {key}",
-                table.explain(key, permits=permit_all_keys),
+                table.explain(key),
                 views.explanation(model, key),
             )
             if any(each.key == key for each in [*model.closures, *model.doubts_in_recovery()]):

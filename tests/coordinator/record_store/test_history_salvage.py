@@ -25,7 +25,6 @@ from holdfast.protocol.problems import Problem
 from holdfast.protocol.views import build_closed_key_view
 from holdfast.table.event_log import ArchiveDamaged, EventQuery
 from holdfast.table.limits.definitions import Limits
-from holdfast.table.queries.views import permit_all_keys
 from holdfast.verifying import Incomplete, Tampered, verify
 from holdfast.wire import INTEGER_MAX
 from holdfast_coordinator.raft.snapshot import attachments
@@ -193,7 +192,7 @@ def test_flipped_bit_found_by_a_read_costs_one_block_and_is_reported_as_a_gap(no
         with pytest.raises(Tampered):
             verify(lines[:start] + lines[end:])
 
-    view = explanation_view(node.machine.explain(name_key(0), 1, permits=permit_all_keys), str, 1)
+    view = explanation_view(node.machine.explain(name_key(0), 1), str, 1)
     explanation = ExplanationSearch(view, EVENTS)
     assert explanation.scan_blocks(node.machine.event_log)
     assert (explanation.view.last_end, explanation.view.grants.since_revision) == (None, 21)

@@ -19,7 +19,6 @@ from holdfast.table.operations import (
     Terms,
 )
 from holdfast.table.outcomes import Blocker, Refused
-from holdfast.table.queries.views import permit_all_keys
 
 ALICE, BOB, CAROL = "a" * 32, "b" * 32, "c" * 32
 
@@ -85,7 +84,7 @@ def test_explain_query_lists_the_holders_that_block_a_waiter_on_each_requested_k
     table.do(Acquire(("k",), ALICE, context="pay"))
     table.do(Acquire(("l",), BOB))
     table.do(Acquire(("k", "l"), CAROL, wait_ms=9_000))
-    (blockers,) = table.machine.explain("k", permits=permit_all_keys).blockers
+    (blockers,) = table.machine.explain("k").blockers
     assert blockers == (
         Blocker("k", 1, ALICE, "worker a", "pay"),
         Blocker("l", 2, BOB, "worker b", None),
@@ -95,7 +94,7 @@ def test_explain_query_lists_the_holders_that_block_a_waiter_on_each_requested_k
 def test_key_statistics_report_median_and_max_wait_and_hold_times(table: Table) -> None:
     def statistics() -> GrantStatistics:
         log = table.machine.event_log
-        view = explanation_view(table.machine.explain("k", permits=permit_all_keys), str, 10)
+        view = explanation_view(table.machine.explain("k"), str, 10)
         search = ExplanationSearch(view, log.last_revision)
         assert search.scan_blocks(log)
         return search.view.grants

@@ -88,7 +88,7 @@ def test_waiter_for_a_redis_key_is_granted_it_and_told_how_the_previous_lock_end
     log = Log()
     log.write(("k", b"me", 500))
     log.apply(Acquire(("k",), "s", 5_000, wait_ms=9_000, context="task"))
-    assert log.machine.explain("k", permits=permit_all_keys).blockers[0][0].owner == "worker"
+    assert log.machine.explain("k").blockers[0][0].owner == "worker"
     assert log.machine.is_key_held_by_token("k", 1)
     (granted,) = [each for each in end(log) if isinstance(each, Granted)]
     assert (granted.previous[0].token, granted.previous[0].ended) == (1, ended)

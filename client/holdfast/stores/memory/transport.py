@@ -187,7 +187,7 @@ class MemoryTransport:
 
 
 def _begin_explanation(body: bodies.ExplainBody, machine: Machine) -> ExplanationSearch:
-    explanation = machine.explain(operations.parse_explain_request(body), permits=permit_all_keys)
+    explanation = machine.explain(operations.parse_explain_request(body))
     view = explanation_view(explanation, session_ref, WAITERS_SHOWN_MAX)
     return ExplanationSearch(view, machine.event_log.last_revision)
 

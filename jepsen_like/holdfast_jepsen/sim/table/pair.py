@@ -19,7 +19,6 @@ from holdfast.table.once import attempts, generations, verification
 from holdfast.table.once.import_rules import WITH_RECORD, read_portable_record
 from holdfast.table.operations import Entry, OpenSession, Operation, Origin
 from holdfast.table.outcomes import ClosedBy, Completed, Granted, Imported, Refused, TableOutcome
-from holdfast.table.queries.views import permit_all_keys
 from holdfast_jepsen.checker.reference_model import (
     apply_and_compare,
     compare_state,
@@ -304,7 +303,7 @@ class Pair:
         for key in KEYS:
             expect(
                 "an explanation",
-                machine.explain(key, permits=permit_all_keys),
+                machine.explain(key),
                 explanation(model, key),
             )
             named = [each for each in model.events_after(dropped) if key in each.keys]
