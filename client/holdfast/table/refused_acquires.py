@@ -13,12 +13,12 @@ Invariant: the memory is bounded in count and in bytes. When it is full it forge
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterator
 from typing import Any, Final
 
 from msgspec.structs import astuple, replace
 
 from holdfast.table.containers.chained_dict import ChainedDict
-from holdfast.table.containers.steps import Steps
 from holdfast.table.entities import Fingerprint, RequestId
 from holdfast.table.formats.codec import encode_lock_options
 from holdfast.table.formats.packing import pack, unpack
@@ -57,8 +57,8 @@ class RefusedAcquires:
         self.by_name.put(name, data)
         self.size += len(data)
 
-    def remove_results(self) -> Steps:
-        """Remove the results from the refusals, which keep their order."""
+    def remove_results(self) -> Iterator[None]:
+        """Remove the results from the refusals, in one step for each. The refusals keep their order."""
         for name, data in self.by_name.iterate_items():
             if b"already_done" in data or b"declined" in data:  # the others need no decoding
                 digest, fields = unpack(data)
