@@ -412,7 +412,7 @@ class ProblemBody(msgspec.Struct, omit_defaults=True, frozen=True):
     queue_length: wire.Count | None = None
     """With `held`: the number of waiters."""
     closed: ClosedKeyView | None = None
-    """With `closed`, `in_doubt`, `already_done` and `declined`: the closed key."""
+    """With `closed`, `in_doubt`, `already_done` and `declined`: the closed key. A retry lacks it once the result is gone."""
     cycle: list[DeadlockEdgeView] | None = None
     """With `deadlock`: the cycle, starting at this request; at most 100 steps."""
     first_revision: wire.Count | None = None

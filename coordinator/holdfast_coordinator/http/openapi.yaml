@@ -2397,7 +2397,7 @@ components:
         holders: {type: array, items: {$ref: '#/components/schemas/Holder'}, description: 'With `held`: the holders, at most 100.'}
         holder_count: {$ref: '#/components/schemas/Count', description: 'With `held`: the total number of holders, if `holders` is truncated.'}
         queue_length: {$ref: '#/components/schemas/Count', description: 'With `held`: the number of waiters.'}
-        closed: {$ref: '#/components/schemas/Closure', description: 'With `closed`, `in_doubt`, `already_done` and `declined`: the closed key.'}
+        closed: {$ref: '#/components/schemas/Closure', description: 'With `closed`, `in_doubt`, `already_done` and `declined`: the closed key. A retry lacks it once the result is gone.'}
         cycle: {type: array, items: {$ref: '#/components/schemas/Blocked'}, description: 'With `deadlock`: the cycle, starting at this request; at most 100 steps.'}
         first_revision: {$ref: '#/components/schemas/Count', description: 'With `no_longer_kept`: the oldest retained revision.'}
         retry_after_ms: {$ref: '#/components/schemas/Milliseconds', description: 'The time to wait before a retry. With `no_leader`, `overloaded`, and rate quotas.'}
