@@ -98,7 +98,7 @@ def visible_holds_on(state: State, key: str) -> Collection[Hold]:
 
 
 def find_visible_hold(state: State, key: str, token: int) -> Hold | None:
-    """Return the visible hold of a key that has `token`, or None."""
+    """Return the hold of `key` with this token unless it has ended, or None. A Redis key counts as a hold."""
     group = state.occupants.get(key)
     if type(group) is not SharedHoldGroup:
         return next((each for each in visible_holds_on(state, key) if each.token == token), None)

@@ -85,7 +85,7 @@ class WideReaders:
         return passed
 
     def iterate_below(self, key: str, bound: SessionEnd) -> Iterator[SessionEnd]:
-        """Yield the ends of a key's wide readers that are below `bound`, latest first."""
+        """Yield the end of each wide session that holds `key` and ends before `bound`, latest first."""
         own = self._sessions_by_key[key]
         run: list[SessionEnd] = []  # the foreign sessions since the last own one
         for end in self._iterate_outside_gap(key, bound):

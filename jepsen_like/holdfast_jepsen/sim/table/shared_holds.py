@@ -42,7 +42,7 @@ EXCLUSIVE_TERMS: Final = (
 
 
 def draw_operation(rng: random.Random, model: ReferenceModel) -> Operation:
-    """Return an operation of one of a few sessions, or of an operator."""
+    """Draw a random operation that opens, renews or closes one of a few sessions, or takes or ends a hold."""
     name = f"x{rng.randrange(10**9)}"
     sessions = [s.name for s in model.sessions if not s.implicit and model.session(s.name)]
     if len(sessions) < 4:
