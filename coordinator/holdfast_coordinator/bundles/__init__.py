@@ -3,8 +3,8 @@
 The authority's key and the operator's token are only in the operator's bundle, and the workers' bundle has no cluster secret.
 
 `hosts` parses the arguments, `authority` signs certificates, and `cluster_file` writes and extends cluster.yml. `contents`
-decides what each bundle contains, and `directory` reads and writes the disk. `files/` has the templates, the systemd units
-and install.sh, which runs `machine_restore` for a restore.
+decides what each bundle contains, `release` its wheels, and `directory` reads and writes the disk. `files/` has the templates,
+the systemd units and install.sh, whose parts are in `files/installer/`. For a restore, the script runs `machine_restore`.
 """
 
 from __future__ import annotations

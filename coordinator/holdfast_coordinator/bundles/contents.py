@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from holdfast_coordinator.bundles.hosts import Node
+    from holdfast_coordinator.bundles.release import Release
 
 Files = dict[str, bytes]
 
@@ -37,6 +38,15 @@ _SYSTEMD_FILES: Final = (
     "holdfast@.service",
     "holdfast-backup.service",
     "holdfast-backup.timer",
+)
+_INSTALLER_FILES: Final = (
+    "install.sh",
+    "installer/files.sh",
+    "installer/releases.sh",
+    "installer/service.sh",
+    "installer/trial.sh",
+    "installer/ask_cluster.py",
+    "installer/check_release.py",
 )
 _ENDPOINTS_LINE: Final = re.compile(rb"^export HOLDFAST_ENDPOINTS='([^'\n]+)(?=')", re.MULTILINE)
 
@@ -85,23 +95,30 @@ def create_cluster(
 
 
 def build_node_bundles(
-    cluster: Cluster, now: datetime, expiry: datetime, wheel: Mapping[str, bytes]
+    cluster: Cluster, now: datetime, expiry: datetime, release: Release
 ) -> Files:
-    """Return every node's installation files, with new certificates. `wheel` has the Python wheels to include, by file name."""
-    return {
-        f"{node.name}/{name}": content
-        for node in cluster.nodes
-        for name, content in {**_build_node_bundle(cluster, node, now, expiry), **wheel}.items()
+    """Return every node's installation files, with new certificates and the wheels of `release`."""
+    common = {
+        **{name: read_packaged_file(name).encode() for name in _INSTALLER_FILES},
+        "constraints.txt": release.read_constraints(),
+        **release.wheels,
     }
+    bundles = {}
+    for node in cluster.nodes:
+        installed = _build_installed_files(cluster, node, now, expiry)
+        manifest = _format_manifest(cluster, node, now, release, installed)
+        for name, content in {**installed, "manifest": manifest, **common}.items():
+            bundles[f"{node.name}/{name}"] = content
+    return bundles
 
 
-def _build_node_bundle(cluster: Cluster, node: Node, now: datetime, expiry: datetime) -> Files:
+def _build_installed_files(cluster: Cluster, node: Node, now: datetime, expiry: datetime) -> Files:
     hosts = [each.host for each in node.addresses if not each.is_unspecified]
     raft = cluster.authority.issue_for_raft(node.name, now, expiry)
     http = cluster.authority.issue_for_http(node.name, hosts, now, expiry)
     endpoints = ",".join(each.url for each in cluster.nodes)
     # install.sh writes them in this order: a running node must trust an authority before it shows its certificates.
-    installed = {
+    return {
         "cluster.secret": cluster.secret,
         "tls/ca.pem": cluster.trusted,
         f"tls/{node.name}.pem": raft.certificate,
@@ -114,14 +131,17 @@ def _build_node_bundle(cluster: Cluster, node: Node, now: datetime, expiry: date
         **cluster.backup_files,
         **{name: read_packaged_file(name).encode() for name in _SYSTEMD_FILES},
     }
+
+
+def _format_manifest(
+    cluster: Cluster, node: Node, now: datetime, release: Release, installed: Files
+) -> bytes:
+    """Return the file that tells install.sh what to install. That script describes the format."""
     base = _compute_checksum(cluster.base_text.encode())
-    manifest = f"{node.name} {round(now.timestamp() * 1000)} {base}\n" + "".join(
-        f"{_compute_checksum(content)} {name}\n" for name, content in installed.items()
-    )
-    installer = {
-        name: read_packaged_file(name).encode() for name in ("install.sh", "constraints.txt")
-    }
-    return {**installed, "manifest": manifest.encode(), **installer}
+    wheel_origin = "given" if release.is_given else "inherited"
+    lines = [f"{node.name} {round(now.timestamp() * 1000)} {base} {wheel_origin}\n"]
+    lines += [f"{_compute_checksum(content)} {name}\n" for name, content in installed.items()]
+    return "".join(lines).encode()
 
 
 def _compute_checksum(content: bytes) -> str:

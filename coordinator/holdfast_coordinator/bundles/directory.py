@@ -19,7 +19,6 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from holdfast import __version__
 from holdfast.runtime.whole_file import PRIVATE_MODE, create_whole_file
 from holdfast_coordinator import config
 from holdfast_coordinator.bundles import (
@@ -32,6 +31,7 @@ from holdfast_coordinator.bundles import (
 from holdfast_coordinator.bundles.authority import Authority
 from holdfast_coordinator.bundles.contents import OPERATOR, Cluster, Files
 from holdfast_coordinator.bundles.hosts import Node
+from holdfast_coordinator.bundles.release import Release
 from holdfast_coordinator.config.file import read_config_text
 from holdfast_coordinator.config.nodes import topology_warnings
 from holdfast_coordinator.config.secrets import load_secret
@@ -69,7 +69,7 @@ class Written:
     added: Sequence[Node]
     expiry: datetime
     warnings: Sequence[str]
-    has_wheel: bool
+    release: Release
 
 
 def write_new_cluster(request: Request, name: str) -> Written:
@@ -84,15 +84,14 @@ def write_new_cluster(request: Request, name: str) -> Written:
     directory, nodes = request.directory, hosts.plan_new_cluster(request.hosts)
     cluster, tokens = contents.create_cluster(name, nodes, request.now)
     expiry, warnings = _plan_certificates(cluster, request)
+    release = Release(request.wheel, is_given=bool(request.wheel))
     files = {
-        **contents.build_node_bundles(cluster, request.now, expiry, request.wheel),
+        **contents.build_node_bundles(cluster, request.now, expiry, release),
         **contents.build_caller_bundles(cluster, tokens, directory.absolute()),
         ".gitignore": b"*\n",
     }
     with _create_tree(directory, files):
-        return Written(
-            directory, directory / OPERATOR, nodes, nodes, expiry, warnings, bool(request.wheel)
-        )
+        return Written(directory, directory / OPERATOR, nodes, nodes, expiry, warnings, release)
 
 
 def write_update(request: Request) -> Written:
@@ -121,11 +120,12 @@ def write_update(request: Request) -> Written:
         expiry, certificate_warnings = _plan_certificates(cluster, request)
         folder = _choose_update_folder(directory)
         wheels = request.wheel or _read_earlier_wheels(directory)
-        files = contents.build_node_bundles(cluster, request.now, expiry, wheels)
+        release = Release(wheels, is_given=bool(request.wheel))
+        files = contents.build_node_bundles(cluster, request.now, expiry, release)
         with _create_tree(folder, files):
             _replace_files(edits)
-    warnings += certificate_warnings
-    return Written(folder, operator, cluster.nodes, added, expiry, warnings, bool(wheels))
+    warnings += certificate_warnings + release.list_warnings()
+    return Written(folder, operator, cluster.nodes, added, expiry, warnings, release)
 
 
 def _find_in_node_bundles(directory: Path, pattern: str) -> list[Path]:
@@ -133,12 +133,19 @@ def _find_in_node_bundles(directory: Path, pattern: str) -> list[Path]:
 
 
 def _read_earlier_wheels(directory: Path) -> Files:
-    """Return the Python wheels from the newest node bundle of this Holdfast version, for reuse in the renewed bundles."""
-    found = _find_in_node_bundles(directory, f"holdfast_locks-{__version__}-*.whl")
+    """Return the Python wheels of the newest node bundle that has any, so that a renewal keeps the bundles' release."""
+
+    def rank_by_age(wheel: Path) -> tuple[int, float]:
+        # The folder's number comes first, because a copy of the directory has new file times.
+        update = _UPDATE_FOLDER.fullmatch(wheel.relative_to(directory).parts[0])
+        return int(update[1]) if update else 0, wheel.stat().st_mtime
+
+    found = _find_in_node_bundles(directory, "holdfast_locks-*.whl")
     if not found:
         return {}
-    bundle = max(found, key=lambda wheel: wheel.stat().st_mtime).parent
-    return {wheel.name: wheel.read_bytes() for wheel in bundle.glob("*.whl")}
+    newest = max(found, key=rank_by_age)
+    wheels = [newest, *(each for each in newest.parent.glob("*.whl") if each not in found)]
+    return {wheel.name: wheel.read_bytes() for wheel in wheels}
 
 
 def _defuse_bundles(operator: Path, secret: bytes) -> list[str]:

@@ -217,11 +217,11 @@ def test_update_repeats_the_warnings_of_config_check_for_the_new_number_of_nodes
     assert "'payments/*' is compared literally" in warning
 
 
-def test_update_says_that_its_wheel_upgrades_no_node(bundles, tmp_path):
+def test_update_says_that_its_wheel_upgrades_the_nodes(bundles, tmp_path):
     wheel = tmp_path / "holdfast_locks-9-py3-none-any.whl"
     zipfile.ZipFile(wheel, "w").close()
     result = run("init", "--renew", "--wheel", wheel, "--directory", bundles)
-    assert "only where /opt/holdfast is missing" in result.stdout
+    assert "upgrades an older node to Holdfast 9." in result.stdout
     assert (bundles / "update-1/n1" / wheel.name).exists()
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 import zipfile
 from datetime import UTC, datetime
@@ -15,6 +14,7 @@ from holdfast.cli import exit_codes
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json, print_line
 from holdfast_coordinator.bundles import FOUNDING_RECORD_FILE, BundleError
+from holdfast_coordinator.bundles.release import WHEEL_NAME
 from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_error, print_warnings
 
 if TYPE_CHECKING:
@@ -24,7 +24,6 @@ CLUSTER_NAME_DEFAULT: Final = "holdfast"
 CERTIFICATE_DAYS_DEFAULT: Final = 365
 CERTIFICATE_DAYS_MAX: Final = 3650
 """The longest lifetime of a certificate: ten years, like that of a new authority."""
-_WHEEL_NAME: Final = re.compile(r"holdfast_locks-[\w.+!-]+\.whl")
 _WHEEL_STEP: Final = "   A machine without /opt/holdfast needs the wheel in that folder (from a clone): pip wheel --no-deps ."
 
 
@@ -41,8 +40,8 @@ _WHEEL_STEP: Final = "   A machine without /opt/holdfast needs the wheel in that
 @click.option(
     "--wheel",
     type=click.Path(exists=True, path_type=Path),
-    help="Put this wheel of Holdfast into each node's bundle, for machines without /opt/holdfast. "
-    "With a folder that also has the wheels of its dependencies, they need no package index.",
+    help="Put this wheel of Holdfast into each node's bundle, to install or upgrade to its release. "
+    "With a folder that also has the wheels of its dependencies, the machines need no package index.",
 )
 @click.option(
     "--days",
@@ -75,12 +74,14 @@ def init(
 
     --add and --renew write new bundles for all nodes into a new folder, from the operator's cluster.yml. --add also enters
     the nodes in that file and in the operator's env.sh. In a folder of release 0.2.0, both add an identity for backups, and
-    remove --bootstrap from the older bundles.
+    remove --bootstrap from the older bundles. Without --wheel, the new bundles keep the wheel of the last ones, and
+    upgrade no node.
 
     \b
       holdfast init a.example b.example c.example
       holdfast init --add d.example e.example
       holdfast init --renew
+      holdfast init --renew --wheel dist/holdfast_locks-*.whl
 
     \b
     Exit codes:
@@ -106,7 +107,7 @@ def init(
     if as_json:
         print_json(_summarize(written))
         return
-    steps = _list_update_steps(written, wheel) if is_update else _list_first_steps(written)
+    steps = _list_update_steps(written) if is_update else _list_first_steps(written)
     for line in (*_list_node_bundles(written), *steps):
         print_line(line)
 
@@ -127,7 +128,7 @@ def _read_wheel(wheel: Path | None) -> dict[str, bytes]:
     if wheel is None:
         return {}
     files = sorted(wheel.glob("*.whl")) if wheel.is_dir() else [wheel]
-    if sum(1 for each in files if _WHEEL_NAME.fullmatch(each.name)) != 1:
+    if sum(1 for each in files if WHEEL_NAME.fullmatch(each.name)) != 1:
         fail(
             f"--wheel: {wheel} is not a wheel of Holdfast, or a folder with exactly one; "
             "build it in a clone with: pip wheel --no-deps .",
@@ -174,19 +175,19 @@ def _list_first_steps(written: Written) -> list[str]:
         "  operator/  for you alone: it has the authority's key. Back it up after `holdfast found`",
         "Next:",
         _format_install_step(written),
-        *(() if written.has_wheel else [_WHEEL_STEP]),
+        *(() if written.release.wheels else [_WHEEL_STEP]),
         f"2. {_format_source_command(written)} && holdfast found && holdfast doctor",
         f"Backups stay on the machines until you name a command for their upload in {written.operator / 'backup.env'}.",
     ]
 
 
-def _list_update_steps(written: Written, wheel: Path | None) -> list[str]:
+def _list_update_steps(written: Written) -> list[str]:
     steps = ["Next:", _format_install_step(written)]
-    if wheel is not None:
+    if written.release.is_given:
         steps.append(
-            "   The wheel is installed only where /opt/holdfast is missing; to upgrade a node, see docs/operations/upgrading.md"
+            f"   Take one machine after the other: the script upgrades an older node to Holdfast {written.release.version}."
         )
-    elif not written.has_wheel:
+    elif not written.release.wheels:
         steps.append(_WHEEL_STEP)
     if not (written.operator / FOUNDING_RECORD_FILE).exists():
         steps.append(

@@ -1,0 +1,270 @@
+"""Answers the questions that install.sh has about the running cluster, with one word on standard output.
+
+    ask_cluster.py QUESTION NODE NEW_FILES INSTALLED_FILES
+
+The last two arguments are folders like /etc/holdfast. The nodes are asked with the credentials of the scheduled backups.
+The program runs with the release that the node will get, which may be older than the bundle. So it uses only what
+every release since 0.2.0 has.
+"""
+
+from __future__ import annotations
+
+import http.client
+import importlib
+import json
+import re
+import ssl
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlsplit
+
+import holdfast
+from holdfast_coordinator import config
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+REQUEST_SECONDS: Final = 3.0
+POLL_SECONDS: Final = 0.5
+QUORUM_SECONDS: Final = 10.0
+"""How long to look for a quorum, which is missing for a moment during every election."""
+READY_SECONDS: Final = 600.0
+"""How long a restarted node may take to catch up."""
+PROGRESS_SECONDS: Final = 5.0
+
+
+@dataclass(frozen=True)
+class Node:
+    """What one node has said about itself."""
+
+    is_reachable: bool
+    why_not_ready: str | None
+    report: Mapping[str, Any] = field(default_factory=dict)
+    """The body of `GET /v1/cluster/node`, or empty if the node did not give it."""
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the node's `/readyz` succeeded."""
+        return self.why_not_ready is None
+
+    @property
+    def disconnected_peers(self) -> set[str]:
+        """The names of the nodes to which this node is known to have no connection."""
+        return {peer["name"] for peer in self.report.get("peers", ()) if not peer["connected"]}
+
+
+class Cluster:
+    """The nodes of the configuration in the folder `new_files`, and the means to ask them."""
+
+    def __init__(self, new_files: Path, installed_files: Path) -> None:
+        secret = {"HOLDFAST_SECRET_FILE": str(new_files / "cluster.secret")}
+        self.config = config.load(new_files / "cluster.yml", secret)
+        self.urls = {
+            each.name: find_url(self.config.http_url(each), str(each.raft))
+            for each in self.config.nodes
+        }
+        # While a token or an authority is being replaced, some nodes know only the installed one.
+        folders = (installed_files, new_files)
+        tokens = (folder / "backup.token" for folder in folders)
+        self._tokens = {file.read_text().strip() for file in tokens if file.exists()}
+        settings = _read_settings(new_files / "backup.env")
+        self._tls = _create_tls_context(settings)
+        authorities = [folder / "tls/ca.pem" for folder in folders]
+        for file in (*authorities, Path(settings.get("HOLDFAST_CA_FILE", ""))):
+            if file.is_file():
+                self._tls.load_verify_locations(file)
+        # A probe of /readyz sends no secret, and must also reach a node whose certificate has expired.
+        self._probe_tls = _create_tls_context(settings)
+        self._probe_tls.check_hostname = False
+        self._probe_tls.verify_mode = ssl.CERT_NONE
+
+    def fetch_voter_urls(self) -> dict[str, str]:
+        """Return the URLs of the voters according to the best informed node, or else according to the configuration."""
+        with ThreadPoolExecutor() as pool:
+            views = list(pool.map(lambda url: self._fetch(url, "/v1/cluster"), self.urls.values()))
+        newest = max(views, key=lambda view: (view.get("term", 0), view.get("applied_index", 0)))
+        if not newest.get("term"):
+            return self.urls
+        voters = [each for each in newest["nodes"] if each.get("votes", True)]
+        return {each["name"]: find_url(each["http"], each["raft"]) for each in voters}
+
+    def fetch_nodes(self, urls: Mapping[str, str]) -> dict[str, Node]:
+        """Ask all nodes of `urls` at once, and return their answers by name."""
+        with ThreadPoolExecutor() as pool:
+            return dict(zip(urls, pool.map(self.fetch_node, urls.values()), strict=True))
+
+    def fetch_node(self, url: str) -> Node:
+        """Ask the node at `url` whether it is ready, and for its report."""
+        status, body = _get(url, "/readyz", self._probe_tls, {})
+        if status is None:
+            return Node(False, body["detail"])
+        reason = None if status == HTTPStatus.OK else body.get("detail", f"status {status}")
+        return Node(True, reason, self._fetch(url, "/v1/cluster/node"))
+
+    def _fetch(self, url: str, path: str) -> dict[str, Any]:
+        for token in self._tokens:
+            status, body = _get(url, path, self._tls, {"Authorization": f"Bearer {token}"})
+            if status == HTTPStatus.OK:
+                return body
+        return {}
+
+
+def find_url(http_url: str, raft_address: str) -> str:
+    """Return where a node answers. For one that listens on all interfaces, `http_url` would lead to this machine instead."""
+    url = urlsplit(http_url)
+    if url.hostname not in ("0.0.0.0", "::"):  # noqa: S104 - compared with, not bound
+        return http_url
+    return f"{url.scheme}://{raft_address.rpartition(':')[0]}:{url.port}"
+
+
+def _read_settings(file: Path) -> dict[str, str]:
+    lines = re.findall(r"(?m)^ *(\w+)=(.*)$", file.read_text(errors="surrogateescape"))
+    return {name: value.strip(" '\"") for name, value in lines}
+
+
+def _create_tls_context(settings: Mapping[str, str]) -> ssl.SSLContext:
+    context = ssl.create_default_context()
+    certificate = settings.get("HOLDFAST_CERTIFICATE_FILE")
+    if certificate:
+        context.load_cert_chain(certificate, settings.get("HOLDFAST_KEY_FILE"))
+    return context
+
+
+def _get(
+    url: str, path: str, tls: ssl.SSLContext, headers: Mapping[str, str]
+) -> tuple[int | None, dict[str, Any]]:
+    """Return a response's status and body. Without a response, the status is None and the body's `detail` says why."""
+    address = urlsplit(url)
+    connection = http.client.HTTPConnection(address.netloc, timeout=REQUEST_SECONDS)
+    if address.scheme == "https":
+        connection = http.client.HTTPSConnection(
+            address.netloc, timeout=REQUEST_SECONDS, context=tls
+        )
+    try:
+        with closing(connection):
+            connection.request("GET", path, headers={"Accept": "application/json", **headers})
+            response = connection.getresponse()
+            return response.status, json.load(response)
+    except (OSError, http.client.HTTPException, ValueError) as error:
+        return None, {"detail": f"no answer from {url}: {error}"}
+
+
+def _poll(seconds: float) -> Iterator[float]:
+    """Yield the elapsed time at once, and then at short intervals until `seconds` have passed."""
+    began = time.monotonic()  # noqa: TID251 - a command-line timeout
+    elapsed = 0.0
+    while elapsed <= seconds:
+        yield elapsed
+        time.sleep(POLL_SECONDS)
+        elapsed = time.monotonic() - began  # noqa: TID251 - a command-line timeout
+
+
+def has_quorum_without(name: str, voters: Mapping[str, Node]) -> bool:
+    """Return whether a voter other than `name` could lead: it is ready, and reaches a majority of ready voters without `name`."""
+    ready = {other for other, node in voters.items() if node.is_ready and other != name}
+    return any(2 * len(ready - voters[other].disconnected_peers) > len(voters) for other in ready)
+
+
+def _explain_missing_quorum(name: str, voters: Mapping[str, Node]) -> str:
+    lines = [f"without {name}, no quorum of {len(voters) // 2 + 1} was found among these voters:"]
+    for other, node in voters.items():
+        state = node.why_not_ready or "ready"
+        if node.disconnected_peers:
+            state += f", not connected to {', '.join(sorted(node.disconnected_peers))}"
+        lines.append(f"  {other}: {state}")
+    return "\n".join(lines)
+
+
+def check_quorum(cluster: Cluster, name: str) -> str:
+    """Exit with the reason if stopping the node may stop a serving cluster. Otherwise say whether the node is "ready" or "idle"."""
+    if ask_readiness(cluster, name) == "idle" and ask_membership(cluster, name) == "new":
+        return "idle"
+    may_be_serving = False
+    for _ in _poll(QUORUM_SECONDS):
+        voters = cluster.fetch_nodes(cluster.fetch_voter_urls())
+        if name not in voters:
+            return "idle"
+        if has_quorum_without(name, voters):
+            return "ready" if voters[name].is_ready else "idle"
+        # This node is known to run. If it cannot be asked, the silence of the others proves nothing either.
+        if not voters[name].is_reachable or any(node.is_ready for node in voters.values()):
+            may_be_serving = True
+    if may_be_serving:
+        sys.exit(_explain_missing_quorum(name, voters))
+    return "idle"
+
+
+def ask_readiness(cluster: Cluster, name: str) -> str:
+    """Say whether the node is "ready" or "idle"."""
+    return "ready" if cluster.fetch_node(cluster.urls[name]).is_ready else "idle"
+
+
+def wait_until_ready(cluster: Cluster, name: str) -> str:
+    """Say "ready" as soon as the node is, or exit with the reason after `READY_SECONDS`."""
+    reported_at = 0.0
+    for elapsed in _poll(READY_SECONDS):
+        node = cluster.fetch_node(cluster.urls[name])
+        if node.is_ready:
+            return "ready"
+        if elapsed >= reported_at + PROGRESS_SECONDS:
+            sys.stderr.write(f"{name}, after {elapsed:.0f} s: {node.why_not_ready}\n")
+            reported_at = elapsed
+    sys.exit(f"{name}: {node.why_not_ready}")
+
+
+def ask_membership(cluster: Cluster, name: str) -> str:
+    """Say whether the node's data directory has "joined" a cluster, or is missing or "new"."""
+    file = cluster.config.node(name).data_dir / "peers"
+    if not file.exists():
+        return "new"
+    peers = json.loads(file.read_bytes().rpartition(b" ")[0])
+    return "joined" if peers["founding"] or peers["known"] else "new"
+
+
+def _find_highest_level() -> int:
+    try:
+        levels = importlib.import_module("holdfast.table.formats.levels")
+    except ModuleNotFoundError:  # release 0.2.0
+        levels = importlib.import_module("holdfast.table.levels")
+    return int(levels.HIGHEST_LEVEL)
+
+
+def check_format_level(cluster: Cluster, name: str) -> str:
+    """Say "unsupported" if a node reports a format level that this release does not know, and otherwise "supported"."""
+    highest = _find_highest_level()
+    for other, node in cluster.fetch_nodes(cluster.urls).items():
+        if node.report and node.report["format_levels"]["current"] > highest:
+            sys.stderr.write(
+                f"{other} runs Holdfast {node.report['version']} at format level {node.report['format_levels']['current']}, "
+                f"but with Holdfast {holdfast.__version__}, {name} would support levels up to {highest}\n"
+            )
+            return "unsupported"
+    return "supported"
+
+
+QUESTIONS: Final = {
+    "format-level": check_format_level,
+    "membership": ask_membership,
+    "quorum": check_quorum,
+    "readiness": ask_readiness,
+    "wait": wait_until_ready,
+}
+
+
+def main(question: str, name: str, new_files: str, installed_files: str) -> None:
+    """Print the answer to `question` about the node `name`."""
+    try:
+        answer = QUESTIONS[question](Cluster(Path(new_files), Path(installed_files)), name)
+    except (config.ConfigError, OSError, ValueError) as error:
+        sys.exit(f"the cluster could not be asked: {error}")
+    sys.stdout.write(f"{answer}\n")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,183 @@
+# A part of install.sh: chooses the node's release, installs it beside the running one, and switches to it.
+#
+# Each release is a virtual environment in a folder of its own, so one rename switches all of it:
+#
+#   /opt/holdfast/releases/0.6.0-XXXXXX/
+#   /opt/holdfast/current   -> releases/0.6.0-XXXXXX
+#   /opt/holdfast/previous  -> the release before the last switch
+#   /opt/holdfast/bin       -> current/bin, and likewise the other entries of a virtual environment
+#
+# Up to release 0.5.0, /opt/holdfast was the virtual environment itself. The first switch moves its entries into releases/.
+
+ENVIRONMENT_ENTRIES='pyvenv.cfg include lib lib64 bin'
+WHEEL_REMEDY="run 'holdfast init --renew --wheel FILE' with the wheel of that release, and install the new bundle"
+
+# Succeeds if the version $1 is older than $2. With a tilde, sort puts 0.6.0.dev1 and 0.6.0rc1 before 0.6.0.
+is_older() {
+  ! printf '%s\n' "$2" "$1" | sed -E 's/\+.*//; s/\.dev/~~/; s/([0-9])(a|b|rc)/\1~\2/' | sort --version-sort --check=quiet
+}
+
+# Prints the installed version, or nothing. If the program does not run, the names of its folders still tell.
+read_installed_version() {
+  {
+    "$program" --version | sed 's/.* //'
+    printf '%s\n' "$prefix"/lib/*/site-packages/holdfast*.dist-info | sed -n 's/.*-\(.*\)\.dist-info$/\1/p'
+    readlink "$prefix/current" | sed 's/.*\///; s/-.*//'
+  } 2> /dev/null | sed -n '/^[0-9][0-9]*\./ { p; q; }'
+}
+
+# Sets $wheel and $bundle_version, which are empty for a bundle without a wheel.
+find_wheel() {
+  wheel= bundle_version=
+  set -- ./holdfast_locks-*.whl
+  [ -f "$1" ] || return 0
+  [ $# = 1 ] || fail "$PWD has several wheels of Holdfast; keep one"
+  wheel=$1
+  bundle_version=$(echo "$wheel" | cut -d - -f 2)
+}
+
+# Succeeds if pip has recorded that the installed release came from another file than the bundle's wheel.
+is_another_build() {
+  set -- "$prefix"/lib/*/site-packages/holdfast_locks-*.dist-info/direct_url.json
+  grep -qs sha256 "$1" && ! grep -q "$(sha256sum < "$wheel" | cut -d ' ' -f 1)" "$1"
+}
+
+# Succeeds if the operator has asked for the bundle's release, or the node cannot do without it. A plain renewal is neither.
+may_upgrade() {
+  [ "$wheel_origin" = given ] || [ -n "$restore" ] || [ -n "$is_damaged" ] || is_too_old_for_cluster 2> /dev/null
+}
+
+# Prints what becomes of the machine's release: keep, install, upgrade, downgrade, repair or replace.
+choose_change() {
+  if [ -z "$wheel" ]; then echo keep
+  elif [ -z "$installed_version" ]; then echo install
+  elif is_older "$bundle_version" "$installed_version"; then
+    if [ -n "$downgrade" ]; then echo downgrade; else echo keep; fi
+  elif is_older "$installed_version" "$bundle_version"; then
+    if may_upgrade; then echo upgrade; else echo keep; fi
+  elif [ -n "$is_damaged" ]; then echo repair
+  elif [ "$wheel_origin" = given ] && is_another_build; then echo replace
+  else echo keep
+  fi
+}
+
+explain_kept_release() {
+  [ -n "$installed_version" ] ||
+    fail "$program is missing, and the bundle has no wheel. Build one in a clone (pip wheel --no-deps .), copy it to $PWD, and run this again"
+  if [ -n "$is_damaged" ]; then
+    warn "this bundle cannot repair Holdfast $installed_version; $WHEEL_REMEDY"
+  elif [ -z "$wheel" ]; then
+    return
+  elif is_older "$bundle_version" "$installed_version"; then
+    warn "keeping Holdfast $installed_version, which is newer than the bundle's $bundle_version (--downgrade installs that). To restore or replace a machine, the bundles need $installed_version: $WHEEL_REMEDY"
+  elif is_older "$installed_version" "$bundle_version"; then
+    warn "keeping Holdfast $installed_version, because this bundle was renewed without --wheel. To upgrade to $bundle_version, $WHEEL_REMEDY"
+  fi
+}
+
+# Prints the interpreter for a new release: that of PYTHON, else that of the installed release if it works, else python3.
+choose_interpreter() {
+  if [ -n "${PYTHON:-}" ]; then printf '%s\n' "$PYTHON"
+  elif [ -x "$python" ] && run_as_service "$python -I -c 'import ensurepip'" 2> /dev/null; then realpath "$python"
+  else echo python3
+  fi
+}
+
+# Installs the bundle's wheel into a new folder, and sets $new_release and $python.
+build_release() {
+  interpreter=$(choose_interpreter)
+  install -d -m 755 "$prefix" "$prefix/releases"
+  new_release=$(mktemp -d "$prefix/releases/$bundle_version-XXXXXX")
+  chmod 755 "$new_release"
+  python=$new_release/bin/python
+  echo "installing $wheel into $new_release"
+  "$interpreter" -I -m venv "$new_release" ||
+    fail "$interpreter made no virtual environment, so nothing was changed. It needs Python 3.11 or later with venv, which on Debian and Ubuntu is the package python3-venv. PYTHON=... chooses another interpreter"
+  run_as_service "$python -I -c pass" ||
+    fail "the service cannot run the Python $(realpath "$python"), so nothing was changed. The user holdfast must be able to read it, and the unit's sandbox hides home directories and /tmp. Choose another, as in: sudo PYTHON=/usr/bin/python3 sh install.sh"
+
+  set -- ./*.whl
+  if [ $# = 1 ]; then needs="a package index"; set --
+  else needs="all wheels for this machine in $PWD"; set -- --no-index --find-links .
+  fi
+  "$python" -I -m pip install --quiet --disable-pip-version-check --constraint constraints.txt "$@" "${wheel}[server]" ||
+    fail "Holdfast $bundle_version was not installed, and nothing was changed. It needs $needs, free disk space, and Python 3.11 or later (PYTHON=... chooses one)"
+  check_release "$new_release" || fail "Holdfast $bundle_version does not run as the service (see above), so nothing was changed"
+  sync --file-system "$new_release"
+}
+
+# Sets $version and $python to those of the release that the node will run. $new_release is its folder, or empty if it stays.
+prepare_release() {
+  python=$prefix/bin/python new_release= is_damaged=
+  find_wheel
+  installed_version=$(read_installed_version)
+  if [ -n "$installed_version" ] && ! check_release "$prefix"; then
+    warn "Holdfast $installed_version in $prefix is damaged, or the service cannot read it (see above)"
+    is_damaged=yes
+  fi
+  change=$(choose_change)
+  if [ "$change" = keep ]; then
+    version=$installed_version
+    explain_kept_release
+  else
+    version=$bundle_version
+    build_release
+  fi
+}
+
+# Makes $prefix/$1 a symbolic link to $2, in one step.
+set_link() {
+  ln -sfn "$2" "$prefix/$1.new"
+  mv -T "$prefix/$1.new" "$prefix/$1"
+}
+
+switch_release() {
+  [ ! -L "$prefix/current" ] || set_link previous "$(readlink "$prefix/current")"
+  set_link current "releases/${new_release##*/}"
+  former=releases/before-${new_release##*/}
+  for entry in $ENVIRONMENT_ENTRIES; do
+    if [ -e "$prefix/$entry" ] && [ ! -L "$prefix/$entry" ]; then
+      mkdir -p "$prefix/$former"
+      set_link previous "$former"
+      mv "$prefix/$entry" "$prefix/$former/"
+    fi
+    set_link "$entry" "current/$entry"
+  done
+  sync "$prefix"
+}
+
+link_command() {
+  mkdir -p /usr/local/bin
+  [ -e /usr/local/bin/holdfast ] || ln -sf "$program" /usr/local/bin/holdfast
+  [ /usr/local/bin/holdfast -ef "$program" ] || warn "/usr/local/bin/holdfast is another program, and was kept; the node's is $program"
+}
+
+# Warns of each package that someone had added to the previous release. pip marks those that were asked for by name.
+warn_of_dropped_packages() {
+  for mark in "$prefix"/previous/lib/*/site-packages/*.dist-info/REQUESTED; do
+    package=$(basename "${mark%-*.dist-info/REQUESTED}")
+    case $package in REQUESTED | holdfast | setuptools) continue ;; esac
+    set -- "$prefix"/lib/*/site-packages/"$package"-*.dist-info
+    [ -d "$1" ] || warn "the package $package had been added to $prefix, and the new release lacks it. If you need it, run: $prefix/bin/pip install $package"
+  done
+}
+
+report_release() {
+  case $change in
+    install) echo "installed Holdfast $version" ;;
+    upgrade) echo "upgraded Holdfast from $installed_version to $version" ;;
+    downgrade) echo "downgraded Holdfast from $installed_version to $version" ;;
+    repair) echo "repaired Holdfast $version" ;;
+    replace) echo "replaced Holdfast $installed_version with the bundle's build of $version" ;;
+  esac
+  warn_of_dropped_packages
+}
+
+# Removes unfinished and old releases, except one from which a process still runs, such as a backup or a second node.
+remove_unused_releases() {
+  commands=$(cat /proc/[0-9]*/cmdline 2> /dev/null | tr '\0' ' ')
+  for release in "$prefix"/releases/*[0-9]-??????; do
+    if [ "$release" -ef "$prefix/current" ] || [ "$release" -ef "$prefix/previous" ]; then continue; fi
+    case $commands in *"$release/"*) ;; *) rm -rf "$release" ;; esac
+  done
+}

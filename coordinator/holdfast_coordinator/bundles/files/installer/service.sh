@@ -1,0 +1,97 @@
+# A part of install.sh: decides whether the node is started, restarted, reloaded or left stopped, and does that.
+
+unit=holdfast@$node.service
+
+require_systemd() {
+  systemd_version=$(systemctl --version 2> /dev/null | sed -n '1s/^systemd \([0-9]*\).*/\1/p')
+  [ "${systemd_version:-0}" -ge 251 ] ||
+    fail "the unit needs systemd 251 or later (found: ${systemd_version:-none}). Without it, run: holdfast serve --node $node --config $PWD/cluster.yml"
+}
+
+read_property() { systemctl show --value --property "$1" "$unit"; }
+
+# Succeeds if the release was switched under the running node, as the bundle of a second node on this machine does.
+runs_former_release() {
+  case $(tr '\0' ' ' < "/proc/$(read_property MainPID)/cmdline") in
+    "$(sed -n '1s/^#!//p' "$program") "*) return 1 ;;
+    "$prefix"/*" $program "*) return 0 ;;
+    *) return 1 ;;
+  esac
+}
+
+# Succeeds if this node was set up here before. A unit that is not enabled was then disabled by the operator.
+was_set_up() {
+  systemctl --quiet is-enabled "$unit" 2> /dev/null && return
+  [ -n "$(record_of "$node.pem")" ] && [ "$(ask_cluster membership)" = joined ]
+}
+
+# Prints what becomes of the node: start, restart, reload or leave.
+choose_action() {
+  case $(read_property ActiveState)/$(read_property Result) in
+    active/* | reloading/*)
+      if [ -n "$new_release" ]; then echo restart
+      elif [ "$wheel_origin" = given ] && runs_former_release; then echo restart
+      else echo reload
+      fi
+      return
+      ;;
+    activating/* | failed/exit-code)   # nobody has stopped it, and another release may be what it lacks
+      if [ -n "$new_release" ]; then echo restart; return; fi
+      ;;
+  esac
+  if [ -z "$restore" ] && was_set_up; then echo leave; else echo start; fi
+}
+
+# Sets $action, $is_first_start and $was_serving. Fails if the action would stop the cluster.
+plan_service_action() {
+  action=$(choose_action) is_first_start= was_serving=
+  if [ -n "$restore" ] || ! was_set_up; then is_first_start=yes; fi
+  [ "$action" = restart ] && systemctl --quiet is-active "$unit" || return 0
+  if [ -n "$allow_outage" ]; then
+    readiness=$(ask_cluster readiness) || readiness=unknown
+  else
+    readiness=$(ask_cluster quorum) ||
+      fail "$node was not stopped, and nothing was changed. Run this again when the other nodes keep a quorum, or pass --allow-outage"
+  fi
+  [ "$readiness" != ready ] || was_serving=yes
+}
+
+apply_service_action() {
+  case $action in
+    reload) systemctl reload "$unit" ;;
+    start | restart) systemctl start "$unit" || explain_failed_start ;;
+  esac
+  [ -z "$is_first_start" ] || systemctl --quiet enable "$unit"
+}
+
+explain_failed_start() {
+  [ -n "$is_first_start" ] ||
+    fail "$node did not start with Holdfast $version. Change no other machine, and see: journalctl -u $unit. docs/operations/upgrading.md says how to go back"
+  systemctl stop "$unit"
+  fail "$node did not start. Is this its machine? See: journalctl -u $unit"
+}
+
+schedule_backups() {
+  [ -z "$restore" ] || systemctl stop holdfast-backup.timer   # so that the restored cluster is backed up soon
+  systemctl --quiet enable --now holdfast-backup.timer || warn "no backups are scheduled on this machine"
+  ! is_older "$version" 0.3.0 || warn "scheduled backups fail until $program is upgraded; see docs/operations/upgrading.md"
+}
+
+report_service_action() {
+  if [ -n "$was_serving" ]; then
+    echo "waiting until $node is ready"
+    ask_cluster wait > /dev/null || fail "$node runs Holdfast $version, but is not ready. Change no other machine until it is, and see: holdfast doctor"
+    echo "$node is ready. Go on with the next machine; after the last one, run: holdfast doctor"
+  elif [ -n "$restore" ]; then
+    echo "$node is running. The cluster serves when every machine is restored from the same source. Then run: holdfast doctor"
+  elif [ "$action" = reload ]; then
+    echo "$node was told to reload. To see whether all nodes have applied their files, run: holdfast doctor"
+  elif [ "$action" = leave ]; then
+    echo "$node is installed, but stopped. Start it with: systemctl start holdfast@$node"
+  else
+    echo "$node is running. If it has no data yet, it waits for one of these steps:"
+    echo "  a new cluster, once all its nodes run:  . operator/env.sh && holdfast found"
+    echo "  a machine for a cluster that serves:    holdfast replace-node $node, or for an added node: holdfast members apply"
+    echo "  a cluster that has lost its data:       sh install.sh --restore FILE, on every machine"
+  fi
+}
