@@ -12,34 +12,42 @@ import importlib
 import sys
 import sysconfig
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 
-def find_damage(packages: Path) -> str | None:
+def find_damage(packages: Path, *, allows_edits: bool) -> str | None:
     """Describe the first file in the folder `packages` that is not as pip has recorded it, or return None."""
     try:
-        for metadata in packages.glob("*.dist-info"):
-            record = (metadata / "RECORD").read_text(encoding="utf-8")
-            for name, checksum, _ in csv.reader(record.splitlines()):
-                if (
-                    checksum
-                    and not name.endswith(".pyc")
-                    and not _has_checksum(packages / name, checksum)
-                ):
-                    return f"{packages / name} has changed since it was installed"
+        for file, checksum in _list_recorded_files(packages):
+            content = file.read_bytes()
+            if not allows_edits and not _has_checksum(content, checksum):
+                return f"{file} has changed since it was installed"
     except OSError as error:
         return f"{error.filename} cannot be read: {error.strerror}"
     return None
 
 
-def _has_checksum(file: Path, checksum: str) -> bool:
+def _list_recorded_files(packages: Path) -> Iterator[tuple[Path, str]]:
+    for metadata in packages.glob("*.dist-info"):
+        record = (metadata / "RECORD").read_text(encoding="utf-8")
+        for name, checksum, _ in csv.reader(record.splitlines()):
+            if checksum and not name.endswith(".pyc"):
+                yield packages / name, checksum
+
+
+def _has_checksum(content: bytes, checksum: str) -> bool:
     algorithm, _, expected = checksum.partition("=")
-    digest = hashlib.new(algorithm, file.read_bytes()).digest()
+    digest = hashlib.new(algorithm, content).digest()
     return expected in (base64.urlsafe_b64encode(digest).decode().rstrip("="), digest.hex())
 
 
-def main() -> None:
+def main(wheel_origin: str) -> None:
     """Check every file, and then load the server with the libraries that it needs."""
-    damage = find_damage(Path(sysconfig.get_path("purelib")))
+    # A renewal without --wheel must not undo an operator's patch of a program that works.
+    damage = find_damage(Path(sysconfig.get_path("purelib")), allows_edits=wheel_origin != "given")
     if damage is not None:
         sys.exit(damage)
     try:
@@ -49,4 +57,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main(*sys.argv[1:])

@@ -54,12 +54,12 @@ run_as_service() {
   (umask 077 && : > "$trial_log")
   trial_status=0
   systemctl start "$trial_unit" 2> /dev/null || trial_status=$?
-  sed "s|$trial/|$etc/|g" "$trial_log" >&2
+  sed "s|^$trial/command: [a-z ]*1: ||; s|$trial/|$etc/|g" "$trial_log" >&2
   [ "$trial_status" = 0 ] || systemctl reset-failed "$trial_unit"
   return "$trial_status"
 }
 
-check_release() { run_as_service "$1/bin/python -I $trial/check_release.py && $1/bin/holdfast --version"; }
+check_release() { run_as_service "$1/bin/python -I $trial/check_release.py $wheel_origin && $1/bin/holdfast --version"; }
 
 check_configuration() {
   run_as_service "${python%/*}/holdfast config check $trial/cluster.yml" ||
