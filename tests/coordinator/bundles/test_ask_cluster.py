@@ -1,0 +1,92 @@
+"""Tests of the checks by which install.sh decides whether it may stop a node, or give it a release."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast_coordinator.bundles.files.installer import ask_cluster
+from holdfast_coordinator.bundles.files.installer.ask_cluster import Node
+
+READY = Node(True, None)
+NO_LEADER = Node(True, "no leader")
+DOWN = Node(False, "no answer")
+
+
+def cut_off_from(name):
+    return Node(True, None, {"peers": [{"name": name, "connected": False}]})
+
+
+@pytest.fixture
+def check_quorum(tmp_path, monkeypatch):
+    """Return a function that checks whether n1 may stop. Each argument has the nodes' answers to one poll."""
+    (tmp_path / "peers").write_text('{"founding": true, "known": {}} 0')
+
+    def check(*polls):
+        answers = ({f"n{number}": each for number, each in enumerate(poll, 1)} for poll in polls)
+        cluster = SimpleNamespace(
+            config=SimpleNamespace(node=lambda name: SimpleNamespace(data_dir=tmp_path)),
+            urls={"n1": ""},
+            fetch_voter_urls=dict,
+            fetch_node=lambda url: polls[0][0],
+            fetch_nodes=lambda urls: next(answers),
+        )
+        monkeypatch.setattr(ask_cluster, "_poll", lambda seconds: range(len(polls)))
+        return ask_cluster.check_quorum(cluster, "n1")
+
+    return check
+
+
+@pytest.mark.parametrize(
+    "nodes",
+    [
+        [READY],
+        [READY, READY],
+        [READY, READY, DOWN],
+        [READY, READY, NO_LEADER],
+        [NO_LEADER, READY, DOWN],
+        [READY, cut_off_from("n3"), cut_off_from("n2")],
+        [READY, READY, READY, DOWN],
+        [READY, READY, READY, DOWN, DOWN],
+        [DOWN, DOWN, DOWN],
+    ],
+)
+def test_node_that_the_quorum_may_need_is_not_stopped(check_quorum, nodes):
+    with pytest.raises(SystemExit, match="without n1, no quorum"):
+        check_quorum(nodes)
+
+
+def test_node_is_stopped_if_the_others_keep_a_quorum_or_none_exists(check_quorum):
+    assert check_quorum([READY, READY, READY]) == "ready"
+    assert check_quorum([READY, READY, READY, READY, DOWN]) == "ready"
+    assert check_quorum([NO_LEADER, READY, READY]) == "idle"
+    assert check_quorum([NO_LEADER, DOWN, DOWN]) == "idle"
+
+
+def test_election_is_neither_a_refusal_nor_a_sign_that_no_quorum_exists(check_quorum):
+    assert check_quorum([NO_LEADER] * 3, [READY] * 3) == "ready"
+    with pytest.raises(SystemExit, match="n3: no answer"):
+        check_quorum([NO_LEADER, NO_LEADER, DOWN], [READY, READY, DOWN])
+
+
+def test_node_that_awaits_admission_needs_no_quorum(check_quorum, tmp_path):
+    (tmp_path / "peers").write_text('{"founding": false, "known": {}} 0')
+    assert check_quorum([NO_LEADER, READY, DOWN]) == "idle"
+
+
+def test_node_that_listens_on_all_interfaces_is_asked_at_its_raft_host():
+    assert ask_cluster.find_url("https://0.0.0.0:1", "b.example:2") == "https://b.example:1"
+    assert ask_cluster.find_url("http://[::]:1", "[2001:db8::3]:2") == "http://[2001:db8::3]:1"
+    assert ask_cluster.find_url("https://a.example:1", "b.example:2") == "https://a.example:1"
+
+
+@pytest.mark.parametrize(
+    ("level", "answer"), [(HIGHEST_LEVEL, "supported"), (HIGHEST_LEVEL + 1, "unsupported")]
+)
+def test_release_is_refused_by_the_clusters_level_and_not_by_its_version(level, answer):
+    report = {"version": "99.0", "format_levels": {"current": level, "max": 99}}
+    nodes = {"n1": DOWN, "n2": Node(True, None, report)}
+    cluster = SimpleNamespace(urls={}, fetch_nodes=lambda urls: nodes)
+    assert ask_cluster.check_format_level(cluster, "n1") == answer

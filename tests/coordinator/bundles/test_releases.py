@@ -1,0 +1,180 @@
+"""Tests of which release the bundles contain, and of how install.sh chooses, checks and switches a machine's release.
+
+The script's functions run here without systemd. `make machines` runs the whole script under a real one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import subprocess
+import sys
+import zipfile
+from importlib import resources
+
+import pytest
+
+import holdfast
+from holdfast_coordinator.bundles.files.installer.check_release import find_damage
+from kit.command import run, run_for_json
+
+pytestmark = pytest.mark.usefixtures("external_programs")
+
+INSTALLER = resources.files("holdfast_coordinator.bundles") / "files/installer"
+
+
+def write_wheel(folder, version):
+    path = folder / f"holdfast_locks-{version}-py3-none-any.whl"
+    with zipfile.ZipFile(path, "w") as wheel:
+        wheel.writestr("holdfast_coordinator/bundles/files/constraints.txt", f"# {version}")
+    return path
+
+
+def read_release(bundle):
+    (wheel,) = bundle.glob("*.whl")
+    version = wheel.name.split("-")[1]
+    assert (bundle / "constraints.txt").read_text() == f"# {version}"
+    return version, (bundle / "manifest").read_text().split()[3]
+
+
+def call(script, **variables):
+    """Run `script` with the functions of install.sh and the given variables, and return its output."""
+    parts = '. "$0/releases.sh"; . "$0/service.sh"; warn() { echo "$1"; }'
+    command = ["/bin/sh", "-ec", f"{parts}; {script}", INSTALLER]
+    environ = {"PATH": os.environ["PATH"], **variables}
+    return subprocess.check_output(command, env=environ, text=True).strip()  # noqa: S603 - ours
+
+
+def test_renewal_keeps_the_release_of_the_last_bundles_whatever_their_file_times(bundles, tmp_path):
+    def renew(*options):
+        return run_for_json("init", "--renew", "--directory", bundles, *options)["warnings"]
+
+    assert renew("--wheel", write_wheel(tmp_path, holdfast.__version__)) == []
+    assert renew() == []
+    assert read_release(bundles / "update-2/n1") == (holdfast.__version__, "inherited")
+
+    (bundles / "update-9").mkdir()
+    assert renew("--wheel", write_wheel(tmp_path, "0.4.0")) == []
+    assert read_release(bundles / "update-10/n1") == ("0.4.0", "given")
+    for wheel in bundles.glob("update-10/*/*.whl"):
+        os.utime(wheel, (0, 0))
+    (warning,) = renew()
+    assert "the bundles keep Holdfast 0.4.0" in warning
+    assert read_release(bundles / "update-11/n3") == ("0.4.0", "inherited")
+
+
+def test_damaged_wheel_of_the_last_bundles_is_named(bundles):
+    write_wheel(bundles / "n1", "0.5.0").write_text("cut short")
+    result = run("init", "--renew", "--directory", bundles)
+    assert result.exit_code == 2
+    assert "holdfast_locks-0.5.0-py3-none-any.whl is damaged" in result.stderr
+
+
+def test_versions_are_compared_in_the_order_of_their_release():
+    versions = [
+        "0.5.0",
+        "0.6.0.dev1",
+        "0.6.0a1",
+        "0.6.0rc1",
+        "0.6.0",
+        "0.6.0.post1",
+        "0.6.1",
+        "0.10.0",
+    ]
+    script = "for each in $versions; do if is_older $each $version; then echo $each; fi; done"
+    for position, version in enumerate(versions):
+        assert (
+            call(script, versions=" ".join(versions), version=version).split()
+            == versions[:position]
+        )
+
+
+@pytest.mark.parametrize(
+    ("installed", "circumstances", "change"),
+    [
+        ("", {}, "install"),
+        ("0.5.0", {"wheel_origin": "given"}, "upgrade"),
+        ("0.5.0", {}, "keep"),
+        ("0.5.0", {"restore": "-"}, "upgrade"),
+        ("0.5.0", {"too_old": "yes"}, "upgrade"),
+        ("0.5.0", {"is_damaged": "yes"}, "upgrade"),
+        ("0.5.0", {"is_damaged": "yes", "wheel": ""}, "keep"),
+        ("0.6.0", {"wheel_origin": "given"}, "keep"),
+        ("0.6.0", {"is_damaged": "yes"}, "repair"),
+        ("0.10.0", {"wheel_origin": "given"}, "keep"),
+        ("0.10.0", {"is_damaged": "yes", "restore": "-"}, "keep"),
+        ("0.10.0", {"downgrade": "yes"}, "downgrade"),
+    ],
+)
+def test_release_changes_only_when_asked_or_needed(tmp_path, installed, circumstances, change):
+    bundle = {"wheel": "w", "bundle_version": "0.6.0", "wheel_origin": "inherited"} | circumstances
+    script = 'is_too_old_for_cluster() { [ -n "$too_old" ]; }; choose_change'
+    assert call(script, prefix=tmp_path, installed_version=installed, **bundle) == change
+
+
+@pytest.mark.parametrize(
+    ("state", "new_release", "was_set_up", "action"),
+    [
+        ("active/success", "", "true", "reload"),
+        ("active/success", "folder", "true", "restart"),
+        ("inactive/success", "folder", "true", "leave"),
+        ("failed/timeout", "folder", "true", "leave"),
+        ("failed/exit-code", "folder", "true", "restart"),
+        ("activating/exit-code", "folder", "true", "restart"),
+        ("inactive/success", "folder", "false", "start"),
+    ],
+)
+def test_node_is_restarted_only_for_another_release_and_never_after_a_stop(
+    state, new_release, was_set_up, action
+):
+    script = (
+        f'read_property() {{ printenv "$1"; }}; was_set_up() {{ {was_set_up}; }}; choose_action'
+    )
+    active, result = state.split("/")
+    assert call(script, ActiveState=active, Result=result, new_release=new_release) == action
+
+
+def create_environment(folder, *packages):
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)  # noqa: S603 - ours
+    (site,) = folder.glob("lib/*/site-packages")
+    for package in packages:
+        (site / f"{package}.dist-info").mkdir()
+        (site / f"{package}.dist-info/REQUESTED").touch()
+        (site / f"{package.partition('-')[0]}.py").write_text(f"print({package!r})")
+    return folder
+
+
+def test_switch_converts_an_earlier_installation_and_keeps_one_former_release(tmp_path):
+    prefix = create_environment(tmp_path / "holdfast", "holdfast_locks-0.5.0", "awscli-1")
+    (prefix / "upload.sh").touch()
+
+    def switch(version):
+        folder = create_environment(
+            prefix / f"releases/{version}-abcdef", f"holdfast_locks-{version}"
+        )
+        script = "switch_release; warn_of_dropped_packages; remove_unused_releases"
+        warnings = call(script, prefix=prefix, new_release=folder)
+        assert call("$prefix/bin/python -m holdfast_locks", prefix=prefix).endswith(version)
+        assert call("read_installed_version", prefix=prefix) == version
+        return warnings.splitlines()
+
+    (warning,) = switch("0.6.0")
+    assert "the package awscli" in warning
+    (prefix / "releases/0.7.0-broken").mkdir()
+    assert switch("0.7.0") == []
+    assert {each.name for each in prefix.glob("releases/*")} == {"0.6.0-abcdef", "0.7.0-abcdef"}
+    assert (prefix / "upload.sh").exists()
+
+
+def test_changed_or_missing_file_is_damage_but_missing_bytecode_is_not(tmp_path):
+    (tmp_path / "a-1.dist-info").mkdir()
+    checksum = "sha256=47DEQpj8HBSa-_TImW-5JCeuQeRkm5NMpJWZG3hSuFU"
+    lines = [f"a.py,{checksum},0", f"b.py,sha256={hashlib.sha256().hexdigest()},0", "a.pyc,,"]
+    (tmp_path / "a-1.dist-info/RECORD").write_text("\n".join(lines))
+    (tmp_path / "b.py").touch()
+    assert "a.py cannot be read" in find_damage(tmp_path, allows_edits=True)
+    (tmp_path / "a.py").touch()
+    assert find_damage(tmp_path, allows_edits=False) is None
+    (tmp_path / "a.py").write_text("\0")
+    assert "a.py has changed" in find_damage(tmp_path, allows_edits=False)
+    assert find_damage(tmp_path, allows_edits=True) is None
