@@ -13,7 +13,6 @@ x-node: &node
     dockerfile: deploy/docker/Dockerfile
   restart: unless-stopped
   stop_grace_period: 30s
-  init: true
   read_only: true
   tmpfs: [/tmp]
   cap_drop: [ALL]

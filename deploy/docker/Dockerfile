@@ -10,6 +10,11 @@ RUN python -m venv /opt/holdfast \
  && /opt/holdfast/bin/pip install --no-cache-dir --disable-pip-version-check --constraint constraints.txt '.[server]'
 
 FROM python:3.11-slim-bookworm
+# Debian keeps only the newest version of a package, so a pinned one would break the build.
+# hadolint ignore=DL3008
+RUN apt-get update \
+ && apt-get install --yes --no-install-recommends tini \
+ && rm -rf /var/lib/apt/lists/*
 # The user has a fixed numeric id, because Kubernetes can verify `runAsNonRoot` only for a number.
 RUN groupadd --system --gid 7600 holdfast \
  && useradd --system --uid 7600 --gid 7600 --home-dir /var/lib/holdfast --shell /usr/sbin/nologin holdfast \
@@ -26,5 +31,6 @@ EXPOSE 7601 7701
 STOPSIGNAL SIGTERM
 # Check liveness (/healthz), not readiness (/readyz): restarting a node that has lost its majority would not restore the majority.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s --retries=3 CMD ["python", "/opt/holdfast/healthcheck.py"]
-ENTRYPOINT ["holdfast"]
+# The kernel drops a signal for which PID 1 has no handler, and Python has none while it starts. With -s, tini also works below another init.
+ENTRYPOINT ["tini", "-s", "--", "holdfast"]
 CMD ["--help"]

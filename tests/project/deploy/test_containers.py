@@ -190,3 +190,10 @@ def test_compose_cluster_config_is_valid() -> None:
     config = load(KIT / "compose" / "cluster.yml", {ENV_SECRET: SECRET})
     assert config.warnings == (f"insecure is set: {INSECURE}",)
     assert [node.name for node in config.nodes] == ["n1", "n2", "n3"]
+
+
+def test_image_installs_an_init_process_and_runs_the_command_under_it() -> None:
+    """As PID 1, the command would lose a SIGTERM that arrives while Python starts."""
+    text = DOCKERFILE.read_text()
+    assert re.search(r"apt-get install .* tini\b", text)
+    assert re.search(r'^ENTRYPOINT \["tini", .*"holdfast"\]$', text, re.MULTILINE)

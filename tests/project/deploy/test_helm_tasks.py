@@ -163,3 +163,10 @@ async def test_readiness_probe_with_a_client_certificate_fails_only_for_an_unrea
             while await passes("n1"):
                 pass  # until n1 has noticed that it has no quorum
         assert "n1" in cluster.running
+
+
+def test_job_that_replaces_the_entry_point_is_not_pid_1():
+    jobs = [each for each in rendered(OPEN).values() if each["kind"] == "Job"]
+    pods = [job["spec"]["template"]["spec"] for job in jobs]
+    replacing = [pod for pod in pods if "command" in pod["containers"][0]]
+    assert {pod.get("shareProcessNamespace") for pod in replacing} == {True}

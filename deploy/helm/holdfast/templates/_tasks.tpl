@@ -37,6 +37,10 @@ metadata:
   labels: {{- include "holdfast.members.selector" $root | nindent 4 }}
 spec:
   restartPolicy: Never
+  {{- if $task.command }}
+  # A command replaces the image's init process, and would ignore SIGTERM as PID 1.
+  shareProcessNamespace: true
+  {{- end }}
   automountServiceAccountToken: false
   enableServiceLinks: false
   {{- range $name, $value := pick $values "imagePullSecrets" "nodeSelector" "tolerations" }}{{ if $value }}
