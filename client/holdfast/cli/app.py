@@ -18,7 +18,7 @@ import click
 from holdfast._version import __version__
 from holdfast.cli import commands, exit_codes
 from holdfast.cli.arguments import UTF8_TEXT, PathArgument
-from holdfast.cli.errors import explain_missing_extras
+from holdfast.cli.errors import explain_missing_extras, report_usage_errors_to_journal
 from holdfast.cli.output import fail, redirect_to_devnull
 
 if TYPE_CHECKING:
@@ -186,6 +186,7 @@ class _RootGroup(click.Group):
 
     context_class = HelpContext
 
+    @report_usage_errors_to_journal()
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments, with a hint if a subcommand's option comes first, as etcdctl and kubectl allow."""
         try:
@@ -209,6 +210,7 @@ class _RootGroup(click.Group):
                 raise
             raise click.UsageError(f"{error.message} {advice}", ctx) from None
 
+    @report_usage_errors_to_journal()
     def invoke(self, ctx: click.Context) -> Any:
         """Run the subcommand, turning Ctrl-C and operating system errors into exit codes without a traceback."""
         try:

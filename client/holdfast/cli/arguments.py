@@ -16,7 +16,7 @@ from typing import Any, Final
 import click
 from click.types import FloatRange, StringParamType
 
-from holdfast.cli.output import print_notice
+from holdfast.cli.output import print_warning
 from holdfast.cli.streams import STANDARD_INPUT, STANDARD_OUTPUT, is_standard_output
 from holdfast.reading.spelling import normalize_text
 from holdfast.wire import MS_PER_SECOND
@@ -132,7 +132,7 @@ def _confirm_seconds(seconds: float, param: click.Parameter | None) -> float:
     is_round_as_ms = MS_PER_SECOND <= seconds <= day * MS_PER_SECOND and seconds % 500 == 0
     is_round_as_seconds = seconds % (hour if seconds <= day else day) == 0 and seconds <= 366 * day
     if param is not None and is_round_as_ms and not is_round_as_seconds:
-        print_notice(
+        print_warning(
             f"warning: {param.opts[-1]} {seconds:.0f} is in seconds, which is {seconds / hour:,.1f} hours; "
             f"if you mean milliseconds, write {seconds / MS_PER_SECOND:g}"
         )

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import io
+import logging
 import sys
 from collections.abc import Coroutine, Iterator
 from typing import Any, TypeVar
@@ -12,9 +14,10 @@ import click
 
 import holdfast
 from holdfast.cli import exit_codes
-from holdfast.cli.output import fail, print_notice
+from holdfast.cli.output import fail, print_notice, write_stderr
 from holdfast.health import denials
 from holdfast.runtime.extras import SERVER_PYTHON_MAX, install_command
+from holdfast.runtime.system_journal import is_journal
 
 Result = TypeVar("Result")
 
@@ -31,11 +34,11 @@ def print_error_and_get_exit_code(error: holdfast.HoldfastError) -> int:
     """Print a Holdfast error and return the matching process exit code."""
     denial = denials.classify_denial(error)
     if denial is denials.UNAUTHENTICATED:
-        print_notice(str(denial))
+        print_notice(str(denial), logging.ERROR)
     else:
-        print_notice(str(error) or type(error).__name__)
+        print_notice(str(error) or type(error).__name__, logging.ERROR)
     if denial is denials.TLS_FAILED and isinstance(error, holdfast.Unreachable):
-        print_notice(str(denial))
+        print_notice(str(denial), logging.ERROR)
         return exit_codes.FAILED
     if isinstance(error, holdfast.BadRequest):
         return exit_codes.USAGE
@@ -44,6 +47,20 @@ def print_error_and_get_exit_code(error: holdfast.HoldfastError) -> int:
     if isinstance(error, holdfast.Unreachable | holdfast.UnknownOutcome):
         return exit_codes.UNREACHABLE
     return exit_codes.FAILED
+
+
+@contextlib.contextmanager
+def report_usage_errors_to_journal() -> Iterator[None]:
+    """Print click's errors with their priority if standard error is systemd's journal. Elsewhere, click prints them."""
+    try:
+        yield
+    except click.ClickException as error:
+        if not is_journal(sys.stderr):
+            raise
+        text = io.StringIO()
+        error.show(text)
+        write_stderr(text.getvalue().rstrip(), logging.ERROR)
+        raise click.exceptions.Exit(error.exit_code) from error
 
 
 @contextlib.contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import sys
 from typing import TYPE_CHECKING, Final, NoReturn, TextIO
@@ -15,6 +16,7 @@ from holdfast.reading.escaping import (
     escape_unprintable_in_json,
 )
 from holdfast.runtime.boot_clock import boot_seconds
+from holdfast.runtime.system_journal import add_priority, is_journal
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -49,16 +51,23 @@ def has_terminal() -> bool:
     return sys.stdin is not None and sys.stdin.isatty()
 
 
-def print_notice(message: str) -> None:
-    """Print a one-line diagnostic to standard error, escaping control characters."""
-    _write_stderr(f"holdfast: {escape_unprintable(message)}")
+def print_notice(message: str, level: int = logging.INFO) -> None:
+    """Print a one-line diagnostic to standard error, escaping control characters. `level` is its priority in systemd's journal."""
+    write_stderr(f"holdfast: {escape_unprintable(message)}", level)
 
 
-def _write_stderr(text: str) -> None:
+def print_warning(message: str) -> None:
+    """Print a notice that needs attention, which is a warning in systemd's journal."""
+    print_notice(message, logging.WARNING)
+
+
+def write_stderr(text: str, level: int) -> None:
     """Write a line to standard error, ignoring a closed terminal or pipe.
 
     The command must still stop a child whose lock is lost, and exit with the right code.
     """
+    if is_journal(sys.stderr):
+        text = add_priority(text, level)
     try:
         click.echo(text, err=True)
     except OSError:
@@ -79,7 +88,7 @@ def print_line(line: str) -> None:
 
 def fail(message: str, exit_code: int) -> NoReturn:
     """Print an error message to standard error and exit with `exit_code`."""
-    _write_stderr(f"holdfast: {escape_keeping_newlines(message)}")
+    write_stderr(f"holdfast: {escape_keeping_newlines(message)}", logging.ERROR)
     raise click.exceptions.Exit(exit_code)
 
 

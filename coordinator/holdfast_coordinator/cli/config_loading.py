@@ -13,7 +13,7 @@ from holdfast.cli import exit_codes
 from holdfast.cli.arguments import FILE_PATH
 from holdfast.cli.errors import explain_missing_extras
 from holdfast.cli.options import CommandFunction
-from holdfast.cli.output import fail, print_notice
+from holdfast.cli.output import fail, print_warning
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -52,7 +52,7 @@ def resolve_config_path(explicit_path: Path | None) -> Path:
 def print_warnings(warnings: Iterable[str]) -> None:
     """Print configuration warnings to standard error."""
     for warning in warnings:
-        print_notice(f"warning: {warning}")
+        print_warning(f"warning: {warning}")
 
 
 @contextlib.contextmanager

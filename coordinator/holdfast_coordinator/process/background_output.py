@@ -21,6 +21,7 @@ import threading
 from collections import Counter
 from typing import TYPE_CHECKING, Final, TextIO
 
+from holdfast.runtime.system_journal import is_journal, mark_plain_lines_as_errors
 from holdfast_coordinator.process.line_backlog import LineBacklog, LineKind
 
 if TYPE_CHECKING:
@@ -43,13 +44,13 @@ _standard_writers: Final[list[BackgroundWriter]] = []
 def unblock_standard_error() -> None:
     """Give `sys.stderr` a `BackgroundWriter` for the rest of the process, unless the stream is closed or already replaced."""
     if sys.stderr is sys.__stderr__ and sys.stderr is not None:
-        sys.stderr = _open_in_background(sys.stderr)
+        sys.stderr = _open_in_background(sys.stderr, marks_errors=is_journal(sys.stderr))
 
 
 def unblock_standard_output() -> None:
     """Give `sys.stdout` a `BackgroundWriter` for the rest of the process, unless the stream is closed or already replaced."""
     if sys.stdout is sys.__stdout__ and sys.stdout is not None:
-        sys.stdout = _open_in_background(sys.stdout)
+        sys.stdout = _open_in_background(sys.stdout, marks_errors=False)
 
 
 def find_background_writer(stream: TextIO) -> BackgroundWriter | None:
@@ -58,8 +59,8 @@ def find_background_writer(stream: TextIO) -> BackgroundWriter | None:
     return buffer if isinstance(buffer, BackgroundWriter) else None
 
 
-def _open_in_background(stream: TextIO) -> TextIO:
-    writer = BackgroundWriter(stream.fileno())
+def _open_in_background(stream: TextIO, *, marks_errors: bool) -> TextIO:
+    writer = BackgroundWriter(stream.fileno(), marks_errors=marks_errors)
     _standard_writers.append(writer)
     atexit.register(_finish_at_exit, writer)  # runs after the traceback of an uncaught exception
     return io.TextIOWrapper(writer, stream.encoding, stream.errors, line_buffering=True)
@@ -70,11 +71,21 @@ def _finish_at_exit(writer: BackgroundWriter) -> None:
 
 
 class BackgroundWriter(io.RawIOBase):
-    """A binary stream whose lines a thread writes to `descriptor`. Any thread may use it, and only `finish` waits."""
+    """A binary stream whose lines a thread writes to `descriptor`. Any thread may use it, and only `finish` waits.
 
-    def __init__(self, descriptor: int, backlog_bytes_max: int = BACKLOG_BYTES_MAX) -> None:
+    With `marks_errors`, lines without a priority, such as a thread's traceback, are marked as errors for systemd's journal.
+    """
+
+    def __init__(
+        self,
+        descriptor: int,
+        backlog_bytes_max: int = BACKLOG_BYTES_MAX,
+        *,
+        marks_errors: bool = False,
+    ) -> None:
         self.name = descriptor
         self._descriptor = descriptor
+        self._marks_errors = marks_errors
         self._backlog = LineBacklog(backlog_bytes_max)
         self._encode_loss: Callable[[Counter[LineKind]], bytes] = _encode_loss_as_json
         # Its lock is reentrant, because the garbage collector can run a finalizer that writes.
@@ -110,7 +121,7 @@ class BackgroundWriter(io.RawIOBase):
         """Queue output as an important line, because it may be a traceback, and return its length."""
         line = bytes(data)
         if line:
-            self.write_line(line, LineKind.IMPORTANT)
+            self.write_line(self._mark(line), LineKind.IMPORTANT)
         return len(line)
 
     def write_line(self, line: bytes, kind: LineKind) -> None:
@@ -143,6 +154,9 @@ class BackgroundWriter(io.RawIOBase):
                 os.close(devnull)
             self._is_finished = True
 
+    def _mark(self, data: bytes) -> bytes:
+        return mark_plain_lines_as_errors(data) if self._marks_errors else data
+
     def _run(self) -> None:
         reported = Counter[LineKind]()
         while True:
@@ -156,7 +170,7 @@ class BackgroundWriter(io.RawIOBase):
                         return
                     self._changed.wait()
             if lost:
-                if not self._write_fully(self._encode_loss(lost)):
+                if not self._write_fully(self._mark(self._encode_loss(lost))):
                     return
                 reported += lost
             if not self._write_fully(batch):

@@ -15,6 +15,7 @@ import msgspec
 import structlog
 
 from holdfast.reading.escaping import escape_unprintable
+from holdfast.runtime.system_journal import add_priority, is_journal
 from holdfast_coordinator.process.background_output import (
     BackgroundWriter,
     find_background_writer,
@@ -95,8 +96,9 @@ def configure_logging(settings: LogSettings, node: str, stream: TextIO | None = 
         if writer is None
         else _BackgroundHandler(writer, stream.encoding)
     )
+    formatter = _JournalFormatter if is_journal(stream) else structlog.stdlib.ProcessorFormatter
     handler.setFormatter(
-        structlog.stdlib.ProcessorFormatter(
+        formatter(
             foreign_pre_chain=[*shared, structlog.stdlib.ExtraAdder()],
             processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *last],
         )
@@ -113,6 +115,13 @@ def count_dropped_lines() -> Mapping[LineKind, int]:
     """Return how many lines of each kind this process has dropped from its standard error."""
     writer = find_background_writer(sys.stderr)
     return dict.fromkeys(LineKind, 0) if writer is None else writer.dropped
+
+
+class _JournalFormatter(structlog.stdlib.ProcessorFormatter):
+    """A formatter that gives each line of a record its priority in systemd's journal."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return add_priority(super().format(record), record.levelno)
 
 
 class _BackgroundHandler(logging.Handler):
@@ -145,6 +154,7 @@ class _BackgroundHandler(logging.Handler):
         fields = {
             "name": "holdfast.logs",
             "levelname": "ERROR",
+            "levelno": logging.ERROR,
             "msg": "log_lines_dropped",
             "lines": lost.total(),
             "important_lines": lost[LineKind.IMPORTANT],

@@ -19,7 +19,7 @@ from holdfast.cli import exit_codes
 from holdfast.cli.arguments import SecondsRange
 from holdfast.cli.errors import print_error_and_get_exit_code
 from holdfast.cli.options import json_option
-from holdfast.cli.output import print_notice
+from holdfast.cli.output import print_notice, print_warning
 from holdfast.cli.records.once_discovery import find_functions_by_client, load_django_hooks
 from holdfast.cli.records.pass_report import NoticeHandler, PassReporter, is_in_doubt
 from holdfast.cli.records.worker_threads import WorkerThreads
@@ -158,7 +158,7 @@ class _Reconciler:
         }
         self._scheduler = Scheduler(functions, options, every)
         self._links = {client: self._link_client(client) for client in by_client}
-        self._driver = TaskDriver(self._scheduler, self._links, self._clock, print_notice)
+        self._driver = TaskDriver(self._scheduler, self._links, self._clock, print_warning)
 
     def handle_signal(self, number: int, _frame: object) -> None:
         """Handle a stop signal. The first signal lets running provider lookups finish; a second one exits immediately."""

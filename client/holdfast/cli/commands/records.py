@@ -24,7 +24,7 @@ from holdfast.cli.connection import endpoints_option
 from holdfast.cli.errors import print_error_and_get_exit_code
 from holdfast.cli.formatting import format_count, format_time
 from holdfast.cli.options import json_option, operator_option, prefix_option
-from holdfast.cli.output import Progress, fail, print_json, print_line, print_notice
+from holdfast.cli.output import Progress, fail, print_json, print_line, print_notice, print_warning
 from holdfast.cli.records import periods
 from holdfast.cli.records.record_file import (
     FORMAT,
@@ -122,7 +122,7 @@ def export_records(file: Path, prefix: str, force: bool, endpoints: str, as_json
         print_line(f"{text} to {file}")
     if not summary["records"]:
         below = f" whose key starts with {prefix!r}; check --prefix and" if prefix else "; check"
-        print_notice(f"warning: {source} has no records{below} --endpoints")
+        print_warning(f"warning: {source} has no records{below} --endpoints")
 
 
 def _open_pool(endpoints: str) -> RequestPool:
@@ -300,7 +300,7 @@ class _ImportReport:
         if not self.is_complete:
             print_notice("the import is incomplete; repeat it before workers use this store")
         elif not count:
-            print_notice("warning: the export has no records; check its --endpoints and --prefix")
+            print_warning("warning: the export has no records; check its --endpoints and --prefix")
 
     def _format_summary(self, destination: str, incarnation: int) -> Iterator[str]:
         count = format_count(self.outcomes.total(), "record")

@@ -20,7 +20,14 @@ from holdfast.cli.closed_keys.resolve_file import FileRequest, list_risks, resol
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.formatting import format_closed_key_reason, format_result
 from holdfast.cli.options import json_option, operator_option, reason_option
-from holdfast.cli.output import fail, has_terminal, print_json, print_line, print_notice
+from holdfast.cli.output import (
+    fail,
+    has_terminal,
+    print_json,
+    print_line,
+    print_notice,
+    print_warning,
+)
 from holdfast.payments.description import describe_payment, summarize_payment
 from holdfast.table.operations import Resolve
 from holdfast.table.rules.validation import check_operator_request
@@ -227,7 +234,7 @@ def _warn_of_loss_or_exit(request: _KeyRequest, seen: holdfast.Closure) -> None:
             f"{payment.loss} To resolve it, correct your books and pass --yes",
             exit_codes.FAILED,
         )
-    print_notice(f"warning: {payment.loss}")
+    print_warning(f"warning: {payment.loss}")
 
 
 async def _send(
@@ -387,7 +394,7 @@ def _confirm_or_exit(
     if (payment := describe_payment(closed)) is not None:
         print_notice(f"advice: {payment.next_step}")
     for risk in risks:
-        print_notice(f"warning: {risk}")
+        print_warning(f"warning: {risk}")
     if not click.confirm("Resolve the key?", err=True):
         fail("nothing was changed", exit_codes.FAILED)
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from holdfast.cli import exit_codes
-from holdfast.cli.output import fail, print_notice
+from holdfast.cli.output import fail, print_warning
 from holdfast.once.function import CLIENT_ATTRIBUTE, ONCE_ATTRIBUTE, OnceFunction, unwrap_once
 from holdfast.once.restoring import ArgumentsUnavailable, restore_calls
 from holdfast.payments.function import PaymentFunction
@@ -68,7 +68,7 @@ def find_functions_by_client(targets: Sequence[str]) -> dict[Any, list[FoundFunc
     for target, module in zip(targets, modules, strict=True):
         usable = [_find_named(target, module)] if ":" in target else _find_in_module(module)
         if not usable:
-            print_notice(f"{target} has no `once` function with recover")
+            print_warning(f"{target} has no `once` function with recover")
         for each in usable:
             found.setdefault((id(each.once), *map(id, each.bound_to)), each)
     if not found:
@@ -136,14 +136,14 @@ def _find_in_module(module: ModuleType) -> list[FoundFunction]:
         except RuntimeError:  # a proxy outside of its context, such as Flask's `request`
             continue
         except Exception as error:  # noqa: BLE001 - a lazy task checks its options now
-            print_notice(f"{name} is skipped: {type(error).__name__}: {error}")
+            print_warning(f"{name} is skipped: {type(error).__name__}: {error}")
             continue
         if each is not None:
             found.append(each)
     usable = [each for each in found if _find_reason_to_skip(each) is None]
     for each in found:
         if all(each.once is not other.once for other in usable):
-            print_notice(f"{each.name} is skipped: it {_find_reason_to_skip(each)}")
+            print_warning(f"{each.name} is skipped: it {_find_reason_to_skip(each)}")
     return usable
 
 
@@ -172,7 +172,7 @@ def _warn_if_instances_share_keys(found: FoundFunction) -> None:
     is_told_apart = "{self" in once.key_template or once.is_compared("self")
     is_method = "self" in signature_of(once.body).parameters
     if isinstance(once, PaymentFunction) and is_method and not is_told_apart:
-        print_notice(
+        print_warning(
             f"{found.name} also gets the keys of other instances, and would charge again if their provider account "
             "differs; in that case name the account in the key, as in {self.account}"
         )
@@ -186,7 +186,7 @@ def _warn_if_calls_cannot_be_rebuilt(found: FoundFunction) -> None:
     try:
         restore_calls([(found.once, found.bound_to)], sample_key, None)
     except ArgumentsUnavailable:
-        print_notice(
+        print_warning(
             f"{found.name} keeps no arguments, and its key does not give them all, so its keys will stay in doubt; "
             "set keep=True (once_keep=True for a Celery task)"
         )

@@ -106,4 +106,4 @@ class NoticeHandler(logging.Handler):
             self._printed_errors.add(type(error))
             text += "\n" + "".join(traceback.format_exception(error, limit=-FRAMES_SHOWN_MAX))
         for line in text.rstrip().split("\n"):
-            print_notice(line)
+            print_notice(line, record.levelno)

@@ -14,7 +14,7 @@ from typing import Final, Self, TypeVar
 
 import holdfast
 from holdfast import wire
-from holdfast.cli.output import print_notice
+from holdfast.cli.output import print_warning
 from holdfast.cli.records.record_file import Block
 from holdfast.portable import RECORDS_PER_IMPORT_MAX, RECORDS_PER_PAGE_MAX, PortableRecord
 
@@ -63,7 +63,7 @@ class RequestPool:
                 if pause is None or self._stopped.wait(pause):
                     raise
                 if not isinstance(error, holdfast.LimitReached):
-                    print_notice(f"trying again: {error}")
+                    print_warning(f"trying again: {error}")
             else:
                 self._has_responded = True
                 return response
