@@ -15,34 +15,6 @@ from typing import TYPE_CHECKING
 
 from holdfast import _moved
 from holdfast._version import __version__
-from holdfast.errors import (
-    AlreadyDone,
-    BadRequest,
-    ClientClosed,
-    ClusterReplaced,
-    Deadlock,
-    HoldfastError,
-    InDoubt,
-    KeyClosed,
-    LimitReached,
-    LockLost,
-    LossCode,
-    NoLongerKept,
-    NotAcquired,
-    NotAllowed,
-    NotEnoughTime,
-    PayloadMismatch,
-    Pending,
-    Refused,
-    ResultNotReadable,
-    ResultNotStorable,
-    SessionLost,
-    UnknownOutcome,
-    Unreachable,
-    Unsuitable,
-)
-from holdfast.exits import release_on_sigterm
-from holdfast.grant import Grant, current_grant
 
 if TYPE_CHECKING:
     from holdfast.async_grant import AsyncGrant, SharedGrant
@@ -62,6 +34,34 @@ if TYPE_CHECKING:
         tls_context,
     )
     from holdfast.election import Election, Leader, Leadership
+    from holdfast.errors import (
+        AlreadyDone,
+        BadRequest,
+        ClientClosed,
+        ClusterReplaced,
+        Deadlock,
+        HoldfastError,
+        InDoubt,
+        KeyClosed,
+        LimitReached,
+        LockLost,
+        LossCode,
+        NoLongerKept,
+        NotAcquired,
+        NotAllowed,
+        NotEnoughTime,
+        PayloadMismatch,
+        Pending,
+        Refused,
+        ResultNotReadable,
+        ResultNotStorable,
+        SessionLost,
+        UnknownOutcome,
+        Unreachable,
+        Unsuitable,
+    )
+    from holdfast.exits import release_on_sigterm
+    from holdfast.grant import Grant, current_grant
     from holdfast.lock import Lock
     from holdfast.once import DAY, NOT_DONE, NotDone
     from holdfast.payments.outcomes import (
@@ -192,6 +192,34 @@ _LAZY_NAMES = {
     "client": ("AsyncClient", "connect"),
     "connection.credentials": ("Credentials", "credentials_from_environment", "tls_context"),
     "election": ("Election", "Leader", "Leadership"),
+    "errors": (
+        "AlreadyDone",
+        "BadRequest",
+        "ClientClosed",
+        "ClusterReplaced",
+        "Deadlock",
+        "HoldfastError",
+        "InDoubt",
+        "KeyClosed",
+        "LimitReached",
+        "LockLost",
+        "LossCode",
+        "NoLongerKept",
+        "NotAcquired",
+        "NotAllowed",
+        "NotEnoughTime",
+        "PayloadMismatch",
+        "Pending",
+        "Refused",
+        "ResultNotReadable",
+        "ResultNotStorable",
+        "SessionLost",
+        "UnknownOutcome",
+        "Unreachable",
+        "Unsuitable",
+    ),
+    "exits": ("release_on_sigterm",),
+    "grant": ("Grant", "current_grant"),
     "lock": ("Lock",),
     "once": ("DAY", "NOT_DONE", "NotDone"),
     "payments.outcomes": (
@@ -221,15 +249,26 @@ _LAZY_NAMES = {
     "results.transfer": ("ImportResult", "RecordPage", "VerificationPeriod"),
     "watch": ("Watch",),
 }
-"""The public names that are imported at first use, by submodule."""
+"""The public names by submodule.
+
+They are imported at first use, because the command can handle no signal until this module has loaded.
+"""
 _MODULE_BY_NAME = {name: module for module, names in _LAZY_NAMES.items() for name in names}
+_SUBMODULES = ("errors", "exits", "grant", "wire")
+"""The submodules that programs can use after a plain `import holdfast`."""
 
 _moved.install_alias_finder()
 
 
 def __getattr__(name: str) -> object:
     if name in _MODULE_BY_NAME:
-        return getattr(importlib.import_module(f"holdfast.{_MODULE_BY_NAME[name]}"), name)
+        module = _MODULE_BY_NAME[name]
+        value = getattr(importlib.import_module(f"holdfast.{module}"), name)
+        if module in _SUBMODULES:
+            globals()[name] = value  # a program may use these names in every lock cycle
+        return value
+    if name in _SUBMODULES:
+        return importlib.import_module(f"holdfast.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

@@ -6,6 +6,7 @@ import atexit
 import gc
 import importlib
 import importlib.util
+import os
 import signal
 import sys
 from typing import Final
@@ -20,6 +21,7 @@ GC_THRESHOLD: Final = 20_000
 def main() -> None:
     """Run the `holdfast` command and exit with its status."""
     _exit_without_posix("holdfast")
+    _set_early_signal_handlers()
     missing = [name for name in ("click", "rich") if importlib.util.find_spec(name) is None]
     if missing:
         sys.exit(
@@ -32,6 +34,9 @@ def main() -> None:
     atexit.register(gc.freeze)
     gc.set_threshold(GC_THRESHOLD)
     try:
+        from holdfast.runtime.system_journal import mark_uncaught_exceptions
+
+        mark_uncaught_exceptions()
         from holdfast.cli.app import command
 
         command(prog_name="holdfast")
@@ -53,6 +58,22 @@ def jepsen() -> None:
     sys.exit(importlib.import_module("holdfast_jepsen.command").main())
 
 
+def _set_early_signal_handlers() -> None:
+    """Decide what signals do until the subcommand sets its own handlers, which is after its slow imports.
+
+    The handlers end the process without an exception, which a finalizer or an event loop could swallow.
+    """
+    if sys.argv[1:2] == ["serve"]:
+        # A starting node has nothing to hand over, and its files survive an exit at any point.
+        for each in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(each, lambda _number, _frame: os._exit(0))
+        # A request to reload stays pending until the node unblocks it.
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
+    elif os.getpid() == 1 and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        # The kernel drops a signal for which PID 1 has no handler.
+        signal.signal(signal.SIGTERM, lambda number, _frame: os._exit(128 + number))
+
+
 def _exit_without_posix(program: str) -> None:
     if not HAS_POSIX:
         remedy = "on this system, use the Python client, or a node's web console at /ui/"
@@ -60,7 +81,9 @@ def _exit_without_posix(program: str) -> None:
 
 
 def _print_error(message: str) -> int:
-    sys.stderr.write(message + "\n")
+    from holdfast.runtime.system_journal import write_error
+
+    write_error(message + "\n")
     return 2
 
 

@@ -11,6 +11,7 @@ import os
 import signal
 import socket
 import sys
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import cast
@@ -21,7 +22,7 @@ from holdfast.runtime.boot_clock import boot_ns
 from holdfast.table.formats.levels import HIGHEST_LEVEL, FormatLevelRange
 from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.config import ClusterConfig
-from holdfast_coordinator.config.certificates import CertificateError
+from holdfast_coordinator.config.certificates import CertificateError, NotYetValidError
 from holdfast_coordinator.http import HttpListenError, HttpServer, Metrics, start_http
 from holdfast_coordinator.http.server.connections import ConnectionListener
 from holdfast_coordinator.node import compaction
@@ -65,6 +66,9 @@ Even installing a snapshot proceeds in steps of milliseconds.
 LAST_RESPONSES_SECONDS = 0.05
 """Time in which a damaged node sends the responses to its waiting callers, before it disconnects them."""
 
+LOOP_CLOSE_SECONDS_MAX = 2.0
+"""Time that a stopped node waits for its event loop to close, and for its last log lines to be written meanwhile."""
+
 EXIT_OK = 0
 EXIT_FAILED = 1
 EXIT_CONFIGURATION = 2
@@ -82,7 +86,7 @@ def run(
 ) -> int:
     """Run a node until SIGTERM or SIGINT, and return the process exit code. SIGHUP reloads the configuration.
 
-    The code is 0 after a graceful stop, 1 after a fatal error, 75 if a listen address or the disk is unavailable for now, and 2 if
+    The code is 0 after a graceful stop, 1 after a fatal error, 75 if a later start may succeed unchanged, and 2 if
     the node could not start for another reason; the reason is on standard error. With `bootstrap`, a new data directory
     forms a new cluster with its peers instead of waiting for an operator. `environ` is what `config` was loaded with.
     """
@@ -91,7 +95,22 @@ def run(
     GcTuner().install()
     tune_allocator()
     with asyncio.Runner(loop_factory=_uvloop_factory_if_installed()) as runner:
-        return runner.run(_serve(config, node, manager, environ, bootstrap=bootstrap))
+        exit_code = runner.run(_serve(config, node, manager, environ, bootstrap=bootstrap))
+        _close_loop_or_exit(runner, exit_code)
+    return exit_code
+
+
+def _close_loop_or_exit(runner: asyncio.Runner, exit_code: int) -> None:
+    """Close the event loop of a node that has closed its files, or end the process if that takes too long.
+
+    The loop waits for its lookups of host names, which cannot be cancelled and take minutes if no name server responds.
+    """
+    timer = threading.Timer(LOOP_CLOSE_SECONDS_MAX, os._exit, [exit_code])
+    timer.start()
+    try:
+        runner.close()
+    finally:
+        timer.cancel()
 
 
 async def _serve(
@@ -106,11 +125,9 @@ async def _serve(
         log.warning("bootstrap_has_no_effect", node=name, reason=advice)
         bootstrap = False
     log_config_warnings(config)
-    stop: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, _request_stop, stop, number.name)
-    reload_requested = asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload_requested.set)
+    for hidden in await find_loopback_hostnames(config.node(name)):
+        why = f"{hidden.host} resolves to a loopback address, so other machines cannot connect; check /etc/hosts"
+        log.warning("only_on_this_machine", node=name, address=str(hidden), reason=why)
     address = config.node(name).http
     metrics = Metrics()
     metrics.quota_labels = config.quota_labels
@@ -169,9 +186,9 @@ async def _serve(
         sys.stderr.write(f"holdfast: node {name} cannot start: {failure}\n")
         await node.stop()
         return choose_start_exit_code(failure)
-    for hidden in await find_loopback_hostnames(config.node(name)):
-        why = f"{hidden.host} resolves to a loopback address, so other machines cannot connect; check /etc/hosts"
-        log.warning("only_on_this_machine", node=name, address=str(hidden), reason=why)
+    stop: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+    reload_requested = asyncio.Event()
+    _take_over_signals(stop, reload_requested)
     log.info("serving", node=name, http=str(address), data_dir=str(config.node(name).data_dir))
     manager.notify_ready(
         lambda: is_node_making_progress(node, engine), lambda: format_status_line(node)
@@ -223,12 +240,15 @@ def _disconnect_clients_soon(listeners: Sequence[ConnectionListener | None]) -> 
 def choose_start_exit_code(failure: Exception) -> int:
     """Return the exit code for a failed start, depending on whether a later start may succeed unchanged.
 
-    At boot, an address may not be assigned or resolvable yet, and the previous process may still hold the port.
+    At boot, an address may not be assigned or resolvable yet, the previous process may still hold the port, and the clock may
+    not be set.
     """
     # The record store's errors have only a text, and so has the summary of several damaged files.
     if any(os.strerror(number) in str(failure) for number in PASSING_DISK_ERRNOS):
         return EXIT_TEMPORARY
     cause = failure.__cause__
+    if isinstance(failure, NotYetValidError) or isinstance(cause, NotYetValidError):
+        return EXIT_TEMPORARY
     # asyncio reports "could not bind on any address" as a plain `OSError` without a number.
     is_temporary = isinstance(cause, socket.gaierror) or (
         type(cause) is OSError and cause.errno in (errno.EADDRINUSE, errno.EADDRNOTAVAIL, None)
@@ -356,6 +376,18 @@ def _uvloop_factory_if_installed() -> Callable[[], asyncio.AbstractEventLoop] | 
     except ImportError:
         return None
     return uvloop.new_event_loop
+
+
+def _take_over_signals(stop: asyncio.Future[str], reload_requested: asyncio.Event) -> None:
+    """Handle signals on the event loop, in place of the early handlers of `holdfast.__main__`.
+
+    Call it only once the node has started, because loading the data directory blocks the loop.
+    """
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, _request_stop, stop, number.name)
+    loop.add_signal_handler(signal.SIGHUP, reload_requested.set)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])
 
 
 def _request_stop(stop: asyncio.Future[str], signal_name: str) -> None:

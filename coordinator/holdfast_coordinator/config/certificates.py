@@ -12,6 +12,7 @@ import logging
 import ssl
 import stat
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -19,12 +20,16 @@ from holdfast.reading import pem_files
 from holdfast.reading.file_reloader import FileReloader
 from holdfast.reading.pem_files import PemError
 from holdfast.reading.pem_files import describe_ssl_error as describe_ssl_error
+from holdfast.runtime.boot_clock import boot_seconds
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 HANDSHAKE_ROUNDS_MAX: Final = 4
 """Rounds needed to finish a TLS 1.3 handshake: client hello, server hello, client certificate, and one spare."""
+
+RETRY_SECONDS: Final = 1.0
+"""The pause before a certificate that was not yet valid is loaded again."""
 
 _EXPIRED, _NOT_YET_VALID = 10, 9
 _UNKNOWN_CA = frozenset({2, 18, 19, 20, 21})
@@ -75,6 +80,10 @@ class CertificateError(Exception):
         super().__init__(f"{str(file)!r} {detail}")
 
 
+class NotYetValidError(CertificateError):
+    """A certificate or one of its issuers is not yet valid. Unlike an expiry, this passes without an operator."""
+
+
 @dataclass(frozen=True, slots=True)
 class PeerTlsContexts:
     """The mutual TLS contexts for incoming (`acceptor`) and outgoing (`dialer`) peer connections."""
@@ -117,6 +126,21 @@ def describe_verification_error(error: ssl.SSLCertVerificationError) -> str:
     if error.verify_code == _NOT_YET_VALID:
         return "certificate not yet valid"
     return "certificate refused"
+
+
+def raise_if_refused_for_dates(error: ssl.SSLCertVerificationError, certificate: Path) -> None:
+    """Raise a `CertificateError` that names the clock, if a certificate has expired or is not yet valid."""
+    if error.verify_code not in (_EXPIRED, _NOT_YET_VALID):
+        return
+    detail = (
+        f"or one of its issuers is refused: {error.verify_message}. The clock of this machine shows "
+        f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC; set the clock if that is wrong"
+    )
+    if error.verify_code == _EXPIRED:
+        raise CertificateError(
+            "certificate", certificate, f"{detail}, or else renew the certificate"
+        ) from None
+    raise NotYetValidError("certificate", certificate, detail) from None
 
 
 def certificate_warnings(files: CertificateFiles) -> list[str]:
@@ -175,7 +199,15 @@ def key_permission_warnings(key: Path) -> list[str]:
 class CertificateReloader(FileReloader[T]):
     """The TLS contexts of a node, reloaded when the certificate files change."""
 
-    retries_unchanged_files = False  # anyone who can connect could keep the node loading
+    _retry_at = 0.0
+
+    def _claim_retry(self) -> bool:
+        """Retry only what time can mend, and rarely, because anyone who can connect could keep the node loading."""
+        now = boot_seconds()
+        if self._failure_type is not NotYetValidError or now < self._retry_at:
+            return False
+        self._retry_at = now + RETRY_SECONDS
+        return True
 
     def contexts(self) -> T:
         """Return the last good TLS contexts for a new connection."""
@@ -264,9 +296,10 @@ def _verify_own_certificate(contexts: PeerTlsContexts, files: CertificateFiles) 
     try:
         _, acceptor = handshake_in_memory(contexts.dialer, contexts.acceptor)
     except ssl.SSLCertVerificationError as error:
+        raise_if_refused_for_dates(error, files.certificate)
         detail = (
             f"would be refused by the other nodes: {error.verify_message}. It must be signed by "
-            f"{str(files.ca)!r}, be valid now by the clock of this machine, and allow serverAuth and clientAuth"
+            f"{str(files.ca)!r}, and allow serverAuth and clientAuth"
         )
         raise CertificateError("certificate", files.certificate, detail) from None
     except ssl.SSLError as error:

@@ -31,7 +31,7 @@ async def _resolves_to_loopback(address: Address) -> bool:
     try:
         known = await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
     except OSError:
-        return False  # transient: the name resolved when the listener was bound
+        return False  # reported when the listener is bound
     return all(
         ipaddress.ip_address(str(sockaddr[0]).partition("%")[0]).is_loopback
         for *_, sockaddr in known

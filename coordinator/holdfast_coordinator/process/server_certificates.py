@@ -91,10 +91,8 @@ def _verify_hostnames(files: HttpsCertificateFiles, text: str) -> frozenset[str]
     try:
         dialer, _ = certificates.handshake_in_memory(dialer_context, acceptor_context)
     except ssl.SSLCertVerificationError as error:
-        detail = (
-            f"would be rejected by every client: {error.verify_message}. The certificate must be currently valid by this "
-            "machine's clock and allow serverAuth"
-        )
+        certificates.raise_if_refused_for_dates(error, files.certificate)
+        detail = f"would be rejected by every client: {error.verify_message}. The certificate must allow serverAuth"
         raise certificates.CertificateError("certificate", files.certificate, detail) from None
     except ssl.SSLError as error:
         detail = f"cannot be used: {certificates.describe_ssl_error(error)}"

@@ -24,7 +24,7 @@ from holdfast.cli.cluster import admin_api
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option
-from holdfast.cli.output import fail, print_notice, print_verified
+from holdfast.cli.output import fail, print_verified, print_warning
 from holdfast.connection.transport import NotSent
 from holdfast.protocol.cluster.advice import LOST_QUORUM_ADVICE
 from holdfast.wire import Code
@@ -162,9 +162,9 @@ def _unwind_on_termination() -> Iterator[None]:
     is_main = threading.current_thread() is threading.main_thread()
     with contextlib.ExitStack() as handlers:
         for each in (signal.SIGTERM, signal.SIGHUP):
-            if is_main and signal.getsignal(each) is signal.SIG_DFL:
-                signal.signal(each, _exit_on_signal)
-                handlers.callback(signal.signal, each, signal.SIG_DFL)
+            if is_main and signal.getsignal(each) is not signal.SIG_IGN:
+                before = signal.signal(each, _exit_on_signal)
+                handlers.callback(signal.signal, each, before)
         yield
 
 
@@ -196,7 +196,7 @@ def _keep_unless_superseded(file: Path, found: dict[str, Any]) -> None:
             return
     names = (file.with_name(f"{file.name}.~{number}~") for number in itertools.count(1))
     kept = file.rename(next(each for each in names if not each.exists()))
-    print_notice(
+    print_warning(
         f"warning: {file} was not an earlier backup of this cluster, so it was kept as {kept}"
     )
 
@@ -281,7 +281,7 @@ async def _confirm_backup(endpoints: str) -> None:
             await admin_api.send_to_cluster(http, admin_api.parse_node_urls(endpoints), request)
         except admin_api.AdminRequestError as error:
             if error.code != Code.NOT_FOUND:  # older versions do not record backups
-                print_notice(
+                print_warning(
                     f"warning: the backup is good, but `holdfast doctor` and the alert may not know of it: {error}"
                 )
 
@@ -312,7 +312,7 @@ async def _download_backup(endpoints: str, out: IO[bytes], staged: Path) -> dict
     def report_failure(url: str, reason: str) -> None:
         if (url, reason) not in noticed:
             noticed.add((url, reason))
-            print_notice(
+            print_warning(
                 f"no backup: {reason}" if url in reason else f"no backup from {url}: {reason}"
             )
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from holdfast.cli.output import fail
 from holdfast_coordinator.cli import config_loading
 from holdfast_coordinator.cli.processes import exit_with_parent
 from holdfast_coordinator.process.background_output import unblock_standard_error
@@ -52,7 +53,7 @@ def serve(
       0   stopped by a signal
       1   stopped by a fatal error, such as a failing disk
       2   could not start because of its configuration or data directory
-      75  could not listen on its address; a later start may succeed
+      75  a later start may succeed: its address or disk is unavailable, or a certificate is not yet valid
     """
     unblock_standard_error()  # already for an error in the configuration
     if supervised_by is not None:
@@ -63,10 +64,14 @@ def serve(
     config = config_loading.load_config(path, environ)
     with config_loading.exit_on_import_or_config_error():
         config.node(node)
-        config.check_certificates(node)
         from holdfast_coordinator.cli import placeholder_check
-        from holdfast_coordinator.server import run
+        from holdfast_coordinator.config import ConfigError
+        from holdfast_coordinator.server import choose_start_exit_code, run
 
+        try:
+            config.check_certificates(node)
+        except ConfigError as error:
+            fail(str(error), choose_start_exit_code(error))
         if bootstrap:
             placeholder_check.refuse_for_new_cluster(config, node)
     raise click.exceptions.Exit(run(config, node, bootstrap=bootstrap, environ=environ))

@@ -52,9 +52,10 @@ def up(config_path: Path | None, no_restart: bool, show_logs: bool, as_json: boo
 
     \b
     Exit codes:
-      0  stopped by a signal
-      1  a port is in use, or all nodes died (with --no-restart)
-      2  invalid configuration, or a node failed to start
+      0   stopped by a signal
+      1   a port is in use, or all nodes died (with --no-restart)
+      2   invalid configuration, or a node failed to start
+      75  a node failed to start, but a later start may succeed
     """
     from holdfast_coordinator.cli import placeholder_check
     from holdfast_coordinator.offline import bootstrap_check
