@@ -40,7 +40,7 @@ OPTIMIZED_VENV ?= .venv-optimized
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install setup programs gate-programs demo test test-full test-release test-all quick packaging wheel lowest newest check docs format bench bench-publish bench-harness mutants kill soak sim stories generated-clients torture live day conformance audit clean
+.PHONY: help install setup programs gate-programs demo test test-full test-release test-all quick packaging wheel lowest newest check docs format bench bench-publish bench-harness mutants kill soak sim stories generated-clients torture live day machines conformance audit clean
 
 help: ## list these targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-17s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -152,8 +152,11 @@ audit: $(VENV)/.ready-to-develop ## look up known vulnerabilities of the pinned 
 live: $(VENV)/.ready-with-servers ## kill, pause, partition and damage real nodes for five minutes (ARGS="--nemesis all --time 600 --nodes 5")
 	$(BIN)/python -m holdfast_jepsen live $(ARGS)
 
-day: $(VENV)/.ready-to-develop ## run the operations scenario: upgrade, restore, membership changes (needs root)
+day: $(VENV)/.ready-to-develop ## run the operations scenario: rotations, restore, membership changes (needs root)
 	$(BIN)/python tools/day.py $(ARGS)
+
+machines: $(VENV)/.ready-to-run ## install, upgrade, replace and restore by the manual, under a real systemd (needs root and debootstrap)
+	PYTHONPATH=tools exec $(BIN)/python -m machines $(ARGS)
 
 generated-clients: $(VENV)/.ready-to-develop ## generate Go and Java clients from openapi.yaml, and take locks with each (needs Debian and a JDK)
 	@VENV=$(VENV) tools/install/get_go.sh

@@ -47,7 +47,6 @@ from long_runs import (
 import holdfast
 from holdfast.errors import HoldfastError
 from holdfast.fencing import Stale
-from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_jepsen.live.net.namespaces import NamespaceNetwork, unavailable_reason
 from holdfast_ledger import Duplicate, Ledger
@@ -64,7 +63,6 @@ FIRST_USER: Final = 61_001
 CUSTOMERS: Final = 12
 THINK_SECONDS: Final = 0.1
 """A worker's pause between two messages, which leaves CPU time for nodes that are starting."""
-PINNED_LEVEL = "format_level_max: 1\n"
 DONE_MAX: Final = 5
 """The initial limit on done records, which is small enough for the run to reach."""
 
@@ -87,9 +85,7 @@ class MaintainedCluster(LocalCluster):
         self.tls = holdfast.tls_context(ca_file=directory / "http-ca.pem")
         super().__init__(directory, nodes=len((*NODES, *JOINING, LAST_TO_JOIN)), tls=self.tls)
 
-    def write_config(
-        self, node: str, *, epoch: int = 0, level: str = "", incarnation: int = 0
-    ) -> Path:
+    def write_config(self, node: str, *, epoch: int = 0, incarnation: int = 0) -> Path:
         """Write cluster.yml and the secrets into the directory of the machine of `node`, and return the path of cluster.yml."""
         machine = self.machines[node]
         home = self.home(machine)
@@ -122,7 +118,7 @@ class MaintainedCluster(LocalCluster):
             (home / "secondary-secret").write_text(self.secondary_secret)
             lines.append(f"secondary_secret_file: {home}/secondary-secret")
         path = home / "cluster.yml"
-        path.write_text("\n".join(lines) + "\n" + level)
+        path.write_text("\n".join(lines) + "\n")
         self._set_owner(home, machine)
         return path
 
@@ -309,7 +305,7 @@ async def replace_a_node(cluster: MaintainedCluster) -> None:
     shutil.rmtree(cluster.home("n3"))
     cluster.machines["n3"] = "spare"
     cluster.provision("n3")
-    paths = [cluster.write_config(node, epoch=1, level=PINNED_LEVEL) for node in NODES]
+    paths = [cluster.write_config(node, epoch=1) for node in NODES]
     command = asyncio.ensure_future(
         cluster.run_holdfast("replace-node", "n3", "--config", str(paths[0]))
     )
@@ -336,20 +332,6 @@ async def back_up(cluster: MaintainedCluster) -> None:
     file = str(cluster.directory / "the.backup")
     await cluster.run_holdfast("backup", "--endpoints", cluster.endpoints, file)
     await cluster.run_holdfast("backup", "verify", file)
-
-
-async def rolling_upgrade(cluster: MaintainedCluster) -> None:
-    """Simulate an upgrade: restart each node without `format_level_max: 1`, and wait for the format level to rise."""
-    for node in NODES:
-        await cluster.stop_node(node)
-        cluster.write_config(node, epoch=1)
-        await cluster.start(node)
-
-    async def is_raised() -> bool:
-        reports = await cluster.read_from_nodes("/v1/cluster/node")
-        return all(each["format_levels"]["current"] == HIGHEST_LEVEL for each in reports)
-
-    await wait_until(f"the format level is {HIGHEST_LEVEL} everywhere", is_raised)
 
 
 async def raise_a_limit(cluster: MaintainedCluster) -> None:
@@ -454,7 +436,6 @@ STEPS: Final = (
     ("node replaced by another machine", replace_a_node),
     ("certificates rotated", rotate_certificates),
     ("backup", back_up),
-    (f"rolling upgrade to format level {HIGHEST_LEVEL}", rolling_upgrade),
     ("limit raised", raise_a_limit),
     ("cluster secret rotated", rotate_the_secret),
     ("from three nodes to five", grow),
@@ -467,7 +448,7 @@ async def run_steps(cluster: MaintainedCluster, ledger: Ledger) -> None:
     """Run all steps under load, restore the backup, and verify the ledger."""
     for node in NODES:
         cluster.provision(node)
-        cluster.write_config(node, level=PINNED_LEVEL)
+        cluster.write_config(node)
     await cluster.bootstrap()
     # The load must end before this process leaves its namespace, or it would send requests to the host's network.
     async with PaymentLoad(cluster, ledger).run() as load:

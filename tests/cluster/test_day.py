@@ -1,6 +1,6 @@
 """Tests that a cluster survives a sequence of maintenance operations, by running tools/day.py.
 
-The steps are restarts, a killed leader, a replaced node, new certificates, a backup, an upgrade, a higher limit, a new
+The steps are restarts, a killed leader, a replaced node, new certificates, a backup, a higher limit, a new
 secret, two added nodes, two lost nodes, the replacement of the last founding node, and a restore.
 """
 
@@ -18,7 +18,7 @@ from kit.requirements import cannot_run
 pytestmark = pytest.mark.release
 
 DAY = Path(__file__).parents[2] / "tools" / "day.py"
-STEPS = 12
+STEPS = 11
 
 
 @pytest.mark.timeout(400)

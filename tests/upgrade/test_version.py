@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import copy
 import re
-import shlex
 from pathlib import Path
 
 import click
 import pytest
-import upgrade_steps
 import yaml
 from public_surface import written
 from version_record import VersionError, Versions, read_present_surface
@@ -156,23 +154,10 @@ def test_chart_and_pages_name_the_current_version() -> None:
 
 
 def test_upgrading_page_lists_every_format_level() -> None:
-    section = upgrade_steps.PAGE.read_text().partition("## Format levels")[2].partition("\n## ")[0]
+    page = (ROOT / "docs/operations/upgrading.md").read_text()
+    section = page.partition("## Format levels")[2].partition("\n## ")[0]
     listed = re.findall(r"^\| (\d+) \| ", section, re.MULTILINE)
     assert list(map(int, listed)) == list(range(levels.LOWEST_LEVEL, levels.HIGHEST_LEVEL + 1))
-
-
-def test_upgrading_page_has_the_blocks_that_its_tool_follows_and_only_existing_commands(
-    present,
-) -> None:
-    """The `holdfast` commands in docs/operations/upgrading.md must all exist.
-
-    The test only parses them, because running them with `tools/upgrade_steps.py` takes minutes.
-    """
-    lines = [line for block in upgrade_steps.read_steps() for line in block]
-    calls = [shlex.split(line.partition("bin/holdfast ")[2], comments=True) for line in lines]
-    used = {" ".join(word for word in call if word.isalpha()) for call in calls if call}
-    assert {"config check", "doctor"} <= used
-    assert {f"holdfast {each}" for each in used} <= present["command"].keys()
 
 
 def test_hash_of_the_default_limits_is_unchanged_since_the_first_release() -> None:

@@ -1,0 +1,1 @@
+"""The program behind `make machines`, which follows the manual on machines with a real systemd."""

@@ -1,0 +1,261 @@
+"""The stages of `make machines`. Each begins with the cluster that the one before has left."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+
+from long_runs import CheckFailed, log, require
+
+from machines import workers
+from machines.cluster import BUNDLES, CLONE, CONFIG, LOG_IN, Cluster, Node, require_text
+from machines.software import NEW, OLD
+
+RENEW_WITH_WHEEL: Final = "holdfast init --renew --wheel"
+RENEW_WITH_OLD: Final = f"{RENEW_WITH_WHEEL} dist/{OLD.wheel_name}"
+RENEW_WITH_NEW: Final = f"{RENEW_WITH_WHEEL} dist/{NEW.wheel_name}"
+
+
+def install_old_release(cluster: Cluster) -> None:
+    operator = cluster.operator
+    operator.set_up()
+    operator.check_out(OLD)
+    operator.run("pip install -c constraints.txt '.[server]'")
+    operator.run(cluster.manual.build_wheel)
+    bundles = operator.write_bundles(cluster.manual.write_bundles)
+    for node in cluster.nodes:
+        node.machine.boot()
+        node.install(bundles, cluster.manual.install)
+    operator.run(cluster.manual.found)
+    cluster.wait_for_state(OLD, OLD.level)
+    workers.install(operator.machine)
+
+
+def upgrade_one_node_with_pip_and_go_back(cluster: Cluster) -> None:
+    """Take the steps for an installation without bundles. The other nodes keep the format level from rising."""
+    cluster.operator.check_out(NEW)
+    cluster.operator.run(cluster.manual.build_wheel)
+    node = cluster.n3
+    node.machine.run(f"cp {CLONE}/dist/*.whl {CLONE}/constraints.txt .")
+    node.follow(f"{LOG_IN}\n{cluster.manual.try_with_pip}")
+    node.follow(cluster.manual.upgrade_with_pip)
+    node.require_serving(NEW)
+    require_text(cluster.operator.run(cluster.manual.doctor), "nodes run different versions")
+
+    node.machine.run(f"cp /share/{OLD.version}/constraints.txt .")
+    node.follow(cluster.manual.upgrade_with_pip.replace(NEW.wheel_name, OLD.wheel_name))
+    node.require_serving(OLD)
+
+
+def upgrade_with_pinned_level(cluster: Cluster) -> None:
+    cluster.operator.add_setting(cluster.manual.level_pin)
+    bundles = cluster.operator.write_bundles(cluster.manual.prepare_upgrade)
+    for node in cluster.nodes:
+        output = node.install(bundles, cluster.manual.upgrade)
+        node.require_serving(NEW)
+        require_text(output, f"from {OLD.version} to {NEW.version}")
+    for command in (
+        "holdfast --version",
+        "python -c 'import holdfast; print(holdfast.__version__)'",
+        "pip show holdfast-locks",
+    ):
+        require_text(cluster.n1.follow(f"/opt/holdfast/bin/{command}"), NEW.version)
+    cluster.wait_for_state(NEW, OLD.level)
+
+
+def go_back(cluster: Cluster) -> None:
+    bundles = cluster.operator.write_bundles(cluster.manual.prepare_downgrade)
+    for node in cluster.nodes:
+        node.install(bundles, cluster.manual.downgrade)
+        node.require_serving(OLD)
+
+
+def refuse_bad_bundles(cluster: Cluster) -> None:
+    operator = cluster.operator
+    bundles = operator.write_bundles_aside(RENEW_WITH_NEW)
+    operator.run(f"echo 'no_such_setting: 1' >> {bundles}/n1/cluster.yml")
+    require_text(cluster.n1.fail_to_install(bundles, cluster.manual.upgrade), "no_such_setting")
+
+    operator.run(
+        f"cp -r /share/{NEW.version} broken\n"
+        "echo 'import no_such_module' >> broken/coordinator/holdfast_coordinator/server.py\n"
+        "pip wheel --no-deps --wheel-dir broken ./broken"
+    )
+    bundles = operator.write_bundles_aside(f"{RENEW_WITH_WHEEL} broken/{NEW.wheel_name}")
+    require_text(cluster.n1.fail_to_install(bundles, cluster.manual.upgrade), "no_such_module")
+
+    cluster.n1.control("restart")  # shows that the installed files are intact too
+    cluster.wait_for_state(OLD, OLD.level)
+
+
+def upgrade_while_one_node_is_stopped(cluster: Cluster) -> None:
+    """Upgrade again, now from a folder of all wheels."""
+    cluster.operator.run("pip wheel -c constraints.txt -w wheels '.[server]'")
+    bundles = cluster.operator.write_bundles(f"{RENEW_WITH_WHEEL} wheels")
+    cluster.n3.control("stop")
+    output = cluster.n1.fail_to_install(bundles, cluster.manual.upgrade)
+    require_text(output, "quorum", "--allow-outage")
+
+    cluster.n3.install(bundles, cluster.manual.upgrade)
+    require(cluster.n3.read_pid() == 0, "the stopped node stays stopped")
+    cluster.n3.control("start")
+    cluster.n3.wait_until_ready()
+    for node in (cluster.n1, cluster.n2):
+        node.install(bundles, cluster.manual.upgrade)
+    cluster.wait_for_state(NEW, OLD.level)
+
+
+def let_level_rise(cluster: Cluster) -> None:
+    cluster.operator.run(f"sed -i /^format_level_max:/d {CONFIG}")
+    bundles = cluster.operator.write_bundles()
+    for node in cluster.nodes:
+        _renew_certificates(cluster, node, bundles)
+    for node in cluster.nodes:
+        node.control("restart")
+        node.wait_until_ready()
+    cluster.wait_for_state(NEW, NEW.level)
+    output = cluster.operator.run(cluster.manual.doctor)
+    require_text(output, f"all nodes run version {NEW.version}", f"format level {NEW.level}")
+
+
+def read_warnings_in_journal(cluster: Cluster) -> None:
+    """Find the warning that the node logged when it reloaded its configuration without the pin."""
+    warnings = cluster.n1.follow("journalctl -u holdfast@n1 -p warning")
+    require_text(warnings, "config_needs_restart")
+    require("config_reloaded" not in warnings, "lines of a lower priority are left out")
+
+
+def renew_from_bundles_with_old_release(cluster: Cluster) -> None:
+    bundles = cluster.operator.write_bundles_aside(RENEW_WITH_OLD)
+    output = _renew_certificates(cluster, cluster.n1, bundles)
+    require_text(output, f"warning: keeping Holdfast {NEW.version}", "--downgrade")
+
+    old_command = f"{workers.OLD_ENVIRONMENT}/bin/holdfast init --renew"
+    _renew_certificates(cluster, cluster.n1, cluster.operator.write_bundles_aside(old_command))
+
+
+def repair_damaged_installation(cluster: Cluster) -> None:
+    node = cluster.n2
+    node.follow("rm -r /opt/holdfast/lib/python3*/site-packages/rocksdict")
+    require_text(node.install(cluster.operator.write_bundles(), cluster.manual.install), "repaired")
+    node.require_serving(NEW)
+
+
+def reboot_machines(cluster: Cluster) -> None:
+    for node in cluster.nodes:
+        node.machine.reboot()
+        cluster.wait_for_state(NEW, NEW.level)
+
+
+def replace_machine(cluster: Cluster) -> None:
+    operator = cluster.operator
+    lost = cluster.n3.machine
+    lost.destroy()
+    cluster.move_n3_to_spare()
+    cluster.spare.boot()
+    operator.run(
+        f"sed -i s/{lost.name}.example/{cluster.spare.name}.example/g {CONFIG} {BUNDLES}/*/env.sh"
+    )
+    operator.add_setting("epoch: 1")
+
+    bundles = operator.write_bundles_aside(RENEW_WITH_OLD)
+    output = cluster.n3.fail_to_install(bundles, cluster.manual.install)
+    require_text(output, f"format level {NEW.level}", RENEW_WITH_WHEEL)
+
+    bundles = operator.write_bundles()
+    for node in (cluster.n1, cluster.n2):
+        node.install(bundles, cluster.manual.install)
+    # The command waits for the new node. After a failure, it ends with its machine.
+    pool = ThreadPoolExecutor(max_workers=1)
+    replacement = pool.submit(
+        operator.run, f"{LOG_IN}; cd {BUNDLES}/operator\n{cluster.manual.replace_n3}"
+    )
+    pool.shutdown(wait=False)
+    cluster.n3.install(bundles, cluster.manual.install)
+    replacement.result()
+    cluster.wait_for_state(NEW, NEW.level)
+
+
+def back_up(cluster: Cluster) -> None:
+    cluster.n1.follow("systemctl start holdfast-backup")
+    cluster.n1.follow(
+        'for file in /var/lib/holdfast-backup/*.backup; do holdfast backup verify "$file"; done'
+    )
+    cluster.operator.run(f"{LOG_IN}\n{cluster.manual.back_up}\n{cluster.manual.verify_backup}")
+    cluster.operator.run("cp /backups/*.backup holdfast.backup")
+
+
+def lose_all_machines_and_restore(cluster: Cluster) -> None:
+    operator = cluster.operator
+    last_fence = _take_fence(cluster)  # the backup does not know this one
+    for node in cluster.nodes:
+        node.machine.destroy()
+    for node in cluster.nodes:
+        node.machine.boot()
+        node.machine.run(f"cp {CLONE}/holdfast.backup .")
+
+    bundles = operator.write_bundles_aside(RENEW_WITH_OLD)
+    output = cluster.n1.fail_to_install(bundles, cluster.manual.restore)
+    require_text(output, f"level {NEW.level}", RENEW_WITH_WHEEL)
+
+    newest = operator.run(f"ls -dv {BUNDLES}/update-* | tail -n 1")
+    for node in cluster.nodes:
+        output = node.install(newest, cluster.manual.restore)
+    cluster.wait_for_state(NEW, NEW.level)
+    incarnation = re.search(r"incarnation: \d+", output)
+    if incarnation is None:
+        raise CheckFailed(f"install.sh printed no incarnation:\n{output}")
+    operator.add_setting(incarnation[0])
+    operator.write_bundles()
+    operator.run(cluster.manual.doctor)
+    require(_take_fence(cluster) > last_fence, "the fences have risen")
+    workers.require_finished_keys(operator.machine)
+
+
+def _renew_certificates(cluster: Cluster, node: Node, bundles: str) -> str:
+    """Install a bundle that must change the certificates, but neither the release nor the process. Return the output."""
+    pid = node.read_pid()
+    output = node.install(bundles, cluster.manual.install)
+    node.follow(f"diff -rq {bundles}/n1/tls /etc/holdfast/tls")
+    require(node.read_pid() == pid, f"{node.name} was not restarted")
+    require_text(node.follow("/opt/holdfast/bin/holdfast --version"), NEW.version)
+    return output
+
+
+def _take_fence(cluster: Cluster) -> int:
+    output = cluster.operator.run(f"{LOG_IN}; holdfast lock fence -- printenv HOLDFAST_FENCE")
+    return int(output.splitlines()[-1])
+
+
+STAGES_UNDER_LOAD: Final = (
+    upgrade_one_node_with_pip_and_go_back,
+    upgrade_with_pinned_level,
+    go_back,
+    refuse_bad_bundles,
+    upgrade_while_one_node_is_stopped,
+    let_level_rise,
+    read_warnings_in_journal,
+    renew_from_bundles_with_old_release,
+    repair_damaged_installation,
+    reboot_machines,
+    replace_machine,
+)
+
+
+def run_scenario(cluster: Cluster) -> None:
+    _run_stage(install_old_release, cluster)
+    with workers.run_load(cluster.operator.machine):
+        for stage in STAGES_UNDER_LOAD:
+            _run_stage(stage, cluster)
+    _run_stage(back_up, cluster)
+    _run_stage(lose_all_machines_and_restore, cluster)
+
+
+def _run_stage(stage: Callable[[Cluster], None], cluster: Cluster) -> None:
+    log(f"\n== {stage.__name__.replace('_', ' ')}")
+    began = time.monotonic()
+    stage(cluster)
+    log(f"took {time.monotonic() - began:.0f} s")
