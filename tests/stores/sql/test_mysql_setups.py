@@ -325,6 +325,22 @@ def test_renewal_that_leaves_the_deadline_unchanged_succeeds_through_a_tunnel(
     database.close()
 
 
+@pytest.mark.parametrize(("seconds_earlier", "left_ms"), [(2, 12_000), (3600, 10_000)])
+def test_overtaken_renewal_keeps_the_later_deadline_unless_the_clock_was_set_back(
+    mariadb_url, seconds_earlier, left_ms
+):
+    def renew_with_earlier_clock(connection):
+        connection.exec_driver_sql("SET timestamp = 2000000000")
+        session_calls.open_session(connection, "s", 10_000, None)
+        connection.exec_driver_sql(f"SET timestamp = {2000000000 - seconds_earlier}")
+        session_calls.renew_session(connection, "s")
+        return session_calls.open_session(connection, "s", 10_000, None)
+
+    database = Database(parse_store_address(mariadb_url))
+    assert database.transact(renew_with_earlier_clock) == left_ms
+    database.close()
+
+
 async def test_round_trip_that_hangs_in_a_tunnel_ends_at_its_deadline(mariadb_server, mariadb_url):
     async with Proxy(mariadb_server.port) as proxy:
         database = Database(parse_store_address(create_tunnel_engine(mariadb_url, proxy.port)))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from sqlalchemy import delete, select, update
+from sqlalchemy import case, delete, select, update
 
 from holdfast.stores.base import Refusal, session_gone_refusal
 from holdfast.stores.sql.calls.attempts import end_attempts_without_outcome
@@ -45,10 +45,14 @@ def renew_session(connection: Connection, session: str) -> int:
 
     The update is one statement, so it waits for any transaction that is ending the session and then sees that end.
     """
+    renewed_ms = now_ms() + sessions.c.ttl_ms
+    # MySQL reads its clock before it waits for the row, so a later renewal may have overtaken this one. A deadline that is
+    # further ahead than a TTL shows instead that the clock was set back.
+    is_overtaken = sessions.c.deadline_ms.between(renewed_ms, renewed_ms + sessions.c.ttl_ms)
     statement = (
         update(sessions)
         .where(sessions.c.id == session, IS_SESSION_ALIVE)
-        .values(deadline_ms=now_ms() + sessions.c.ttl_ms)
+        .values(deadline_ms=case((is_overtaken, sessions.c.deadline_ms), else_=renewed_ms))
     )
     get_dialect(connection).require_writable(connection)
     query = select(sessions.c.ttl_ms).where(sessions.c.id == session)
