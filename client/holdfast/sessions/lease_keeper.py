@@ -2,6 +2,15 @@
 
 Renewal and monitoring are separate tasks, so a hung renewal cannot hide an expiry. The monitor uses only the clock: it
 warns holders and ends the session at the deadline. Each hold with a time limit has its own monitor.
+
+A holder that must stop as soon as its lease is at risk can add *extra renewals* at a fixed rate, of which none waits for
+an earlier one. A shorter interval alone would not do. With a TTL of 10 s:
+
+    0.0 s   the last renewal is sent
+    0.5 s   an outage begins
+    5.4 s   the outage ends; a renewal that was sent just before waits for its timeout and its backoff, until up to 8.1 s
+    5.5 s   an extra renewal succeeds
+    6.6 s   without it, the lease is at risk
 """
 
 from __future__ import annotations
@@ -100,6 +109,8 @@ class LeaseKeeper:
         self._on_renewed = () if on_renewed is None else (on_renewed,)
         self._renewer: asyncio.Task[None] | None = None
         self._is_sleeping = False
+        self._has_extra_renewals = False
+        self._try_seconds = min(lease.ttl * RENEW_TRY_FRACTION, RENEW_TRY_SECONDS_MAX)
 
     def start_tasks(self, background: BackgroundTasks, callbacks: BackgroundTasks) -> None:
         """Start the renewal and monitor tasks. They end with the session, while `callbacks` outlives it."""
@@ -115,6 +126,12 @@ class LeaseKeeper:
             self._is_sleeping = False
             self._renewer.cancel()
             self._renewer = self._background.spawn(self._run_renewal_loop(is_due=True), "renew")
+
+    def start_extra_renewals(self, interval: float) -> None:
+        """Also renew the lease every `interval` seconds, until the session or its event loop ends. A second call does nothing."""
+        if not self._has_extra_renewals:
+            self._has_extra_renewals = True
+            self._background.spawn(self._run_extra_renewal_loop(interval), "extra renewals")
 
     def monitor_time_limit(self, hold: ClientHold) -> None:
         """If `hold` has a time limit, such as `max_hold`, start a task that ends the session when the limit is exceeded."""
@@ -145,7 +162,6 @@ class LeaseKeeper:
 
     async def _run_renewal_loop(self, *, is_due: bool) -> None:
         lease, clock, session = self.lease, self._clock, self._session
-        seconds = min(lease.ttl * RENEW_TRY_FRACTION, RENEW_TRY_SECONDS_MAX)
         request = RenewBody(session.id)
         if not is_due:
             await self._sleep_until_renewal()
@@ -159,7 +175,7 @@ class LeaseKeeper:
                 final = await self._requester.send_and_retry(
                     request,
                     give_up_at=math.inf,
-                    try_seconds=seconds,
+                    try_seconds=self._try_seconds,
                     on_failure=self._record_renewal_failure,
                 )
             except HoldfastError as error:  # not expected: the monitor cancels the retries
@@ -168,14 +184,7 @@ class LeaseKeeper:
                 continue
             response = final.response
             if response.code is None:
-                left = max(0.0, lease.deadline - clock.now())
-                renewed = decode_response(response.body, ReceivedLease)
-                lease.record_renewal(response.sent_at, renewed.remaining_ms / MS_PER_SECOND)
-                self._callbacks.spawn_callbacks(self._on_renewed, left)
-                self.is_at_risk, self._stalled_seconds = False, 0.0
-                session.on_cluster_id(renewed.cluster_id, response.sent_at)
-                if renewed.forced:
-                    session.handle_forced_releases(renewed.forced)
+                self._accept_renewal(response)
                 if session.ended.done():  # an end that this task causes does not cancel it
                     return
                 await self._sleep_until_renewal()
@@ -186,6 +195,37 @@ class LeaseKeeper:
             self._record_renewal_failure(str(error_from_response(response)))
             self._requester.warnings.warn(RENEWAL_FAILED_MESSAGE, error_from_response(response))
             await fail_over_and_back_off(self._requester, response, lease.ttl)
+
+    async def _run_extra_renewal_loop(self, interval: float) -> None:
+        await self._clock.sleep_until(self.lease.renewed_at + interval)
+        while not self._session.ended.done():
+            self._background.spawn(self._send_extra_renewal(), "extra renewal")
+            await self._clock.sleep_until(self._clock.now() + interval)
+
+    async def _send_extra_renewal(self) -> None:
+        """Try briefly to renew the lease. A lasting failure is left to the regular renewals, which report it."""
+        request = RenewBody(self._session.id)
+        give_up_at = self._clock.now() + self._try_seconds
+        try:
+            final = await self._requester.send_and_retry(request, give_up_at=give_up_at)
+        except HoldfastError as error:
+            log.debug(RENEWAL_FAILED_MESSAGE, error)
+            return
+        if final.response.code is None:
+            self._accept_renewal(final.response)
+        else:
+            self._session.end_if_cluster_ended_it(final.response)
+
+    def _accept_renewal(self, response: Response) -> None:
+        left = self.lease.remaining(self._clock.now())
+        renewed = decode_response(response.body, ReceivedLease)
+        self.lease.record_renewal(response.sent_at, renewed.remaining_ms / MS_PER_SECOND)
+        self._callbacks.spawn_callbacks(self._on_renewed, left)
+        self.is_at_risk = False
+        self._stalled_seconds = 0.0
+        self._session.on_cluster_id(renewed.cluster_id, response.sent_at)
+        if renewed.forced:
+            self._session.handle_forced_releases(renewed.forced)
 
     def _record_renewal_failure(self, message: str) -> None:
         self.lease.renewals_failed += 1

@@ -182,6 +182,10 @@ class Session:
 
         self._background.spawn(check(), "idle")
 
+    def start_extra_renewals(self, interval: float) -> None:
+        """Also renew the lease every `interval` seconds, whatever becomes of earlier renewals (`lease_keeper.py`)."""
+        self._keeper.start_extra_renewals(interval)
+
     def active_holds(self) -> list[ClientHold]:
         """Return the holds that are granted and have not ended."""
         return [each for each in list(self._holds) if each.is_active]

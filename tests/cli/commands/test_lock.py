@@ -18,6 +18,7 @@ import holdfast
 from holdfast.cli.app import command
 from holdfast.cli.run import child, lock_runner
 from holdfast.runtime.boot_clock import boot_seconds
+from holdfast.runtime.clock import BootClock
 from holdfast.sessions.lease import Lease
 
 if TYPE_CHECKING:
@@ -30,7 +31,10 @@ class FakeGrant:
     previous = None
 
     def __init__(self) -> None:
-        self._hold = SimpleNamespace(lease=Lease(10.0, boot_seconds(), boot_seconds() + 600))
+        requester = SimpleNamespace(clock=BootClock())
+        session = SimpleNamespace(requester=requester, start_extra_renewals=lambda interval: None)
+        unreached = boot_seconds() + 600
+        self._hold = SimpleNamespace(lease=Lease(10.0, unreached, unreached), session=session)
 
     def mark_failed(self) -> None:
         """Do nothing; test_failed_holds.py tests the effect of `mark_failed` on real stores."""

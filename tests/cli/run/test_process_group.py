@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import pty
 import shlex
 import signal
 import subprocess
@@ -17,48 +16,16 @@ import pytest
 
 import holdfast
 from kit.command import run
+from kit.terminal import Terminal
 from kit.waiting import WITHIN_SECONDS, block_until
 
 pytestmark = pytest.mark.slow
 
 HOLDFAST = (sys.executable, "-m", "holdfast")
-LOGIN = """
-import os, signal, sys
-for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
-    signal.signal(number, signal.SIG_DFL)
-os.login_tty(0)
-os.execvp(sys.argv[1], sys.argv[1:])
-"""
-"""Runs its arguments as the leader of a session whose terminal is standard input."""
 TRAP = "trap 'kill -KILL $!; exit 0' INT QUIT HUP TERM; cat never & read go; echo $$ > ready; wait"
 """Exits with 0 when it is interrupted. It is ready after a line from the terminal, which shows that it is in the foreground."""
 LEFTOVER = "(trap '' TERM; echo $$ > ready; read go < never; echo paid > paid) &"
 """Ignores SIGTERM, and as a background process also SIGINT. It pays after a line in the pipe `never`."""
-
-
-class Terminal:
-    """A pseudo-terminal that runs a command as the leader of a new session."""
-
-    def __init__(self, *words: str) -> None:
-        master, slave = pty.openpty()
-        os.set_blocking(master, False)
-        self.device = os.fdopen(master, "r+b", buffering=0)
-        self.process = subprocess.Popen([sys.executable, "-IS", "-c", LOGIN, *words], stdin=slave)
-        os.close(slave)
-        self._shown = b""
-
-    def type(self, text: str) -> None:
-        self.device.write(text.encode())
-
-    def wait_for_output(self, text: str) -> None:
-        def read() -> bytes:
-            self._shown += self.device.read(4096) or b""
-            return self._shown
-
-        block_until(read, lambda shown: text.encode() in shown)
-
-    def wait(self) -> int:
-        return self.process.wait(WITHIN_SECONDS)
 
 
 @pytest.fixture(autouse=True)

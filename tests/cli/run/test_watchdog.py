@@ -186,6 +186,44 @@ async def test_program_of_a_nested_command_gets_no_second_grace_period(sqlite, l
         assert await inner.wait() == -signal.SIGKILL
 
 
+@pytest.mark.parametrize(
+    ("number", "depth", "between"),
+    [
+        (signal.SIGSTOP, 1, ()),
+        (signal.SIGKILL, 2, ("env", "-u", "HOLDFAST_DEADLINE")),
+        pytest.param(signal.SIGSTOP, 3, ("sh", "-c", '"$@"; :', "-"), marks=pytest.mark.release),
+    ],
+)
+async def test_nested_program_dies_with_an_outer_lease_without_grace(
+    sqlite, line, number, depth, between
+):
+    words = stubborn(line)
+    for level in range(depth):
+        words = [*between, *HOLDFAST, "lock", "--ttl=600", "--grace=600", f"k{level}", *words]
+    async with start_holdfast("lock", "--ttl=3", "--grace=0", "k", *words) as outer:
+        worker = int(await line.said())
+        outer.send_signal(number)
+        lease_end = boot_seconds() + 3
+        await wait_for_death(worker)
+        assert boot_seconds() < lease_end + LATE_SECONDS
+
+
+async def test_program_that_kills_the_command_at_once_is_stopped(sqlite, line):
+    script = f"trap '' TERM; kill -KILL $PPID; echo $$ > {line.path}; read _ < {line.never}"
+    async with start_holdfast("lock", "--grace=0.5", "k", "sh", "-c", script) as command:
+        await wait_for_death(int(await line.said()))
+        assert await command.wait() == -signal.SIGKILL
+
+
+async def test_program_does_not_start_after_the_deadline(tmp_path):
+    lease = Lease(10.0, 0.0, boot_seconds())
+    with SignalRelay(lambda number: None) as relay:
+        status = await run_child(
+            ["touch", str(tmp_path / "ran")], os.environ, relay, lease=lease, grace=1
+        )
+    assert (status, (tmp_path / "ran").exists()) == (-signal.SIGKILL, False)
+
+
 def test_nested_semaphore_inherits_the_idempotency_key_but_no_fence(cluster, monkeypatch):
     monkeypatch.setenv("HOLDFAST_FENCE", "99")
     monkeypatch.setenv("HOLDFAST_IDEMPOTENCY_KEY", "outer")

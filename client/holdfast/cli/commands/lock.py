@@ -87,11 +87,12 @@ def lock(
     COMMAND runs in its own process group, and signals are forwarded to it. The lock is held until the last process of
     that group has ended; a daemon that leaves the group is not covered. A signal that arrives before the lock is
     acquired cancels the wait. The hold is recorded as failed unless COMMAND exits with 0 without having been interrupted
-    (Ctrl-C, SIGQUIT, SIGHUP or SIGTERM).
+    (Ctrl-C, SIGQUIT, SIGHUP or SIGTERM). COMMAND gets the terminal when it needs it, and Ctrl-C also stops a calling script.
 
     COMMAND is dead when its lease can end. If renewals fail, its group gets SIGTERM when the smaller of --grace and a third
     of --ttl is left, and SIGKILL at the lease's end. The lock then counts as lost, however COMMAND exits. If this process
-    is killed, the group gets SIGTERM at once, and SIGKILL after --grace or at the lease's end, whichever comes first.
+    is killed, the group gets SIGTERM at once, and SIGKILL after --grace or at the lease's end, whichever comes first;
+    under an outer `holdfast` command, it gets SIGKILL at once.
 
     COMMAND receives these environment variables:
 

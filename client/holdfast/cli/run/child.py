@@ -13,14 +13,19 @@ import functools
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from holdfast.cli import exit_codes
 from holdfast.cli.output import print_notice
-from holdfast.cli.run.process_group import list_running, signal_group, wait_until_ended
+from holdfast.cli.run.process_group import (
+    list_running,
+    signal_group,
+    wait_until_ended,
+    wait_until_only,
+)
+from holdfast.cli.run.terminal import KEYBOARD_SIGNALS, Terminal
 from holdfast.cli.run.watchdog import Watchdog
+from holdfast.cli.run.witness import Witness, is_witness, list_programs
 from holdfast.runtime.signals import signals_to_handle
 from holdfast.sessions.lease import Lease
 
@@ -38,22 +43,11 @@ STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQ
 LEFTOVER_NOTICE_SECONDS: Final = 0.5
 """Delay before the wait for leftover processes is reported. The filter of a `>(...)` ends sooner, and must not cause cron mail."""
 
-_WITNESS_PROGRAM: Final = """
-import os, signal, sys
-os.read(0, 1)
-for number in signal.sigpending() & set(map(int, sys.argv[1:])):
-    sender = signal.sigwaitinfo([number]).si_pid if hasattr(signal, "sigwaitinfo") else None
-    if number != signal.SIGTERM or sender != os.getpgrp():
-        os._exit(128 + number)
-os._exit(0)
-"""
-"""The witness's source code. It ignores SIGTERM from the group's leader, as from a script's `kill 0`; macOS names no sender."""
-
 
 class SignalRelay:
     """A context manager that routes signals to the handler of a running child, or to a callback if no child runs.
 
-    Enter it inside the running event loop.
+    Enter it inside the running event loop, before any thread starts.
     """
 
     def __init__(self, interrupted: Callable[[signal.Signals], None]) -> None:
@@ -64,17 +58,24 @@ class SignalRelay:
         """The stop signals that are in effect; under `nohup`, SIGHUP is not."""
         self.stopped_by: signal.Signals | None = None
         """The last stop signal that arrived while a child ran, for this process or for the child's group."""
+        self.terminal: Final = Terminal()
+        self._cleanup = contextlib.ExitStack()
 
     def __enter__(self) -> SignalRelay:
         loop = asyncio.get_running_loop()
         for number in self._signals:
             loop.add_signal_handler(number, self._on_signal, number)
+            self._cleanup.callback(loop.remove_signal_handler, number)
+        self._cleanup.enter_context(self.terminal)
         return self
 
     def __exit__(self, *_: object) -> None:
-        loop = asyncio.get_running_loop()
+        self._cleanup.close()
+
+    def prepare_child(self) -> None:
+        """In the child, between fork and exec: remove the handlers, which would swallow a signal for the program."""
         for number in self._signals:
-            loop.remove_signal_handler(number)
+            signal.signal(number, signal.SIG_DFL)
 
     @contextlib.contextmanager
     def route_to(self, handler: Callable[[signal.Signals], None]) -> Iterator[None]:
@@ -90,7 +91,13 @@ class SignalRelay:
         if number in self.stop_signals or number == signal.SIGKILL:
             self.stopped_by = number
 
+    def note_child_signal(self, number: signal.Signals) -> None:
+        """Act on a signal that the child's group has received."""
+        self.record_signal(number)
+        self.terminal.note_child_signal(number)
+
     def _on_signal(self, number: signal.Signals) -> None:
+        self.terminal.note_own_signal(number)
         if self._handler is None:
             self._on_interrupt(number)
         else:
@@ -116,14 +123,22 @@ async def run_child(
     If `lease` is about to end, the watchdog stops the group; `stopping` is called then too, and the status is returned.
     Raises OSError if the command cannot be executed; `started` has not been called then.
     """
-    with Watchdog(lease, grace, stopping) as watchdog:
-        process = _start_process(command, environment, watchdog, inherits_input)
-        started()
+    with Watchdog(lease, grace, stopping) as watchdog, relay.terminal.share():
         try:
-            status = await _wait_for_leader(process, relay, watchdog, stopping)
+            with Witness(relay.note_child_signal) as witness:
+                process = _start_process(
+                    command, environment, relay, watchdog, witness, inherits_input
+                )
+                started()
+                status = await _wait_for_leader(process, relay, watchdog, stopping)
+                relay.terminal.take_back()  # while the witness still sees a Ctrl-C
+            # time 0: the terminal closes; time 1: the command reads the end of its input and exits with 0; time 2: SIGHUP arrives.
+            if relay.terminal.has_hung_up:
+                relay.record_signal(signal.SIGHUP)
             stopped_by = await _wait_for_leftovers(relay, watchdog, stopping)
         except BaseException:
-            signal_group(process.pid, signal.SIGKILL)
+            if watchdog.group:
+                signal_group(watchdog.group, signal.SIGKILL)
             raise
         return status or -(stopped_by or 0)
 
@@ -134,12 +149,8 @@ async def _wait_for_leader(
     watchdog: Watchdog,
     stopping: Callable[[], None],
 ) -> int:
-    """Wait for `process` and return its exit status. Meanwhile, give its process group the terminal and forward signals to it."""
-    with (
-        relay.route_to(functools.partial(_forward_signal, watchdog)),
-        witness_signals(process, relay.stop_signals, relay.record_signal),
-        _give_terminal_to_group(process.pid, relay),
-    ):
+    """Wait for `process` and return its exit status. Meanwhile, forward signals to its process group."""
+    with relay.route_to(functools.partial(_forward_signal, watchdog)):
         # Waiting in a thread is the only method that works on every platform and event loop.
         ended = asyncio.get_running_loop().run_in_executor(None, process.wait)
         try:
@@ -168,10 +179,25 @@ async def _wait_for_leftovers(
         else:
             _forward_signal(watchdog, number)
 
-    ended = asyncio.ensure_future(wait_until_ended(group))
+    def note_child_signal(number: signal.Signals) -> None:
+        relay.terminal.note_child_signal(number)
+        if number in KEYBOARD_SIGNALS and not stop.done():
+            relay.record_signal(number)
+            stop.set_result(number)
+
+    async def wait_with_witness() -> None:
+        if list_running(group):
+            with Witness(note_child_signal) as witness:
+                witness.join(group)
+                if relay.terminal.exists:
+                    # A process that has asked for the terminal between two witnesses asks again.
+                    signal_group(group, signal.SIGCONT)
+                await wait_until_only(group, is_witness)
+        await wait_until_ended(group)
+
+    ended = asyncio.ensure_future(wait_with_witness())
     notice_timer = loop.call_later(LEFTOVER_NOTICE_SECONDS, _print_leftover_notice, group)
-    # Ctrl-Z would suspend the renewal of the lease, but not the leftover processes.
-    with relay.route_to(handle_signal), _ignore_signal(signal.SIGTSTP):
+    with relay.route_to(handle_signal):
         try:
             events: list[asyncio.Future[Any]] = [ended, stop]
             await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
@@ -191,7 +217,7 @@ async def _wait_for_leftovers(
 
 
 def _print_leftover_notice(group: int) -> None:
-    running = list_running(group)
+    running = list_programs(group)
     print_notice(
         f"the command has exited; holding the lock while waiting for its leftover processes {running or f'in group {group}'}. "
         "Ctrl-C or SIGTERM stops them, and the run then counts as interrupted"
@@ -207,24 +233,34 @@ def _forward_signal(watchdog: Watchdog, number: signal.Signals) -> None:
 
 
 def _start_process(
-    command: Sequence[str], environment: Mapping[str, str], watchdog: Watchdog, inherits_input: bool
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    relay: SignalRelay,
+    watchdog: Watchdog,
+    witness: Witness,
+    inherits_input: bool,
 ) -> subprocess.Popen[bytes]:
-    """Start the child process and register it with the watchdog.
+    """Start the child process. The watchdog, the witness and the terminal are ready before its program begins."""
 
-    Nothing is awaited between the two steps: if this process were killed there, the child would keep running.
-    """
-    # The child inherits this, so Ctrl-Z cannot suspend it. A suspended child would block every waiter while its lease is
-    # renewed, and the shell cannot resume a group that it did not start.
-    with _ignore_signal(signal.SIGTSTP):
-        process = subprocess.Popen(  # noqa: S603 - what the user typed
-            command,
-            env=dict(environment),
-            process_group=0,
-            stdin=None if inherits_input else subprocess.DEVNULL,
-            # Python, SQLite and libpq open their descriptors as close-on-exec, so only inherited ones remain.
-            close_fds=not inherits_input,
-        )
+    def prepare_child() -> None:
+        relay.prepare_child()
+        signal.signal(signal.SIGPIPE, signal.SIG_IGN)  # a helper may have been killed
+        witness.join(os.getpgrp())
+        watchdog.prepare_child()
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+        relay.terminal.prepare_child()
+
+    process = subprocess.Popen(  # noqa: S603 - what the user typed
+        command,
+        env=dict(environment),
+        process_group=0,
+        preexec_fn=prepare_child,  # noqa: PLW1509 - it takes no lock that another thread could hold
+        stdin=None if inherits_input else subprocess.DEVNULL,
+        # Python, SQLite and libpq open their descriptors as close-on-exec, so only inherited ones remain.
+        close_fds=not inherits_input,
+    )
     watchdog.register_process_group(process.pid)
+    relay.terminal.register_process_group(process.pid)
     return process
 
 
@@ -234,103 +270,3 @@ async def _terminate_group(watchdog: Watchdog, ended: asyncio.Future[Any]) -> No
     await asyncio.wait([ended], timeout=watchdog.grace)
     # Kill the group even if the child has exited: its descendants have lost the lock too.
     signal_group(watchdog.group, signal.SIGKILL)
-
-
-@contextlib.contextmanager
-def _give_terminal_to_group(group: int, relay: SignalRelay) -> Iterator[None]:
-    """Make a process group the terminal's foreground group, so that it receives input and Ctrl-C.
-
-    Does nothing if there is no terminal or this process runs in the background.
-    """
-    ours = os.getpgrp()
-    if not _is_foreground(ours):
-        yield
-        return
-    _set_foreground(group)
-    # time 0: the command starts, reads, and is stopped by SIGTTIN; time 1: the terminal is given to it. It must continue.
-    signal_group(group, signal.SIGCONT)
-    try:
-        yield
-    finally:
-        _set_foreground(ours)
-        # time 0: the terminal closes; time 1: the command reads the end of its input and exits with 0; time 2: SIGHUP arrives.
-        if not os.isatty(0):
-            relay.record_signal(signal.SIGHUP)
-
-
-def _is_foreground(group: int) -> bool:
-    try:
-        return os.tcgetpgrp(sys.__stdin__.fileno() if sys.__stdin__ else 0) == group
-    except (OSError, ValueError):  # no terminal, or standard input is closed
-        return False
-
-
-def _set_foreground(group: int) -> None:
-    # In the background, tcsetpgrp would suspend this process unless SIGTTOU is ignored.
-    # An OSError means that the group has ended already, or the terminal is gone.
-    with _ignore_signal(signal.SIGTTOU), contextlib.suppress(OSError):
-        os.tcsetpgrp(sys.__stdin__.fileno() if sys.__stdin__ else 0, group)
-
-
-@contextlib.contextmanager
-def _ignore_signal(number: signal.Signals) -> Iterator[None]:
-    before = signal.signal(number, signal.SIG_IGN)
-    try:
-        yield
-    finally:
-        signal.signal(number, before)
-
-
-@contextlib.contextmanager
-def witness_signals(
-    leader: subprocess.Popen[bytes],
-    signals: Sequence[signal.Signals],
-    report: Callable[[signal.Signals], None],
-) -> Iterator[None]:
-    """Watch the process group of `leader` during the block, and then call `report` if the group received one of `signals`.
-
-        time 0   the command's group becomes the terminal's foreground group
-        time 1   Ctrl-C sends SIGINT to that group only, and the command's trap exits with 0
-        time 2   without a witness, this process takes the unfinished work for a success
-
-    The witness is a helper process in that group. It blocks all signals, and reports the pending ones when the block ends.
-    """
-    witness = _start_witness(leader, signals)
-    try:
-        yield
-    finally:
-        if witness is not None:
-            witness.send_signal(signal.SIGCONT)  # SIGSTOP cannot be blocked
-            witness.communicate()
-            if (code := exit_codes.from_child_return_code(witness.returncode)) > 128:
-                report(signal.Signals(code - 128))
-
-
-def _start_witness(
-    leader: subprocess.Popen[bytes], signals: Sequence[signal.Signals]
-) -> subprocess.Popen[bytes] | None:
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    try:
-        return subprocess.Popen(  # noqa: S603 - a fixed program and numbers
-            [
-                sys.executable,
-                "-I",
-                "-S",
-                "-c",
-                _WITNESS_PROGRAM,
-                *(str(each.value) for each in signals),
-            ],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            process_group=leader.pid,
-        )
-    except OSError as error:
-        if leader.poll() is None:  # otherwise there may be no group left to join
-            print_notice(
-                f"cannot start {sys.executable!r} ({error.strerror}), so Ctrl-C may go unnoticed; "
-                "to interrupt the command, send SIGTERM to holdfast"
-            )
-        return None
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)

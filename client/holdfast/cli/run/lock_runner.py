@@ -42,6 +42,11 @@ TTL_SECONDS_DEFAULT: Final = 10.0
 GRACE_SECONDS_DEFAULT: Final = 5.0
 """Default of the longest time between SIGTERM and SIGKILL for a child that is stopped, as in `consul lock`."""
 GRACE_SECONDS_MAX: Final = 24 * 3600.0
+EXTRA_RENEWAL_FRACTION: Final = 1 / 20
+"""The time between renewals as a fraction of the TTL. By default, the child is stopped 6.6 s after the last one. That covers an
+outage of 5 s, an interval before it and one after it, and half a second for a new connection."""
+EXTRA_RENEWAL_SECONDS_MIN: Final = 0.5
+"""The shortest time between those renewals, which limits the store's load under a short TTL."""
 WAIT_NOTICE_SECONDS: Final = 2.0
 """Delay before a terminal user is notified that the command is waiting for the lock."""
 _EMPTY_KEY_PART: Final = re.compile(r"(^|[-/:._=@|,#])([-/:._=@|,#]|$)")
@@ -176,11 +181,16 @@ async def run_with_signals(
     with SignalRelay(interrupted) as relay:
         work = asyncio.ensure_future(run(relay, ended))
         try:
-            return await work
+            exit_code = await work
         except asyncio.CancelledError:
             if not interrupted_by:
                 raise
-            return ended[-1] if ended else 128 + interrupted_by[0]
+            exit_code = ended[-1] if ended else 128 + interrupted_by[0]
+    context = click.get_current_context(silent=True)
+    if context is not None:
+        # This may end the process, so it waits until the event loop has closed.
+        context.call_on_close(lambda: relay.terminal.interrupt_caller(exit_code))
+    return exit_code
 
 
 async def _acquire_and_run(
@@ -243,9 +253,7 @@ async def run_under_grant(
             print_notice(f"lost the lock {request.key!r}; stopping the command")
             ended.append(exit_codes.LOST)
 
-    # A slow acquire can use up most of a short lease. The watchdog would then stop the command before the renewal arrives.
-    while grant.remaining() < hold.lease.ttl / 2:  # noqa: ASYNC110 - the loss of the lock ends the wait
-        await asyncio.sleep(RENEWAL_POLL_SECONDS)
+    await keep_lease_fresh(grant)
     status = await run_child(
         command,
         {**_build_child_environment(request.key, grant), **(variables or {})},
@@ -261,6 +269,20 @@ async def run_under_grant(
         cast("Session", hold.session).expire_locally()
         await asyncio.sleep(0)  # delivers the cancellation of the block
     return status
+
+
+async def keep_lease_fresh(grant: holdfast.Grant) -> None:
+    """Renew the lease of `grant` often from now on, and return when enough of it is left to start a command."""
+    hold = hold_of(grant)
+    lease = hold.lease
+    session = cast("Session", hold.session)
+    clock = session.requester.clock
+    interval = max(lease.ttl * EXTRA_RENEWAL_FRACTION, EXTRA_RENEWAL_SECONDS_MIN)
+    session.start_extra_renewals(interval)
+    # A wait or a slow acquire has used up part of the lease. The loss of the lock ends this loop.
+    fresh_since = clock.now() - interval
+    while lease.renewed_at < fresh_since or grant.remaining() < lease.ttl / 2:
+        await clock.sleep_until(clock.now() + RENEWAL_POLL_SECONDS)
 
 
 def report_start_failure(request: LockCommandArguments, error: OSError) -> int:

@@ -1,4 +1,4 @@
-"""Sends signals to a process group, and checks whether any of its processes is still alive.
+"""Sends signals to a process group, and reads the state of its processes.
 
 A zombie is dead, but stays in its group until it is reaped, and PID 1 of a container may never reap it.
 On Linux, /proc identifies zombies. Elsewhere every group member counts as alive; on macOS, launchd reaps orphans at once.
@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from holdfast.cli.output import print_notice
 
@@ -19,6 +20,21 @@ PROC: Final = Path("/proc")
 POLL_SECONDS_MIN: Final = 0.005
 POLL_SECONDS_MAX: Final = 0.2
 """The longest time between two looks at a group. No system call waits for the end of a group."""
+ANCESTORS_MAX: Final = 256
+"""The longest chain of parents that is followed. Reused process ids could form a cycle."""
+
+
+class ProcessStatus(NamedTuple):
+    """What /proc says of a process. `state` is the letter that `ps` shows."""
+
+    state: str
+    parent: int
+    threads: int
+    intercepted_mask: int
+
+    def intercepts(self, number: int) -> bool:
+        """Return whether the process blocks, ignores or handles a signal."""
+        return bool(self.intercepted_mask & (1 << (number - 1)))
 
 
 def signal_group(group: int, number: int) -> None:
@@ -44,6 +60,14 @@ async def wait_until_ended(group: int) -> None:
         if members and members == zombies:
             return
         zombies = {} if any(members.values()) else members
+        await asyncio.sleep(seconds)
+        seconds = min(2 * seconds, POLL_SECONDS_MAX)
+
+
+async def wait_until_only(group: int, is_exempt: Callable[[int], bool]) -> None:
+    """Wait until /proc shows only exempt processes in the group. The caller must already have reaped the group's leader."""
+    seconds = POLL_SECONDS_MIN
+    while _has_members(group) and not all(map(is_exempt, list_running(group))):
         await asyncio.sleep(seconds)
         seconds = min(2 * seconds, POLL_SECONDS_MAX)
 
@@ -83,10 +107,47 @@ def _read_members(group: int) -> dict[int, bool]:
 
 
 def _is_zombie(pid: int) -> bool:
-    try:
-        fields = (PROC / str(pid) / "stat").read_bytes().rpartition(b")")[2].split()
-    except OSError:  # if it has just ended, the next look omits it
+    status = read_status(pid)
+    if status is None:  # if it has just ended, the next look omits it
         return False
     # A process whose first thread has exited shows as a zombie while its other threads run.
-    state, threads = fields[0], int(fields[17])
-    return state == b"Z" and threads <= 1
+    return status.state == "Z" and status.threads <= 1
+
+
+def list_ancestors(pid: int) -> list[int]:
+    """Return the parent of a process, that one's parent, and so on, as far as /proc shows them."""
+    ancestors = []
+    for _ in range(ANCESTORS_MAX):
+        status = read_status(pid)
+        if status is None:
+            break
+        pid = status.parent
+        ancestors.append(pid)
+    return ancestors
+
+
+def is_waiting_for_child(pid: int) -> bool:
+    """Return whether /proc shows that a process is blocked in wait(2)."""
+    return read_proc_file(pid, "wchan").partition(b".")[0] == b"do_wait"
+
+
+def read_status(pid: int) -> ProcessStatus | None:
+    """Return the status of a process, or None if /proc does not show it."""
+    fields = read_proc_file(pid, "stat").rpartition(b")")[2].split()
+    if not fields:
+        return None
+    blocked, ignored, handled = map(int, fields[29:32])
+    return ProcessStatus(
+        state=fields[0].decode(),
+        parent=int(fields[1]),
+        threads=int(fields[17]),
+        intercepted_mask=blocked | ignored | handled,
+    )
+
+
+def read_proc_file(pid: int, name: str) -> bytes:
+    """Return a file of a process's folder in /proc, or no bytes if the process has ended or is hidden."""
+    try:
+        return (PROC / str(pid) / name).read_bytes()
+    except OSError:
+        return b""

@@ -2,16 +2,16 @@
 
 A helper process reads the lease's deadline from a pipe after each renewal. With a TTL of 10 s and a grace period of 5 s:
 
-    0.0 s   the last renewal is sent; the next one is due at 3.3 s, and fails
+    0.0 s   the last renewal is sent; all further ones fail
     6.6 s   a third of the TTL is left, which is less than the grace period: the helper sends SIGTERM
     9.9 s   the helper sends SIGKILL; if renewals have resumed, it does so only at the end of the grace period
     10.0 s  the store may grant the lock to the next holder
 
-If this process dies, the pipe closes, and the helper sends SIGTERM at once. If the group already had a SIGTERM from this
-process, the helper sends SIGKILL instead. A nested command depends on that, because its child is in a group of its own:
+If this process dies, the pipe closes, and the helper sends SIGTERM at once. It sends SIGKILL instead if the group already had a
+SIGTERM from this process, or if this command is nested in another one, whose signals do not reach the inner child's group:
 
-    time 0  the outer lease is about to end; the inner `holdfast` gets SIGTERM, and forwards it
-    time 1  the outer lease ends, and the inner `holdfast` gets SIGKILL; its child must not get another grace period
+    time 0  the outer lease ends, and the inner `holdfast` gets SIGKILL; under `--grace 0`, it has seen no SIGTERM
+    time 1  the outer lock has a new holder, so the inner child must get no grace period
 
 The alternative, PR_SET_PDEATHSIG, works only on Linux, knows no deadline, and misses grandchildren. A child that moves to
 another group or session, as daemons do, is not covered.
@@ -29,13 +29,16 @@ from collections.abc import Callable
 from typing import Final, Self
 
 from holdfast.cli.output import print_notice
-from holdfast.cli.run.process_group import signal_group
+from holdfast.cli.run.process_group import list_running, signal_group
+from holdfast.cli.run.witness import is_witness
 from holdfast.runtime.boot_clock import BOOT_CLOCK_ID, boot_seconds
 from holdfast.runtime.clock import BootClock
 from holdfast.sessions.lease import RISK_FRACTION, Lease
 
 RENEWAL_POLL_SECONDS: Final = 0.01
 """The time between two looks at a lease whose renewal is due. It is 1 % of the shortest TTL."""
+EXTRA_RENEWAL_POLL_SECONDS: Final = 0.25
+"""The longest time between two looks at a lease, which extra renewals extend ahead of schedule."""
 
 _PROGRAM: Final = """
 import os, select, signal, sys, time
@@ -51,14 +54,14 @@ while True:
     while select.select(pipes, [], [], wait)[0]:
         wait = 0
         if words := os.read(0, 65536).split():
-            group, deadline, had_sigterm = int(words[-3]), float(words[-2]), int(words[-1])
+            group, deadline, skips_grace = int(words[-3]), float(words[-2]), int(words[-1])
         else:
             pipes = []
     if not group:
         break
     now = time.clock_gettime(BOOT_CLOCK_ID)
     attempt(os.killpg, group, 0)
-    if not pipes and had_sigterm:
+    if not pipes and skips_grace:
         deadline = now
     elif terminated_at is None and (not pipes or now >= deadline - warning):
         terminated_at = now
@@ -88,7 +91,8 @@ class Watchdog:
         self.grace: Final = grace
         self.group = 0
         self._lease, self._stopping = lease, stopping
-        self._had_sigterm = False
+        self._skips_grace = _is_nested()
+        """Whether the group gets SIGKILL as soon as this process dies."""
         self._helper: subprocess.Popen[bytes] | None = None
         self._follower: asyncio.Task[None] | None = None
 
@@ -116,15 +120,21 @@ class Watchdog:
                 os.set_blocking(pipe.fileno(), False)
         return self
 
-    def register_process_group(self, group: int) -> None:
-        """Begin to watch the process group `group`."""
-        self.group = group
+    def prepare_child(self) -> None:
+        """In the child, between fork and exec: tell the helper of the new group, so that the program never runs unwatched."""
+        if boot_seconds() >= self._lease.deadline:  # a fork waits for a busy SQLite store
+            signal.raise_signal(signal.SIGKILL)
+        self.group = os.getpgrp()
         self._send_state()
+
+    def register_process_group(self, group: int) -> None:
+        """Record the group of the child that has started, and keep its deadline up to date."""
+        self.group = group
         self._follower = asyncio.create_task(self._follow_lease())
 
     def note_sigterm(self) -> None:
         """Record that this process sends SIGTERM to the group."""
-        self._had_sigterm = True
+        self._skips_grace = True
         self._send_state()
 
     def __exit__(self, *_: object) -> None:
@@ -143,7 +153,8 @@ class Watchdog:
         while (now := boot_seconds()) < lease.deadline:
             self._send_state()
             self._read_report()
-            await clock.sleep_until(max(lease.renewal_due_at(), now + RENEWAL_POLL_SECONDS))
+            look_at = min(lease.renewal_due_at(), now + EXTRA_RENEWAL_POLL_SECONDS)
+            await clock.sleep_until(max(look_at, now + RENEWAL_POLL_SECONDS))
         signal_group(self.group, signal.SIGKILL)
         self._stopping()
 
@@ -154,7 +165,12 @@ class Watchdog:
     def _send_state(self) -> None:
         if self._helper is not None and self._helper.stdin is not None:
             # A fixed width, so that no read of the helper ends inside a line.
-            line = f"{self.group} {self._lease.deadline} {self._had_sigterm:d}".ljust(64)
+            line = f"{self.group} {self._lease.deadline} {self._skips_grace:d}".ljust(64)
             # The helper ends with the group. If it was killed instead, `_follow_lease` still keeps the deadline.
             with contextlib.suppress(BrokenPipeError):
                 self._helper.stdin.write(line.encode())
+
+
+def _is_nested() -> bool:
+    """Return whether this process runs under another command's lock. The outer witness shows that even after `env -i`."""
+    return "HOLDFAST_DEADLINE" in os.environ or any(map(is_witness, list_running(os.getpgrp())))

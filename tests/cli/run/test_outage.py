@@ -1,0 +1,49 @@
+"""Tests on a virtual clock that an outage of under 5 s does not bring a command's lease to the point of SIGTERM."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from holdfast.cli.run.lock_runner import TTL_SECONDS_DEFAULT, keep_lease_fresh
+from holdfast.connection.transport import NotSent
+from holdfast.testing import link
+
+
+@pytest.fixture(params=["black hole", "refused"])
+async def cluster(request, holdfast_cluster, monkeypatch):
+    async def refuse(endpoint, *_):
+        raise NotSent(f"{endpoint} refused the connection")
+
+    if request.param == "refused":
+        monkeypatch.setattr(link, "simulate_timeout", refuse)
+    async with holdfast_cluster as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize(
+    ("lease_age", "begins_after"), [(0, 0), (0, 0.49), (0, 3.32), (0, 3.49), (0.49, 0), (3.3, 0)]
+)
+async def test_outage_of_under_5_s_never_puts_the_lease_at_risk(cluster, lease_age, begins_after):
+    client = cluster.connect(ttl=TTL_SECONDS_DEFAULT)
+    async with client.lock("k") as grant:
+        await cluster.advance(lease_age)
+        await cluster.run(keep_lease_fresh(grant))
+        await cluster.advance(begins_after)
+        cluster.partition(client)
+        await cluster.advance(4.99)
+        cluster.heal()
+        assert grant.remaining() < 5
+        connect_seconds = 0.5
+        await cluster.advance(grant.remaining() - TTL_SECONDS_DEFAULT / 3 - connect_seconds)
+        assert grant.remaining() > 9
+
+
+async def test_second_command_of_a_session_adds_no_renewals(holdfast_cluster):
+    async with holdfast_cluster as cluster, cluster.connect(ttl=60).lock("k") as grant:
+        await keep_lease_fresh(grant)
+        await keep_lease_fresh(grant)
+        assert [task.get_name() for task in asyncio.all_tasks()].count(
+            "holdfast: extra renewals"
+        ) == 1
