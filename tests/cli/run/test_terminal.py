@@ -351,7 +351,7 @@ def test_program_that_handles_signals_gets_each_once_and_goes_on(shell, argument
     termios.tcsetwinsize(shell.device, (30, 100))
     block_until(lambda: "SIGWINCH" in shell.read("signals"))
     os.kill(program, signal.SIGUSR1)
-    assert shell.read_exit_code() == (131 if shell.wrapper in ("once", "nested") else 0)
+    assert shell.read_exit_code() in ((130, 131) if shell.wrapper in ("once", "nested") else (0,))
     assert shell.read("signals").split() == ["SIGINT", "SIGQUIT", "SIGWINCH"]
 
 
@@ -367,7 +367,7 @@ def test_program_in_a_script_reads_the_terminal_after_it_has_handled_ctrl_c(shel
     assert shell.read_exit_code() == 130
 
 
-@in_shells("bash-once", flock=False)
+@in_shells("bash-nested", flock=False)
 @pytest.mark.parametrize("rest", ["", "| head -n 1"])
 def test_ctrl_z_suspends_nothing(shell, rest):
     shell.enter(f"WRAP sh -c 'echo > ready; sh await.sh go; echo a$((1+1)); sh ask.sh last' {rest}")

@@ -73,7 +73,7 @@ class Terminal:
         self._signals_of_child: set[signal.Signals] = set()
         # A script starts its `&` commands like this, and goes on in the same job.
         self._is_detached = signal.getsignal(signal.SIGINT) is signal.SIG_IGN
-        self._resumer: asyncio.Task[None] | None = None
+        self._resumers: dict[int, asyncio.Task[None]] = {}
         self._returner: asyncio.Task[None] | None = None
         self._cleanup = contextlib.ExitStack()
 
@@ -96,7 +96,8 @@ class Terminal:
         return self
 
     def __exit__(self, *_: object) -> None:
-        _cancel(self._resumer)
+        for resumer in self._resumers.values():
+            resumer.cancel()
         if self.exists and os.isatty(self._descriptor):
             self._signals_of_child.discard(signal.SIGHUP)  # it did not come from the terminal
         self._cleanup.close()
@@ -206,8 +207,7 @@ class Terminal:
         if not (is_job_asking or is_child_asking):
             return
         # After a hang-up, a group only needs its SIGCONT, to see the error.
-        is_available = self._read_foreground() in (self._job, None) or self._is_with_child()
-        if is_available:
+        if self._is_ours() or self._read_foreground() is None:
             self._hand_to(self._job if is_job_asking else self._group)
         elif not is_job_asking:
             signal_group(self._job, signal.SIGTTIN)
@@ -246,11 +246,11 @@ class Terminal:
             seconds = min(2 * seconds, RETURN_SECONDS_MAX)
 
     def _resume_soon(self, group: int) -> None:
-        _cancel(self._resumer)
-        self._resumer = asyncio.create_task(self._resume(group))
+        _cancel(self._resumers.get(group))
+        self._resumers[group] = asyncio.create_task(self._resume(group))
 
     async def _resume(self, group: int) -> None:
-        """Resume the processes of `group` that stop although it has the terminal. No shell would notice them.
+        """Resume the processes of `group` that stop while the job is in the foreground. No shell would notice them.
 
         time 0  ssh gets SIGTTOU, for which it has a handler
         time 1  its group gets the terminal, and SIGCONT
@@ -258,7 +258,7 @@ class Terminal:
         """
         for seconds in RESUME_DELAYS_SECONDS:
             await asyncio.sleep(seconds)
-            if _may_have_stopped_member(group) and self._read_foreground() == group:
+            if _may_have_stopped_member(group) and self._is_ours():
                 signal_group(group, signal.SIGCONT)
 
     # -- evidence
@@ -272,6 +272,10 @@ class Terminal:
             return not (os.isatty(0) and os.isatty(1))
         callers = filter(is_waiting_for_child, list_ancestors(os.getpid()))
         return not {os.getpid(), *callers}.issuperset(members)
+
+    def _is_ours(self) -> bool:
+        """Return whether the job has the terminal, or has lent it."""
+        return self._read_foreground() == self._job or self._is_with_child()
 
     def _is_with_child(self) -> bool:
         """Return whether the child's group has the terminal, or has passed it on. The user's shell may have taken it instead."""
