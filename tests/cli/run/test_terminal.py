@@ -1,6 +1,6 @@
 """Tests of `holdfast lock`, `elect` and `once` beside flock(1), typed into interactive shells on a pseudo-terminal.
 
-The gate runs each test with one command in one shell. The release tier has the other combinations, nested commands, and flock,
+The gate runs most tests with one command in one shell. The release tier has the other combinations, nested commands, and flock,
 which shows that the expectations are right. Programs report through files, and `await.sh NAME` waits for one.
 """
 
@@ -159,7 +159,7 @@ def wait_for_state(pid: str, state: str) -> None:
 
 
 @in_shells("bash-lock")
-@pytest.mark.parametrize("as_script", [False, True])
+@pytest.mark.parametrize("as_script", [pytest.param(False, marks=pytest.mark.release), True])
 def test_neighbour_reads_the_terminal_while_the_program_runs(shell, as_script):
     line = "WRAP sh -c 'echo; sh await.sh pager' | { read _; sh ask.sh pager; }"
     shell.enter(line, as_script=as_script)
@@ -183,7 +183,7 @@ def test_program_in_a_pipeline_gets_the_terminal_when_it_asks(shell, line):
     assert shell.read_exit_code() == 0
 
 
-@in_shells("bash-elect")
+@in_shells()
 def test_program_in_a_command_substitution_gets_the_terminal(shell):
     shell.enter("echo $(WRAP sh ask.sh password; echo $?) > status")
     assert shell.answer("password") == "sesame"
@@ -215,7 +215,7 @@ def test_neighbour_in_a_script_prompts_after_the_program(shell, line):
     assert shell.read_exit_code() == 0
 
 
-@in_shells("bash-lock", "dash-nested")
+@in_shells("bash-lock")
 def test_background_job_gets_the_terminal_only_after_fg(shell):
     shell.enter("WRAP sh ask.sh password &")
     wait_for_state(shell.read("password.asks"), "T")
@@ -227,7 +227,7 @@ def test_background_job_gets_the_terminal_only_after_fg(shell):
     assert shell.read_exit_code() == 0
 
 
-@in_shells("bash-once")
+@in_shells()
 def test_neighbour_that_asked_in_the_background_continues_after_fg(shell):
     shell.enter("WRAP sh -c 'echo; sh await.sh pager' | { read _; sh ask.sh pager; } &")
     wait_for_state(shell.read("pager.asks"), "T")
@@ -236,7 +236,7 @@ def test_neighbour_that_asked_in_the_background_continues_after_fg(shell):
     assert shell.answer("pager") == "sesame"
 
 
-@in_shells("dash-elect")
+@in_shells()
 def test_script_keeps_the_terminal_beside_its_background_command(shell):
     line = "WRAP sh -c 'touch up; sh await.sh own' & sh await.sh up; sh ask.sh own; wait $!"
     shell.enter(line, as_script=True)
@@ -244,21 +244,21 @@ def test_script_keeps_the_terminal_beside_its_background_command(shell):
     assert shell.read_exit_code() == 0
 
 
-@in_shells("bash-nested")
-@pytest.mark.parametrize("as_script", [False, True])
+@in_shells("bash-elect")
+@pytest.mark.parametrize("as_script", [pytest.param(False, marks=pytest.mark.release), True])
 def test_program_that_ignores_sigttin_reads_the_terminal_and_returns_it(shell, as_script):
     program = "trap '' TTIN TTOU; . ./ask.sh"
     shell.enter(f'WRAP sh -c "{program}" - first < /dev/null; sh ask.sh next', as_script=as_script)
     assert [shell.answer("first"), shell.answer("next")] == ["sesame"] * 2
 
 
-@in_shells("dash-lock")
+@in_shells()
 def test_script_has_the_terminal_after_a_program_that_cannot_start(shell):
     shell.enter("WRAP ./absent; sh ask.sh next", as_script=True)
     assert shell.answer("next") == "sesame"
 
 
-@in_shells("bash-lock")
+@in_shells()
 @pytest.mark.parametrize("rest", ["", "| cat"])
 def test_interactive_shell_runs_its_own_jobs(shell, rest):
     shell.enter(f"WRAP {shlex.join(SHELLS[shell.name])} {rest}")
@@ -310,6 +310,7 @@ def test_program_and_neighbour_write_under_tostop(shell):
         pytest.param(
             """WRAP sh -c 'trap "exit 0" INT; echo > ready; for _ in $(seq 999); do sleep 0.1; done'""",
             id="trap",
+            marks=pytest.mark.release,
         ),
     ],
 )
@@ -322,7 +323,7 @@ def test_ctrl_c_stops_the_script(shell, client, line):
     assert_released_as_unfinished(shell, client)
 
 
-@in_shells("bash-lock", flock=False)
+@in_shells(flock=False)
 def test_ctrl_c_during_the_wait_for_the_lock_stops_the_script(shell, client):
     with client.lock("k"):
         shell.enter("WRAP true; touch next", as_script=True)
@@ -332,7 +333,7 @@ def test_ctrl_c_during_the_wait_for_the_lock_stops_the_script(shell, client):
     assert not Path("next").exists()
 
 
-@in_shells("dash-lock")
+@in_shells()
 def test_exit_code_130_without_ctrl_c_does_not_stop_the_script(shell):
     shell.enter("WRAP sh -c 'exit 130'; echo $? > status", as_script=True)
     assert shell.read("status") == "130"
@@ -367,7 +368,7 @@ def test_program_in_a_script_reads_the_terminal_after_it_has_handled_ctrl_c(shel
     assert shell.read_exit_code() == 130
 
 
-@in_shells("bash-nested", flock=False)
+@in_shells("bash-once", flock=False)
 @pytest.mark.parametrize("rest", ["", "| head -n 1"])
 def test_ctrl_z_suspends_nothing(shell, rest):
     shell.enter(f"WRAP sh -c 'echo > ready; sh await.sh go; echo a$((1+1)); sh ask.sh last' {rest}")
@@ -380,7 +381,7 @@ def test_ctrl_z_suspends_nothing(shell, rest):
     assert shell.read_exit_code() == 0
 
 
-@in_shells("dash-once")
+@in_shells()
 @pytest.mark.parametrize("start", ["", "yes |"])
 def test_hang_up_stops_the_program_and_the_script(shell, client, start):
     line = f"echo $$ > job; {start} WRAP sh -c 'echo > ready; exec sleep 100'; touch next"
