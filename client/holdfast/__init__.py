@@ -16,6 +16,9 @@ from typing import TYPE_CHECKING
 from holdfast import _moved
 from holdfast._version import __version__
 
+# Its hook must run in a forked child before those that the program registers later.
+from holdfast.runtime import forks as _forks  # noqa: F401
+
 if TYPE_CHECKING:
     from holdfast.async_grant import AsyncGrant, SharedGrant
     from holdfast.blocking import (
