@@ -127,9 +127,8 @@ def test_release_changes_only_when_asked_or_needed(tmp_path, installed, circumst
 def test_node_is_restarted_only_for_another_release_and_never_after_a_stop(
     state, new_release, was_set_up, action
 ):
-    script = (
-        f'read_property() {{ printenv "$1"; }}; was_set_up() {{ {was_set_up}; }}; choose_action'
-    )
+    script = f'read_property() {{ printenv "$1"; }}; was_set_up() {{ {was_set_up}; }}'
+    script += "; is_enabled() { was_set_up; }; choose_action"
     active, result = state.split("/")
     assert call(script, ActiveState=active, Result=result, new_release=new_release) == action
 
@@ -166,15 +165,64 @@ def test_switch_converts_an_earlier_installation_and_keeps_one_former_release(tm
     assert (prefix / "upload.sh").exists()
 
 
-def test_changed_or_missing_file_is_damage_but_missing_bytecode_is_not(tmp_path):
+def test_changed_or_missing_file_is_damage_only_in_a_package_that_the_server_uses(tmp_path):
     (tmp_path / "a-1.dist-info").mkdir()
     checksum = "sha256=47DEQpj8HBSa-_TImW-5JCeuQeRkm5NMpJWZG3hSuFU"
-    lines = [f"a.py,{checksum},0", f"b.py,sha256={hashlib.sha256().hexdigest()},0", "a.pyc,,"]
+    lines = [f"a.py,{checksum},0", f"b.py,sha256={hashlib.sha256().hexdigest()},0", "a/a.pyc,,"]
     (tmp_path / "a-1.dist-info/RECORD").write_text("\n".join(lines))
     (tmp_path / "b.py").touch()
-    assert "a.py cannot be read" in find_damage(tmp_path, allows_edits=True)
+    assert find_damage(tmp_path, {"other"}, allows_edits=False) is None
+    assert "a.py cannot be read" in find_damage(tmp_path, {"a"}, allows_edits=True)
     (tmp_path / "a.py").touch()
-    assert find_damage(tmp_path, allows_edits=False) is None
+    assert find_damage(tmp_path, {"a"}, allows_edits=False) is None
     (tmp_path / "a.py").write_text("\0")
-    assert "a.py has changed" in find_damage(tmp_path, allows_edits=False)
-    assert find_damage(tmp_path, allows_edits=True) is None
+    assert "a.py has changed" in find_damage(tmp_path, {"a"}, allows_edits=False)
+    assert find_damage(tmp_path, {"a"}, allows_edits=True) is None
+
+
+def test_disabled_node_stays_stopped_unless_its_first_start_is_pending(tmp_path):
+    script = """
+        read_property() { printenv "$1"; }
+        is_enabled() { false; }
+        record_of() { echo checksum; }
+        ask_cluster() { echo joined; }
+        choose_action
+    """
+    machine = {
+        "ActiveState": "failed",
+        "Result": "exit-code",
+        "new_release": "folder",
+        "records": tmp_path,
+        "node": "n1",
+    }
+    assert call(script, **machine) == "leave"
+    (tmp_path / "n1.pending").touch()
+    assert call(script, **machine) == "start"
+
+
+def test_trial_has_the_operators_own_certificates_and_none_of_a_second_node(bundles, tmp_path):
+    etc = tmp_path / "etc/holdfast"
+    for node in ("n1", "n2"):
+        call('sh "$bundle/install.sh" --root "$root"', bundle=bundles / node, root=tmp_path)
+    (etc / "tls/company-http.key").touch()
+    (etc / "cluster.yml").write_text(f"a: {etc}/tls/x\nb: /run/credentials/holdfast@n1.service/y")
+    script = 'cd "$bundle"; . "$0/trial.sh"; write_trial_files'
+    call(script, bundle=bundles / "n1", node="n1", etc=etc, records=etc / ".installed")
+    trial = etc.with_suffix(".trial")
+    assert {each.name for each in trial.glob("tls/*.key")} == {
+        "n1.key",
+        "n1-http.key",
+        "company-http.key",
+    }
+    assert (
+        trial / "cluster.yml"
+    ).read_text() == f"a: {trial}/tls/x\nb: /run/credentials/holdfast-trial@n1.service/y"
+
+
+def test_all_files_are_installed_although_no_output_can_be_written(bundles, tmp_path):
+    call(
+        'sh "$bundle/install.sh" --root "$root" > /dev/full 2>&1',
+        bundle=bundles / "n1",
+        root=tmp_path,
+    )
+    assert (tmp_path / "etc/holdfast/.installed/time").exists()

@@ -17,7 +17,9 @@ set -eu
 umask 022
 
 fail() { printf 'install.sh: %s\n' "$1" >&2; exit "${2:-1}"; }
-warn() { printf 'install.sh: warning: %s\n' "$1" >&2; }
+# A closed terminal or pipe must not end the script halfway, such as between a certificate and its key.
+say() { printf '%s\n' "$1" 2> /dev/null || true; }
+warn() { say "install.sh: warning: $1" >&2; }
 
 root=${DESTDIR:-} replace= restore= downgrade= allow_outage=
 while [ $# -gt 0 ]; do
@@ -88,7 +90,7 @@ if [ -n "$root" ]; then
   python=${PYTHON:-python3}
   [ -z "$restore" ] || restore_node
   install_files
-  printf 'the files of %s are below %s; nothing was started\n' "$node" "$root"
+  say "the files of $node are below $root; nothing was started"
   exit
 fi
 
@@ -108,15 +110,16 @@ plan_service_action
 
 # Then change the machine. A lost connection or Ctrl-C must not end this between the node's stop and its start.
 trap '' HUP INT PIPE TERM
+[ -z "$is_first_start" ] || install -D /dev/null "$pending_start"
 install_files
 sync "$etc"
 systemctl daemon-reload
 [ "$action" != restart ] || systemctl stop "$unit"
 [ -z "$new_release" ] || switch_release
 apply_service_action
-trap 'exit 1' HUP INT PIPE TERM
-
 link_command
 schedule_backups
+trap 'exit 1' HUP INT PIPE TERM
+
 [ -z "$new_release" ] || report_release
 report_service_action

@@ -9,19 +9,20 @@ import base64
 import csv
 import hashlib
 import importlib
+import os
 import sys
 import sysconfig
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Container, Iterator
 
 
-def find_damage(packages: Path, *, allows_edits: bool) -> str | None:
-    """Describe the first file in the folder `packages` that is not as pip has recorded it, or return None."""
+def find_damage(packages: Path, modules: Container[str], *, allows_edits: bool) -> str | None:
+    """Describe the first file of `modules` in the folder `packages` that is not as pip has recorded it, or return None."""
     try:
-        for file, checksum in _list_recorded_files(packages):
+        for file, checksum in _list_recorded_files(packages, modules):
             content = file.read_bytes()
             if not allows_edits and not _has_checksum(content, checksum):
                 return f"{file} has changed since it was installed"
@@ -30,10 +31,16 @@ def find_damage(packages: Path, *, allows_edits: bool) -> str | None:
     return None
 
 
-def _list_recorded_files(packages: Path) -> Iterator[tuple[Path, str]]:
+def _list_recorded_files(packages: Path, modules: Container[str]) -> Iterator[tuple[Path, str]]:
+    """Yield the files and checksums of the packages that provide one of `modules`. Other packages are the operator's."""
     for metadata in packages.glob("*.dist-info"):
-        record = (metadata / "RECORD").read_text(encoding="utf-8")
-        for name, checksum, _ in csv.reader(record.splitlines()):
+        if not os.access(metadata / "RECORD", os.R_OK):
+            continue
+        lines = (metadata / "RECORD").read_text(encoding="utf-8").splitlines()
+        checksums = {name: checksum for name, checksum, _ in csv.reader(lines)}
+        if not any(name.partition("/")[0] in modules for name in checksums):
+            continue
+        for name, checksum in checksums.items():
             if checksum and not name.endswith(".pyc"):
                 yield packages / name, checksum
 
@@ -45,15 +52,14 @@ def _has_checksum(content: bytes, checksum: str) -> bool:
 
 
 def main(wheel_origin: str) -> None:
-    """Check every file, and then load the server with the libraries that it needs."""
-    # A renewal without --wheel must not undo an operator's patch of a program that works.
-    damage = find_damage(Path(sysconfig.get_path("purelib")), allows_edits=wheel_origin != "given")
-    if damage is not None:
-        sys.exit(damage)
+    """Load the server, and then check all files of the packages that it uses."""
     try:
         importlib.import_module("holdfast_coordinator.server")
-    except ImportError as error:
+    except (ImportError, OSError) as error:
         sys.exit(f"the server cannot be loaded: {error}")
+    packages = Path(sysconfig.get_path("purelib"))
+    # A renewal without --wheel must not undo an operator's patch of a program that works.
+    sys.exit(find_damage(packages, sys.modules, allows_edits=wheel_origin != "given"))
 
 
 if __name__ == "__main__":

@@ -72,7 +72,7 @@ write_file() {
   protect "$1" "$target.new"
   sync "$target.new"
   mv -f "$target.new" "$target"
-  printf 'wrote %s\n' "$target"
+  say "wrote $target"
 }
 
 install_file() {
@@ -80,14 +80,14 @@ install_file() {
   case $decision in
     leave) ;;
     same) protect "$1" "$target" ;;
-    keep) printf 'kept %s, which was edited on this machine\n' "$target" ;;
+    keep) say "kept $target, which was edited on this machine" ;;
     *)
       mkdir -p "${target%/*}"
       if [ "$decision" = conflict ]; then
         number=1
         while [ -e "$target.~$number~" ]; do number=$((number + 1)); done
         cp -p "$target" "$target.~$number~"
-        printf 'saved the former file as %s\n' "$target.~$number~"
+        say "saved the former file as $target.~$number~"
       fi
       write_file "$1" "$1"
       ;;
@@ -101,7 +101,7 @@ install_files() {
   [ "$(incarnation_of "$etc/cluster.yml")" = "$incarnation" ] || write_file cluster.yml "$etc/cluster.yml"
   if grep -qs -e --bootstrap "$etc/holdfast.env"; then
     write_file holdfast.env "$etc/holdfast.env"
-    echo "removed --bootstrap from that file: after a loss of the data, it would start an empty cluster"
+    say "removed --bootstrap from that file: after a loss of the data, it would start an empty cluster"
   fi
   if grep -rls '^[^#]*--bootstrap' "$root"/etc/systemd/system/holdfast@* >&2; then
     warn "remove --bootstrap from the files above: after a loss of the data, it would start an empty cluster"

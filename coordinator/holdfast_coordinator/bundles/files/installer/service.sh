@@ -1,6 +1,7 @@
 # A part of install.sh: decides whether the node is started, restarted, reloaded or left stopped, and does that.
 
 unit=holdfast@$node.service
+pending_start=$records/$node.pending   # exists until the first start of a new or restored node has succeeded
 
 require_systemd() {
   systemd_version=$(systemctl --version 2> /dev/null | sed -n '1s/^systemd \([0-9]*\).*/\1/p')
@@ -9,6 +10,7 @@ require_systemd() {
 }
 
 read_property() { systemctl show --value --property "$1" "$unit"; }
+is_enabled() { systemctl --quiet is-enabled "$unit" 2> /dev/null; }
 
 # Succeeds if the release was switched under the running node, as the bundle of a second node on this machine does.
 runs_former_release() {
@@ -21,7 +23,8 @@ runs_former_release() {
 
 # Succeeds if this node was set up here before. A unit that is not enabled was then disabled by the operator.
 was_set_up() {
-  systemctl --quiet is-enabled "$unit" 2> /dev/null && return
+  if [ -e "$pending_start" ]; then return 1; fi
+  if is_enabled; then return 0; fi
   [ -n "$(record_of "$node.pem")" ] && [ "$(ask_cluster membership)" = joined ]
 }
 
@@ -35,8 +38,11 @@ choose_action() {
       fi
       return
       ;;
-    activating/* | failed/exit-code)   # nobody has stopped it, and another release may be what it lacks
+    activating/*)
       if [ -n "$new_release" ]; then echo restart; return; fi
+      ;;
+    failed/exit-code)   # nobody has stopped it, and another release may be what it lacks
+      if [ -n "$new_release" ] && is_enabled; then echo restart; return; fi
       ;;
   esac
   if [ -z "$restore" ] && was_set_up; then echo leave; else echo start; fi
@@ -62,6 +68,7 @@ apply_service_action() {
     start | restart) systemctl start "$unit" || explain_failed_start ;;
   esac
   [ -z "$is_first_start" ] || systemctl --quiet enable "$unit"
+  rm -f "$pending_start"
 }
 
 explain_failed_start() {

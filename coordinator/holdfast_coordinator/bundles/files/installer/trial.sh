@@ -17,22 +17,28 @@ write_trial_files() (
     cp -aL "$etc/tls/." "$trial/tls"
   fi
   # The expired certificate of a second node on this machine must not prevent the renewal of this one.
-  for key in "$trial"/tls/*-http.key; do
-    [ "$key" = "$trial/tls/$node-http.key" ] || rm -f "$key" "${key%.key}.pem" "${key%-http.key}.pem" "${key%-http.key}.key"
+  for record in "$records"/*-http.key; do
+    other=$(basename "$record" -http.key)
+    [ "$other" = "$node" ] || rm -f "$trial/tls/$other.pem" "$trial/tls/$other.key" "$trial/tls/$other-http.pem" "$trial/tls/$other-http.key"
   done
   original=$etc etc=$trial records=$trial/.installed
   mkdir -p "$records"
   for file in $files; do
     case $(target_of "$file") in "$trial"/*) install_file "$file" > /dev/null ;; esac
   done
-  sed -i "s|\([[:space:]\"']\)$original/|\1$trial/|g" "$trial/cluster.yml"
+  sed -i "s|\([[:space:]\"']\)$original/|\1$trial/|g; s|/run/credentials/holdfast@|/run/credentials/holdfast-trial@|g" "$trial/cluster.yml"
   install -m 644 installer/check_release.py "$trial"
 )
 
 print_trial_unit() {
   printf '%s\n' '[Unit]' 'Description=Trial of a Holdfast installation' StartLimitIntervalSec=0 '[Service]' Type=oneshot \
     TimeoutStartSec=300 "ExecStart=/bin/sh $trial/command" StandardOutput=null "StandardError=append:$trial_log"
-  for file in "$(source_of holdfast@.service)" /etc/systemd/system/holdfast@.service.d/*.conf "/etc/systemd/system/$unit.d"/*.conf; do
+  unit_file=/etc/systemd/system/$unit
+  [ -f "$unit_file" ] || unit_file=$(source_of holdfast@.service)
+  [ -f "$unit_file" ] || unit_file=holdfast@.service   # the machine's is masked
+  # systemd knows of no drop-ins until the unit is installed.
+  drop_ins=$(read_property DropInPaths)
+  for file in "$unit_file" ${drop_ins:-/etc/systemd/system/holdfast@.service.d/*.conf /etc/systemd/system/$unit.d/*.conf}; do
     [ ! -f "$file" ] || sed -e :join -e '/^[^#].*\\$/ { N; s/\\\n/ /; b join; }' "$file"
     echo
   done | grep -E "^\s*($COPIED_SETTINGS)\s*=" | sed "s|$etc/|$trial/|g"
@@ -62,8 +68,14 @@ run_as_service() {
 check_release() { run_as_service "$1/bin/python -I $trial/check_release.py $wheel_origin && $1/bin/holdfast --version"; }
 
 check_configuration() {
-  run_as_service "${python%/*}/holdfast config check $trial/cluster.yml" ||
-    fail "$node would not start with Holdfast $version and the files of this bundle, so nothing was changed. Correct the error above; the settings are those of $(source_of cluster.yml)"
+  check="${python%/*}/holdfast config check $trial/cluster.yml"
+  if run_as_service "$check"; then return; fi
+  # A node that is only reloaded runs on, whatever the files are. So a doubt about their permissions blocks no renewal.
+  if [ "$(choose_action)" = reload ] && HOLDFAST_SECRET_FILE=$trial/cluster.secret $check > /dev/null 2>&1; then
+    warn "the error above occurs only as the service's user or in its sandbox; $node may fail at its next start"
+    return
+  fi
+  fail "$node would not start with Holdfast $version and the files of this bundle, so nothing was changed. Correct the error above; the settings are those of $(source_of cluster.yml)"
 }
 
 ask_cluster() { "$python" -I installer/ask_cluster.py "$1" "$node" "$trial" "$etc" < /dev/null; }
