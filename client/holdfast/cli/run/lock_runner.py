@@ -27,7 +27,7 @@ from holdfast.cli.connection import connect
 from holdfast.cli.errors import print_error_and_get_exit_code
 from holdfast.cli.formatting import describe_ending, format_resolve_command
 from holdfast.cli.options import CommandFunction
-from holdfast.cli.output import print_notice
+from holdfast.cli.output import print_notice, print_warning
 from holdfast.cli.run.child import SignalRelay, run_child
 from holdfast.cli.run.watchdog import RENEWAL_POLL_SECONDS
 from holdfast.grant import hold_of
@@ -150,7 +150,7 @@ def parse_child_command(command: tuple[str, ...]) -> tuple[str, ...]:
 def warn_of_empty_key_part(key: str) -> None:
     """Warn, even with `--quiet`, if `key` has an empty segment, which suggests an unset shell variable."""
     if key and _EMPTY_KEY_PART.search(_HARMLESS_SEPARATORS.sub("x", key)):
-        print_notice(
+        print_warning(
             f"warning: the key {key!r} has an empty part, so unrelated runs may share it; "
             "if a variable is unset, write ${NAME:?} to stop the script"
         )
@@ -250,7 +250,7 @@ async def run_under_grant(
 
     def stopping() -> None:
         if not ended:
-            print_notice(f"lost the lock {request.key!r}; stopping the command")
+            print_warning(f"lost the lock {request.key!r}; stopping the command")
             ended.append(exit_codes.LOST)
 
     await keep_lease_fresh(grant)
@@ -288,7 +288,7 @@ async def keep_lease_fresh(grant: holdfast.Grant) -> None:
 def report_start_failure(request: LockCommandArguments, error: OSError) -> int:
     """Print why the command could not be started, and return the shell's exit code for "not found" or "not executable"."""
     command = request.command
-    print_notice(
+    print_warning(
         f"cannot run {command[0]!r} under {request.key!r}: {error.strerror}{_suggest_shell_wrapper(command)}"
     )
     is_missing = isinstance(error, FileNotFoundError)

@@ -17,7 +17,7 @@ from holdfast import wire
 from holdfast.cli import exit_codes
 from holdfast.cli.connection import connect, find_store_kind
 from holdfast.cli.formatting import format_resolve_command
-from holdfast.cli.output import print_notice
+from holdfast.cli.output import print_notice, print_warning
 from holdfast.cli.run import lock_runner
 from holdfast.cli.run.child import SignalRelay
 from holdfast.grant import hold_of
@@ -79,7 +79,7 @@ class _CommandFunction(OnceFunction):
         self.codec = _TextCodec(str, {})
 
     def warn_of_unverified_attempt(self, key: str, period: int) -> None:
-        print_notice(
+        print_warning(
             f"the store may have lost the record of {key!r} (see `holdfast verification`), so finished work may run again; "
             "--recover looks first, unless --verify is never"
         )
@@ -174,10 +174,10 @@ class _OnceRun:
             return self._request.result
         ending = f"the command {self._describe_exit(status)}"
         if status not in self._request.no_effect:
-            print_notice(f"{ending}, so {key!r} is in doubt. {_format_remedy(key, grant.token)}")
+            print_warning(f"{ending}, so {key!r} is in doubt. {_format_remedy(key, grant.token)}")
             raise CommandFailed
         if hold_of(grant).response.attempt.recovering is not None:
-            print_notice(f"{ending} and had no effect; {key!r} stays in doubt from an earlier run")
+            print_warning(f"{ending} and had no effect; {key!r} stays in doubt from an earlier run")
         elif not self._lock.quiet:
             print_notice(f"{ending} and had no effect; it may run again for {key!r}")
         raise NoEffect
@@ -199,7 +199,7 @@ class _OnceRun:
             ending = self._describe_exit(status)
         stop = self._relay.stopped_by
         self._ended.append(exit_codes.FAILED if stop is None else 128 + stop)
-        print_notice(
+        print_warning(
             f"--recover {ending}, so {key!r} is not settled and the command was not run; "
             f"it must exit with 0 if the work is done, or with {NOT_DONE_EXIT_CODE} if it is not"
         )
@@ -256,7 +256,7 @@ class _OnceRun:
         function = _CommandFunction(
             self._run_command, recover=confirm, retain=self._request.retain, wait=lock.ttl
         )
-        print_notice(f"the command succeeded, but recording that is not confirmed yet: {cause}")
+        print_warning(f"the command succeeded, but recording that is not confirmed yet: {cause}")
         for _ in range(RECORDING_RETRIES):
             try:
                 with function.begin_call((lock.key,), {}, is_settling=True) as flow:
@@ -265,7 +265,7 @@ class _OnceRun:
                 cause = error
                 continue
             if found is holdfast.NOT_DONE:
-                print_notice(f"a later run has left {lock.key!r} in doubt; it may have run twice")
+                print_warning(f"a later run has left {lock.key!r} in doubt; it may have run twice")
             else:
                 print_notice(f"{lock.key!r} is recorded as done")
             return
@@ -273,7 +273,7 @@ class _OnceRun:
 
     def _report_unrecorded_success(self, cause: str) -> None:
         key = self._lock.key
-        print_notice(
+        print_warning(
             f"the work is done, but {key!r} may be in doubt ({cause}). If `holdfast show` says so: "
             f"{format_resolve_command(key, self._token)} --result {shlex.quote(self._request.result)}"
         )
@@ -284,7 +284,9 @@ class _OnceRun:
         closed = getattr(error, "closed", None)
         if isinstance(error, holdfast.InDoubt) and not (closed and closed.by == "pending"):
             remedy = _format_remedy(key, closed and closed.token)
-            print_notice(f"{describe_doubt(error.keys, closed)}; the command was not run. {remedy}")
+            print_warning(
+                f"{describe_doubt(error.keys, closed)}; the command was not run. {remedy}"
+            )
         elif isinstance(error, holdfast.InDoubt | holdfast.Pending):
             print_notice(f"{key!r} is pending at the provider; the command was not run")
         elif isinstance(error, holdfast.ResultNotReadable) and closed:
@@ -296,7 +298,7 @@ class _OnceRun:
         else:
             code = lock_runner.report_error(error)
             if self._token is not None and not self._has_succeeded:
-                print_notice(f"{key!r} is in doubt. {_format_remedy(key, self._token)}")
+                print_warning(f"{key!r} is in doubt. {_format_remedy(key, self._token)}")
             return code
         return exit_codes.FAILED
 

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from holdfast.cli.output import print_notice
+from holdfast.cli.output import print_warning
 
 PROC: Final = Path("/proc")
 POLL_SECONDS_MIN: Final = 0.005
@@ -45,7 +45,7 @@ def signal_group(group: int, number: int) -> None:
         return
     except PermissionError:  # macOS also refuses a group of zombies
         if running := list_running(group):
-            print_notice(
+            print_warning(
                 f"may not send signal {number} to another user's processes {running}; stop them as that user"
             )
 

@@ -28,7 +28,7 @@ import sys
 from collections.abc import Callable
 from typing import Final, Self
 
-from holdfast.cli.output import print_notice
+from holdfast.cli.output import print_warning
 from holdfast.cli.run.process_group import list_running, signal_group
 from holdfast.cli.run.witness import is_witness
 from holdfast.runtime.boot_clock import BOOT_CLOCK_ID, boot_seconds
@@ -112,7 +112,7 @@ class Watchdog:
                 start_new_session=True,
             )
         except OSError as error:
-            print_notice(
+            print_warning(
                 f"cannot start {python!r} ({error.strerror}), so the command runs on if holdfast is killed"
             )
         else:

@@ -19,7 +19,7 @@ import sys
 from collections.abc import Callable
 from typing import IO, Final, Self, cast
 
-from holdfast.cli.output import print_notice
+from holdfast.cli.output import print_warning
 from holdfast.cli.run.process_group import list_running, read_proc_file
 
 JOIN_SECONDS_MAX: Final = 5.0
@@ -70,7 +70,7 @@ class Witness:
                 process_group=0,
             )
         except OSError as error:
-            print_notice(
+            print_warning(
                 f"cannot start {sys.executable!r} ({error.strerror}), so Ctrl-C may go unnoticed, and a prompt may hang; "
                 "to interrupt the command, send SIGTERM to holdfast"
             )
