@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from holdfast.client import AsyncClient
+    from holdfast.sessions.session import Session
     from holdfast.table.operations import OnUnclean
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.workload.client import Client, Hold
@@ -208,6 +209,9 @@ async def _run_default_round(client: Client, library: AsyncClient) -> None:
     reports = mix.options and odds.chance(PROGRESS_PROBABILITY)
 
     async def body(hold: Hold) -> None:
+        if mix.extra_renewals and odds.chance(mix.extra_renewals):
+            session = cast("Session", hold.grant._hold.session)
+            session.start_extra_renewals(hold.grant._hold.lease.ttl / 20)
         await client.work()
         while reports and odds.chance(0.7):
             hold.guarantees.report_progress(hold.grant)

@@ -58,6 +58,8 @@ class WorkloadParameters:
     work_ms: tuple[int, int] = (5, 120)
     options: bool = False
     """Whether some holds report progress, and some re-enter their lock."""
+    extra_renewals: float = 0.0
+    """The probability that a hold turns on the overlapping renewals of `holdfast lock` for its session."""
     attempts: int = 4
     timeout_ns: int = 1 * SECOND
     pace: int = 1
