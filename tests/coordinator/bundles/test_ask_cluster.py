@@ -90,3 +90,25 @@ def test_release_is_refused_by_the_clusters_level_and_not_by_its_version(level, 
     nodes = {"n1": DOWN, "n2": Node(True, None, report)}
     cluster = SimpleNamespace(urls={}, fetch_nodes=lambda urls: nodes)
     assert ask_cluster.check_format_level(cluster, "n1") == answer
+
+
+def test_serving_node_that_gives_no_report_leaves_the_level_unknown(capsys):
+    nodes = {"n1": DOWN, "n2": Node(True, None, why_no_report="unknown token")}
+    cluster = SimpleNamespace(urls={}, fetch_nodes=lambda urls: nodes)
+    assert ask_cluster.check_format_level(cluster, "n1") == "unknown"
+    assert "n2 did not report its format level: unknown token" in capsys.readouterr().err
+
+
+def test_expired_certificate_prevents_a_restart_unless_it_is_the_nodes_own(check_quorum):
+    expired = Node(True, None, why_no_report="certificate verify failed: certificate has expired")
+    assert check_quorum([expired, READY, READY]) == "ready"
+    with pytest.raises(SystemExit, match="First install a renewal"):
+        check_quorum([expired, expired, READY])
+
+
+def test_node_that_returns_with_another_release_is_no_success():
+    node = Node(True, None, {"version": "0.5.0"})
+    with pytest.raises(SystemExit, match="another program"):
+        ask_cluster.wait_until_ready(
+            SimpleNamespace(urls={"n1": ""}, fetch_node=lambda url: node), "n1"
+        )

@@ -146,6 +146,7 @@ def create_environment(folder, *packages):
 def test_switch_converts_an_earlier_installation_and_keeps_one_former_release(tmp_path):
     prefix = create_environment(tmp_path / "holdfast", "holdfast_locks-0.5.0", "awscli-1")
     (prefix / "upload.sh").touch()
+    (prefix / "current").mkdir()  # as a copy that follows links leaves it
 
     def switch(version):
         folder = create_environment(
@@ -226,3 +227,14 @@ def test_all_files_are_installed_although_no_output_can_be_written(bundles, tmp_
         root=tmp_path,
     )
     assert (tmp_path / "etc/holdfast/.installed/time").exists()
+
+
+def test_next_run_starts_a_node_that_a_killed_script_had_stopped(tmp_path):
+    script = """
+        pending_restart=$records/restarting
+        say() { :; }
+        systemctl() { :; }
+        choose_action; stop_for_restart; choose_action
+        apply_service_action; choose_action
+    """
+    assert call(script, records=tmp_path).split() == ["leave", "restart", "leave"]

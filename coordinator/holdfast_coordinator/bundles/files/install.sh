@@ -105,7 +105,13 @@ systemd-sysusers - < holdfast.sysusers
 set_up_trial
 prepare_release < /dev/null   # standard input may be the backup
 check_configuration
-if [ -n "$restore" ]; then restore_node; else check_format_level; fi
+if [ -z "$restore" ]; then
+  check_format_level
+else
+  # A bare machine gets the command at once, because the remedy for a refused restore may need it.
+  if [ "$change" = install ]; then switch_release; link_command; fi
+  restore_node
+fi
 plan_service_action
 
 # Then change the machine. A lost connection or Ctrl-C must not end this between the node's stop and its start.
@@ -114,7 +120,7 @@ trap '' HUP INT PIPE TERM
 install_files
 sync "$etc"
 systemctl daemon-reload
-[ "$action" != restart ] || systemctl stop "$unit"
+[ "$action" != restart ] || stop_for_restart
 [ -z "$new_release" ] || switch_release
 apply_service_action
 link_command

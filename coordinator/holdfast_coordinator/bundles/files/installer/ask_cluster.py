@@ -47,6 +47,7 @@ class Node:
     why_not_ready: str | None
     report: Mapping[str, Any] = field(default_factory=dict)
     """The body of `GET /v1/cluster/node`, or empty if the node did not give it."""
+    why_no_report: str = ""
 
     @property
     def is_ready(self) -> bool:
@@ -105,14 +106,18 @@ class Cluster:
         if status is None:
             return Node(False, body["detail"])
         reason = None if status == HTTPStatus.OK else body.get("detail", f"status {status}")
-        return Node(True, reason, self._fetch(url, "/v1/cluster/node"))
+        body = self._fetch(url, "/v1/cluster/node")
+        if "detail" in body:
+            return Node(True, reason, why_no_report=body["detail"])
+        return Node(True, reason, body)
 
     def _fetch(self, url: str, path: str) -> dict[str, Any]:
+        """Return the body of an authenticated request. After a failure, it has only the reason, as `detail`."""
         for token in self._tokens:
             status, body = _get(url, path, self._tls, {"Authorization": f"Bearer {token}"})
             if status == HTTPStatus.OK:
                 return body
-        return {}
+        return {"detail": body.get("detail", f"status {status}")}
 
 
 def find_url(http_url: str, raft_address: str) -> str:
@@ -178,7 +183,21 @@ def _explain_missing_quorum(name: str, voters: Mapping[str, Node]) -> str:
         if node.disconnected_peers:
             state += f", not connected to {', '.join(sorted(node.disconnected_peers))}"
         lines.append(f"  {other}: {state}")
+    if len(voters) > 2:
+        lines.append("Run install.sh again when the other nodes are ready.")
+    else:
+        lines.append("A cluster of fewer than three nodes cannot restart one without an outage.")
     return "\n".join(lines)
+
+
+def _refuse_expired_peers(name: str, voters: Mapping[str, Node]) -> None:
+    """Exit if a peer's certificate has expired. It serves on over its old connections, but a restarted node could not join it."""
+    for other, node in voters.items():
+        if other != name and node.is_ready and "certificate has expired" in node.why_no_report:
+            sys.exit(
+                f"the certificate of {other} has expired, so {name} could not rejoin. First install a renewal without "
+                "--wheel on all machines, and then renew with --wheel again"
+            )
 
 
 def check_quorum(cluster: Cluster, name: str) -> str:
@@ -190,6 +209,7 @@ def check_quorum(cluster: Cluster, name: str) -> str:
         voters = cluster.fetch_nodes(cluster.fetch_voter_urls())
         if name not in voters:
             return "idle"
+        _refuse_expired_peers(name, voters)
         if has_quorum_without(name, voters):
             return "ready" if voters[name].is_ready else "idle"
         # This node is known to run. If it cannot be asked, the silence of the others proves nothing either.
@@ -210,6 +230,11 @@ def wait_until_ready(cluster: Cluster, name: str) -> str:
     reported_at = 0.0
     for elapsed in _poll(READY_SECONDS):
         node = cluster.fetch_node(cluster.urls[name])
+        version = node.report.get("version", holdfast.__version__)
+        if version != holdfast.__version__:
+            sys.exit(
+                f"{name} runs Holdfast {version}; does its unit start another program than /opt/holdfast/bin/holdfast?"
+            )
         if node.is_ready:
             return "ready"
         if elapsed >= reported_at + PROGRESS_SECONDS:
@@ -236,16 +261,26 @@ def _find_highest_level() -> int:
 
 
 def check_format_level(cluster: Cluster, name: str) -> str:
-    """Say "unsupported" if a node reports a format level that this release does not know, and otherwise "supported"."""
+    """Say whether the format level that the nodes report is "supported" by this release, "unsupported" or "unknown"."""
     highest = _find_highest_level()
-    for other, node in cluster.fetch_nodes(cluster.urls).items():
+    nodes = cluster.fetch_nodes(cluster.urls)
+    for other, node in nodes.items():
         if node.report and node.report["format_levels"]["current"] > highest:
             sys.stderr.write(
                 f"{other} runs Holdfast {node.report['version']} at format level {node.report['format_levels']['current']}, "
                 f"but with Holdfast {holdfast.__version__}, {name} would support levels up to {highest}\n"
             )
             return "unsupported"
-    return "supported"
+    if any(node.report for node in nodes.values()):
+        return "supported"
+    # A release with which the node serves needs no check.
+    if not nodes[name].is_ready:
+        for other, node in nodes.items():
+            if node.is_ready:
+                sys.stderr.write(
+                    f"warning: {other} did not report its format level: {node.why_no_report}\n"
+                )
+    return "unknown"
 
 
 QUESTIONS: Final = {

@@ -125,24 +125,23 @@ prepare_release() {
   fi
 }
 
-# Makes $prefix/$1 a symbolic link to $2, in one step.
+# Makes $prefix/$1 a symbolic link to $2. A link is replaced in one step, and a file or folder first moves to $former.
 set_link() {
   ln -sfn "$2" "$prefix/$1.new"
+  if [ -e "$prefix/$1" ] && [ ! -L "$prefix/$1" ]; then
+    mkdir -p "$prefix/$former"
+    mv "$prefix/$1" "$prefix/$former/"
+  fi
   mv -T "$prefix/$1.new" "$prefix/$1"
 }
 
 switch_release() {
+  if [ "$prefix/current" -ef "$new_release" ]; then return; fi
+  former=releases/before-${new_release##*/}
   [ ! -L "$prefix/current" ] || set_link previous "$(readlink "$prefix/current")"
   set_link current "releases/${new_release##*/}"
-  former=releases/before-${new_release##*/}
-  for entry in $ENVIRONMENT_ENTRIES; do
-    if [ -e "$prefix/$entry" ] && [ ! -L "$prefix/$entry" ]; then
-      mkdir -p "$prefix/$former"
-      set_link previous "$former"
-      mv "$prefix/$entry" "$prefix/$former/"
-    fi
-    set_link "$entry" "current/$entry"
-  done
+  for entry in $ENVIRONMENT_ENTRIES; do set_link "$entry" "current/$entry"; done
+  [ ! -d "$prefix/$former" ] || set_link previous "$former"
   sync "$prefix"
 }
 
@@ -173,9 +172,9 @@ report_release() {
   warn_of_dropped_packages
 }
 
-# Removes unfinished and old releases, except one from which a process still runs, such as a backup or a second node.
+# Removes unfinished and old releases, except one that the command or a process, such as a backup or a second node, still uses.
 remove_unused_releases() {
-  commands=$(cat /proc/[0-9]*/cmdline 2> /dev/null | tr '\0' ' ')
+  commands=$(cat "$prefix/bin/holdfast" /proc/[0-9]*/cmdline 2> /dev/null | tr '\0' ' ')
   for release in "$prefix"/releases/*[0-9]-??????; do
     if [ "$release" -ef "$prefix/current" ] || [ "$release" -ef "$prefix/previous" ]; then continue; fi
     case $commands in *"$release/"*) ;; *) rm -rf "$release" ;; esac

@@ -2,6 +2,9 @@
 
 unit=holdfast@$node.service
 pending_start=$records/$node.pending   # exists until the first start of a new or restored node has succeeded
+# These two let the next run finish a restart during which the script was killed.
+pending_restart=/run/holdfast-$node.restarting
+pending_readiness=/run/holdfast-$node.unready
 
 require_systemd() {
   systemd_version=$(systemctl --version 2> /dev/null | sed -n '1s/^systemd \([0-9]*\).*/\1/p')
@@ -45,24 +48,36 @@ choose_action() {
       if [ -n "$new_release" ] && is_enabled; then echo restart; return; fi
       ;;
   esac
-  if [ -z "$restore" ] && was_set_up; then echo leave; else echo start; fi
+  if [ -e "$pending_restart" ]; then echo restart
+  elif [ -z "$restore" ] && was_set_up; then echo leave
+  else echo start
+  fi
 }
 
 # Sets $action, $is_first_start and $was_serving. Fails if the action would stop the cluster.
 plan_service_action() {
   action=$(choose_action) is_first_start= was_serving=
   if [ -n "$restore" ] || ! was_set_up; then is_first_start=yes; fi
+  if [ -e "$pending_readiness" ] && [ "$wheel_origin" = given ] && [ -z "$restore" ] && [ "$action" != leave ]; then was_serving=yes; fi
   [ "$action" = restart ] && systemctl --quiet is-active "$unit" || return 0
   if [ -n "$allow_outage" ]; then
     readiness=$(ask_cluster readiness) || readiness=unknown
   else
     readiness=$(ask_cluster quorum) ||
-      fail "$node was not stopped, and nothing was changed. Run this again when the other nodes keep a quorum, or pass --allow-outage"
+      fail "$node was not stopped, and nothing was changed. --allow-outage would stop it anyway, and may stop the cluster"
   fi
   [ "$readiness" != ready ] || was_serving=yes
 }
 
+stop_for_restart() {
+  say "restarting $node with Holdfast $version"
+  touch "$pending_restart"
+  [ -z "$was_serving" ] || touch "$pending_readiness"
+  systemctl stop "$unit"
+}
+
 apply_service_action() {
+  rm -f "$pending_restart"
   case $action in
     reload) systemctl reload "$unit" ;;
     start | restart) systemctl start "$unit" || explain_failed_start ;;
@@ -87,14 +102,19 @@ schedule_backups() {
 report_service_action() {
   if [ -n "$was_serving" ]; then
     echo "waiting until $node is ready"
-    ask_cluster wait > /dev/null || fail "$node runs Holdfast $version, but is not ready. Change no other machine until it is, and see: holdfast doctor"
+    ask_cluster wait > /dev/null || fail "$node does not serve with Holdfast $version. Upgrade no other machine until it does, and see: holdfast doctor"
+    rm -f "$pending_readiness"
     echo "$node is ready. Go on with the next machine; after the last one, run: holdfast doctor"
   elif [ -n "$restore" ]; then
     echo "$node is running. The cluster serves when every machine is restored from the same source. Then run: holdfast doctor"
   elif [ "$action" = reload ]; then
     echo "$node was told to reload. To see whether all nodes have applied their files, run: holdfast doctor"
+  elif [ "$action" = leave ] && ! is_enabled; then
+    echo "$node is installed, but stopped, and its unit is $(read_property UnitFileState). Start it with: systemctl enable --now holdfast@$node"
   elif [ "$action" = leave ]; then
     echo "$node is installed, but stopped. Start it with: systemctl start holdfast@$node"
+  elif [ -z "$is_first_start" ] && [ "$(ask_cluster membership)" = joined ]; then
+    echo "$node is running. It was not known to serve before, so see whether it does now: holdfast doctor"
   else
     echo "$node is running. If it has no data yet, it waits for one of these steps:"
     echo "  a new cluster, once all its nodes run:  . operator/env.sh && holdfast found"

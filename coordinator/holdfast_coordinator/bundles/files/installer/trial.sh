@@ -83,7 +83,11 @@ ask_cluster() { "$python" -I installer/ask_cluster.py "$1" "$node" "$trial" "$et
 is_too_old_for_cluster() { [ "$(ask_cluster format-level)" = unsupported ]; }
 
 check_format_level() {
-  is_too_old_for_cluster || return 0
+  support=$(ask_cluster format-level) || support=unknown
+  if [ "$support" = unknown ] && [ "$change" = downgrade ]; then
+    warn "no node has reported its format level. If that has risen since Holdfast $version, $node will not start"
+  fi
+  [ "$support" = unsupported ] || return 0
   [ "$change" != downgrade ] || fail "this cluster cannot go back to Holdfast $version, because its format level never falls. Nothing was changed"
   fail "$node needs the cluster's release, which is newer than Holdfast $version, so nothing was changed. As the operator, $WHEEL_REMEDY"
 }
