@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from long_runs import CheckFailed, log, require
@@ -166,16 +165,9 @@ def replace_machine(cluster: Cluster) -> None:
     require_text(output, f"format level {NEW.level}", RENEW_WITH_WHEEL)
 
     bundles = operator.write_bundles()
-    for node in (cluster.n1, cluster.n2):
+    for node in cluster.nodes:
         node.install(bundles, cluster.manual.install)
-    # The command waits for the new node. After a failure, it ends with its machine.
-    pool = ThreadPoolExecutor(max_workers=1)
-    replacement = pool.submit(
-        operator.run, f"{LOG_IN}; cd {BUNDLES}/operator\n{cluster.manual.replace_n3}"
-    )
-    pool.shutdown(wait=False)
-    cluster.n3.install(bundles, cluster.manual.install)
-    replacement.result()
+    operator.run(f"{LOG_IN}; cd {BUNDLES}/operator\n{cluster.manual.replace_n3}")
     cluster.wait_for_state(NEW, NEW.level)
 
 
