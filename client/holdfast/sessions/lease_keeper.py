@@ -3,12 +3,13 @@
 Renewal and monitoring are separate tasks, so a hung renewal cannot hide an expiry. The monitor uses only the clock: it
 warns holders and ends the session at the deadline. Each hold with a time limit has its own monitor.
 
-A holder that must stop as soon as its lease is at risk can add *extra renewals* at a fixed rate, of which none waits for
-an earlier one. A shorter interval alone would not do. With a TTL of 10 s:
+A holder that must stop as soon as its lease is at risk can add *extra renewals*. After one that is not answered, they pause
+until just before that point, because each would occupy a connection of a stalled store. A shorter interval alone would not do.
+With a TTL of 10 s:
 
     0.0 s   the last renewal is sent
-    0.5 s   an outage begins
-    5.4 s   the outage ends; a renewal that was sent just before waits for its timeout and its backoff, until up to 8.1 s
+    0.5 s   an outage begins, and an extra renewal is not answered
+    5.4 s   the outage ends; a regular renewal that was sent just before waits for its timeout and its backoff, until up to 8.1 s
     5.5 s   an extra renewal succeeds
     6.6 s   without it, the lease is at risk
 """
@@ -44,6 +45,8 @@ RENEW_TRY_SECONDS_MAX: Final = 5.0
 """The longest wait for one renewal try, however long the TTL is."""
 RETRY_FRACTION: Final = 1 / 20
 """The backoff after a temporary refusal, as a fraction of the TTL."""
+LAST_CHANCE_INTERVALS: Final = 2.5
+"""How many of their intervals before the lease is at risk extra renewals stop waiting for earlier ones."""
 LONG_TRANSACTION_SECONDS: Final = 30.0
 """How long a transaction may keep a key before the client warns of a forgotten commit. Duplicate calls wait equally long."""
 
@@ -157,7 +160,11 @@ class LeaseKeeper:
 
     async def _sleep_until_renewal(self) -> None:
         self._is_sleeping = True
-        await self._clock.sleep_until(self.lease.renewal_due_at())
+        due_at = -math.inf
+        # Extra renewals postpone this one. Two at once would need two connections.
+        while due_at < self.lease.renewal_due_at():
+            due_at = self.lease.renewal_due_at()
+            await self._clock.sleep_until(due_at)
         self._is_sleeping = False
 
     async def _run_renewal_loop(self, *, is_due: bool) -> None:
@@ -198,9 +205,15 @@ class LeaseKeeper:
 
     async def _run_extra_renewal_loop(self, interval: float) -> None:
         await self._clock.sleep_until(self.lease.renewed_at + interval)
+        sent_at = -math.inf
         while not self._session.ended.done():
-            self._background.spawn(self._send_extra_renewal(), "extra renewal")
-            await self._clock.sleep_until(self._clock.now() + interval)
+            now = self._clock.now()
+            until_risk = self.lease.warning_due_at() - now
+            is_last_chance = 0 < until_risk <= LAST_CHANCE_INTERVALS * interval
+            if self.lease.renewed_at >= sent_at or is_last_chance:
+                sent_at = now
+                self._background.spawn(self._send_extra_renewal(), "extra renewal")
+            await self._clock.sleep_until(now + interval)
 
     async def _send_extra_renewal(self) -> None:
         """Try briefly to renew the lease. A lasting failure is left to the regular renewals, which report it."""

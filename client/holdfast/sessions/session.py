@@ -183,7 +183,7 @@ class Session:
         self._background.spawn(check(), "idle")
 
     def start_extra_renewals(self, interval: float) -> None:
-        """Also renew the lease every `interval` seconds, whatever becomes of earlier renewals (`lease_keeper.py`)."""
+        """Also renew the lease every `interval` seconds while the store responds (`lease_keeper.py`)."""
         self._keeper.start_extra_renewals(interval)
 
     def active_holds(self) -> list[ClientHold]:

@@ -40,10 +40,42 @@ async def test_outage_of_under_5_s_never_puts_the_lease_at_risk(cluster, lease_a
         assert grant.remaining() > 9
 
 
+def count_tasks(name: str) -> int:
+    return [task.get_name() for task in asyncio.all_tasks()].count(f"holdfast: {name}")
+
+
+async def test_extra_renewals_do_not_pile_up_in_an_outage_and_resume_after_it(cluster):
+    client = cluster.connect(ttl=TTL_SECONDS_DEFAULT)
+    async with client.lock("k") as grant:
+        await keep_lease_fresh(grant)
+        cluster.partition(client)
+        for _ in range(9):
+            await cluster.advance(0.5)
+            assert count_tasks("extra renewal") <= 1
+        cluster.heal()
+        await cluster.advance(1)
+        for _ in range(9):
+            await cluster.advance(0.5)
+            assert grant.remaining() > 9
+
+
+async def test_extra_renewals_replace_the_regular_ones(holdfast_cluster):
+    async with holdfast_cluster as cluster, cluster.connect(ttl=10).lock("k") as grant:
+        await keep_lease_fresh(grant)
+        await cluster.advance(3.1)
+        remaining = grant.remaining()
+        await cluster.advance(0.3)
+        assert grant.remaining() == pytest.approx(remaining - 0.3)
+
+
+async def test_long_lease_gets_no_extra_renewals(holdfast_cluster):
+    async with holdfast_cluster as cluster, cluster.connect(ttl=30).lock("k") as grant:
+        await keep_lease_fresh(grant)
+        assert count_tasks("extra renewals") == 0
+
+
 async def test_second_command_of_a_session_adds_no_renewals(holdfast_cluster):
-    async with holdfast_cluster as cluster, cluster.connect(ttl=60).lock("k") as grant:
+    async with holdfast_cluster as cluster, cluster.connect(ttl=20).lock("k") as grant:
         await keep_lease_fresh(grant)
         await keep_lease_fresh(grant)
-        assert [task.get_name() for task in asyncio.all_tasks()].count(
-            "holdfast: extra renewals"
-        ) == 1
+        assert count_tasks("extra renewals") == 1

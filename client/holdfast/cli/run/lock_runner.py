@@ -8,6 +8,7 @@ to the child.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import re
 import shlex
@@ -47,6 +48,8 @@ EXTRA_RENEWAL_FRACTION: Final = 1 / 20
 outage of 5 s, an interval before it and one after it, and half a second for a new connection."""
 EXTRA_RENEWAL_SECONDS_MIN: Final = 0.5
 """The shortest time between those renewals, which limits the store's load under a short TTL."""
+LONG_TTL_SECONDS: Final = 30.0
+"""The TTL from which the regular renewals outlast such an outage by themselves."""
 WAIT_NOTICE_SECONDS: Final = 2.0
 """Delay before a terminal user is notified that the command is waiting for the lock."""
 _EMPTY_KEY_PART: Final = re.compile(r"(^|[-/:._=@|,#])([-/:._=@|,#]|$)")
@@ -272,15 +275,17 @@ async def run_under_grant(
 
 
 async def keep_lease_fresh(grant: holdfast.Grant) -> None:
-    """Renew the lease of `grant` often from now on, and return when enough of it is left to start a command."""
+    """Renew a short lease often from now on, and return when enough of it is left to start a command."""
     hold = hold_of(grant)
     lease = hold.lease
     session = cast("Session", hold.session)
     clock = session.requester.clock
-    interval = max(lease.ttl * EXTRA_RENEWAL_FRACTION, EXTRA_RENEWAL_SECONDS_MIN)
-    session.start_extra_renewals(interval)
+    fresh_since = -math.inf
+    if lease.ttl < LONG_TTL_SECONDS:
+        interval = max(lease.ttl * EXTRA_RENEWAL_FRACTION, EXTRA_RENEWAL_SECONDS_MIN)
+        session.start_extra_renewals(interval)
+        fresh_since = clock.now() - interval
     # A wait or a slow acquire has used up part of the lease. The loss of the lock ends this loop.
-    fresh_since = clock.now() - interval
     while lease.renewed_at < fresh_since or grant.remaining() < lease.ttl / 2:
         await clock.sleep_until(clock.now() + RENEWAL_POLL_SECONDS)
 
