@@ -257,7 +257,7 @@ _LAZY_NAMES = {
 They are imported at first use, because the command can handle no signal until this module has loaded.
 """
 _MODULE_BY_NAME = {name: module for module, names in _LAZY_NAMES.items() for name in names}
-_SUBMODULES = ("errors", "exits", "grant", "wire")
+_SUBMODULES = ("errors", "exits", "grant", "keys", "sessions", "wire")
 """The submodules that programs can use after a plain `import holdfast`."""
 
 _moved.install_alias_finder()
@@ -265,11 +265,7 @@ _moved.install_alias_finder()
 
 def __getattr__(name: str) -> object:
     if name in _MODULE_BY_NAME:
-        module = _MODULE_BY_NAME[name]
-        value = getattr(importlib.import_module(f"holdfast.{module}"), name)
-        if module in _SUBMODULES:
-            globals()[name] = value  # a program may use these names in every lock cycle
-        return value
+        return getattr(importlib.import_module(f"holdfast.{_MODULE_BY_NAME[name]}"), name)
     if name in _SUBMODULES:
         return importlib.import_module(f"holdfast.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

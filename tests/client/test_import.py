@@ -100,6 +100,17 @@ def test_importing_exceptions_loads_no_network_library() -> None:
     assert "aiohttp" not in loaded("import holdfast\nholdfast.NotAcquired")
 
 
+def test_plain_import_offers_submodules_and_keeps_no_mock() -> None:
+    program = """
+import holdfast, unittest.mock
+holdfast.keys, holdfast.sessions, holdfast.wire, holdfast.errors, holdfast.exits
+with unittest.mock.patch("holdfast.grant.current_grant"):
+    holdfast.current_grant
+assert holdfast.current_grant is holdfast.grant.current_grant
+"""
+    assert "holdfast.grant" in loaded(program)
+
+
 def test_importing_the_package_loads_no_message_types() -> None:
     assert "holdfast.protocol.views" not in loaded("import holdfast")
 
