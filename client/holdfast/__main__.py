@@ -72,6 +72,19 @@ def _set_early_signal_handlers() -> None:
     elif os.getpid() == 1 and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         # The kernel drops a signal for which PID 1 has no handler.
         signal.signal(signal.SIGTERM, lambda number, _frame: os._exit(128 + number))
+    elif sys.argv[1:2] in (["lock"], ["elect"], ["once"]) and _shares_ctrl_c_with_caller():
+        # bash stops a script only if its command has died of the signal.
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+
+
+def _shares_ctrl_c_with_caller() -> bool:
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN or os.getsid(0) == os.getpid():
+        return False
+    try:
+        os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NONBLOCK))
+    except OSError:  # there is no controlling terminal
+        return False
+    return True
 
 
 def _exit_without_posix(program: str) -> None:

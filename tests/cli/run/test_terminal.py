@@ -55,6 +55,15 @@ terminal = open("/dev/tty")
 print(os.getpid(), file=open(sys.argv[1] + ".asks", "w"))
 print(terminal.readline().strip(), file=open(sys.argv[1], "w"))
 """,
+    "deaf.sh": "trap '' TTIN TTOU; . ./ask.sh",
+    # It runs its arguments as a test runner does, and interrupts them when they print a line.
+    "runner.py": """
+import signal, subprocess, sys
+process = subprocess.Popen(sys.argv[1:], stdout=subprocess.PIPE)
+if process.stdout.readline():
+    process.send_signal(signal.SIGINT)
+print(process.wait(), file=open("status", "w"))
+""",
     # It logs signals until SIGUSR1. With an argument, it first takes the terminal as a full-screen program does.
     "log.py": """
 import os, signal, sys, tty
@@ -172,9 +181,9 @@ def test_neighbour_reads_the_terminal_while_the_program_runs(shell, as_script):
     "line",
     [
         pytest.param("yes | WRAP sh ask.sh password", id="pipe"),
-        pytest.param("WRAP sh -c 'trap : TTIN; sh ask.sh password; :' | cat", id="grandchild"),
-        pytest.param("WRAP PYTHON prompt.py password | cat", id="handler"),
-        pytest.param("WRAP sh -c '(sleep 0.3; sh ask.sh password) &' | cat", id="leftover"),
+        pytest.param("WRAP sh -c 'trap : TTIN; sh ask.sh password; :' | (cat; :)", id="grandchild"),
+        pytest.param("WRAP PYTHON prompt.py password | (cat; :)", id="handler"),
+        pytest.param("WRAP sh -c '(sleep 0.3; sh ask.sh password) &' | (cat; :)", id="leftover"),
     ],
 )
 def test_program_in_a_pipeline_gets_the_terminal_when_it_asks(shell, line):
@@ -199,10 +208,11 @@ def test_program_and_neighbour_take_turns(shell):
 
 
 @in_shells("dash-lock")
-def test_neighbour_in_a_script_prompts_after_the_program(shell, line):
+@pytest.mark.parametrize("work", [":", "until test -e go; do :; done"], ids=["idle", "busy"])
+def test_neighbour_in_a_script_prompts_after_the_program(shell, line, work):
     if shell.wrapper == "nested":
         pytest.skip("a nested command keeps the terminal until a neighbour asks")
-    program = "sh ask.sh first; read _ < never"
+    program = f"set first; . ./ask.sh; stty sane; {work}; read _ < never"
     shell.enter(
         f"WRAP sh -c '{program}' | {{ echo $$ > job; sh await.sh go; sh ask.sh second; }}",
         as_script=True,
@@ -252,6 +262,38 @@ def test_program_that_ignores_sigttin_reads_the_terminal_and_returns_it(shell, a
     assert [shell.answer("first"), shell.answer("next")] == ["sesame"] * 2
 
 
+@in_shells("bash-lock")
+@pytest.mark.parametrize("as_script", [pytest.param(False, marks=pytest.mark.release), True])
+@pytest.mark.parametrize("line", ["x=$({})", "PYTHON runner.py {}", "{} | tee log"])
+def test_program_that_cannot_ask_has_the_terminal_beside_callers_and_filters(
+    shell, line, as_script
+):
+    shell.enter(line.format("WRAP sh deaf.sh password"), as_script=as_script)
+    assert shell.answer("password") == "sesame"
+
+
+@in_shells("bash-lock")
+def test_program_that_ignores_sigttin_gets_the_terminal_until_a_neighbour_asks(shell):
+    if shell.wrapper == "nested":
+        pytest.skip("the outer command sees only the inner one")
+    program = (
+        'trap "" TTIN; echo $$ > ready; sh await.sh go; sh ask.sh first; echo; sh await.sh second'
+    )
+    shell.enter(f"WRAP sh -c '{program}' | {{ read _; sh ask.sh second; }}")
+    group = os.getpgid(int(shell.read("ready")))
+    block_until(lambda: shell.read_foreground() == group)
+    Path("go").touch()
+    assert [shell.answer("first"), shell.answer("second")] == ["sesame"] * 2
+
+
+@in_shells("dash-lock")
+def test_neighbour_in_a_script_keeps_the_terminal_beside_a_program_that_ignores_sigttin(shell):
+    program = 'trap "" TTIN; sleep 0.2; echo; sh await.sh pager'
+    shell.enter(f"WRAP sh -c '{program}' | {{ read _; sh ask.sh pager; }}", as_script=True)
+    assert shell.answer("pager") == "sesame"
+    assert shell.read_exit_code() == 0
+
+
 @in_shells()
 def test_script_has_the_terminal_after_a_program_that_cannot_start(shell):
     shell.enter("WRAP ./absent; sh ask.sh next", as_script=True)
@@ -259,7 +301,7 @@ def test_script_has_the_terminal_after_a_program_that_cannot_start(shell):
 
 
 @in_shells()
-@pytest.mark.parametrize("rest", ["", "| cat"])
+@pytest.mark.parametrize("rest", ["", "| (cat; :)"])
 def test_interactive_shell_runs_its_own_jobs(shell, rest):
     shell.enter(f"WRAP {shlex.join(SHELLS[shell.name])} {rest}")
     shell.enter("sh ask.sh password; exit 0")
@@ -272,6 +314,7 @@ def test_interactive_shell_runs_its_own_jobs(shell, rest):
     ("program", "line", "shown", "keys"),
     [
         ("top", "WRAP top", "PID", "q"),
+        ("top", "WRAP top | tee log", "PID", "q"),
         ("less", "yes | WRAP less -Pthe\\ prompt", "the prompt", "q"),
         ("less", "WRAP seq 100000 | less", "22\r\n", "q"),
         ("vim", "sh await.sh saved | WRAP vim -u NONE ask.sh < /dev/tty", "answer", ":wq saved\r"),
@@ -331,6 +374,35 @@ def test_ctrl_c_during_the_wait_for_the_lock_stops_the_script(shell, client):
         shell.type(CTRL_C)
         assert shell.read_exit_code() == 130
     assert not Path("next").exists()
+
+
+@in_shells("bash-lock", flock=False)
+def test_ctrl_c_during_the_imports_stops_the_script(shell):
+    Path("click.py").write_text("print(1, file=open('ready', 'w')); input()")
+    shell.enter("WRAP true; touch next", as_script=True)
+    shell.read("ready")
+    shell.type(CTRL_C)
+    assert shell.read_exit_code() == 130
+    assert not Path("next").exists()
+
+
+@in_shells("bash-lock", flock=False)
+@pytest.mark.parametrize("rest", ["", "< /dev/null"])
+def test_caller_that_sends_sigint_itself_gets_an_exit_code(shell, rest):
+    shell.enter(f"PYTHON runner.py WRAP PYTHON -uc 'import time; print(); time.sleep(100)' {rest}")
+    assert shell.read("status") == "130"
+
+
+@in_shells("dash-lock", flock=False)
+def test_program_of_a_killed_command_gets_sigterm_under_a_terminal(shell):
+    if shell.wrapper == "nested":
+        pytest.skip("a nested program gets SIGKILL")
+    program = (
+        'trap "echo TERM > signals; exit" TERM; echo $PPID > ready; sh await.sh signals & wait'
+    )
+    shell.enter(f"WRAP sh -c '{program}'")
+    os.kill(int(shell.read("ready")), signal.SIGKILL)
+    assert shell.read("signals") == "TERM"
 
 
 @in_shells()

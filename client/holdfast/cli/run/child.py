@@ -63,10 +63,13 @@ class SignalRelay:
 
     def __enter__(self) -> SignalRelay:
         loop = asyncio.get_running_loop()
+        self._cleanup.enter_context(self.terminal)
+        if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
+            # asyncio would leave Python's handler behind, and a late Ctrl-C would not stop the script.
+            self._cleanup.callback(signal.signal, signal.SIGINT, signal.SIG_DFL)
         for number in self._signals:
             loop.add_signal_handler(number, self._on_signal, number)
             self._cleanup.callback(loop.remove_signal_handler, number)
-        self._cleanup.enter_context(self.terminal)
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -30,7 +30,12 @@ class ProcessStatus(NamedTuple):
     state: str
     parent: int
     threads: int
+    ignored_mask: int
     intercepted_mask: int
+
+    def ignores(self, number: int) -> bool:
+        """Return whether the process ignores a signal."""
+        return bool(self.ignored_mask & (1 << (number - 1)))
 
     def intercepts(self, number: int) -> bool:
         """Return whether the process blocks, ignores or handles a signal."""
@@ -141,6 +146,7 @@ def read_status(pid: int) -> ProcessStatus | None:
         state=fields[0].decode(),
         parent=int(fields[1]),
         threads=int(fields[17]),
+        ignored_mask=ignored,
         intercepted_mask=blocked | ignored | handled,
     )
 

@@ -15,7 +15,7 @@ For `holdfast lock K -- pg_dump | less`:
   the job gets SIGCONT, which shows exactly how long the job is asking.
 * Only a job that has the terminal lends it. Any other job asks in turn, and waits for `fg` or for an outer `holdfast`.
 * Some programs cannot ask: they ignore the two signals, fail after handling one, or only compare `tcgetpgrp` with their group.
-  So a job that has no neighbour lends the terminal at once, which takes it from nobody.
+  So a job that has no neighbour lends the terminal at once, which takes it from nobody. A filter such as `tee` is no neighbour.
 * Ctrl-Z does not suspend the child, which would block every waiter while its lease is renewed.
 """
 
@@ -33,10 +33,11 @@ from holdfast.cli.run.process_group import (
     is_waiting_for_child,
     list_ancestors,
     list_running,
+    read_proc_file,
     read_status,
     signal_group,
 )
-from holdfast.cli.run.witness import list_programs
+from holdfast.cli.run.witness import Witness, list_programs
 
 ASKING_SIGNALS: Final = frozenset({signal.SIGTTIN, signal.SIGTTOU})
 KEYBOARD_SIGNALS: Final = frozenset({signal.SIGINT, signal.SIGQUIT})
@@ -47,6 +48,12 @@ RESUME_DELAYS_SECONDS: Final = (0.05, 0.2, 0.75, 2.0)
 RETURN_SECONDS_MIN: Final = 0.005
 RETURN_SECONDS_MAX: Final = 0.5
 """The bounds of the doubling pause between two tries to end a loan early."""
+RETURN_BUSY_SECONDS: Final = 0.08
+"""The pause after which a busy program is taken to have made the call for which it asked. If it has not, it asks again."""
+FILTERS: Final = frozenset(
+    b"awk cat cut gawk grep gzip head jq logger mawk sed sort tail tee tr ts uniq wc xz zstd".split()
+)
+"""Programs that do not prompt. Only the name shows that: until ssh opens /dev/tty, it looks like `tee`."""
 NOTICE_SECONDS: Final = 2.0
 """Delay before a child's wait for the terminal is reported. An outer command lends it much sooner."""
 
@@ -69,6 +76,7 @@ class Terminal:
         self._has_been_in_foreground = False
         self._request: asyncio.TimerHandle | None = None
         """While the child's group waits for the terminal, the timer of the notice about that."""
+        self._own_signals: set[signal.Signals] = set()
         self._signals_of_job: set[signal.Signals] = set()
         self._signals_of_child: set[signal.Signals] = set()
         # A script starts its `&` commands like this, and goes on in the same job.
@@ -92,6 +100,9 @@ class Terminal:
         if self.exists:
             self._cleanup.callback(os.close, self._descriptor)
             self._cleanup.enter_context(_block_asking_signals())
+            # Ctrl-C reaches the whole job, unlike the SIGINT of a caller that expects an exit code.
+            witness = self._cleanup.enter_context(Witness(self._signals_of_job.add))
+            witness.join(self._job)
             self._cleanup.callback(asyncio.create_task(self._poll()).cancel)
         return self
 
@@ -152,8 +163,8 @@ class Terminal:
     # -- signals
 
     def note_own_signal(self, number: signal.Signals) -> None:
-        """Record a signal that this process has received. If the terminal sent it, the whole job has it."""
-        self._signals_of_job.add(number)
+        """Record a signal that this process has received. The child's group gets it from here, not from the terminal."""
+        self._own_signals.add(number)
 
     def note_child_signal(self, number: signal.Signals) -> None:
         """Act on a signal that the child's group has received."""
@@ -176,10 +187,11 @@ class Terminal:
         """
         if not self.exists:
             return
-        for number in self._signals_of_child - self._signals_of_job:
+        missed = self._signals_of_child - self._own_signals
+        for number in missed:
             with _ignore_signal(number):
                 signal_group(self._job, number)
-        was_interrupted = signal.SIGINT in self._signals_of_child | self._signals_of_job
+        was_interrupted = signal.SIGINT in missed | self._signals_of_job
         if not was_interrupted or self._is_detached:
             return
         if os.getsid(0) == os.getpid():  # no shell waits, and `ssh -t` would lose the exit code
@@ -199,6 +211,7 @@ class Terminal:
             await asyncio.sleep(POLL_SECONDS)
             self._serve_requests()
             self._lend_after_fg()
+            self._lend_if_unable_to_ask()
 
     def _serve_requests(self) -> None:
         """Give the terminal to the group that asks for it. If both do, the child gets it at the next look."""
@@ -217,6 +230,14 @@ class Terminal:
             return
         self._has_been_in_foreground = self._read_foreground() == self._job
         if self._has_been_in_foreground and not self._has_neighbours():
+            self._hand_to(self._group)
+
+    def _lend_if_unable_to_ask(self) -> None:
+        """Lend the terminal once to a child that ignores SIGTTIN. Not in a script, which a neighbour's request would suspend."""
+        if self._was_lent or not self._group or self._is_detached or self._is_in_script():
+            return
+        status = read_status(self._group)
+        if status and status.ignores(signal.SIGTTIN) and self._read_foreground() == self._job:
             self._hand_to(self._group)
 
     def _hand_to(self, group: int) -> None:
@@ -240,7 +261,8 @@ class Terminal:
         seconds = RETURN_SECONDS_MIN
         while self._has_neighbours():
             await asyncio.sleep(seconds)
-            if _can_spare_terminal(self._group) and self._read_foreground() == self._group:
+            states = "S" if seconds < RETURN_BUSY_SECONDS else "SRD"
+            if _can_spare_terminal(self._group, states) and self._read_foreground() == self._group:
                 self._hand_to(self._job)
                 return
             seconds = min(2 * seconds, RETURN_SECONDS_MAX)
@@ -264,14 +286,20 @@ class Terminal:
     # -- evidence
 
     def _has_neighbours(self) -> bool:
-        """Return whether another process of the job may use the terminal. A script that waits for this process cannot."""
+        """Return whether another process of the job may use the terminal.
+
+        A caller that waits for this process cannot. One that passes the terminal on as standard input means it for the child.
+        """
         if self._is_detached:
             return True
         members = list_programs(self._job)
         if not members:  # there is no /proc, and a redirection is the only sign of a pipeline
             return not (os.isatty(0) and os.isatty(1))
-        callers = filter(is_waiting_for_child, list_ancestors(os.getpid()))
-        return not {os.getpid(), *callers}.issuperset(members)
+        others = set(members) - {os.getpid()}
+        callers = list_ancestors(os.getpid())
+        if os.isatty(0):
+            return not all(pid in callers or _is_filter(pid) for pid in others)
+        return not all(pid in callers and is_waiting_for_child(pid) for pid in others)
 
     def _is_ours(self) -> bool:
         """Return whether the job has the terminal, or has lent it."""
@@ -338,11 +366,15 @@ def _ignore_signal(number: signal.Signals) -> Iterator[None]:
         signal.signal(number, before)
 
 
-def _can_spare_terminal(group: int) -> bool:
-    """Return whether /proc shows that all programs of `group` sleep, and would be stopped and resumed without noticing."""
+def _is_filter(pid: int) -> bool:
+    return read_proc_file(pid, "comm").strip() in FILTERS
+
+
+def _can_spare_terminal(group: int, states: str) -> bool:
+    """Return whether /proc shows that all programs of `group` are in one of `states`, and would not notice a brief stop."""
     statuses = [read_status(pid) for pid in list_programs(group)]
     for status in statuses:
-        if status is None or status.state != "S":
+        if status is None or status.state not in states:
             return False
         if any(map(status.intercepts, (*ASKING_SIGNALS, signal.SIGCONT))):
             return False

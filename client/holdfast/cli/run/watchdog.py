@@ -29,7 +29,7 @@ from collections.abc import Callable
 from typing import Final, Self
 
 from holdfast.cli.output import print_warning
-from holdfast.cli.run.process_group import list_running, signal_group
+from holdfast.cli.run.process_group import list_running, read_status, signal_group
 from holdfast.cli.run.witness import is_witness
 from holdfast.runtime.boot_clock import BOOT_CLOCK_ID, boot_seconds
 from holdfast.runtime.clock import BootClock
@@ -173,4 +173,9 @@ class Watchdog:
 
 def _is_nested() -> bool:
     """Return whether this process runs under another command's lock. The outer witness shows that even after `env -i`."""
-    return "HOLDFAST_DEADLINE" in os.environ or any(map(is_witness, list_running(os.getpgrp())))
+    if "HOLDFAST_DEADLINE" in os.environ:
+        return True
+    members = list_running(os.getpgrp())
+    witnesses = [read_status(pid) for pid in members if is_witness(pid)]
+    # Under a terminal, each command also has a witness in its own group.
+    return any(each is not None and each.parent not in members for each in witnesses)

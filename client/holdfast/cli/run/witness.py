@@ -1,4 +1,4 @@
-"""Reports the signals that the child's process group receives, through a helper process in that group: the *witness*.
+"""Reports the signals that a process group receives, through a helper process in that group: the *witness*.
 
     time 0   the child's group has the terminal
     time 1   Ctrl-C sends SIGINT to that group only, and the child's trap exits with 0
