@@ -9,9 +9,10 @@ With a TTL of 10 s:
 
     0.0 s   the last renewal is sent
     0.5 s   an outage begins, and an extra renewal is not answered
-    5.4 s   the outage ends; a regular renewal that was sent just before waits for its timeout and its backoff, until up to 8.1 s
-    5.5 s   an extra renewal succeeds
-    6.6 s   without it, the lease is at risk
+    3.3 s   one long try begins; after short ones, a stalled store would first serve those that nobody waits for
+    5.4 s   the outage ends; a stalled store answers the long try
+    5.5 s   if the network has lost that try, an extra renewal succeeds
+    6.6 s   otherwise the lease is at risk, and the regular renewals take over
 """
 
 from __future__ import annotations
@@ -160,19 +161,30 @@ class LeaseKeeper:
 
     async def _sleep_until_renewal(self) -> None:
         self._is_sleeping = True
-        due_at = -math.inf
-        # Extra renewals postpone this one. Two at once would need two connections.
-        while due_at < self.lease.renewal_due_at():
-            due_at = self.lease.renewal_due_at()
-            await self._clock.sleep_until(due_at)
+        await self._clock.sleep_until(self.lease.renewal_due_at())
+        if self._has_extra_renewals:
+            await self._wait_until_extra_renewals_fail()
         self._is_sleeping = False
+
+    async def _wait_until_extra_renewals_fail(self) -> None:
+        """Postpone the regular renewal, which would need a second connection. Once it is due, first make one long try."""
+        lease = self.lease
+        due_at = -math.inf
+        while due_at < lease.renewal_due_at():
+            due_at = lease.renewal_due_at()
+            await self._clock.sleep_until(due_at)
+            until_risk = lease.warning_due_at() - self._clock.now()
+            if due_at == lease.renewal_due_at() and until_risk > self._try_seconds:
+                await self._send_extra_renewal(until_risk)
+            if self._session.ended.done():
+                return
 
     async def _run_renewal_loop(self, *, is_due: bool) -> None:
         lease, clock, session = self.lease, self._clock, self._session
         request = RenewBody(session.id)
         if not is_due:
             await self._sleep_until_renewal()
-        while True:
+        while not session.ended.done():
             holds = self._session.active_holds()
             if any(each.find_exceeded_limit(clock.now()) for each in holds):
                 return  # the loop stalled past a time limit, and its monitor has not run yet
@@ -212,15 +224,17 @@ class LeaseKeeper:
             is_last_chance = 0 < until_risk <= LAST_CHANCE_INTERVALS * interval
             if self.lease.renewed_at >= sent_at or is_last_chance:
                 sent_at = now
-                self._background.spawn(self._send_extra_renewal(), "extra renewal")
+                self._background.spawn(self._send_extra_renewal(self._try_seconds), "extra renewal")
             await self._clock.sleep_until(now + interval)
 
-    async def _send_extra_renewal(self) -> None:
-        """Try briefly to renew the lease. A lasting failure is left to the regular renewals, which report it."""
+    async def _send_extra_renewal(self, seconds: float) -> None:
+        """Try for `seconds` to renew the lease. A lasting failure is left to the regular renewals, which report it."""
         request = RenewBody(self._session.id)
-        give_up_at = self._clock.now() + self._try_seconds
+        give_up_at = self._clock.now() + seconds
         try:
-            final = await self._requester.send_and_retry(request, give_up_at=give_up_at)
+            final = await self._requester.send_and_retry(
+                request, give_up_at=give_up_at, try_seconds=seconds
+            )
         except HoldfastError as error:
             log.debug(RENEWAL_FAILED_MESSAGE, error)
             return

@@ -6,8 +6,10 @@ import asyncio
 
 import pytest
 
+import holdfast
 from holdfast.cli.run.lock_runner import TTL_SECONDS_DEFAULT, keep_lease_fresh
 from holdfast.connection.transport import NotSent
+from holdfast.grant import hold_of
 from holdfast.testing import link
 
 
@@ -66,6 +68,24 @@ async def test_extra_renewals_replace_the_regular_ones(holdfast_cluster):
         remaining = grant.remaining()
         await cluster.advance(0.3)
         assert grant.remaining() == pytest.approx(remaining - 0.3)
+
+
+async def test_late_answer_of_a_stalled_store_renews_the_lease(holdfast_cluster, monkeypatch):
+    async with holdfast_cluster as cluster, cluster.connect(ttl=10).lock("k") as grant:
+        requester = hold_of(grant).session.requester
+        send = type(requester).send_and_retry
+
+        async def send_slowly(self, request, **limits):
+            await self.clock.sleep_until(self.clock.now() + 2.5)
+            if limits.get("try_seconds", 0) < 2.5:
+                raise holdfast.HoldfastError("the try has timed out")
+            return await send(self, request, **limits)
+
+        await keep_lease_fresh(grant)
+        with monkeypatch.context() as patches:
+            patches.setattr(type(requester), "send_and_retry", send_slowly)
+            await cluster.advance(6.5)
+        assert grant.remaining() > 6
 
 
 async def test_long_lease_gets_no_extra_renewals(holdfast_cluster):
