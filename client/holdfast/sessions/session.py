@@ -461,11 +461,15 @@ class Session:
             1.5 s   the response arrives, and the client would believe that it holds the lock
 
         So an unknown token is not acknowledged while a request is open: the next renewal reports it again.
+        Nor is a token whose release is on its way: the store would forget the force, which that release must learn of.
         """
         # In this order, because a blocking caller accepts its grant before it settles the request.
         may_be_in_transit = is_pushed or bool(self.ids.unsettled)
         by_token = {each.token: each for each in self.active_holds()}
+        being_released = {each.token for each in list(self._holds) if each.state == "released"}
         for token in tokens:
+            if token in being_released:
+                continue
             if (hold := by_token.get(token)) is not None:
                 self._lose(hold, LossCode.FORCED, ENDED_BY_OPERATOR)
             if (hold is not None or not may_be_in_transit) and not self.ended.done():

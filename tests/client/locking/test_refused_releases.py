@@ -171,6 +171,29 @@ async def test_repeated_release_that_is_refused_as_forced_raises(kit, step):
         await use_async_block(kit.client())
 
 
+async def test_force_that_a_renewal_reports_is_left_to_the_release_under_way(kit, step):
+    """An acknowledgement would make the store forget the force before it answers that release."""
+    gate, unknown_token = kit.cluster.gate(), 999
+
+    async def work_until_renewal_is_near():
+        async with kit.client(ttl=9.0).lock("k"):
+            kit.clock.advance(2.99)
+
+    kit.cluster.script(RELEASE, step(gate=gate, **FORCED))
+    block = asyncio.create_task(work_until_renewal_is_near())
+    await until(lambda: kit.cluster.calls(RELEASE))
+    token = kit.cluster.calls(RELEASE)[0].body["token"]
+
+    kit.cluster.script("sessions/renew", step(extra={"forced": [token, unknown_token]}))
+    kit.clock.advance(0.02)
+    await until(lambda: len(kit.cluster.calls(RELEASE)) > 1)
+    gate.set()
+
+    with pytest.raises(holdfast.LockLost):
+        await block
+    assert [each.body["token"] for each in kit.cluster.calls(RELEASE)] == [token, unknown_token]
+
+
 async def test_release_after_a_try_without_effect_counts_as_the_first_copy(kit, step):
     kit.cluster.script(RELEASE, step(refuse="no_leader"), step(refuse="no_such_session"))
 
