@@ -179,7 +179,7 @@ async def test_force_that_a_renewal_reports_is_left_to_the_release_under_way(kit
         async with kit.client(ttl=9.0).lock("k"):
             kit.clock.advance(2.99)
 
-    kit.cluster.script(RELEASE, step(gate=gate, **FORCED))
+    kit.cluster.script(RELEASE, step(gate=gate, acts=False, **FORCED))
     block = asyncio.create_task(work_until_renewal_is_near())
     await until(lambda: kit.cluster.calls(RELEASE))
     token = kit.cluster.calls(RELEASE)[0].body["token"]
