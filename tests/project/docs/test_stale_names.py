@@ -12,6 +12,7 @@ ALLOWED = {
     "Python": "MetaPathFinder SourceLoader set_default_executor",
     "frameworks": "ATOMIC_REQUESTS FieldInfo LoopExit async_to_sync handle_payment preload_app task_routes",
     "systems": "HTTP_PROXY HTTPS_PROXY MemoryMax ReadWritePaths dirty_expire_centisecs overcommit_memory protocol_version",
+    "systemd": "SyslogLevelPrefix UnsetEnvironment",
     "PostgreSQL": "csearch_path pg_control_checkpoint synchronous_standby_names",
     "PgBouncer": "connect_query",
     "Alembic": "env.py include_schemas",
