@@ -389,7 +389,9 @@ def test_ctrl_c_during_the_imports_stops_the_script(shell):
 @in_shells("bash-lock", flock=False)
 @pytest.mark.parametrize("rest", ["", "< /dev/null"])
 def test_caller_that_sends_sigint_itself_gets_an_exit_code(shell, rest):
-    shell.enter(f"PYTHON runner.py WRAP PYTHON -uc 'import time; print(); time.sleep(100)' {rest}")
+    # Python's own handler would miss a signal that arrives just before the blocking call.
+    program = "from signal import *; signal(SIGINT, SIG_DFL); print(); pause()"
+    shell.enter(f"PYTHON runner.py WRAP PYTHON -uc '{program}' {rest}")
     assert shell.read("status") == "130"
 
 
