@@ -15,9 +15,34 @@ from typing import TYPE_CHECKING
 
 from holdfast import _moved
 from holdfast._version import __version__
-
-# Its hook must run in a forked child before those that the program registers later.
-from holdfast.runtime import forks as _forks  # noqa: F401
+from holdfast.errors import (
+    AlreadyDone,
+    BadRequest,
+    ClientClosed,
+    ClusterReplaced,
+    Deadlock,
+    HoldfastError,
+    InDoubt,
+    KeyClosed,
+    LimitReached,
+    LockLost,
+    LossCode,
+    NoLongerKept,
+    NotAcquired,
+    NotAllowed,
+    NotEnoughTime,
+    PayloadMismatch,
+    Pending,
+    Refused,
+    ResultNotReadable,
+    ResultNotStorable,
+    SessionLost,
+    UnknownOutcome,
+    Unreachable,
+    Unsuitable,
+)
+from holdfast.exits import release_on_sigterm
+from holdfast.grant import Grant, current_grant
 
 if TYPE_CHECKING:
     from holdfast.async_grant import AsyncGrant, SharedGrant
@@ -37,34 +62,6 @@ if TYPE_CHECKING:
         tls_context,
     )
     from holdfast.election import Election, Leader, Leadership
-    from holdfast.errors import (
-        AlreadyDone,
-        BadRequest,
-        ClientClosed,
-        ClusterReplaced,
-        Deadlock,
-        HoldfastError,
-        InDoubt,
-        KeyClosed,
-        LimitReached,
-        LockLost,
-        LossCode,
-        NoLongerKept,
-        NotAcquired,
-        NotAllowed,
-        NotEnoughTime,
-        PayloadMismatch,
-        Pending,
-        Refused,
-        ResultNotReadable,
-        ResultNotStorable,
-        SessionLost,
-        UnknownOutcome,
-        Unreachable,
-        Unsuitable,
-    )
-    from holdfast.exits import release_on_sigterm
-    from holdfast.grant import Grant, current_grant
     from holdfast.lock import Lock
     from holdfast.once import DAY, NOT_DONE, NotDone
     from holdfast.payments.outcomes import (
@@ -195,34 +192,6 @@ _LAZY_NAMES = {
     "client": ("AsyncClient", "connect"),
     "connection.credentials": ("Credentials", "credentials_from_environment", "tls_context"),
     "election": ("Election", "Leader", "Leadership"),
-    "errors": (
-        "AlreadyDone",
-        "BadRequest",
-        "ClientClosed",
-        "ClusterReplaced",
-        "Deadlock",
-        "HoldfastError",
-        "InDoubt",
-        "KeyClosed",
-        "LimitReached",
-        "LockLost",
-        "LossCode",
-        "NoLongerKept",
-        "NotAcquired",
-        "NotAllowed",
-        "NotEnoughTime",
-        "PayloadMismatch",
-        "Pending",
-        "Refused",
-        "ResultNotReadable",
-        "ResultNotStorable",
-        "SessionLost",
-        "UnknownOutcome",
-        "Unreachable",
-        "Unsuitable",
-    ),
-    "exits": ("release_on_sigterm",),
-    "grant": ("Grant", "current_grant"),
     "lock": ("Lock",),
     "once": ("DAY", "NOT_DONE", "NotDone"),
     "payments.outcomes": (
@@ -252,13 +221,8 @@ _LAZY_NAMES = {
     "results.transfer": ("ImportResult", "RecordPage", "VerificationPeriod"),
     "watch": ("Watch",),
 }
-"""The public names by submodule.
-
-They are imported at first use, because the command can handle no signal until this module has loaded.
-"""
+"""The public names that are imported at first use, by submodule."""
 _MODULE_BY_NAME = {name: module for module, names in _LAZY_NAMES.items() for name in names}
-_SUBMODULES = ("errors", "exits", "grant", "keys", "sessions", "wire")
-"""The submodules that programs can use after a plain `import holdfast`."""
 
 _moved.install_alias_finder()
 
@@ -266,8 +230,6 @@ _moved.install_alias_finder()
 def __getattr__(name: str) -> object:
     if name in _MODULE_BY_NAME:
         return getattr(importlib.import_module(f"holdfast.{_MODULE_BY_NAME[name]}"), name)
-    if name in _SUBMODULES:
-        return importlib.import_module(f"holdfast.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

@@ -111,6 +111,11 @@ assert holdfast.current_grant is holdfast.grant.current_grant
     assert "holdfast.grant" in loaded(program)
 
 
+def test_except_clause_needs_no_import() -> None:
+    """An import there could be interrupted, and fails while the interpreter shuts down."""
+    assert "holdfast.errors" in loaded("import holdfast\nvars(holdfast)['HoldfastError']")
+
+
 def test_importing_the_package_loads_no_message_types() -> None:
     assert "holdfast.protocol.views" not in loaded("import holdfast")
 

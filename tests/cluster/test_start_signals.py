@@ -27,7 +27,7 @@ sys.addaudithook(pause)
 runpy.run_module("holdfast", run_name="__main__")
 """
 """The command, which pauses at an audit event until its standard input is closed."""
-IMPORTING = PAUSING_COMMAND.format(event="import", subject="msgspec")
+IMPORTING = PAUSING_COMMAND.format(event="import", subject="click")
 CONFIGURING = PAUSING_COMMAND.format(event="open", subject="cluster.yml")
 RECOVERING = PAUSING_COMMAND.format(event="open", subject="journal-")
 RESOLVING = f"""
