@@ -47,7 +47,7 @@ RENEW_TRY_SECONDS_MAX: Final = 5.0
 RETRY_FRACTION: Final = 1 / 20
 """The backoff after a temporary refusal, as a fraction of the TTL."""
 LAST_CHANCE_INTERVALS: Final = 2.5
-"""How many of their intervals before the lease is at risk extra renewals stop waiting for earlier ones."""
+"""The time before a lease is at risk, in renewal intervals, during which extra renewals are sent despite unanswered ones."""
 LONG_TRANSACTION_SECONDS: Final = 30.0
 """How long a transaction may keep a key before the client warns of a forgotten commit. Duplicate calls wait equally long."""
 

@@ -75,7 +75,7 @@ class Terminal:
         """Whether the child was started in the foreground, with the terminal as its standard input."""
         self._has_been_in_foreground = False
         self._request: asyncio.TimerHandle | None = None
-        """While the child's group waits for the terminal, the timer of the notice about that."""
+        """The timer that tells the user that the child waits for the terminal, or None if the child does not wait."""
         self._own_signals: set[signal.Signals] = set()
         self._signals_of_job: set[signal.Signals] = set()
         self._signals_of_child: set[signal.Signals] = set()
