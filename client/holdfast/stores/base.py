@@ -16,9 +16,10 @@ import msgspec
 from msgspec import UNSET
 
 from holdfast.protocol.views import HolderView, QueuedView, build_closed_key_view
+from holdfast.table.limits.definitions import REPORTED_HOLDERS_MAX
 from holdfast.table.outcomes import Granted
 from holdfast.table.rules import refusals
-from holdfast.wire import Code
+from holdfast.wire import Code, Mode
 
 if TYPE_CHECKING:
     from holdfast.table.operations import Attempt
@@ -98,13 +99,19 @@ def wait_timeout_refusal(detail: str = "the wait timed out") -> Refusal:
     return Refusal(Code.WAIT_TIMEOUT, detail)
 
 
-def key_held_refusal(holders: list[HolderView], queue_length: int) -> Refusal:
-    """Build the refusal for a non-waiting acquire of a key that is in use."""
-    return convert_table_refusal(
+def key_held_refusal(
+    holders: list[HolderView], queue_length: int, more_holders: int = 0
+) -> Refusal:
+    """Build the refusal for a non-waiting acquire of a key that is in use. `more_holders` counts those that `holders` omits."""
+    refusal = convert_table_refusal(
         refusals.key_held_refusal((), 0, 0),
-        holders=msgspec.to_builtins(holders),
+        holders=msgspec.to_builtins(holders[:REPORTED_HOLDERS_MAX]),
         queue_length=queue_length,
     )
+    holder_count = len(holders) + more_holders
+    if holder_count > REPORTED_HOLDERS_MAX:
+        refusal.extra["holder_count"] = holder_count
+    return refusal
 
 
 class Work(NamedTuple):
@@ -134,6 +141,8 @@ class StoreAcquireRequest(msgspec.Struct, frozen=True):
     owner: str | None
     context: str | None
     attempt: Attempt | None = None
+    mode: Mode = "exclusive"
+    limit: int | None = None
 
     @property
     def fingerprint(self) -> str:
@@ -142,6 +151,8 @@ class StoreAcquireRequest(msgspec.Struct, frozen=True):
         if (attempt := self.attempt) is not None:
             fields += [attempt.digest, attempt.recover, attempt.lookup, attempt.any_digest]
             fields += [True] * attempt.verify + ["payment", attempt.reopen] * attempt.payment
+        if self.mode == "shared":
+            fields += [self.mode, self.limit]
         # With the spaces of `json.dumps`, as in stored fingerprints.
         body = msgspec.json.format(msgspec.json.encode(fields), indent=0)
         return hashlib.blake2b(body, digest_size=16).hexdigest()
@@ -154,21 +165,49 @@ def build_grant(
     previous: tuple[Previous | None, ...],
     horizon: int,
 ) -> Granted:
-    """Build the `Granted` outcome for `request`. SQL and Redis locks are always exclusive, so `token` is also the fencing token."""
+    """Build the `Granted` outcome for `request`. It is that of an exclusive lock, whose `token` is also the fencing token."""
     lock = request.keys, "exclusive", request.session
     return Granted(token, token, *lock, remaining_ms, previous, horizon)
 
 
-def build_holder_view(token: int, session: str, owner: str | None, left_ms: int) -> HolderView:
-    """Describe a lock's holder for a response. SQL and Redis stores do not record the task name or the time of the grant."""
-    reference, left_ms = session_ref(session), max(0, int(left_ms))
-    return HolderView(int(token), reference, owner, None, "exclusive", None, UNSET, left_ms)
+def build_holder_view(
+    token: int,
+    session: str,
+    owner: str | None,
+    left_ms: int,
+    *,
+    context: str | None = None,
+    held_ms: int | None = None,
+) -> HolderView:
+    """Describe an exclusive holder for a response. `held_ms` is None if the time of the grant is unknown."""
+    return HolderView(
+        int(token),
+        session_ref(session),
+        owner,
+        context,
+        held_ms=UNSET if held_ms is None else max(0, int(held_ms)),
+        remaining_ms=max(0, int(left_ms)),
+    )
 
 
-def build_queued_view(session: str, owner: str | None, keys: list[str], left_ms: int) -> QueuedView:
-    """Describe a waiting acquire for a response. SQL and Redis stores do not record the task name or the time of arrival."""
-    reference, left_ms = session_ref(session), max(0, int(left_ms))
-    return QueuedView(reference, owner, None, keys, "exclusive", None, UNSET, left_ms)
+def build_queued_view(
+    session: str,
+    owner: str | None,
+    keys: list[str],
+    left_ms: int,
+    *,
+    context: str | None = None,
+    waited_ms: int | None = None,
+) -> QueuedView:
+    """Describe an exclusive waiter for a response. `waited_ms` is None if the time of arrival is unknown."""
+    return QueuedView(
+        session_ref(session),
+        owner,
+        context,
+        keys,
+        waited_ms=UNSET if waited_ms is None else max(0, int(waited_ms)),
+        remaining_wait_ms=max(0, int(left_ms)),
+    )
 
 
 def session_ref(session: str) -> str:

@@ -1,13 +1,13 @@
 """The transport for the SQL and Redis stores, which turns typed requests into calls of a `Store`.
 
-`holdfast.protocol` validates requests and builds responses. Every store has exclusive locks; a SQL store also has
-attempts and done records. Any other request raises `Unsuitable` before the store is contacted.
+`holdfast.protocol` validates requests and builds responses. Every store has exclusive locks; a SQL store also has shared
+locks, attempts and done records. Any other request raises `Unsuitable` before the store is contacted.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, cast
 
 import msgspec
 
@@ -21,6 +21,7 @@ from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.requests import ListPeriodsBody, SessionAgesBody, StatusBody
 from holdfast.protocol.views import LockPage, LockState
 from holdfast.results.granted import GrantBody
+from holdfast.runtime.logs import log
 from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.waiting import WaiterWakeups
@@ -33,6 +34,7 @@ from holdfast.table.operations import (
     Checkpoint,
     CloseSession,
     Complete,
+    ForceRelease,
     ImportRecords,
     MarkAttempt,
     OpenSession,
@@ -84,6 +86,8 @@ class Store(ABC):
     Each call takes effect at most once, and may raise `Refusal`, `NotSent` or `NoResponse`.
     """
 
+    has_shared_locks: ClassVar[bool] = False
+
     def __init__(self, address: StoreAddress, clock: Clock, draw: Callable[[], float]) -> None:
         self.name: Final = address.capabilities.store
         self.granted: Final = GrantedHolds()
@@ -101,8 +105,8 @@ class Store(ABC):
         """
 
     @abstractmethod
-    async def renew_session(self, session: str) -> int:
-        """Restart the lease of a session and return the milliseconds left."""
+    async def renew_session(self, session: str) -> outcomes.Renewed:
+        """Restart the lease of a session. Return the milliseconds left, and the forced tokens that it has not released."""
 
     @abstractmethod
     async def close_session(self, session: str) -> list[int]:
@@ -119,6 +123,10 @@ class Store(ABC):
     @abstractmethod
     async def cancel_acquire(self, session: str, request_id: int) -> int | None:
         """Cancel an acquire, even one that has not yet arrived, and return the token if a hold was released."""
+
+    async def force_release(self, operation: ForceRelease) -> outcomes.ForceReleased:
+        """End the hold that an operator names, and issue a floor. A retry gets the original floor."""
+        raise Unsuitable(f"{self.name} has no forced release. {FULL_STORES_HINT}.")
 
     @abstractmethod
     async def read_lock(self, key: str) -> LockState:
@@ -196,14 +204,13 @@ class StoreTransport:
                 left_ms = await store.open_session(session, ttl_ms, owner)
                 return outcomes.SessionOpened(session, ttl_ms, left_ms, created=True)
             case RenewSession(session):
-                return outcomes.Renewed(await store.renew_session(session))
+                return await store.renew_session(session)
             case CloseSession(session):
                 return outcomes.Closed(tuple(await store.close_session(session)))
             case Acquire():
-                request = convert_acquire(operation) or self._raise_unsupported(
-                    "has exclusive locks, but no shared locks, semaphores, on_unclean or require_clean"
-                )
-                return await store.acquire(request)
+                return await self._acquire(operation)
+            case ForceRelease():
+                return await self._force_release(operation)
             case Release(_, token):
                 await store.release(operation)
                 return outcomes.Released(token)
@@ -215,12 +222,34 @@ class StoreTransport:
                 self._raise_unsupported(f"keeps no checkpoints: {STILL_HELD_MESSAGE}")
         return cast("outcomes.TableOutcome", await self._run_record_call(operation))
 
+    async def _acquire(self, operation: Acquire) -> Granted:
+        store = self._store
+        if operation.terms.mode == "shared" and not store.has_shared_locks:
+            raise Unsuitable(
+                f"{store.name} has exclusive locks, but no shared locks or semaphores. {RECORD_STORES_HINT}."
+            )
+        request = convert_acquire(operation, has_shared_locks=store.has_shared_locks)
+        if request is None:
+            self._raise_unsupported("has no on_unclean or require_clean")
+        return await store.acquire(request)
+
+    async def _force_release(self, operation: ForceRelease) -> outcomes.ForceReleased:
+        """Force a release, and log it, because these stores have no history."""
+        forced = await self._store.force_release(operation)
+        log.warning(
+            "%s forced the release of %r (tokens %s, floor %d): %s",
+            operation.operator,
+            operation.key,
+            ", ".join(map(str, forced.released)),
+            forced.floor,
+            operation.reason,
+        )
+        return forced
+
     async def _run_record_call(self, call: Operation | Request) -> object:
         if isinstance(call, tuple(_RECORD_CALLS)):
             return await self._store.run_record_call(call)
-        self._raise_unsupported(
-            "has exclusive locks, but no history, explanations or forced release"
-        )
+        self._raise_unsupported("has no history or explanations")
 
     async def _read_locks(self, body: bodies.ReadLocksBody) -> LockState | LockPage:
         read = operations.parse_read_locks_request(body, wire.LIST_LIMIT_MAX)
@@ -234,10 +263,16 @@ class StoreTransport:
         raise Unsuitable(f"{self._store.name} {limitation}. {FULL_STORES_HINT}.")
 
 
-def convert_acquire(operation: Acquire) -> StoreAcquireRequest | None:
+def convert_acquire(
+    operation: Acquire, *, has_shared_locks: bool = False
+) -> StoreAcquireRequest | None:
     """Convert `operation` to an acquire request for a SQL or Redis store, or return None if it uses an unsupported option."""
     terms = operation.terms
-    if terms is not DEFAULT_TERMS and terms != Terms(attempt=terms.attempt):
+    if terms is not DEFAULT_TERMS and terms != Terms(
+        terms.mode, terms.limit, attempt=terms.attempt
+    ):
+        return None
+    if terms.mode == "shared" and not has_shared_locks:
         return None
     if not isinstance(operation.request_id, int):
         raise _invalid_request_id_error()
@@ -250,6 +285,8 @@ def convert_acquire(operation: Acquire) -> StoreAcquireRequest | None:
         owner=operation.owner,
         context=operation.context,
         attempt=terms.attempt,
+        mode=terms.mode,
+        limit=terms.limit,
     )
 
 

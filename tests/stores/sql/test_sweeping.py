@@ -213,7 +213,7 @@ async def test_first_lock_and_renewal_do_not_wait_for_the_batch_and_close_lets_i
     store = SqlStore(parse_store_address(url), VirtualClock(VirtualTime()), lambda: 0.5)
     await store.open_session("the-new-session", 60_000, None)
     await store.acquire(StoreAcquireRequest("the-new-session", 1, ("job",), 0, -1, None, None))
-    assert await store.renew_session("the-new-session") == 60_000
+    assert (await store.renew_session("the-new-session")).remaining_ms == 60_000
     assert count_rows(connection, locks) == 41
     may_continue.set()
     await store.aclose()

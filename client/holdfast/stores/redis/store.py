@@ -54,7 +54,7 @@ from holdfast.stores.redis.scripts import CHANNEL, SCRIPTS
 from holdfast.stores.transport import Store, convert_acquire
 from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
 from holdfast.table.operations import Acquire, Operation, Release, ReleaseWithOutcome
-from holdfast.table.outcomes import Granted, Previous
+from holdfast.table.outcomes import Granted, Previous, Renewed
 from holdfast.wire import MS_PER_SECOND, Code
 
 if TYPE_CHECKING:
@@ -139,7 +139,7 @@ class RedisStore(Store):
             )
         return int(found["left"])
 
-    async def renew_session(self, session: str) -> int:
+    async def renew_session(self, session: str) -> Renewed:
         """Renew a lease and return the milliseconds left, or fail as expired if Redis has lost one of the session's holds."""
         tokens = list(self.granted.keys_by_token(session))
         missing: list[int] = []
@@ -152,7 +152,7 @@ class RedisStore(Store):
                 "%s has lost %d holds; treating the session as expired", self._shown, len(lost)
             )
             raise base.session_gone_refusal("expired")
-        return int(found["left"])
+        return Renewed(int(found["left"]))
 
     async def close_session(self, session: str) -> list[int]:
         return [int(each) for each in (await self._run_lua("close", session))["released"]]

@@ -111,7 +111,7 @@ class SqlStore(Store):
         self._sweeper.start_if_due()
         return left_ms
 
-    async def renew_session(self, session: str) -> int:
+    async def renew_session(self, session: str) -> outcomes.Renewed:
         """Renew a lease and return the milliseconds left, or expire the session if the database has lost one of its holds."""
 
         def work(connection: Connection) -> int | None:
@@ -136,7 +136,7 @@ class SqlStore(Store):
             self._database.watchdog.close_idle_connections()
             raise
         self._sweeper.start_if_due()
-        return left_ms
+        return outcomes.Renewed(left_ms)
 
     async def close_session(self, session: str) -> list[int]:
         return await self._work.submit(
