@@ -177,7 +177,6 @@ class Node:
         self._submissions = SubmissionTracker()
         self._admission = AdmissionController()
         self._throttle = Throttle(name, clock_ns, self._admit_delayed)
-        self._is_paused = False
         self._reported: dict[str, peer_levels.NodeCondition] = {}
         self._divergence = DivergenceCheck()
         self._housekeeping: asyncio.TimerHandle | None = None
@@ -365,6 +364,11 @@ class Node:
     def lag_ms(self) -> int | None:
         """The time this node has been behind the leader's commit index, or None if it has never caught up."""
         return self._lag.lag_ms(self._clock_ns(), has_leader=self.leader is not None)
+
+    @property
+    def _is_paused(self) -> bool:
+        """Whether this node sends its callers away until its snapshots catch up. A leader serves them until it has handed over."""
+        return self._throttle.status.state == "paused" and not self.engine.is_leader
 
     @property
     def is_ready(self) -> bool:
@@ -764,7 +768,7 @@ class Node:
             return self._refuse_until_upgraded(operation)
         pending, admission, throttle = self._submissions, self._admission, self._throttle
         in_flight, waiting = pending.in_flight, len(pending.waiting)
-        if self._is_paused:
+        if throttle.is_active and self._is_paused:
             return paused_node_refusal(self.name)
         if throttle.is_active and self._is_new_work(operation):
             if throttle.refusal is not None:
@@ -801,7 +805,6 @@ class Node:
         reports = {**peers, self.name: throttle.report}
         paused = frozenset(name for name, each in reports.items() if each.condition == "paused")
         engine.set_paused_nodes(paused)
-        self._is_paused = self.name in paused and not engine.is_leader
 
     def _refuse_until_upgraded(self, operation: Operation) -> Refused:
         """Refuse an operation that needs a newer log format, as retryable if the upgrade may be imminent."""

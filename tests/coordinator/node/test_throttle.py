@@ -196,6 +196,17 @@ async def test_one_failing_follower_pauses_and_resumes_when_the_quorum_needs_it(
     assert not isinstance(await done(cluster, "n3", op.Release(SESSION, 1)), Refused)
 
 
+async def test_paused_leader_stops_serving_as_soon_as_it_has_handed_over(cluster):
+    await set_backlogs(cluster, FULL_DISK, n1=200)
+    assert list_states(cluster) == ["paused", "refusing", "refusing"]
+    assert cluster.nodes["n1"].is_ready
+    cluster.log.elect("n2")
+    assert not cluster.nodes["n1"].is_ready
+    assert "paused" in why_not_ready(cluster.nodes["n1"])
+    sent_away = await done(cluster, "n1", op.RenewSession(SESSION))
+    assert (sent_away.code, sent_away.retry_after_ms) == ("no_leader", 0)
+
+
 async def test_backlog_is_reported_only_when_it_changes_and_never_to_an_older_version(cluster):
     cluster.nodes["n1"].on_peer_connected("n2")
     cluster.nodes["n1"].on_message("n2", msgpack.packb([2, 1, 8, 1, "0.1.0", None]))

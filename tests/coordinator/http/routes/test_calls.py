@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from unittest.mock import ANY
 
 import msgspec
@@ -319,6 +320,15 @@ async def test_leaderless_node_is_healthy_but_not_ready(caller, node):
     not_ready = await caller.get("/readyz")
     assert (not_ready.status, not_ready.code) == (503, "no_leader")
     assert (await caller.get("/healthz")).body == {"alive": True}
+
+
+async def test_readiness_probe_of_a_paused_node_names_the_pause(caller, node):
+    paused = dataclasses.replace(node.status(), is_paused=True)
+    node.is_ready = False
+    node.status = lambda: paused
+    not_ready = await caller.get("/readyz")
+    assert not_ready.code == "overloaded"
+    assert "paused until its snapshots" in not_ready.body["detail"]
 
 
 @pytest.mark.parametrize("path", ["/v1/locks/acquire", "/v1/sessions"])
