@@ -240,7 +240,7 @@ class StoreTransport:
             "%s forced the release of %r (tokens %s, floor %d): %s",
             operation.operator,
             operation.key,
-            ", ".join(map(str, forced.released)),
+            ", ".join(map(str, forced.tokens)),
             forced.floor,
             operation.reason,
         )
