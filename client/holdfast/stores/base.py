@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from holdfast.protocol.views import HolderView, QueuedView, build_closed_key_view
 from holdfast.table.limits.definitions import REPORTED_HOLDERS_MAX
@@ -22,6 +23,8 @@ from holdfast.table.rules import refusals
 from holdfast.wire import Code, Mode
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from holdfast.table.operations import Attempt
     from holdfast.table.outcomes import Ended, Previous, Refused
 
@@ -168,6 +171,13 @@ def build_grant(
     """Build the `Granted` outcome for `request`. It is that of an exclusive lock, whose `token` is also the fencing token."""
     lock = request.keys, "exclusive", request.session
     return Granted(token, token, *lock, remaining_ms, previous, horizon)
+
+
+def convert_to_shared_grant(granted: Granted, limit: int | None, fences: Sequence[int]) -> Granted:
+    """Turn a result of `build_grant` into the grant of a permit, or of a shared lock with one of `fences` for each key."""
+    if limit is not None:
+        return replace(granted, mode="shared", fence=None, limit=limit)
+    return replace(granted, mode="shared", fence=fences[0] if len(fences) == 1 else tuple(fences))
 
 
 def build_holder_view(

@@ -29,9 +29,18 @@ if TYPE_CHECKING:
 START_MS = 1_800_000_000_000
 TTL_MS = 20_000
 KEYS = ("k/a", "k/b", "k/c")
-TOKEN_FIELDS = ("token", "fence", "recovering", "generation")
-UNEQUAL_FIELDS = ("detail", "previous_horizon", "holders", "released", "type", "title", "status", "cluster_id")  # fmt: skip
-"""Wording, the id of a cluster, and what a SQL store does not keep of a holder."""
+TOKEN_FIELDS = (
+    "token",
+    "fence",
+    "recovering",
+    "generation",
+    "floor",
+    "fences",
+    "forced",
+    "released",
+)
+UNEQUAL_FIELDS = ("detail", "previous_horizon", "type", "title", "status", "cluster_id")  # fmt: skip
+"""Wording, and what depends on the store."""
 
 
 class Side:
@@ -45,8 +54,9 @@ class Side:
         if "token" in body:
             body = body | {"token": self.tokens[body["token"]]}
         answer = await raw_call(self.transport, "store", path, body, 20.0)
-        # A SQL store shows the previous hold only while a key is free.
-        hidden = {"previous": None} if answer.body.get("holders") else {}
+        # A SQL store shows the previous hold only while a key is free or shared.
+        modes = {each["mode"] for each in answer.body.get("holders", ())}
+        hidden = {"previous": None} if "exclusive" in modes else {}
         if provider_key := answer.body.get("idempotency_key"):
             # It depends on the generation, which is a token of this store.
             generation = answer.body.get("generation")
@@ -57,9 +67,18 @@ class Side:
     def number_tokens(self, value: Any, name: str = "") -> Any:
         if isinstance(value, dict):
             kept = sorted(each for each in value if each not in UNEQUAL_FIELDS)
-            return {each: self.number_tokens(value[each], each) for each in kept}
+            return {
+                each: self.number_tokens(value[each], name if name in TOKEN_FIELDS else each)
+                for each in kept
+            }
+        if name == "holders":  # of several keys, in no particular order
+            value = sorted(value, key=lambda each: each["token"])
+        if name == "forced" and type(value) is list:
+            value = sorted(value)
         if isinstance(value, list | tuple):
-            return [self.number_tokens(each) for each in value]
+            return [
+                self.number_tokens(each, name if name in TOKEN_FIELDS else "") for each in value
+            ]
         if name not in TOKEN_FIELDS or type(value) is not int:
             return value
         if value not in self.tokens:
@@ -233,6 +252,90 @@ class PaymentWalk(Walk):
         self.met.add("imported")
 
 
+class SharingWalk(Walk):
+    """Random requests of three sessions with different TTLs: readers, permits, writers and attempts, some of them forced."""
+
+    TTLS_MS = (6_000, 13_000, 40_000)
+
+    @functools.cached_property
+    def sessions(self):
+        return {}
+
+    async def step(self, number):
+        draw = self.draw
+        ttl_ms = draw.choice(self.TTLS_MS)
+        self.session = self.sessions.get(ttl_ms)
+        if not self.session or "code" in await self.call("/sessions/renew", session=self.session):
+            self.grants = [each for each in self.grants if each[1]["session"] != self.session]
+            self.session = self.sessions[ttl_ms] = f"a-session-number-{number:03}"
+            await self.call("/sessions", session=self.session, ttl_ms=ttl_ms, owner=f"w{number}")
+        steps = (self.acquire, self.release, self.force, self.repeat, self.resolve, self.close)
+        (step,) = draw.choices(steps, (14, 6, 3, 2, 2, 1)) if self.list_own() else (self.acquire,)
+        await step(number)
+        if draw.random() < 0.4:
+            self.advance(draw.choice((1, 2, 5)))
+        for key in KEYS:
+            lock = await self.call("/locks/read", key=key)
+            if len(lock["holders"]) > 1:
+                self.met.add("permits" if lock["holders"][0]["limit"] else "readers")
+            if lock["holders"] and lock["previous"]:
+                self.met.add(f"member {lock['previous']['ended']}")
+        listings = [(await each.call("/locks/read", {"prefix": "k/"}))[1] for each in self.sides]
+        table, sql = (
+            [lock["key"] for lock in each["locks"] if not lock["closed"]] for each in listings
+        )
+        assert sql == table
+
+    def list_own(self):
+        return [each for each in self.grants if each[1]["session"] == self.session][-3:]
+
+    async def acquire(self, number):
+        kinds = (
+            {"mode": "shared"},
+            {"mode": "shared", "limit": 3},
+            {},
+            {"attempt": {"digest": "d", "recover": True}},
+        )
+        (kind,) = self.draw.choices(kinds, (6, 5, 1, 1))
+        keys = self.draw.sample(KEYS, self.draw.choice((1, 1, 2)))
+        if len(keys) > 1 and (await self.call("/closed/read", prefix="k/"))["closed"]:
+            keys.pop()  # with two reasons for a refusal, each store may name another
+        body = {
+            "session": self.session,
+            "keys": keys,
+            "request_id": number,
+            "context": f"né {number}",
+            **kind,
+        }
+        answer = await self.call("/locks/acquire", **body)
+        if "code" in answer:
+            self.met.add(answer["code"])
+        else:
+            self.grants.append((answer["token"], body))
+
+    async def repeat(self, _):
+        _, body = self.draw.choice(self.list_own())
+        await self.call("/locks/acquire", **body)
+
+    async def release(self, _):
+        token, _ = self.draw.choice(self.list_own())
+        outcome = self.draw.choice((None, None, "failed", "unused"))
+        await self.call("/locks/release", session=self.session, token=token, outcome=outcome)
+
+    async def force(self, _):
+        token, body = self.draw.choice(self.grants[-4:])
+        key = self.draw.choice([*body["keys"], *body["keys"], KEYS[0]])
+        holders = (await self.call("/locks/read", key=key))["holders"]
+        if holders and holders[0]["mode"] == "exclusive":
+            token = holders[0]["token"]  # how an earlier hold ended is not kept
+        guard = self.draw.choice(({"token": token}, {"token": token}, {}))
+        for _ in range(2):
+            await self.call("/locks/force-release", key=key, reason="r", operator="o", **guard)
+
+    async def close(self, _):
+        await self.call("/sessions/close", session=self.session)
+
+
 def install_clock(url: str, engine: Any, read_ms: Callable[[], int]) -> Callable[[], None]:
     """Replace the database's clock, and return the function to call after the time has changed."""
     if url.startswith("sqlite"):
@@ -267,6 +370,7 @@ def install_clock(url: str, engine: Any, read_ms: Callable[[], int]) -> Callable
     return update
 
 
+MET_BY_SHARING = {"readers", "permits", "held", "conflict", "member expired", "member released"}
 MET_BY_PAYMENTS = {
     "reopened",
     "given back as finished",
@@ -280,7 +384,9 @@ MET_BY_PAYMENTS = {
 @pytest.mark.parametrize(
     ("store", "seed", "kind"),
     [
-        *(("sqlite", seed, kind) for seed in range(2) for kind in (Walk, PaymentWalk)),
+        *(("sqlite", seed, kind) for seed in range(2) for kind in (Walk, PaymentWalk, SharingWalk)),
+        pytest.param("postgres", 2, SharingWalk, marks=pytest.mark.needs("postgres_server")),
+        pytest.param("mysql", 3, SharingWalk, marks=pytest.mark.needs("mysql_server")),
         pytest.param("postgres", 3, PaymentWalk, marks=pytest.mark.needs("postgres_server")),
         # This driver has no pipeline.
         pytest.param("psycopg2", 4, Walk, marks=pytest.mark.needs("postgres_server")),
@@ -333,5 +439,7 @@ async def test_random_attempts_marks_and_crashes_give_the_responses_of_the_lock_
         walk = kind(seed, Side(MemoryTransport(node, BootClock())), Side(transport), advance)
         for number in range(1, 250):
             await walk.step(number)
-    assert walk.states >= {"in_doubt", "pending", "done"}
-    assert kind is Walk or walk.met >= MET_BY_PAYMENTS
+    assert kind is SharingWalk or walk.states >= {"in_doubt", "pending", "done"}
+    assert (
+        walk.met >= {PaymentWalk: MET_BY_PAYMENTS, SharingWalk: MET_BY_SHARING, Walk: set()}[kind]
+    )

@@ -16,12 +16,21 @@ from holdfast.stores.base import ENDED_SESSION_SECONDS
 from holdfast.stores.sql.calls import attempts
 from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialects import get_dialect
-from holdfast.stores.sql.rows import due_rows, key_rows, once_codec
-from holdfast.stores.sql.rows.access import can_use, has_table
+from holdfast.stores.sql.rows import due_rows, forces, groups, key_rows, once_codec
+from holdfast.stores.sql.rows.access import can_share, can_use, has_table
 from holdfast.stores.sql.rows.generations import extend_generations
 from holdfast.stores.sql.rows.once_rows import build_page_start
+from holdfast.stores.sql.rows.shares import HAS_LIVE_SESSION, delete_members, list_members
 from holdfast.stores.sql.rows.statements import IS_LIVE_HOLD, IS_UNSETTLED, select_unsettled
-from holdfast.stores.sql.schema.tables import generations, locks, queue, records, requests, sessions
+from holdfast.stores.sql.schema.tables import (
+    generations,
+    locks,
+    queue,
+    records,
+    requests,
+    sessions,
+    shares,
+)
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
@@ -30,7 +39,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Column, ColumnElement, Connection, Select
 
 KEYS_PER_BATCH: Final = 25
-"""The most abandoned attempts or expired generations in one transaction. Each takes statements of its own."""
+"""The most abandoned attempts, groups or expired generations in one transaction. Each takes statements of its own."""
 SEARCHED_ROWS: Final = 20_000
 """The most rows that one search tests."""
 SURVEYED_ROWS: Final = 50_000
@@ -157,6 +166,41 @@ def _delete_ended_holds(connection: Connection, batch: Batch, keys: list[str]) -
     _delete_unlocked(connection, locks.c.key, keys, _is_evictable(connection, batch))
 
 
+# -- lost members of groups, and records of forced releases
+
+
+def _find_groups_with_lost_members(connection: Connection, _batch: Batch, after: str) -> Found:
+    if not can_share(connection):
+        return Found([], None)
+    is_lost = ~_has_row(select(1).where(HAS_LIVE_SESSION))
+    return search(connection, shares.c.group_id, is_lost, after, KEYS_PER_BATCH)
+
+
+def _remove_lost_members(connection: Connection, _batch: Batch, group_ids: list[str]) -> None:
+    """Remove the members whose session is over, and all members of a group whose key an earlier release has taken over."""
+    keys = connection.scalars(
+        select(shares.c.key).where(shares.c.group_id.in_(group_ids)).distinct()
+    ).all()
+    if not keys:
+        return
+    rows = key_rows.lock_many_rows(connection, keys)
+    holding = {each.session for each in rows.values() if groups.is_held_by_group(each)}
+    for group_id in set(group_ids) - holding:
+        delete_members(connection, list_members(connection, group_id))
+    groups.remove_lost_members(connection, rows)
+
+
+def _find_old_forces(connection: Connection, batch: Batch, _after: str) -> Found:
+    is_old = requests.c.number < batch.now_ms - forces.RETAINED_MS
+    query = select(requests.c.request_id).where(forces.IS_FORCE, is_old).limit(batch.rows)
+    tokens = [str(each) for each in connection.scalars(query)]
+    return Found(tokens, "" if len(tokens) == batch.rows else None)
+
+
+def _delete_forces(connection: Connection, _batch: Batch, tokens: list[str]) -> None:
+    forces.delete_records(connection, map(int, tokens))
+
+
 # -- old sessions, with their requests and waiters
 
 _HAS_REQUESTS: Final = or_(
@@ -275,7 +319,7 @@ def _find_expired_generations(connection: Connection, batch: Batch, _after: str)
 def _delete_expired_generations(connection: Connection, batch: Batch, keys: list[str]) -> None:
     """Delete the expired idempotency key versions of `keys`. If a key is held or has a `once` record, postpone the expiry."""
     rows = key_rows.create_and_lock_rows(connection, keys)
-    _, free, found = attempts.read_locked_keys(connection, rows)
+    _, _, free, found = attempts.read_locked_keys(connection, rows)
     in_use = [key for key in keys if key in found or key not in free]
     extend_generations(connection, in_use)
     expired = generations.c.key.in_(keys), generations.c.expires_ms <= batch.now_ms
@@ -296,6 +340,8 @@ KINDS: Final = {
     "abandoned attempts": RowKind(_find_abandoned_attempts, _end_abandoned_attempts),
     "undated doubts": RowKind(_find_undated_doubts, lambda it, _, keys: date_doubts(it, keys)),
     "expired generations": RowKind(_find_expired_generations, _delete_expired_generations),
+    "lost members": RowKind(_find_groups_with_lost_members, _remove_lost_members),
+    "old forces": RowKind(_find_old_forces, _delete_forces),
     "ended holds": RowKind(_find_ended_holds, _delete_ended_holds),
     "old requests": RowKind(_find_sessions_with_requests, _delete_requests),
     "old sessions": RowKind(_find_old_sessions, _delete_sessions),

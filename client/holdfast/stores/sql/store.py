@@ -2,7 +2,7 @@
 
 Invariants:
 * Every call is one short transaction on a thread of a small pool. A waiter has neither a connection nor a transaction.
-* If a hold is missing while its session lives, the next renewal ends the session (`granted_holds.py`).
+* If a hold is missing while its session lives, and was not forced, the next renewal ends the session (`granted_holds.py`).
 * No session-level advisory locks: a pooler in front of the database would give them to other clients.
 * Renewals have threads of their own, so that neither an acquire nor a renewal that hangs delays them. The row cleanup
   (`sweeping.py`) has its own thread too.
@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import itertools
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple, get_args
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, TypeVarTuple, get_args
 
 from holdfast.connection.transport import NotSent
 from holdfast.protocol import bodies, views
@@ -31,13 +31,14 @@ from holdfast.stores.sql.calls import (
     acquires,
     endings,
     export_import,
+    forcing,
     listings,
     reads,
     session_calls,
 )
 from holdfast.stores.sql.connections.database import Database, DiskFull
 from holdfast.stores.sql.losses import detection
-from holdfast.stores.sql.rows import periods
+from holdfast.stores.sql.rows import forces, periods
 from holdfast.stores.transport import Store, convert_acquire
 from holdfast.stores.waiting import QueuedAcquireState, wait_for_grant
 from holdfast.table import outcomes
@@ -45,6 +46,7 @@ from holdfast.table.operations import (
     Acquire,
     Complete,
     CompleteKeys,
+    ForceRelease,
     ImportRecords,
     MarkAttempt,
     Release,
@@ -59,7 +61,7 @@ from holdfast.table.operations import (
 from holdfast.wire import LIST_LIMIT_MAX, Code, Due, to_error_label
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping, Sequence
 
     from sqlalchemy import Connection
 
@@ -81,8 +83,17 @@ CLOSE_SECONDS: Final = 2.0
 """How long closing the store waits for running transactions. Hung threads are left to die with the process."""
 
 
+class _MissingHolds(NamedTuple):
+    """The tokens that a client relies on but no longer holds: those that an operator has forced, and all others."""
+
+    forced: set[int]
+    lost: set[int]
+
+
 class SqlStore(Store):
     """The store of one client in a SQL database."""
+
+    has_shared_locks = True
 
     def __init__(self, address: StoreAddress, clock: Clock, draw: Callable[[], float]) -> None:
         """Create the store without connecting to the database."""
@@ -112,23 +123,9 @@ class SqlStore(Store):
         return left_ms
 
     async def renew_session(self, session: str) -> outcomes.Renewed:
-        """Renew a lease and return the milliseconds left, or expire the session if the database has lost one of its holds."""
-
-        def work(connection: Connection) -> int | None:
-            left_ms = session_calls.renew_session(connection, session)
-            missing = session_calls.find_lost_holds(
-                connection, session, self.granted.keys_by_token(session)
-            )
-            if not self.granted.filter_unreleased_tokens(session, missing):
-                return left_ms
-            session_calls.expire_session(connection, session)
-            return None
-
+        """Renew a lease, or expire the session if the database has lost one of its holds."""
         try:
-            left_ms = await self._renewals.submit(partial(self._transact, work))
-            if left_ms is None:
-                log.warning("%s has lost a lock that it had granted", self._shown)
-                raise base.session_gone_refusal("expired")
+            renewed = await self._renewals.submit(partial(self._renew_on_thread, session))
         except Refusal:
             self.granted.forget_session(session)
             raise
@@ -136,7 +133,40 @@ class SqlStore(Store):
             self._database.watchdog.close_idle_connections()
             raise
         self._sweeper.start_if_due()
-        return outcomes.Renewed(left_ms)
+        return renewed
+
+    def _renew_on_thread(self, session: str) -> outcomes.Renewed:
+        """Renew a session and its groups, and then check that the database still has its holds.
+
+        With groups, the check is a second transaction, because all their members wait for the commit of the first. It must not
+        come before the renewal: a writer of release 0.5.0 may end a group until its deadline has been raised.
+        """
+        granted = self.granted.keys_by_token(
+            session
+        )  # before any snapshot, which would lack later grants
+
+        def renew(connection: Connection) -> tuple[int, _MissingHolds | None]:
+            left_ms = session_calls.renew_session(connection, session)
+            if session_calls.renew_groups(connection, session, left_ms):
+                return left_ms, None
+            return left_ms, self._find_missing_holds(connection, session, granted)
+
+        left_ms, missing = self._transact(renew)
+        if missing is None:
+            missing = self._transact(self._find_missing_holds, session, granted, read_only=True)
+        if missing.lost:
+            self._transact(session_calls.expire_session, session)
+            log.warning("%s has lost a lock that it had granted", self._shown)
+            raise base.session_gone_refusal("expired")
+        return outcomes.Renewed(left_ms, tuple(sorted(missing.forced)))
+
+    def _find_missing_holds(
+        self, connection: Connection, session: str, granted: Mapping[int, Sequence[str]]
+    ) -> _MissingHolds:
+        missing = session_calls.find_lost_holds(connection, session, granted)
+        unreleased = self.granted.filter_unreleased_tokens(session, missing)
+        forced = forces.find_forced_tokens(connection, session, unreleased)
+        return _MissingHolds(forced, lost=unreleased - forced)
 
     async def close_session(self, session: str) -> list[int]:
         return await self._work.submit(
@@ -145,6 +175,8 @@ class SqlStore(Store):
 
     async def acquire(self, request: StoreAcquireRequest) -> Granted:
         def decide(first: bool, *, looks_first: bool) -> Granted | QueuedAcquireState | Refusal:
+            if first and request.mode == "shared":
+                self._database.extend_tables()
             waits = None
             if looks_first:
                 waits = self._transact(
@@ -255,6 +287,9 @@ class SqlStore(Store):
     async def cancel_acquire(self, session: str, request_id: int) -> int | None:
         return await self._write_txn(acquires.cancel_acquire, session, request_id)
 
+    async def force_release(self, operation: ForceRelease) -> outcomes.ForceReleased:
+        return await self._write_txn(forcing.force_release, operation)
+
     async def read_lock(self, key: str) -> LockState:
         return (await self._read_txn(reads.read_lock_views, [key]))[0]
 
@@ -287,7 +322,7 @@ class SqlStore(Store):
         """Run a transaction for `DirectCalls`, on a pool thread: no signal handler may run while rows or the file are locked."""
         work: tuple[Any, ...] = ()
         match operation:
-            case Acquire() if request := convert_acquire(operation):
+            case Acquire() if request := convert_acquire(operation, has_shared_locks=True):
                 work = acquires.acquire, request, True
             case Release(session, token):
                 work = endings.release_hold, session, token

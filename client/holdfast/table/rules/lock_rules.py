@@ -458,9 +458,7 @@ def _check_can_wait(
                 delay = delay or closure
         is_key_held_or_awaited, limit = key_use_and_semaphore_limit(state, key)
         if is_key_held_or_awaited and limit != terms.limit:
-            return refusals.field_conflict_refusal(
-                "limit", f"the limit of this key is {limit or 'none'} while it is in use"
-            )
+            return refusals.limit_conflict_refusal(limit)
     if operation.wait_ms == 0:
         is_bounded = state.level >= BOUNDED_REFUSALS_LEVEL
         found, more = list_holders(state, keys, REPORTED_HOLDERS_MAX if is_bounded else None)

@@ -31,6 +31,13 @@ def field_conflict_refusal(field: str, detail: str) -> Refused:
     return Refused(Code.CONFLICT, detail, field=field)
 
 
+def limit_conflict_refusal(limit: int | None) -> Refused:
+    """Build the refusal for an acquire that does not give the semaphore `limit` of a key that is in use."""
+    return field_conflict_refusal(
+        "limit", f"the limit of this key is {limit or 'none'} while it is in use"
+    )
+
+
 def key_held_refusal(holders: tuple[Holder, ...], queue_length: int, more_holders: int) -> Refused:
     """Build the refusal for a non-waiting acquire of a key that is in use."""
     return Refused(

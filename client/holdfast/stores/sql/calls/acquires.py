@@ -14,6 +14,8 @@ How there is one holder at a time (on a server; on SQLite every transaction lock
 take the lock; or it is first, and the renewal finds its session ended.
 * Locks are taken in the order key rows, session rows, request rows, so that there is no deadlock.
 
+Readers and permits hold a key as a group (`rows/groups.py`). They wait in the same queue as writers, and each wakes the next.
+
 A refusal that must be stored is returned (and committed); one that is raised is rolled back.
 """
 
@@ -30,29 +32,30 @@ from holdfast.stores.sql.calls import attempts, endings, lost_leases
 from holdfast.stores.sql.calls.session_calls import require_live_session
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, first_value, send
 from holdfast.stores.sql.dialects import get_dialect
-from holdfast.stores.sql.rows import generations, key_rows, once_rows, outcomes
-from holdfast.stores.sql.rows.access import can_use, require_table
+from holdfast.stores.sql.rows import generations, groups, key_rows, once_rows, outcomes, shares
+from holdfast.stores.sql.rows.access import can_use, require_sharing, require_table
+from holdfast.stores.sql.rows.details import HoldDetails, WaitDetails, encode_details
 from holdfast.stores.sql.rows.key_rows import notify_waiters
 from holdfast.stores.sql.rows.periods import decode_periods
 from holdfast.stores.sql.rows.statements import (
     COUNT_WAITERS_AHEAD,
     ENQUEUE,
     EXTEND_WAIT,
-    GRANT_KEYS,
+    READ_FIRST_WAITER,
     READ_HOLDER_LEASE,
     READ_WAIT_LEFT,
 )
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.waiting import QueuedAcquireState
+from holdfast.table.rules.refusals import limit_conflict_refusal
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Iterator, Sequence
 
     from sqlalchemy import Connection, Row
 
     from holdfast.protocol.views import HolderView
-    from holdfast.stores.sql.rows.once_codec import KeyRecord
-    from holdfast.table.outcomes import Granted, Previous
+    from holdfast.table.outcomes import Granted
 
 # -- acquire
 
@@ -87,9 +90,10 @@ class _KeyReads:
 
 
 class _Blockers(NamedTuple):
-    """What keeps a request from its keys: their holders, and the rows of `COUNT_WAITERS_AHEAD`. There is at least one of them."""
+    """What keeps a request from its keys: exclusive holders, groups that do not admit it, and the rows of `COUNT_WAITERS_AHEAD`."""
 
     holders: list[HolderView]
+    groups: list[groups.Group]
     ahead: list[Row[Any]]
 
     @property
@@ -98,8 +102,9 @@ class _Blockers(NamedTuple):
 
     @property
     def blocked_ms(self) -> int:
-        """The time until the first holder or earlier waiter expires."""
+        """The time until the first holder or earlier waiter expires. There must be at least one."""
         leases = [each.remaining_ms for each in self.holders]
+        leases += [each.blocked_ms for each in self.groups]
         waits = [int(each.left_ms) for each in self.ahead]
         return max(0, min(leases + waits))
 
@@ -121,6 +126,8 @@ def acquire(
     """
     if request.attempt is not None:
         require_table(connection, tables.records)
+    if request.mode == "shared":
+        require_sharing(connection)
     reads = _KeyReads(connection, request, first)
     known = require_live_session(first_row(reads.stored))
     replayed = _replay_if_decided(connection, request, known)
@@ -129,19 +136,20 @@ def acquire(
     if request.settled - known.settled >= outcomes.SETTLE_BATCH_SIZE:
         outcomes.delete_settled_requests(connection, request)
     number = known.number if known.state == "waiting" else None
-    holders, free, found = attempts.read_locked_keys(
+    keys = attempts.read_locked_keys(
         connection, {each.key: each for each in reads.locked}, reads.records
     )
-    refusal = once_rows.acquire_refusal_from_record(request, found, is_waiting=number is not None)
+    refusal = once_rows.acquire_refusal_from_record(
+        request, keys.records, is_waiting=number is not None
+    )
     if refusal is not None:
         return _save_refusal(connection, request, number, refusal)
-    ahead = list(reads.waiters)
-    owner = request.owner if request.owner is not None else known.owner
-    if not holders and not ahead:
-        return _grant_acquire(connection, request, owner, number, free, found, known, reads)
-    blockers = _Blockers(holders, ahead)
+    closed_groups = [each for each in keys.groups.values() if not each.admits(request)]
+    blockers = _Blockers(keys.holders, closed_groups, list(reads.waiters))
+    if not any(blockers):
+        return _grant_acquire(connection, request, number, keys, known, reads)
     if number is None:
-        return _begin_wait(connection, request, owner, blockers)
+        return _begin_wait(connection, request, known, keys, blockers)
     if first:
         send(connection, EXTEND_WAIT, {"a_number": number, "a_wait_ms": request.wait_ms})
     return _continue_wait(connection, request, number, blockers)
@@ -158,15 +166,57 @@ def _replay_if_decided(
     return None
 
 
+def _choose_owner(request: StoreAcquireRequest, session: Row[Any]) -> str | None:
+    return request.owner if request.owner is not None else session.owner
+
+
 def _begin_wait(
-    connection: Connection, request: StoreAcquireRequest, owner: str | None, blockers: _Blockers
+    connection: Connection,
+    request: StoreAcquireRequest,
+    session: Row[Any],
+    keys: attempts.LockedKeys,
+    blockers: _Blockers,
 ) -> QueuedAcquireState | Refusal:
-    """Queue a new request that is blocked, or refuse it if it does not want to wait."""
+    """Queue a new request that is blocked. Refuse it if it has the wrong limit, or does not want to wait."""
+    for limit in _read_limits_in_use(connection, request, keys):
+        if limit != request.limit:
+            refusal = base.convert_table_refusal(limit_conflict_refusal(limit))
+            return _save_refusal(connection, request, None, refusal)
     if request.wait_ms == 0:
-        refusal = base.key_held_refusal(blockers.holders, blockers.queue_length)
+        refusal = _build_held_refusal(connection, keys, blockers.queue_length)
         return _save_refusal(connection, request, None, refusal)
-    number = _enqueue_waiter(connection, request, owner)
+    number = _enqueue_waiter(connection, request, session)
     return QueuedAcquireState(number, request.wait_ms, blockers.blocked_ms, blockers.queue_length)
+
+
+def _read_limits_in_use(
+    connection: Connection, request: StoreAcquireRequest, keys: attempts.LockedKeys
+) -> Iterator[int | None]:
+    """Yield the semaphore limit of each key that is held, or else that of its first waiter. A lock has the limit None.
+
+    An exclusive request is spared the queries for waiters, which would slow every hand-over. It may safely wait behind them.
+    """
+    for key in request.keys:
+        if key in keys.groups:
+            yield keys.groups[key].details.limit
+        elif key not in keys.free:
+            yield None
+        elif request.mode == "shared":
+            first = list(send(connection, READ_FIRST_WAITER, {"a_key": key}))
+            for details in outcomes.read_wait_details(connection, first).values():
+                yield details.limit
+
+
+def _build_held_refusal(
+    connection: Connection, keys: attempts.LockedKeys, queue_length: int
+) -> Refusal:
+    holders = {each.token: each for each in keys.holders}
+    omitted = 0
+    for group in keys.groups.values():
+        members = shares.describe_members(connection, group.id, group.details.limit)
+        holders |= {each.token: each for each in members}
+        omitted += group.size - len(members)
+    return base.key_held_refusal(list(holders.values()), queue_length, omitted)
 
 
 def _continue_wait(
@@ -195,14 +245,24 @@ def read_state_if_blocked(
     )
     found = once_rows.read_records(connection, request.keys)
     wait, ahead = first_row(waits), list(waiters)
-    ends = [int(each.left_ms) for each in (*holders, *ahead)]
-    if wait is None or wait.left_ms <= 0 or not ends:
+    ends = _list_ends_of_holds(connection, request, list(holders))
+    ends += [int(each.left_ms) for each in ahead]
+    if wait is None or wait.left_ms <= 0 or not ends or min(ends) <= 0:
         return None
     if once_rows.acquire_refusal_from_record(request, found, is_waiting=True):
         return None
     return QueuedAcquireState(
-        int(wait.number), int(wait.left_ms), max(0, min(ends)), _longest_queue_length(ahead)
+        int(wait.number), int(wait.left_ms), min(ends), _longest_queue_length(ahead)
     )
+
+
+def _list_ends_of_holds(
+    connection: Connection, request: StoreAcquireRequest, holders: Sequence[Row[Any]]
+) -> list[int]:
+    """Return the time until a lease ends for each row of `READ_HOLDER_LEASE` that blocks `request`."""
+    shared = groups.read_groups(connection, holders)
+    ends = [int(each.left_ms) for each in holders if each.key not in shared]
+    return ends + [each.blocked_ms for each in shared.values() if not each.admits(request)]
 
 
 def _longest_queue_length(ahead: Iterable[Row[Any]]) -> int:
@@ -213,10 +273,8 @@ def _longest_queue_length(ahead: Iterable[Row[Any]]) -> int:
 def _grant_acquire(
     connection: Connection,
     request: StoreAcquireRequest,
-    owner: str | None,
     number: int | None,
-    free: Mapping[str, Previous | None],
-    found: Mapping[str, KeyRecord],
+    keys: attempts.LockedKeys,
     session: Row[Any],
     reads: _KeyReads,
 ) -> Granted:
@@ -225,19 +283,30 @@ def _grant_acquire(
     )
     token, periods = int(drawn[0]), decode_periods(connection, drawn.periods)
     lost_leases.require_lost_leases_ended(connection, request.keys, session, periods)
-    holder = {"a_session": request.session, "an_owner": owner, "a_token": token}
-    send(connection, GRANT_KEYS, {"some_keys": request.keys, **holder})
-    previous = tuple(free[key] for key in request.keys)
+    owner = _choose_owner(request, session)
+    details = HoldDetails(token, session.now, request.context)
+    previous = tuple(map(keys.find_previous, request.keys))
     horizon = max(0, token - PREVIOUS_HOLDS_RETAINED)
     remaining_ms = int(session.deadline_ms - session.now)
     granted = base.build_grant(request, token, remaining_ms, previous, horizon)
+    fences: Sequence[int] = ()
+    if request.mode == "exclusive":
+        key_rows.grant_keys(connection, request.keys, request.session, owner, details)
+    else:
+        lease_ms = max(session.ttl_ms, remaining_ms)
+        fences = groups.join_groups(
+            connection, request, owner, details, lease_ms, keys.groups, keys.free
+        )
+        granted = base.convert_to_shared_grant(granted, request.limit, fences)
     if (attempt := request.attempt) is not None:
-        record, generation = found.get(attempt.key), first_value(reads.generations)
+        record, generation = keys.records.get(attempt.key), first_value(reads.generations)
         granted = attempts.begin_attempt(
             connection, request, attempt, owner, granted, record, session.now, generation, periods
         )
-    outcome = outcomes.encode_grant(granted)
+    outcome = outcomes.encode_grant(granted, fences)
     _store_outcome(connection, request, number, "granted", token=token, outcome=outcome)
+    if request.mode == "shared" and number is not None:  # the next waiter may join too
+        notify_waiters(connection, request.keys)
     return granted
 
 
@@ -261,13 +330,15 @@ def _store_outcome(
         outcomes.end_wait(connection, request.session, request.request_id, number, state, **row)
 
 
-def _enqueue_waiter(connection: Connection, request: StoreAcquireRequest, owner: str | None) -> int:
+def _enqueue_waiter(connection: Connection, request: StoreAcquireRequest, session: Row[Any]) -> int:
+    owner = _choose_owner(request, session)
     number = get_dialect(connection).draw_waiter_number(connection)
     names = json.dumps(request.keys, ensure_ascii=False)
     row = {"number": number, "session": request.session, "owner": owner, "names": names}
     for key in request.keys:
         send(connection, ENQUEUE, {**row, "key": key, "a_wait_ms": request.wait_ms})
-    outcomes.insert_request(connection, request, "waiting", number=number)
+    details = encode_details(WaitDetails(session.now, request.context, request.mode, request.limit))
+    outcomes.insert_request(connection, request, "waiting", number=number, outcome=details)
     return number
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from msgspec.structs import replace
 
 from holdfast.stores.sql.connections.pipeline import Rows, first_value
-from holdfast.stores.sql.rows import generations, key_rows, once_rows
+from holdfast.stores.sql.rows import generations, groups, key_rows, once_rows
 from holdfast.stores.sql.rows.key_rows import notify_waiters
 from holdfast.stores.sql.rows.once_codec import (
     DatabaseMoment,
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from holdfast.table.entities import Closure
     from holdfast.table.once.verification import Periods
     from holdfast.table.operations import Attempt, MarkAttempt, ReleaseOutcome
-    from holdfast.table.outcomes import Granted, Previous
+    from holdfast.table.outcomes import Ended, Granted, Previous
 
 
 class HeldAttempt(NamedTuple):
@@ -47,14 +47,42 @@ class HeldAttempt(NamedTuple):
     completed_by: str | None
 
 
+class LockedKeys(NamedTuple):
+    """The state of keys whose rows are locked.
+
+    Attributes:
+        holders: The exclusive holders.
+        groups: The group of each key that is shared.
+        free: The last hold of each key that is free.
+        records: The keys' `once` records.
+    """
+
+    holders: list[HolderView]
+    groups: dict[str, groups.Group]
+    free: dict[str, Previous | None]
+    records: dict[str, KeyRecord]
+
+    def find_previous(self, key: str) -> Previous | None:
+        """Return the last ended hold of a key that is free or shared."""
+        if key in self.groups:
+            return self.groups[key].details.previous
+        return self.free.get(key)
+
+
 def read_locked_keys(
     connection: Connection, rows: dict[str, Row[Any]], record_rows: Rows | None = None
-) -> tuple[list[HolderView], dict[str, Previous | None], dict[str, KeyRecord]]:
-    """Return the current holders of the keys in `rows`, the previous holder of each free key, and the keys' `once` records.
+) -> LockedKeys:
+    """Return the state of the keys in `rows`, which must have been locked before `record_rows` was read.
 
-    Attempts with an expired lease are first recorded as ended. `rows` must have been locked before `record_rows` was read.
+    Attempts and shared holds with an expired lease are first recorded as ended.
     """
-    holders, free = key_rows.read_holds_and_expire_sessions(connection, rows)
+    shared = groups.remove_lost_members(connection, rows)
+    unshared = {key: row for key, row in rows.items() if key not in shared}
+    holders, free = key_rows.read_holds_and_expire_sessions(connection, unshared)
+    for group in list(shared.values()):
+        if not group.leases:
+            free[group.key] = group.details.previous
+            del shared[group.key]
     if record_rows is None or not all(rows[key].ended for key in free):  # a lease has ended
         record_rows = once_rows.send_records_query(connection, list(rows))
     found = once_rows.decode_records(record_rows, [each.token for each in holders])
@@ -66,7 +94,7 @@ def read_locked_keys(
                 free[key] = record.found
             if record.closure is None:
                 del found[key]
-    return holders, free, found
+    return LockedKeys(holders, shared, free, found)
 
 
 def begin_attempt(
@@ -120,21 +148,25 @@ def write_mark(connection: Connection, attempt: HeldAttempt, operation: MarkAtte
     """Store the stage that a running `once` attempt has reported. The caller has validated `operation` with `check_mark_fits`."""
     key, hold, found, moment, completed_by = attempt
     if (doubt := doubts.apply_mark(moment, hold, operation)) is not None:
-        if found and found.token == doubt.token and key_rows.has_failed_or_expired(found):
+        if found and found.token == doubt.token and key_rows.is_unfinished(found):
             found = replace(found, resolved=True)
         generations.extend_generations(connection, [key])
     once_rows.replace_records(connection, [key], **encode_attempt(hold, found, completed_by))
 
 
 def end_attempt(
-    connection: Connection, attempt: HeldAttempt, outcome: ReleaseOutcome | None, error: str | None
+    connection: Connection,
+    attempt: HeldAttempt,
+    outcome: ReleaseOutcome | None,
+    error: str | None,
+    ended: Ended = "released",
 ) -> None:
     """Record that a `once` attempt ended without a result. Its key becomes in doubt or free, or gets its earlier result back."""
     key, hold, found, moment, completed_by = attempt
     hold.error = error
-    closure = doubts.find_doubt_after_attempt(moment, hold, "released", outcome)
+    closure = doubts.find_doubt_after_attempt(moment, hold, ended, outcome)
     _write_closure(connection, key, closure, completed_by)
-    is_unused = outcome == "unused" and found and key_rows.has_failed_or_expired(found)
+    is_unused = outcome == "unused" and found and key_rows.is_unfinished(found)
     if is_unused or doubts.leaves_key_as_found(moment, hold, outcome):
         key_rows.free_keys(connection, {key: found})
     notify_waiters(connection, [key], only_first=False)

@@ -23,7 +23,7 @@ from holdfast.stores.sql.calls.session_calls import (
 )
 from holdfast.stores.sql.connections.pipeline import first_row, send
 from holdfast.stores.sql.dialects import get_dialect
-from holdfast.stores.sql.rows import generations, key_rows, once_rows, outcomes
+from holdfast.stores.sql.rows import generations, groups, key_rows, once_rows, outcomes, shares
 from holdfast.stores.sql.rows.access import can_use, require_table
 from holdfast.stores.sql.rows.key_rows import notify_waiters
 from holdfast.stores.sql.rows.once_codec import DatabaseMoment, encode_closure
@@ -69,10 +69,13 @@ def release_hold(
             attempts.end_attempts_without_outcome(connection, freed)
             notify_waiters(connection, [each.key for each in freed])
             return
+        if _end_shared_hold(connection, session, token, None):
+            return
     elif end_hold(connection, session, token, outcome, error):
         return
-    require_live_session(read_session(connection, session))
     ended = outcomes.read_hold_end_reason(connection, session, token)
+    if ended != "forced":
+        require_live_session(read_session(connection, session))
     if ended != "released":
         raise not_held_refusal(ended)
 
@@ -87,14 +90,12 @@ def end_hold(
     """End a hold with an outcome, and return whether the session held it."""
     keys, holder, attempt = _lock_hold(connection, session, token)
     if not keys:
-        return False
+        return _end_shared_hold(connection, session, token, outcome)
     require_live_session(holder)
-    holds = dict.fromkeys(
-        keys, Previous(token, "released", failed=outcome in ("failed", "unclean"))
-    )
+    holds = dict.fromkeys(keys, _describe_release(token, outcome))
     if outcome == "unused":
         found = outcomes.read_replaced_holds(connection, session, token)
-        holds |= {key: each for key, each in found.items() if key_rows.has_failed_or_expired(each)}
+        holds |= {key: each for key, each in found.items() if key_rows.is_unfinished(each)}
     key_rows.free_keys(connection, holds)
     if attempt is not None:
         attempts.end_attempt(connection, attempt, outcome, error)
@@ -102,11 +103,40 @@ def end_hold(
     return True
 
 
+def _end_shared_hold(
+    connection: Connection, session: str, token: int, outcome: ReleaseOutcome | None
+) -> bool:
+    """Remove a reader or a permit from the groups of its keys, and return whether the session had such a hold."""
+    keys = [each.key for each in shares.list_memberships(connection, session, token)]
+    if not keys:
+        return False
+    present = groups.remove_lost_members(
+        connection, key_rows.create_and_lock_rows(connection, keys)
+    )
+    # A retry, a force or the end of the lease may have come first.
+    members = shares.list_memberships(connection, session, token)
+    for member in sorted(members, key=lambda each: each.group_id):
+        group = present.get(member.key)
+        if group is None:  # its details were lost, so it lasts until its deadline
+            shares.delete_members(connection, [member])
+            continue
+        previous = group.details.previous
+        if not (outcome == "unused" and previous and key_rows.is_unfinished(previous)):
+            previous = _describe_release(token, outcome)
+        groups.remove_members(connection, group, [member], previous)
+    return bool(members)
+
+
+def _describe_release(token: int, outcome: ReleaseOutcome | None) -> Previous:
+    return Previous(token, "released", failed=outcome in ("failed", "unclean"))
+
+
 def mark_attempt(connection: Connection, operation: MarkAttempt) -> None:
     """Record the progress of a running `once` attempt: `lookup`, `body`, `pending` or `not_done`."""
     session, token = operation.session, operation.token
     keys, holder, attempt = _lock_hold(connection, session, token)
     if not keys:
+        _refuse_shared_hold(connection, session, token)
         ended = outcomes.read_hold_end_reason(connection, session, token)
         raise _build_ended_hold_refusal(connection, session, ended)
     _read_time_of_live_hold(holder)
@@ -126,6 +156,7 @@ def complete_hold(
     require_table(connection, records)
     keys, holder, attempt = _lock_hold(connection, session, token)
     if not keys:
+        _refuse_shared_hold(connection, session, token)
         return _replay_completion(connection, session, token, done)
     now_ms = _read_time_of_live_hold(holder)
     work = (
@@ -173,7 +204,7 @@ def resolve_closed_key(
     """
     require_table(connection, records)
     rows = key_rows.create_and_lock_rows(connection, [key])
-    _, free, found = attempts.read_locked_keys(connection, rows)
+    _, _, free, found = attempts.read_locked_keys(connection, rows)
     record = found[key].closure if key in found else None
     last = _find_resolvable_hold(token, record, free.get(key))
     result = None if done is None else done.result
@@ -248,6 +279,14 @@ def _lock_hold(
     written = once_rows.send_attempt_query(connection, token)
     keys = [each.key for each in locked]
     return keys, first_row(holder), attempts.find_attempt(written, keys)
+
+
+def _refuse_shared_hold(connection: Connection, session: str, token: int) -> None:
+    """Raise `Refusal` if `token` is a shared hold of the session, because that cannot record work."""
+    if shares.list_memberships(connection, session, token):
+        _read_time_of_live_hold(read_session(connection, session))
+        detail = "mark and complete require an exclusive hold, but this hold is shared"
+        raise Refusal(Code.CONFLICT, detail, field="token")
 
 
 def _read_time_of_live_hold(holder: Row[Any] | None) -> int:

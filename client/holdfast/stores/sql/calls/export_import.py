@@ -18,7 +18,7 @@ from holdfast.stores.sql.calls import attempts
 from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.losses import detection
-from holdfast.stores.sql.rows import generations, once_rows, periods
+from holdfast.stores.sql.rows import generations, key_rows, once_rows, periods
 from holdfast.stores.sql.rows.access import has_table, require_table
 from holdfast.stores.sql.rows.once_codec import DatabaseMoment, encode_closure
 from holdfast.stores.sql.rows.statements import LIVE_WAITERS, NEVER_HELD
@@ -101,8 +101,8 @@ def import_records(connection: Connection, operation: ImportRecords) -> Imported
 def _import_batch(connection: Connection, operation: ImportRecords) -> list[ImportDecision]:
     keys = sorted(each.key for each in operation.records)
     dialect = get_dialect(connection)
-    rows = {each.key: each for each in dialect.lock_many_rows(connection, keys)}
-    _, free, found = attempts.read_locked_keys(connection, rows)
+    rows = key_rows.lock_many_rows(connection, keys)
+    _, _, free, found = attempts.read_locked_keys(connection, rows)
     awaited = set(connection.scalars(_AWAITED_KEYS, {"first": keys[0], "last": keys[-1]}))
     generation_by_key = generations.read_generations(connection, keys)
     drawn, now = dialect.draw_tokens(connection, len(keys)), read_clock_ms(connection)

@@ -14,6 +14,7 @@ from holdfast.stores.base import Refusal, session_gone_refusal
 from holdfast.stores.sql.calls.attempts import end_attempts_without_outcome
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
 from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.rows import groups, key_rows, shares
 from holdfast.stores.sql.rows.access import can_use
 from holdfast.stores.sql.rows.key_rows import notify_waiters
 from holdfast.stores.sql.rows.statements import IS_SESSION_ALIVE, SELECT_SESSIONS
@@ -64,6 +65,13 @@ def renew_session(connection: Connection, session: str) -> int:
     return int(left_ms)
 
 
+def renew_groups(connection: Connection, session: str, left_ms: int) -> bool:
+    """Make the groups of a session last as long as its lease, in the transaction that has renewed it. Return whether it has any."""
+    group_ids = {each.group_id for each in shares.list_memberships(connection, session)}
+    groups.raise_deadlines(connection, group_ids, left_ms)
+    return bool(group_ids)
+
+
 def find_lost_holds(
     connection: Connection, session: str, granted: Mapping[int, Sequence[str]]
 ) -> set[int]:
@@ -75,6 +83,8 @@ def find_lost_holds(
         locks.c.session == session, locks.c.token.in_(granted), locks.c.ended.is_(None)
     )
     held = {(int(each.token), each.key) for each in connection.execute(lasting)}
+    if len(held) < sum(map(len, granted.values())):
+        held |= {(each.token, each.key) for each in shares.list_memberships(connection, session)}
     return {
         token for token, keys in granted.items() if any((token, key) not in held for key in keys)
     }
@@ -87,6 +97,8 @@ def expire_session(connection: Connection, session: str) -> None:
 
 def close_session(connection: Connection, session: str) -> list[int]:
     """Close a session, remove its waiters, and return the tokens that were released."""
+    memberships = shares.list_memberships(connection, session)
+    locked_rows = _lock_keys_of_member(connection, session, memberships)
     has_records = bool(can_use(connection, records))
     freed = get_dialect(connection).release_holds(
         connection, session, None, has_records=has_records
@@ -106,7 +118,19 @@ def close_session(connection: Connection, session: str) -> list[int]:
             _raise_session_gone(connection, session)
     connection.execute(delete(requests).where(requests.c.session == session))
     notify_waiters(connection, changed)
-    return sorted({int(each.token) for each in freed})
+    groups.remove_lost_members(connection, locked_rows)
+    return sorted({int(each.token) for each in (*freed, *memberships)})
+
+
+def _lock_keys_of_member(
+    connection: Connection, session: str, memberships: Sequence[Row[Any]]
+) -> dict[str, Row[Any]]:
+    """If a session has shared holds, lock their keys together with its exclusive ones, so that all are locked in their order."""
+    if not memberships:
+        return {}
+    exclusive = select(locks.c.key).where(locks.c.session == session, locks.c.ended.is_(None))
+    keys = [*connection.scalars(exclusive), *(each.key for each in memberships)]
+    return key_rows.lock_many_rows(connection, keys)
 
 
 def read_session(connection: Connection, session: str) -> Row[Any] | None:

@@ -41,7 +41,7 @@ from holdfast.stores.sql.dialects.base import CONNECT_SECONDS, ROUND_TRIP_SECOND
 from holdfast.stores.sql.losses.detection import LossDetector
 from holdfast.stores.sql.losses.markers import LossSuspected
 from holdfast.stores.sql.rows.key_rows import CHANGED_KEYS
-from holdfast.stores.sql.schema import namespaces, tables
+from holdfast.stores.sql.schema import migration, namespaces, tables
 from holdfast.stores.waiting import wake_polling_waiters
 from holdfast.wire import Code
 
@@ -71,7 +71,7 @@ class _TablesNotChecked(Exception):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Prepared:
-    """The cached result of checking the store's tables: where they are, and whether the database role may use the `once` tables."""
+    """The cached result of checking the store's tables: where they are, and whether the database role may use the added ones."""
 
     database_id: object
     lost_connections: int
@@ -187,6 +187,34 @@ class Database:
                 if not connection.invalidated:
                     connection.detach()  # its settings may have changed
 
+    def extend_tables(self) -> None:
+        """Add the column and the table for shared locks, if they were missing at the last check and the role may."""
+        with suppress_root_spans():
+            prepared = self._prepared or self._prepare_once(None)
+            if self._extend(prepared).access != prepared.access:
+                self._prepare_once(prepared)
+
+    def _extend(self, prepared: _Prepared) -> _Prepared:
+        """Add what `prepared` lacks of `tables.EXTENSIONS`, if the role may. Return it with the new access."""
+
+        def extend(connection: Connection) -> _Prepared:
+            if prepared.placement is not None:
+                connection.execution_options(schema_translate_map={None: prepared.placement.schema})
+            self.dialect.extend_tables(connection)
+            return replace(prepared, access=self.dialect.read_access(connection))
+
+        if not migration.list_missing_extensions(prepared.access):
+            return prepared
+        return self._run_transaction_once(extend, None)
+
+    def _extend_if_possible(self, prepared: _Prepared) -> _Prepared:
+        """Run `_extend`, and only log a failure, because exclusive locks work without the extensions."""
+        try:
+            return self._extend(prepared)
+        except (NotSent, NoResponse, Refusal, Unsuitable) as error:
+            log.info("could not prepare %s for shared locks and hold times: %s", self._shown, error)
+            return prepared
+
     def _view(self) -> _Prepared | None:
         """Find the tables for a read, without a check for lost data. Return None if they have to be created first."""
 
@@ -211,6 +239,8 @@ class Database:
                 found = self._run_transaction_once(self._prepare_without_queueing, None)
                 prepared, report = found or self._run_transaction_once(self._prepare_database, None)
                 report()
+                if outdated is None:  # a later check may have been caused by a running restore
+                    prepared = self._extend_if_possible(prepared)
                 self._prepared = prepared
         except Unsuitable as error:
             raise self._build_lasting_error(str(error)) from None
@@ -365,7 +395,7 @@ class Database:
         except IntegrityError:
             raise
         except DBAPIError as error:
-            if prepared is not None and driver_errors.is_table_missing(error):
+            if prepared is not None and _is_checked_object_missing(error):
                 raise _TablesNotChecked from error
             if driver_errors.is_table_altered(error):
                 raise self._build_lasting_error(
@@ -423,6 +453,13 @@ class Database:
             f"{self._shown}: {reason or describe_driver_error(error)}",
             is_lasting=reason is not None or driver_errors.is_file_read_only(error),
         )
+
+
+def _is_checked_object_missing(error: DBAPIError) -> bool:
+    """Return whether a statement has missed a table, or the column that a restored dump of an earlier release lacks."""
+    if driver_errors.is_table_altered(error):
+        return tables.DETAILS_COLUMN in describe_driver_error(error)
+    return driver_errors.is_table_missing(error)
 
 
 def _close(connection: Connection) -> None:

@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from holdfast.stores.sql.connections.pipeline import Rows, send
 from holdfast.stores.sql.rows import statements
 from holdfast.stores.sql.schema import migration
-from holdfast.stores.sql.schema.tables import ADDED_TABLES, locks, metadata, records
+from holdfast.stores.sql.schema.tables import locks, metadata, records
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -106,8 +106,10 @@ class Dialect(ABC):
 
     def send_row_locks(self, connection: Connection, keys: Sequence[str]) -> Rows:
         """Create or lock the `holdfast_locks` rows of `keys`, in key order, and return the rows."""
+        has_details = statements.has_details(connection)
+        columns = statements.LOCK_COLUMNS[has_details]
         locking = self._build_once(
-            len(keys), lambda: self._build_row_locks(len(keys)).returning(*locks.c)
+            (len(keys), has_details), lambda: self._build_row_locks(len(keys)).returning(*columns)
         )
         return send(connection, locking, {f"key_{at}": key for at, key in enumerate(sorted(keys))})
 
@@ -118,7 +120,7 @@ class Dialect(ABC):
 
     @abstractmethod
     def lock_many_rows(self, connection: Connection, keys: Sequence[str]) -> Sequence[Row[Any]]:
-        """Create or lock, and return, the `holdfast_locks` rows of an import. One compiled statement serves any number of keys."""
+        """Create or lock, and return, the `holdfast_locks` rows of any number of sorted keys, without their details."""
 
     def is_listed(self, column: sa.Column[str], keys: Sequence[str]) -> sa.ColumnElement[bool]:
         """Build the SQL condition `column IN keys` in the form that is fastest for thousands of keys on this database."""
@@ -230,10 +232,13 @@ class Dialect(ABC):
     def add_due_index(self, connection: Connection) -> str | None:
         """Add `holdfast_records_due` if that disturbs no worker, or else return the remedy. `connection` has no transaction."""
 
+    @abstractmethod
+    def extend_tables(self, connection: Connection) -> None:
+        """Add the missing `tables.EXTENSIONS`, without holding up other clients for long."""
+
+    @abstractmethod
     def read_access(self, connection: Connection) -> dict[str, bool | None]:
-        """Return, by name, whether the role may use `holdfast_records` and `holdfast_generations`; None means missing."""
-        found = self.list_objects(connection)
-        return {each.name: each.name in found or None for each in ADDED_TABLES}
+        """Return, by name, whether the role may use each of `tables.ADDED_TABLES` and `tables.EXTENSIONS`; None means missing."""
 
     def explain_lasting_error(self, error: DBAPIError, placement: Placement | None) -> str | None:
         """Return the message, with its remedy, if a statement has failed for a lack of privileges or the like."""

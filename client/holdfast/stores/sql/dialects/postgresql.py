@@ -147,7 +147,7 @@ class PostgresDialect(Dialect):
     def lock_many_rows(self, connection: Connection, keys: Sequence[str]) -> Sequence[Row[Any]]:
         blank = sa.literal(0).label("token"), sa.literal(statements.NEVER_HELD).label("ended")
         locking = self.build_upsert(locks, _select_listed(keys).add_columns(*blank), "key")
-        return connection.execute(locking.returning(*locks.c)).all()
+        return connection.execute(locking.returning(*statements.LOCK_COLUMNS[False])).all()
 
     def is_listed(self, column: sa.Column[str], keys: Sequence[str]) -> sa.ColumnElement[bool]:
         # Comparing with an array makes the planner use the index.
@@ -247,6 +247,7 @@ class PostgresDialect(Dialect):
     prepare_tables = staticmethod(postgres_tables.prepare_tables)
     has_due_index = staticmethod(postgres_tables.has_due_index)
     add_due_index = staticmethod(postgres_tables.add_due_index)
+    extend_tables = staticmethod(postgres_tables.extend_tables)
     read_access = staticmethod(postgres_tables.read_access)
 
     def explain_lasting_error(self, error: DBAPIError, placement: Placement | None) -> str | None:

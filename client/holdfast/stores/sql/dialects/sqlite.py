@@ -20,7 +20,7 @@ from holdfast.stores.sql.connections.sqlite_pipeline import SqlitePipeline
 from holdfast.stores.sql.dialects.base import LOCK_SECONDS, Dialect
 from holdfast.stores.sql.losses import inspection, markers
 from holdfast.stores.sql.losses.witnesses import WitnessFile
-from holdfast.stores.sql.rows.statements import NEVER_HELD, add_conflict_clause
+from holdfast.stores.sql.rows.statements import LOCK_COLUMNS, NEVER_HELD, add_conflict_clause
 from holdfast.stores.sql.schema import migration
 from holdfast.stores.sql.schema.tables import due_index, locks, now_ms, records, requests, store
 from holdfast.wire import Code
@@ -101,7 +101,7 @@ class SqliteDialect(Dialect):
             sa.literal(0).label("token"), sa.literal(NEVER_HELD).label("ended")
         )
         return connection.execute(
-            self.build_upsert(locks, rows.where(sa.true()), "key").returning(*locks.c)
+            self.build_upsert(locks, rows.where(sa.true()), "key").returning(*LOCK_COLUMNS[False])
         ).all()
 
     def is_listed(self, column: sa.Column[str], keys: Sequence[str]) -> sa.ColumnElement[bool]:
@@ -125,6 +125,16 @@ class SqliteDialect(Dialect):
         connection.execute(sa.update(store).where(store.c.token < floor).values(token=floor))
 
     prepare_tables = staticmethod(migration.prepare_tables)
+
+    def extend_tables(self, connection: Connection) -> None:
+        missing = migration.list_missing_extensions(self.read_access(connection))
+        migration.extend_tables(connection, missing)
+
+    def read_access(self, connection: Connection) -> dict[str, bool | None]:
+        query = "SELECT name FROM pragma_table_info(?)"
+        found = self.list_objects(connection)
+        columns = connection.exec_driver_sql(query, (locks.name,)).scalars()
+        return migration.describe_access(found.union(columns))
 
     def has_due_index(self, connection: Connection) -> bool:
         query = "SELECT 1 FROM sqlite_master WHERE name = ?"

@@ -1,4 +1,4 @@
-"""Checks that the database role may use the tables that later releases added for `once`."""
+"""Checks that the database role may use the tables that later releases added."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.errors import Unsuitable
 from holdfast.stores.sql.dialects import get_dialect
-from holdfast.stores.sql.schema.tables import generations, records
+from holdfast.stores.sql.schema.tables import EXTENSIONS, generations, records
 
 if TYPE_CHECKING:
-    from sqlalchemy import Connection, Table
+    from sqlalchemy import Column, Connection, Table
 
 
 _NEEDED_BY: Final = {
@@ -18,11 +18,11 @@ _NEEDED_BY: Final = {
 }
 
 
-def can_use(connection: Connection, table: Table) -> bool | None:
-    """Return whether the database role may use `table`, or None if the table does not exist. Only True is cached."""
+def can_use(connection: Connection, added: Table | Column[str]) -> bool | None:
+    """Return whether the database role may use an added table or column, or None if it does not exist. Only True is cached."""
     return (
-        connection.info.get(table.name)
-        or get_dialect(connection).read_access(connection)[table.name]
+        connection.info.get(added.name)
+        or get_dialect(connection).read_access(connection)[added.name]
     )
 
 
@@ -43,4 +43,22 @@ def require_table(connection: Connection, table: Table, need: str | None = None)
             f"{need or _NEEDED_BY[table]} the table {table.name}, which this PostgreSQL role cannot "
             "create or use; nothing was recorded. Have the owner run the SQL that `holdfast sql-schema` prints, or, if the "
             f"table exists, GRANT SELECT, INSERT, UPDATE, DELETE ON {table.name} to this role."
+        )
+
+
+def can_share(connection: Connection) -> bool:
+    """Return whether the role may use the column and the table of shared locks. Only True is cached."""
+    if all(map(connection.info.get, EXTENSIONS)):
+        return True
+    access = get_dialect(connection).read_access(connection)
+    return all(access[name] for name in EXTENSIONS)
+
+
+def require_sharing(connection: Connection) -> None:
+    """Raise `Unsuitable` unless the connection can use shared locks."""
+    if not can_share(connection):
+        raise Unsuitable(
+            "shared locks and semaphores need the table holdfast_shares and the column holdfast_locks.hold_details, which this "
+            "database role cannot create or use; nothing was changed. Have the owner run the SQL that `holdfast sql-schema` "
+            "prints with `--role NAME`, and with `--mysql` for MySQL or MariaDB."
         )

@@ -1,8 +1,8 @@
 """Access to the `holdfast_locks` table: row locking and the last hold of each key.
 
 Invariant: `ended` only gets values that earlier releases know, because they pass it on to their callers. Details (completed,
-failed, resolved) replace the `session` of an ended hold. No release reads that column after the end, and every grant overwrites
-it, so the details need no DDL and cannot be mistaken for those of a later hold.
+failed, resolved, a floor) replace the `session` of an ended hold. No release reads that column after the end, and every grant
+overwrites it, so the details need no DDL and cannot be mistaken for those of a later hold.
 """
 
 from __future__ import annotations
@@ -11,17 +11,20 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from sqlalchemy import update
 
-from holdfast.stores.base import build_holder_view
 from holdfast.stores.sql.connections.pipeline import send
 from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.rows.details import HoldDetails, describe_holder, encode_details
 from holdfast.stores.sql.rows.statements import (
     FLAG_SEPARATOR,
+    GRANT_KEYS,
+    GRANT_KEYS_WITH_DETAILS,
     NEVER_HELD,
     SELECT_SESSIONS,
     SET_LAST_HOLD,
+    has_details,
 )
 from holdfast.stores.sql.schema.tables import now_ms, sessions
-from holdfast.table.outcomes import Previous
+from holdfast.table.outcomes import UNCLEAN, Previous
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -33,11 +36,18 @@ if TYPE_CHECKING:
 
 CHANGED_KEYS: Final = "holdfast_changed_keys"
 """The name in `Connection.info` of the keys whose waiters in this process are woken after the commit."""
+_FLOOR_PREFIX: Final = "floor="
 
 
 def create_and_lock_rows(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
     """Create the missing rows of the keys, and lock all of them until the transaction ends."""
     return {each.key: each for each in get_dialect(connection).send_row_locks(connection, keys)}
+
+
+def lock_many_rows(connection: Connection, keys: Iterable[str]) -> dict[str, Row[Any]]:
+    """Do what `create_and_lock_rows` does, for more keys than one acquire can have."""
+    rows = get_dialect(connection).lock_many_rows(connection, sorted(set(keys)))
+    return {each.key: each for each in rows}
 
 
 def read_holds_and_expire_sessions(
@@ -52,7 +62,7 @@ def read_holds_and_expire_sessions(
             each for each in found.values() if each.ended is None and each.deadline_ms <= each.now
         ]
         for each in past:
-            _expire_if_overdue(connection, each.id)
+            expire_if_overdue(connection, each.id)
         if past:  # one may have been renewed just now
             found = {each.id: each for each in send(connection, SELECT_SESSIONS, holding)}
     holders: dict[int, HolderView] = {}
@@ -63,12 +73,11 @@ def read_holds_and_expire_sessions(
         if ended is not None or session is None:
             free[key] = decode_last_hold(row.token, ended, row.session)
         else:
-            left_ms = session.deadline_ms - session.now
-            holders[row.token] = build_holder_view(row.token, row.session, row.owner, left_ms)
+            holders[row.token] = describe_holder(row, session.deadline_ms, session.now)
     return list(holders.values()), free
 
 
-def _expire_if_overdue(connection: Connection, session: str) -> None:
+def expire_if_overdue(connection: Connection, session: str) -> None:
     """End the session if it is still past its deadline when this statement has locked its row."""
     connection.execute(
         update(sessions)
@@ -89,9 +98,32 @@ def decode_last_hold(
     return Previous(
         int(token),
         "completed" if "completed" in details else ended or "expired",
+        floor=_decode_floor(details),
         resolved="resolved" in details,
         failed="failed" in details,
     )
+
+
+def _decode_floor(details: Sequence[str]) -> int | None:
+    for each in details:
+        if each.startswith(_FLOOR_PREFIX):
+            return int(each.removeprefix(_FLOOR_PREFIX))
+    return None
+
+
+def grant_keys(
+    connection: Connection,
+    keys: Sequence[str],
+    session: str,
+    owner: str | None,
+    details: HoldDetails,
+) -> None:
+    """Make `session` the exclusive holder of the locked `keys`. A table of an earlier release keeps only the token of `details`."""
+    hold = {"some_keys": keys, "a_session": session, "an_owner": owner, "a_token": details.token}
+    if has_details(connection):
+        send(connection, GRANT_KEYS_WITH_DETAILS, {**hold, "details": encode_details(details)})
+    else:
+        send(connection, GRANT_KEYS, hold)
 
 
 def free_keys(connection: Connection, holds: Mapping[str, Previous | None]) -> None:
@@ -107,9 +139,9 @@ def notify_waiters(connection: Connection, keys: Iterable[str], *, only_first: b
         connection.info.setdefault(CHANGED_KEYS, []).extend(names)
 
 
-def has_failed_or_expired(hold: Previous) -> bool:
-    """Return whether the hold failed or expired, so that its work may be half done."""
-    return hold.failed or hold.ended == "expired"
+def is_unfinished(hold: Previous) -> bool:
+    """Return whether the hold failed, expired or was forced, so that its work may be half done."""
+    return hold.failed or hold.ended in UNCLEAN
 
 
 def _encode_last_hold(key: str, hold: Previous | None) -> dict[str, object]:
@@ -117,6 +149,8 @@ def _encode_last_hold(key: str, hold: Previous | None) -> dict[str, object]:
         return {"a_key": key, "a_token": 0, "an_end": NEVER_HELD, "details": None}
     is_completed = hold.ended == "completed"
     details = {"completed": is_completed, "failed": hold.failed, "resolved": hold.resolved}
+    if hold.floor is not None:
+        details[f"{_FLOOR_PREFIX}{hold.floor}"] = True
     return {
         "a_key": key,
         "a_token": hold.token,

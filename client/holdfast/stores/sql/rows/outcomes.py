@@ -17,12 +17,16 @@ from holdfast.stores.sql.calls.attempts import describe_repeated_grant
 from holdfast.stores.sql.calls.session_calls import require_live_session
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
 from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.rows import forces, shares
+from holdfast.stores.sql.rows.details import WaitDetails, decode_wait_details
 from holdfast.stores.sql.rows.statements import DEQUEUE, IS_THE_REQUEST, bind_all_columns
 from holdfast.stores.sql.schema.tables import locks, requests, sessions
 from holdfast.table.outcomes import Previous
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from sqlalchemy import Connection, Row
 
     from holdfast.table.outcomes import Ended, Granted
@@ -40,6 +44,9 @@ _MATCHES_HOLD: Final = and_(
 )
 _READ_GRANT: Final = select(requests.c.state, requests.c.names, requests.c.outcome).where(
     _MATCHES_HOLD
+)
+_READ_WAITS: Final = select(requests.c.number, requests.c.outcome).where(
+    requests.c.session == bindparam("a_session"), requests.c.state == "waiting"
 )
 _MARK_COMPLETED: Final = update(requests).where(_MATCHES_HOLD).values(state="done")
 _DECIDE: Final = (
@@ -87,31 +94,51 @@ def replay_outcome(
         raise base.not_held_refusal("completed")
     if known.state != "granted":  # acknowledged and deleted concurrently
         raise base.request_id_conflict_refusal(base.REQUEST_ID_SETTLED_MESSAGE)
-    lasting = select(locks.c.key).where(
-        locks.c.session == request.session, locks.c.token == known.token, locks.c.ended.is_(None)
-    )
-    if connection.execute(lasting).first() is None:
-        raise base.not_held_refusal("released")
+    if not _is_still_held(connection, request, known.token):
+        raise base.not_held_refusal(read_hold_end_reason(connection, request.session, known.token))
     outcome = json.loads(known.outcome)
     previous = tuple(_decode_previous_hold(*each) for each in outcome["previous"])
     token, left_ms = int(known.token), int(known.deadline_ms - known.now)
     granted = base.build_grant(request, token, left_ms, previous, outcome["horizon"])
+    if request.mode == "shared":
+        return base.convert_to_shared_grant(granted, request.limit, outcome["fences"])
     return granted if request.attempt is None else describe_repeated_grant(connection, granted)
 
 
-def encode_grant(granted: Granted) -> str:
-    """Encode what `granted` says about previous holders as JSON. A retry needs this copy, as the grant overwrites their rows."""
+def _is_still_held(connection: Connection, request: StoreAcquireRequest, token: int) -> bool:
+    if request.mode == "shared":
+        return len(shares.list_memberships(connection, request.session, token)) == len(request.keys)
+    lasting = select(locks.c.key).where(
+        locks.c.session == request.session, locks.c.token == token, locks.c.ended.is_(None)
+    )
+    return connection.execute(lasting).first() is not None
+
+
+def encode_grant(granted: Granted, fences: Sequence[int]) -> str:
+    """Encode what `granted` says about previous holders as JSON, with the `fences` of a shared lock's groups.
+
+    A retry needs this copy, as the grant overwrites their rows.
+    """
     previous = [
-        (None, None) if each is None else (each.token, each.ended, each.resolved, each.failed)
+        (None, None)
+        if each is None
+        else (each.token, each.ended, each.resolved, each.failed, each.floor)
         for each in granted.previous
     ]
-    return _encode_json({"previous": previous, "horizon": granted.previous_horizon}).decode()
+    outcome = {"previous": previous, "horizon": granted.previous_horizon}
+    if fences:
+        outcome["fences"] = fences
+    return _encode_json(outcome).decode()
 
 
 def _decode_previous_hold(
-    token: int | None, ended: Ended | None, resolved: bool = False, failed: bool = False
+    token: int | None,
+    ended: Ended | None,
+    resolved: bool = False,
+    failed: bool = False,
+    floor: int | None = None,
 ) -> Previous | None:
-    return Previous(token, ended, resolved=resolved, failed=failed) if token and ended else None
+    return Previous(token, ended, floor, resolved, failed) if token and ended else None
 
 
 def read_replaced_holds(connection: Connection, session: str, token: int) -> dict[str, Previous]:
@@ -129,7 +156,9 @@ def mark_completed(connection: Connection, session: str, token: int) -> None:
 
 
 def read_hold_end_reason(connection: Connection, session: str, token: int) -> Ended | None:
-    """Return how a live session ended a hold that it no longer has, or None if no such grant is stored."""
+    """Return how a hold that a live session no longer has ended, or None if no such grant is stored."""
+    if forces.find_forced_tokens(connection, session, [token]):
+        return "forced"
     request = connection.execute(_READ_GRANT, {"a_session": session, "a_token": token}).first()
     if request is None:
         return None
@@ -160,6 +189,16 @@ def insert_request(
         "state": state,
     }
     send(connection, _INSERT, _BLANK | row | values)
+
+
+def read_wait_details(
+    connection: Connection, waiters: Sequence[Row[Any]]
+) -> dict[int, WaitDetails]:
+    """Return the details of these rows of `holdfast_queue`, by their number."""
+    waiting_sessions = {each.session for each in waiters}
+    results = [send(connection, _READ_WAITS, {"a_session": each}) for each in waiting_sessions]
+    stored = {each.number: each.outcome for rows in results for each in rows}
+    return {each.number: decode_wait_details(stored.get(each.number)) for each in waiters}
 
 
 def end_wait(

@@ -14,11 +14,13 @@ from sqlalchemy import (
     func,
     insert,
     literal_column,
+    null,
     select,
     update,
 )
 
 from holdfast.stores.sql.schema.tables import (
+    DETAILS_COLUMN,
     generations,
     locks,
     now_ms,
@@ -31,7 +33,7 @@ from holdfast.stores.sql.schema.tables import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from sqlalchemy import ColumnElement, Table, Update
+    from sqlalchemy import ColumnElement, Connection, Table, Update
     from sqlalchemy.dialects import postgresql, sqlite
 
 NEVER_HELD: Final = "never"
@@ -40,6 +42,17 @@ FLAG_SEPARATOR: Final = "!"
 """The separator before each flag of an ended hold in the `session` column. Session ids cannot contain it."""
 FAILED_FLAG: Final = f"{FLAG_SEPARATOR}failed"
 RECORD_VALUES: Final = tuple(each.name for each in records.c if not each.primary_key)
+_FIRST_LOCK_COLUMNS: Final = [each for each in locks.c if each.name != DETAILS_COLUMN]
+LOCK_COLUMNS: Final[dict[bool, Sequence[ColumnElement[Any]]]] = {
+    True: list(locks.c),
+    False: [*_FIRST_LOCK_COLUMNS, null().label(DETAILS_COLUMN)],
+}
+"""The columns with which a row of `holdfast_locks` is read, by `has_details`."""
+
+
+def has_details(connection: Connection) -> bool:
+    """Return whether `holdfast_locks` had the column `hold_details` when the tables were last checked."""
+    return bool(connection.info.get(DETAILS_COLUMN))
 
 
 SOME_KEYS: Final[Any] = bindparam("some_keys", expanding=True)
@@ -128,9 +141,23 @@ COUNT_WAITERS_AHEAD: Final[Select[Any]] = (
 )
 """The query for the live waiters ahead of request `a_request` on each of `some_keys`, and the time until the first one expires."""
 
+READ_FIRST_WAITER: Final[Select[Any]] = (
+    select(queue.c.session, queue.c.number)
+    .select_from(LIVE_WAITERS)
+    .where(queue.c.key == bindparam("a_key"))
+    .order_by(queue.c.number)
+    .limit(1)
+)
+"""The query for the first live waiter of `a_key`."""
+
 READ_HOLDER_LEASE: Final[Select[Any]] = (
-    select((sessions.c.deadline_ms - now_ms()).label("left_ms"))
-    .join(locks, IS_LIVE_HOLD)
+    select(
+        locks.c.key,
+        locks.c.session,
+        locks.c.ended,
+        (sessions.c.deadline_ms - now_ms()).label("left_ms"),
+    )
+    .join_from(sessions, locks, IS_LIVE_HOLD)
     .where(locks.c.key.in_(SOME_KEYS))
 )
 """The query for the time until each live holder of `some_keys` expires."""
@@ -174,6 +201,7 @@ GRANT_KEYS: Final = (
     )
 )
 """The update that grants the locked rows `some_keys` to `a_session` and `an_owner` with token `a_token`."""
+GRANT_KEYS_WITH_DETAILS: Final = GRANT_KEYS.values(hold_details=bindparam("details"))
 
 
 def _has_no_row(table: Table, *conditions: ColumnElement[bool]) -> ColumnElement[bool]:

@@ -27,11 +27,13 @@ def build_script(
     *,
     tables: Iterable[sa.Table],
     sequences: Iterable[sa.Sequence] = (),
+    first: Iterable[str] = (),
     further: Iterable[str] = (),
 ) -> str:
     """Return a PostgreSQL script that creates missing `tables` and `sequences`, runs the SQL `further`, and grants `roles` access.
 
-    The script is one transaction. It inserts no rows, so the first client to connect still initializes the store as new.
+    The script is one transaction, which runs the SQL `first` before it touches any table. It inserts no rows, so the first client
+    to connect still initializes the store as new.
     """
     dialect = registry.load("postgresql")()
     elements: list[ExecutableDDLElement] = [
@@ -60,6 +62,7 @@ def build_script(
             IF to_regnamespace({name}) IS NULL THEN CREATE SCHEMA {quote(schema)}; END IF;
         END $holdfast$""",
         f"SET LOCAL search_path = {quote(schema)}, pg_temp",
+        *first,
         *(str(each.compile(dialect=dialect)) for each in elements),
         *guarded,
         *further,

@@ -19,13 +19,27 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
+from sqlalchemy.exc import DBAPIError
 
 from holdfast.errors import Unsuitable
+from holdfast.runtime.logs import log
 from holdfast.stores.base import overloaded_refusal
+from holdfast.stores.sql.connections.driver_errors import get_sqlstate
 from holdfast.stores.sql.losses.markers import MARKER_ROW, is_reserved_row
-from holdfast.stores.sql.schema import ddl, tables
+from holdfast.stores.sql.schema import ddl, migration, tables
 from holdfast.stores.sql.schema.mysql_types import TABLE_OPTIONS
-from holdfast.stores.sql.schema.tables import ORIGIN, VERSION, records, requests, store
+from holdfast.stores.sql.schema.namespaces import DDL_DENIED
+from holdfast.stores.sql.schema.tables import (
+    ADDED_TABLES,
+    DETAILS_COLUMN,
+    ORIGIN,
+    VERSION,
+    locks,
+    records,
+    requests,
+    shares,
+    store,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -80,6 +94,25 @@ _INSERT_STORE_ROW: Final = (
     f" EXISTS (SELECT 1 FROM ({_OBJECTS}) AS found WHERE name IN ('{token_rows.name}', '{ORIGIN}')), 0)"
     " ON DUPLICATE KEY UPDATE id = id"
 )
+_DETAILS_IN_CATALOG: Final = (
+    "SELECT column_name FROM information_schema.columns"  # noqa: S608 - constants
+    f" WHERE table_schema = DATABASE() AND table_name = '{locks.name}' AND column_name = '{DETAILS_COLUMN}'"
+)
+_ADDED_NAMES: Final = ", ".join(f"'{each.name}'" for each in (*ADDED_TABLES, shares))
+_ADDED_IN_CATALOG: Final = (
+    "SELECT table_name FROM information_schema.tables"  # noqa: S608 - constants
+    f" WHERE table_schema = DATABASE() AND table_name IN ({_ADDED_NAMES})"
+)
+_ADD_DETAILS: Final = migration.build_details_addition(locks.name, "MEDIUMTEXT")
+# MySQL has no ADD COLUMN IF NOT EXISTS.
+_ADD_DETAILS_IF_MISSING: Final = (
+    f"SET @holdfast_step = IF(EXISTS ({_DETAILS_IN_CATALOG}), 'DO 0', '{_ADD_DETAILS}')",
+    "SET lock_wait_timeout = 2",
+    "PREPARE holdfast_step FROM @holdfast_step",
+    "EXECUTE holdfast_step",
+    "DEALLOCATE PREPARE holdfast_step",
+)
+_EXTENSION_LOCK: Final = "LEFT(CONCAT('holdfast ', DATABASE()), 64)"
 
 
 def _list_creation_steps(present: Collection[str]) -> list[str]:
@@ -97,9 +130,43 @@ def _list_creation_steps(present: Collection[str]) -> list[str]:
 
 def build_mysql_script(accounts: Sequence[str]) -> str:
     """Return the SQL that creates the store's tables in the current database, and grants `accounts` their use."""
-    privileges = {("TABLE", each.name): "SELECT, INSERT, UPDATE, DELETE" for each in TABLES}
+    privileges = {
+        ("TABLE", each.name): "SELECT, INSERT, UPDATE, DELETE" for each in (*TABLES, shares)
+    }
     grants = [each for account in accounts for each in ddl.build_mysql_grants(privileges, account)]
-    return "".join(f"{each};\n" for each in (*_list_creation_steps(()), *grants))
+    extensions = [*_ADD_DETAILS_IF_MISSING, ddl.build_mysql_table(shares)]
+    return "".join(f"{each};\n" for each in (*_list_creation_steps(()), *extensions, *grants))
+
+
+def read_access(connection: Connection) -> dict[str, bool | None]:
+    """Return, by name, True for each added table and extension that the account can see, and None for the others."""
+    found = set(connection.exec_driver_sql(_ADDED_IN_CATALOG).scalars())
+    found.update(connection.exec_driver_sql(_DETAILS_IN_CATALOG).scalars())
+    return migration.describe_access(found)
+
+
+def extend_tables(connection: Connection) -> None:
+    """Add the missing `tables.EXTENSIONS`, if the account may.
+
+    While an ALTER TABLE waits, as for a running dump, all workers wait behind it. So clients take turns, and each waits briefly.
+    """
+    if not connection.exec_driver_sql(f"SELECT GET_LOCK({_EXTENSION_LOCK}, 1)").scalar():
+        raise overloaded_refusal("another client is extending the lock tables")
+    try:
+        connection.exec_driver_sql("SET lock_wait_timeout = 1")
+        missing = migration.list_missing_extensions(read_access(connection))
+        if DETAILS_COLUMN in missing:
+            connection.exec_driver_sql(_ADD_DETAILS)
+        if shares.name in missing:
+            connection.exec_driver_sql(ddl.build_mysql_table(shares))
+    except DBAPIError as error:
+        if get_sqlstate(error) not in DDL_DENIED:
+            raise
+        log.info("this account cannot prepare the tables for shared locks: %s", error.orig)
+    finally:
+        if not connection.invalidated:
+            connection.exec_driver_sql("SET lock_wait_timeout = @@innodb_lock_wait_timeout")
+            connection.exec_driver_sql(f"DO RELEASE_LOCK({_EXTENSION_LOCK})")
 
 
 def list_objects(connection: Connection) -> frozenset[str]:

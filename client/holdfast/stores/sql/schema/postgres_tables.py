@@ -20,15 +20,17 @@ from holdfast.stores.sql.connections import poolers
 from holdfast.stores.sql.connections.deadlines import DEADLINE_OPTION
 from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION
 from holdfast.stores.sql.schema import ddl, migration, tables
-from holdfast.stores.sql.schema.namespaces import get_schema, qualify_name, quote
+from holdfast.stores.sql.schema.namespaces import get_schema, lock_creation, qualify_name, quote
 from holdfast.stores.sql.schema.tables import (
     ADDED_TABLES,
+    DETAILS_COLUMN,
     ORIGIN,
     SEQUENCES,
     TABLES,
     due_index,
     locks,
     records,
+    shares,
 )
 
 if TYPE_CHECKING:
@@ -41,12 +43,14 @@ due_index.dialect_kwargs["postgresql_where"] = tables.IS_IN_DUE_INDEX
 
 INDEX_BUILD_SECONDS: Final = 3_600
 """The time limit for building an index, which includes waiting for the transactions that are older than the build."""
+EXTENSION_WAIT_MS: Final = 200
+"""How long a client waits to add a column. All workers wait behind it, and a running dump would keep them waiting."""
 
 _VERBATIM: Final = {"no_parameters": True}
 _IS_INDEX_VALID: Final = text(
     "SELECT indisvalid FROM pg_catalog.pg_index WHERE indexrelid = to_regclass(:name)"
 )
-_MAY_ADD_INDEX: Final = text(
+_MAY_EXTEND: Final = text(
     "SELECT pg_has_role(relowner, 'USAGE') AND has_schema_privilege(relnamespace, 'CREATE')"
     " FROM pg_catalog.pg_class WHERE oid = to_regclass(:name)"
 )
@@ -55,11 +59,13 @@ _GRANTS: Final = text(
     " FROM pg_catalog.pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner)))"
     " WHERE oid = to_regclass(:model) AND privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE')"
 )
+_DETAILS_IN_CATALOG: Final = f"FROM pg_catalog.pg_attribute WHERE attname = '{DETAILS_COLUMN}' AND attrelid = to_regclass({{}})"
 _ACCESS: Final = text(
-    "SELECT added, bool_and(has_table_privilege(to_regclass(:prefix || added), privilege))"
+    "SELECT added, bool_and(has_table_privilege(to_regclass(:prefix || added), privilege))"  # noqa: S608 - constants
     " FROM unnest(CAST(:needed AS text[])) AS privilege,"
     " unnest(CAST(:added AS text[])) AS added GROUP BY added"
-).bindparams(added=[table.name for table in ADDED_TABLES])
+    f" UNION ALL SELECT '{DETAILS_COLUMN}', bool_or(true) {_DETAILS_IN_CATALOG.format(':prefix || :locks')}"
+).bindparams(added=[table.name for table in (*ADDED_TABLES, shares)], locks=locks.name)
 _UNIQUE_KEYS: Final = text(
     "SELECT name, ARRAY(SELECT CAST(attname AS text) FROM pg_catalog.pg_attribute"
     "  WHERE attrelid = indrelid AND attnum = ANY(indkey)) FROM unnest(CAST(:names AS text[])) AS name"
@@ -83,9 +89,22 @@ def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
     return found
 
 
+def extend_tables(connection: Connection) -> None:
+    """Add the missing `tables.EXTENSIONS`, if the role owns the tables."""
+    if not connection.scalar(_MAY_EXTEND, {"name": qualify_name(connection, locks.name)}):
+        return
+    lock_creation(connection)
+    missing = migration.list_missing_extensions(read_access(connection))
+    connection.exec_driver_sql(f"SET LOCAL lock_timeout = {EXTENSION_WAIT_MS}")
+    migration.extend_tables(connection, missing)
+    if shares.name in missing:
+        _copy_grants(connection, locks, shares.name)
+
+
 def are_tables_ready(connection: Connection) -> bool:
     """Return whether all PostgreSQL tables and sequences exist, with their primary keys and the current schema version."""
-    if len(migration.list_objects(connection)) < len(tables.TABLE_SET.privileges):
+    needed = {each.name for each in TABLES} | {each.name for each in SEQUENCES}
+    if not needed <= migration.list_objects(connection):
         return False
     return tables.read_version(connection) is not None and not _list_tables_without_key(connection)
 
@@ -127,7 +146,7 @@ def add_due_index(connection: Connection) -> str | None:
     table, columns = qualify_name(connection, records.name), ", ".join(due_index.columns.keys())
     dropping = f"DROP INDEX CONCURRENTLY IF EXISTS {qualify_name(connection, str(due_index.name))}"
     creation = f"CREATE INDEX CONCURRENTLY IF NOT EXISTS {due_index.name} ON {table} ({columns}) WHERE {tables.IS_IN_DUE_INDEX}"
-    if not connection.scalar(_MAY_ADD_INDEX, {"name": table}):
+    if not connection.scalar(_MAY_EXTEND, {"name": table}):
         return f"have the owner run `{creation}`"
     # The short wait gives way to another client's build, before the server could end that one as a deadlock.
     for step, lock_ms in ((dropping, 200), (creation, 0)):
@@ -141,10 +160,30 @@ def add_due_index(connection: Connection) -> str | None:
 
 def build_creation_script(where: str, roles: Sequence[str]) -> str:
     """Return the SQL that creates the store's tables in the PostgreSQL schema `where`, and grants `roles` their use."""
-    further = [_build_origin(where)]
     return ddl.build_script(
-        tables.TABLE_SET, where, roles, tables=TABLES, sequences=SEQUENCES, further=further
+        tables.TABLE_SET,
+        where,
+        roles,
+        tables=(*TABLES, shares),
+        sequences=SEQUENCES,
+        first=[_build_details_addition()],
+        further=[_build_origin(where)],
     )
+
+
+def _build_details_addition() -> str:
+    """Return SQL that adds `hold_details` to a table of an earlier release.
+
+    It must come first in a script: with a weaker lock on the table already taken, it would deadlock with the workers.
+    """
+    table = f"'{locks.name}'"
+    return f"""\
+        DO $holdfast$ BEGIN
+            IF to_regclass({table}) IS NOT NULL AND NOT EXISTS (SELECT {_DETAILS_IN_CATALOG.format(table)}) THEN
+                SET LOCAL lock_timeout = '2s';
+                {migration.build_details_addition(locks.name)};
+            END IF;
+        END $holdfast$"""
 
 
 def _build_origin(schema: str) -> str:
@@ -174,7 +213,7 @@ def _copy_grants(connection: Connection, model: Table, name: str) -> None:
 
 
 def read_access(connection: Connection) -> dict[str, bool | None]:
-    """Return, by table name, whether the role may use `holdfast_records` and `holdfast_generations`; None means missing."""
+    """Return, by name, whether the role may use each added table and extension; None means missing."""
     is_reading = connection.get_execution_options().get(READ_ONLY_OPTION)
     needed = ["SELECT"] if is_reading else ["SELECT", "INSERT", "UPDATE", "DELETE"]
     rows = connection.execute(_ACCESS, {"prefix": qualify_name(connection, ""), "needed": needed})

@@ -69,11 +69,12 @@ locks = sa.Table(
     sa.Column("session", sa.String(wire.SESSION_ID_CHARS_MAX)),
     sa.Column("owner", _OWNER),
     sa.Column("ended", sa.String(8)),
+    sa.Column("hold_details", _TEXT),
 )
 """The table with the current or last hold of each key.
 
 `ended` is null while the hold lasts as long as its session, and `never` for a row created only to be locked. After the end,
-`session` may hold details instead of an id (`key_rows.py`).
+`session` may hold details instead of an id (`key_rows.py`). A table of an earlier release lacks `hold_details` (`EXTENSIONS`).
 """
 sa.Index("holdfast_locks_session", locks.c.session, locks.c.token)
 
@@ -148,6 +149,19 @@ generations = sa.Table(
 """The table of keys that an operator has given a new provider idempotency key."""
 sa.Index("holdfast_generations_expiry", generations.c.expires_ms)
 
+shares = sa.Table(
+    "holdfast_shares",
+    sa.MetaData(),  # one of the `EXTENSIONS`
+    sa.Column("group_id", sa.String(wire.SESSION_ID_CHARS_MAX), primary_key=True),
+    sa.Column("session", sa.String(wire.SESSION_ID_CHARS_MAX), primary_key=True),
+    sa.Column("token", sa.BigInteger, primary_key=True, autoincrement=False),
+    sa.Column("key", _KEY, nullable=False),
+    sa.Column("owner", _OWNER),
+    sa.Column("hold_details", _TEXT),
+)
+"""The table of shared holds and permits, with one row for each of their keys (`groups.py`)."""
+sa.Index("holdfast_shares_session", shares.c.session, shares.c.token)
+
 
 class _next_value(sa.sql.functions.next_value):
     """A `nextval` expression that escapes apostrophes in the schema name, which SQLAlchemy's own version fails to do."""
@@ -171,6 +185,9 @@ numbers = _Sequence("holdfast_numbers", metadata=metadata, start=1)
 ADDED_TABLES: Final = (records, generations)
 """The tables that later releases added. `migration.py` creates them, if the role may."""
 TABLES: Final = (*metadata.sorted_tables, *ADDED_TABLES)
+DETAILS_COLUMN: Final = locks.c.hold_details.name
+EXTENSIONS: Final = (DETAILS_COLUMN, shares.name)
+"""The column and the table that shared locks need. A store is complete without them, so their absence is no sign of lost data."""
 SEQUENCES: Final = (tokens, numbers)
 ORIGIN: Final = "holdfast_origin"
 """The name of the domain that `postgres_tables.py` describes, and of the procedure that `mysql_tables.py` does."""
@@ -178,7 +195,9 @@ ORIGIN: Final = "holdfast_origin"
 TABLE_SET: Final = TableSet(
     title="lock tables",
     markers={table.name: () for table in TABLES},
-    privileges={("TABLE", table.name): "SELECT, INSERT, UPDATE, DELETE" for table in TABLES}
+    privileges={
+        ("TABLE", table.name): "SELECT, INSERT, UPDATE, DELETE" for table in (*TABLES, shares)
+    }
     # UPDATE allows `setval`, which raises the tokens after a restore.
     | {("SEQUENCE", sequence.name): "USAGE, SELECT, UPDATE" for sequence in SEQUENCES},
     command="holdfast sql-schema",

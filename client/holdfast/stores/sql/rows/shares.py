@@ -1,0 +1,106 @@
+"""Access to `holdfast_shares`, which has a row for each member of a group. `groups.py` has the rules."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+from sqlalchemy import and_, bindparam, delete, insert, select
+
+from holdfast.stores.sql.connections.pipeline import send
+from holdfast.stores.sql.rows.access import can_share
+from holdfast.stores.sql.rows.details import HoldDetails, describe_holder, encode_details
+from holdfast.stores.sql.rows.statements import IS_SESSION_ALIVE, bind_all_columns
+from holdfast.stores.sql.schema.tables import locks, now_ms, sessions, shares
+from holdfast.table.limits.definitions import REPORTED_HOLDERS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+    from sqlalchemy import Connection, Row
+
+    from holdfast.protocol.views import HolderView
+
+IS_IN_GROUP: Final = shares.c.group_id == bindparam("a_group")
+HAS_LIVE_SESSION: Final = and_(sessions.c.id == shares.c.session, IS_SESSION_ALIVE)
+"""The condition that joins a member to its session while that is alive."""
+HAS_LIVE_MEMBER: Final = (
+    select(1)
+    .select_from(shares.join(sessions, HAS_LIVE_SESSION))
+    .where(shares.c.group_id == locks.c.session)
+    .correlate(locks)
+    .exists()
+)
+"""The condition that a row of `holdfast_locks` is held by a group with a live member."""
+
+_IS_OF_SESSION: Final = shares.c.session == bindparam("a_session")
+_HAS_TOKEN: Final = shares.c.token == bindparam("a_token")
+_MEMBERS: Final = select(shares.c.group_id, shares.c.session, shares.c.token, shares.c.key)
+_OF_GROUP: Final = _MEMBERS.where(IS_IN_GROUP).order_by(shares.c.token)
+_OF_SESSION: Final = (
+    _MEMBERS.join(locks, and_(locks.c.key == shares.c.key, locks.c.session == shares.c.group_id))
+    .join(sessions, sessions.c.id == shares.c.group_id)
+    .where(_IS_OF_SESSION, locks.c.ended.is_(None), sessions.c.ended.is_(None))
+)
+_OF_HOLD: Final = _OF_SESSION.where(_HAS_TOKEN)
+_READ_HOLDERS: Final = (
+    select(shares, sessions.c.deadline_ms, now_ms().label("now"))
+    .join(sessions, HAS_LIVE_SESSION)
+    .where(IS_IN_GROUP)
+    .order_by(shares.c.token)
+    .limit(REPORTED_HOLDERS_MAX)
+)
+_INSERT: Final = insert(shares).values(bind_all_columns(shares))
+_DELETE: Final = delete(shares).where(IS_IN_GROUP, _IS_OF_SESSION, _HAS_TOKEN)
+
+
+def list_members(
+    connection: Connection, group_id: str, of_sessions: Collection[str] | None = None
+) -> list[Row[Any]]:
+    """Return the members of a group, or those `of_sessions`, in the order of their tokens."""
+    members = send(connection, _OF_GROUP, {"a_group": group_id})
+    return [each for each in members if of_sessions is None or each.session in of_sessions]
+
+
+def list_memberships(
+    connection: Connection, session: str, token: int | None = None
+) -> list[Row[Any]]:
+    """Return the rows of a session's shared holds, or of the one with `token`, in the groups that still hold their keys."""
+    if not can_share(connection):
+        return []
+    query = _OF_SESSION if token is None else _OF_HOLD
+    return list(send(connection, query, {"a_session": session, "a_token": token}))
+
+
+def describe_members(connection: Connection, group_id: str, limit: int | None) -> list[HolderView]:
+    """Describe the oldest live members of a group, as many as a response lists. `limit` is that of a semaphore."""
+    rows = send(connection, _READ_HOLDERS, {"a_group": group_id})
+    views = (describe_holder(each, each.deadline_ms, each.now) for each in rows)
+    return [replace(each, mode="shared", limit=limit) for each in views]
+
+
+def insert_member(
+    connection: Connection,
+    key: str,
+    group_id: str,
+    session: str,
+    owner: str | None,
+    details: HoldDetails,
+) -> None:
+    """Add a member to the group that holds `key`."""
+    row = {
+        "group_id": group_id,
+        "session": session,
+        "token": details.token,
+        "key": key,
+        "owner": owner,
+        "hold_details": encode_details(details),
+    }
+    send(connection, _INSERT, row)
+
+
+def delete_members(connection: Connection, members: Iterable[Row[Any]]) -> None:
+    """Delete members, each by its whole primary key, so that MySQL waits for no other row."""
+    for each in members:
+        member = {"a_group": each.group_id, "a_session": each.session, "a_token": each.token}
+        send(connection, _DELETE, member)
