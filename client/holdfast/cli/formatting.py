@@ -58,6 +58,16 @@ def format_lock(lock: holdfast.LockInfo) -> Iterator[str]:
         yield f"  before: {format_previous_hold(lock.previous)}"
 
 
+def format_elapsed_times(lock: holdfast.LockInfo) -> Iterator[str]:
+    """Yield lines that say how long a key has been held and waited for. An unknown time, which is 0.0, gets no line."""
+    for holder in lock.holders:
+        if holder.held:
+            yield f"  token {holder.token} has been held for {holder.held:.3f} s"
+    for place, waiter in enumerate(lock.waiters, start=1):
+        if waiter.waited:
+            yield f"  {place}. has waited {waiter.waited:.3f} s"
+
+
 def describe_ending(hold: holdfast.Previous | holdfast.Closure | holdfast.Record) -> str:
     """Return one word for how a lock hold ended, such as "released", "expired" or "failed".
 

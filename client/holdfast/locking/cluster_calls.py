@@ -461,10 +461,13 @@ class ClusterCalls:
         The holder finds out by its next renewal at the latest. Each request names a token, so a retry returns the same
         floor and never ends a later hold. All readers of a shared lock end together.
 
+        SQL and Redis stores have no history, so this client logs the force as a warning. On those stores, a holder that runs
+        Holdfast 0.5.0 or older loses all its locks.
+
         Args:
             key: The locked key.
-            reason: The reason to record in the history.
-            operator: The operator's name to record in the history.
+            reason: The reason to record in the history or the log.
+            operator: The operator's name to record with the reason.
             token: The token of the hold to end. None ends all current holds of the key.
 
         Returns:
@@ -474,7 +477,6 @@ class ClusterCalls:
             Refused: There is no such hold (code `not_held`), or the request is not allowed.
             UnknownOutcome: Some or all holds may have ended. Call again.
             Unreachable: No node accepted the request in time.
-            Unsuitable: The store is SQL or Redis.
         """
         check_key(key)
         request = bodies.ForceReleaseBody(key, reason, operator)

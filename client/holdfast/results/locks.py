@@ -50,8 +50,8 @@ class Holder:
         mode: `exclusive` or `shared`.
         remaining: Seconds left of the lease.
         limit: The number of permits, for a semaphore.
-        context: The name of the holding task or thread.
-        held: Seconds since the grant.
+        context: The lock's `context` note, if any, and the name of the holding task or thread.
+        held: Seconds since the grant, or 0.0 if unknown: on SQL and Redis, a client of 0.5.0 or older stores no time or context.
     """
 
     token: int
@@ -75,8 +75,8 @@ class Waiter:
         mode: `exclusive` or `shared`.
         remaining_wait: Seconds until the request times out.
         limit: The number of permits, for a semaphore.
-        context: The name of the waiting task or thread.
-        waited: Seconds since the request was queued.
+        context: The lock's `context` note, if any, and the name of the waiting task or thread.
+        waited: Seconds since the request was queued, or 0.0 if unknown, as for `Holder.held`.
     """
 
     session_ref: str | None

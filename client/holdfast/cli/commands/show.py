@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
-from holdfast.cli.formatting import add_payment_field, format_lock
+from holdfast.cli.formatting import add_payment_field, format_elapsed_times, format_lock
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line
 
@@ -25,4 +25,6 @@ def show(key: str, endpoints: str, as_json: bool) -> None:
         print_json({**lock.raw, **(closed or {})})
         return
     for line in format_lock(lock):
+        print_line(line)
+    for line in format_elapsed_times(lock):
         print_line(line)
