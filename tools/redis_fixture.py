@@ -60,6 +60,8 @@ async def written(url: str) -> dict[str, Any]:
     await ask("/locks/release", session=KEEPER, token=token)
     await acquire(KEEPER, 2, "kept/one", note="one", context="message 7")
     await acquire(KEEPER, 3, "kept/größe", "kept/two", note="several")
+    await acquire(KEEPER, 4, "kept/forced")
+    await ask("/locks/force-release", "forced", key="kept/forced", reason="hung", operator="olga")
     await acquire(WAITER, 1, "kept/one", note="refused")
     while (await ask("/locks/read", key="kept/expired"))["holders"]:
         pass  # poll until the lease expires; each read waits for the server

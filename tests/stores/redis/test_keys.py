@@ -109,6 +109,18 @@ async def test_grant_after_an_upgrade_reports_the_previous_holder_and_gets_a_hig
         assert grant.fence == last + 1 or last >= FOLLOWS_CLOCK_FROM
 
 
+@pytest.mark.parametrize("kept", ["0.6.0"], indirect=True)
+async def test_saved_force_and_note_are_still_reported(
+    kept: dict[str, Any], client: holdfast.AsyncClient
+) -> None:
+    forced = kept["told"]["forced"]
+    renewed = await ask(client, "/sessions/renew", session=KEEPER)
+    assert renewed.body["forced"] == forced["released"]
+    async with client.lock("kept/forced") as grant:
+        assert grant.previous.floor == forced["floor"]
+    assert (await client.read_lock("kept/one")).holders[0].context == "message 7"
+
+
 async def test_a_session_that_ended_cannot_be_opened_again(
     kept: dict[str, Any], client: holdfast.AsyncClient
 ) -> None:

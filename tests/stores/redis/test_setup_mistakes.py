@@ -61,6 +61,17 @@ async def test_listed_acl_works_without_a_warning(
     assert not [each for each in caplog.records if each.levelname == "WARNING"]
 
 
+async def test_force_needs_only_the_kinds_of_keys_that_earlier_releases_used(
+    set_user: Callable[..., str],
+) -> None:
+    names = "nothing token number deadlines es inuse ended horizon s:* s[hrw]:* es:* [rkqw]:*"
+    patterns = " ".join(f"~{{holdfast}}:{each}" for each in ["", *names.split()])
+    async with holdfast.connect(set_user(f"resetkeys {patterns}")) as client:
+        with pytest.raises(holdfast.LockLost, match="operator"):
+            async with client.lock("k"):
+                await client.force_release("k", reason="hung", operator="olga")
+
+
 async def test_each_missing_right_is_refused_by_name_before_anything_is_stored(
     set_user: Callable[..., str], redis_server: RedisServer
 ) -> None:

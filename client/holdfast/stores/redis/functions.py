@@ -5,8 +5,8 @@ Invariants:
   replicas, a full disk, no memory), it does so at the first write of a script, and never later. So the first write changes
   nothing, and its refusal is definite. An ACL can stop a script at any command, so the script `check` tries them all first.
   A notification that the ACL denies is dropped, because waiters also poll.
-* Renew, release, close and cancel work on a server that is out of memory: after a write that needs no memory, the others of a
-  script are accepted. An acquire is refused there, unless it repeats an earlier request.
+* Renew, release, force, close and cancel work on a server that is out of memory: after a write that needs no memory, the others
+  of a script are accepted. An acquire is refused there, unless it repeats an earlier request.
 * If the row of a key names another token, it belongs to another holder: the store has lost this hold, and the script does not
   change the row.
 * Tokens are text in responses and in stored outcomes, because the JSON of older servers keeps only 14 digits of a number.
@@ -40,6 +40,7 @@ if refused then return cjson.encode({{refused = refused}}) end
 local time = call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local function text(number) return string.format('%.0f', number) end
+local now_text = text(now)
 local function problem(code, detail, more)
   more = more or {{}}
   more.code, more.detail = code, detail
@@ -109,7 +110,8 @@ local function wake(keys)
 end
 -- End a hold. Return those of its keys that have waiters, all of them, and whether Redis still had the hold on each.
 -- Return nothing if the session has no such hold.
-local function end_hold(sid, token, ended)
+-- A forced hold is remembered by its floor, because the token of a stuck hold is old, and would be forgotten first.
+local function end_hold(sid, token, ended, floor)
   local raw = call('HGET', P .. 'sh:' .. sid, token)
   if not raw then return end
   local waited, keys = {{}}, cjson.decode(raw)
@@ -120,7 +122,7 @@ local function end_hold(sid, token, ended)
     if last ~= token then is_whole = false end
     if not last or last == token then
       call('HSET', P .. 'k:' .. key, 'token', token, 'ended', ended)
-      call('ZADD', P .. 'ended', token, key)
+      call('ZADD', P .. 'ended', floor or token, key)
       if call('EXISTS', P .. 'q:' .. key) == 1 then
         waited[#waited + 1] = key
       else
@@ -148,7 +150,7 @@ local function end_session(sid, ended)
   call('DEL', P .. 's:' .. sid, P .. 'sh:' .. sid, P .. 'sr:' .. sid, P .. 'sw:' .. sid, P .. 'r:' .. sid)
   call('SET', P .. 'es:' .. sid, ended)
   call('ZADD', P .. 'es', text(now + {ENDED_SESSION_SECONDS * 1000}), sid)
-  for _, old in ipairs(call('ZRANGEBYSCORE', P .. 'es', '-inf', text(now), 'LIMIT', 0, {2 * EXPIRIES_PER_SCRIPT})) do
+  for _, old in ipairs(call('ZRANGEBYSCORE', P .. 'es', '-inf', now_text, 'LIMIT', 0, {2 * EXPIRIES_PER_SCRIPT})) do
     call('DEL', P .. 'es:' .. old)
     call('ZREM', P .. 'es', old)
   end
@@ -162,7 +164,7 @@ local function left_of(sid)
   if deadline then end_session(sid, 'expired') end
   return nil
 end
-for _, sid in ipairs(call('ZRANGEBYSCORE', P .. 'deadlines', '-inf', text(now), 'LIMIT', '0', '{EXPIRIES_PER_SCRIPT}')) do
+for _, sid in ipairs(call('ZRANGEBYSCORE', P .. 'deadlines', '-inf', now_text, 'LIMIT', '0', '{EXPIRIES_PER_SCRIPT}')) do
   end_session(sid, 'expired')
 end
 -- Return the holder of a key or nil, and the key's row.
@@ -170,7 +172,29 @@ local function holder(key)
   local k = call('HMGET', P .. 'k:' .. key, 'token', 'session', 'owner', 'ended', 'failed')
   local left = k[1] and k[4] == '' and left_of(k[2])
   if not left then return nil, k end
-  return {{token = k[1], session = k[2], owner = k[3] ~= '' and k[3] or nil, left = left}}, k
+  local found = {{token = k[1], session = k[2], owner = k[3] ~= '' and k[3] or nil, left = left}}
+  local granted = call('HGET', P .. 'k:' .. key, 'granted') or ''
+  local token, since, context = granted:match('^(%d+) (%d+) (.*)')
+  if token == found.token then
+    found.held = math.max(0, now - since)
+    found.context = context
+  end
+  return found, k
+end
+"""
+
+FORCE_FUNCTIONS: Final = """
+-- Return the list of forced holds in the row of a session or key, oldest first.
+local function read_forces(row)
+  return cjson.decode(call('HGET', P .. row, 'forced') or '[]')
+end
+-- Return the entry of a token in that list, and the list. Return nil if there is no such entry.
+local function find_force(row, token)
+  local forces = read_forces(row)
+  for _, force in ipairs(forces) do
+    if force.token == token then return force, forces end
+  end
+  return nil
 end
 """
 

@@ -5,7 +5,7 @@ Keys of the database, all under one prefix with one hash tag (`P`):
     token                the last fence
     number               a counter of waiters, which only grows
     deadlines            sorted set: session -> the instant of its lease's end
-    s:<session>          hash: ttl, owner, settled
+    s:<session>          hash: ttl, owner, settled; forced: its last forced holds (JSON), each with token and is_acknowledged
     sh:<session>         hash: token -> its keys (JSON), of holds that last
     sr:<session>         sorted set: tokens that were released, for repeats; bounded
     sw:<session>         set: numbers of its waiters
@@ -13,13 +13,17 @@ Keys of the database, all under one prefix with one hash tag (`P`):
     es:<session>         how an ended session ended
     es                   sorted set: ended session -> the instant when it may be forgotten, an hour later
     k:<key>              hash: token, session, owner, ended (empty while it lasts); failed: the token of the last hold that failed;
-                         before: a failed or expired hold (JSON), with the token of the grant that replaced it. Both name a
-                         token because earlier releases do not clear them
+                         before: a failed, expired or forced hold (JSON), with the token of the grant that replaced it;
+                         granted: the token, instant and context of a grant, separated by spaces; forced: its last forced holds
+                         (JSON), each with token and floor. These four name a token because earlier releases do not clear them
     q:<key>              sorted set: numbers of its waiters, in order
-    w:<number>           hash: session, request, keys (JSON), owner, deadline; channel, which earlier releases omit
+    w:<number>           hash: session, request, keys (JSON), owner, deadline; earlier releases omit channel, since and context
     inuse                sorted set, by name: keys that are held or waited for
-    ended, horizon       keys whose last hold is remembered, by token; the highest token that was forgotten
+    ended, horizon       keys whose last hold is remembered, by token or floor; the highest token that was forgotten
     wake                 channel: the number of a waiter whose turn it may be, unless its own channel, wake:<client>, has taken it
+
+A force is recorded in the rows of the session and the keys, which earlier releases also delete, and which their ACLs allow.
+A holder of 0.5.0 or older does not read that record. Its renewal finds the hold missing, and it gives up its session.
 
 Times are milliseconds of the server's clock (TIME). Every script but `check` first ends a bounded number of expired sessions.
 It returns JSON: the result, a lock refusal {"code", "detail", ...}, or a Redis error {"refused"}. Lua encodes an empty list as {}.
@@ -31,10 +35,13 @@ from typing import Final
 
 from holdfast.stores import base
 from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
-from holdfast.stores.redis.functions import FUNCTIONS, NEXT_FENCE
+from holdfast.stores.redis.functions import FORCE_FUNCTIONS, FUNCTIONS, NEXT_FENCE
 from holdfast.stores.redis.functions import PREFIX as PREFIX
+from holdfast.table.limits.definitions import REPORTED_FORCED_TOKENS_MAX
 
 CHANNEL: Final = f"{PREFIX}wake"
+FLOORS_PER_KEY_MAX: Final = 100
+"""The number of forced holds of a key for which a repeated force returns the original floor."""
 
 # Try each command of the other scripts on a scratch key, and read each kind of key. Redis 6 has no `acl_check_cmd`.
 _CHECK: Final = """
@@ -103,7 +110,11 @@ for i = 2, #ARGV do
   end
   if not is_held then missing[#missing + 1] = ARGV[i] end
 end
-return cjson.encode({left = ttl, missing = missing})
+local forced = {}
+for _, force in ipairs(read_forces('s:' .. sid)) do
+  if not force.is_acknowledged then forced[#forced + 1] = force.token end
+end
+return cjson.encode({left = ttl, missing = missing, forced = forced})
 """
 
 _CLOSE: Final = """
@@ -118,7 +129,8 @@ return cjson.encode({released = end_session(sid, 'released')})
 _ACQUIRE: Final = f"""
 local sid, rid, settled, wait_ms = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
 local fingerprint, owner, first, floor = ARGV[5], ARGV[6], ARGV[7] == '1', tonumber(ARGV[8])
-local keys = {{unpack(ARGV, 10)}}
+local context = ARGV[10]
+local keys = {{unpack(ARGV, 11)}}
 local left = left_of(sid)
 local session = call('HMGET', P .. 's:' .. sid, 'settled', 'owner')
 if not (left and session[1]) then return gone(sid) end
@@ -137,7 +149,8 @@ if settled > before then
   before = settled
 end
 
-local request = request_of(sid, rid)
+local request_count = call('HLEN', P .. 'r:' .. sid)
+local request = request_count > 0 and request_of(sid, rid)
 local number
 if request then
   if request.fingerprint and request.fingerprint ~= fingerprint then
@@ -146,7 +159,8 @@ if request then
   if request.state == 'refused' then return problem(request.code, request.detail, request.more) end
   if request.state == 'granted' then
     if call('HEXISTS', P .. 'sh:' .. sid, text(request.token)) == 0 then
-      return problem('not_held', 'the hold has ended: released', {{ended = 'released'}})
+      local ended = find_force('s:' .. sid, request.token) and 'forced' or 'released'
+      return problem('not_held', 'the hold has ended: ' .. ended, {{ended = ended}})
     end
     request.left = left
     return cjson.encode(request)
@@ -156,7 +170,7 @@ elseif tonumber(rid) <= before then
   return problem('conflict', '{base.REQUEST_ID_SETTLED_MESSAGE}', {{field = 'request_id'}})
 elseif full then
   return cjson.encode({{refused = full}})
-elseif call('HLEN', P .. 'r:' .. sid) >= {base.REQUESTS_REMEMBERED_MAX} then
+elseif request_count >= {base.REQUESTS_REMEMBERED_MAX} then
   return problem('limit_reached', '{base.REQUEST_LIMIT_MESSAGE}', {{limit = 'request_ids_per_session_max'}})
 end
 
@@ -186,16 +200,19 @@ end
 
 if free then
   local token, horizon = next_fence(floor)
+  local granted = token .. ' ' .. now_text .. ' ' .. context
   local previous = {{}}
   for i, key in ipairs(keys) do
     local last, ended = rows[i][1], rows[i][4]
     -- A free key without a recorded end belonged to a session that expired or was lost.
     previous[i] = last and {{token = last, ended = ended ~= '' and ended or 'expired'}} or cjson.null
     if last and rows[i][5] == last then previous[i].failed = true end
-    if last and (previous[i].failed or previous[i].ended == 'expired') then
+    local force = ended == 'forced' and find_force('k:' .. key, last)
+    if force then previous[i].floor = force.floor end
+    if last and (previous[i].failed or previous[i].ended ~= 'released') then
       call('HSET', P .. 'k:' .. key, 'before', cjson.encode({{token, last, previous[i].ended}}))
     end
-    call('HSET', P .. 'k:' .. key, 'token', token, 'session', sid, 'owner', owner, 'ended', '')
+    call('HSET', P .. 'k:' .. key, 'token', token, 'session', sid, 'owner', owner, 'ended', '', 'granted', granted)
     if last then call('ZREM', P .. 'ended', key) end
     call('ZADD', P .. 'inuse', '0', key)
   end
@@ -214,7 +231,7 @@ end
 if not number then
   number = text(call('INCR', P .. 'number'))
   call('HSET', P .. 'w:' .. number, 'session', sid, 'request', rid, 'keys', cjson.encode(keys), 'owner', owner,
-    'deadline', text(now + wait_ms), 'channel', ARGV[9])
+    'deadline', text(now + wait_ms), 'channel', ARGV[9], 'since', now_text, 'context', context)
   call('SADD', P .. 'sw:' .. sid, number)
   for _, key in ipairs(keys) do
     call('ZADD', P .. 'q:' .. key, number, number)
@@ -263,10 +280,45 @@ end
 _RELEASE: Final = """
 local sid, token = ARGV[1], ARGV[2]
 if not left_of(sid) then return gone(sid) end
-if not (release(sid, token, ARGV[3] or '') or call('ZSCORE', P .. 'sr:' .. sid, token)) then
-  return problem('not_held', 'this session holds no lock with this token')
+if release(sid, token, ARGV[3] or '') or call('ZSCORE', P .. 'sr:' .. sid, token) then return '{}' end
+local force, forces = find_force('s:' .. sid, token)
+if not force then return problem('not_held', 'this session holds no lock with this token') end
+-- The entry stays, because this release may be repeated.
+force.is_acknowledged = true
+call('HSET', P .. 's:' .. sid, 'forced', cjson.encode(forces))
+return problem('not_held', 'the hold has ended: forced', {ended = 'forced'})
+"""
+
+_FORCE: Final = f"""
+local function record_force(row, force, count_max)
+  local forces = read_forces(row)
+  forces[#forces + 1] = force
+  if #forces > count_max then table.remove(forces, 1) end
+  call('HSET', P .. row, 'forced', cjson.encode(forces))
 end
-return '{}'
+
+local key, token, fence_floor = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local hold, row = holder(key)
+if hold and token == '' then token = hold.token end
+if not hold or hold.token ~= token then
+  local repeated = find_force('k:' .. key, token)
+  if repeated then return cjson.encode(repeated) end
+  if row[1] ~= token then return problem('not_held', 'this session holds no lock with this token') end
+  local ended = row[4] ~= '' and row[4] or 'expired'
+  return problem('not_held', 'the hold has ended: ' .. ended, {{ended = ended}})
+end
+
+-- A grant that an ACL has stopped halfway is in the key's row only.
+if call('HEXISTS', P .. 'sh:' .. hold.session, token) == 0 then
+  call('HSET', P .. 'sh:' .. hold.session, token, cjson.encode({{key}}))
+end
+local floor = next_fence(math.max(fence_floor, tonumber(token)))
+local force = {{token = token, floor = floor}}
+local waited, keys = end_hold(hold.session, token, 'forced', floor)
+for _, each in ipairs(keys) do record_force('k:' .. each, force, {FLOORS_PER_KEY_MAX}) end
+record_force('s:' .. hold.session, {{token = token}}, {REPORTED_FORCED_TOKENS_MAX})
+wake(waited)
+return cjson.encode(force)
 """
 
 _CANCEL: Final = """
@@ -291,9 +343,9 @@ local function view(key)
   local waiters = {{}}
   head(key)
   for _, number in ipairs(call('ZRANGE', P .. 'q:' .. key, 0, {base.WAITERS_SHOWN_MAX - 1})) do
-    local w = call('HMGET', P .. 'w:' .. number, 'session', 'owner', 'keys', 'deadline')
+    local w = call('HMGET', P .. 'w:' .. number, 'session', 'owner', 'keys', 'deadline', 'since', 'context')
     waiters[#waiters + 1] = {{session = w[1], owner = w[2] ~= '' and w[2] or nil, keys = cjson.decode(w[3]),
-      left = tonumber(w[4]) - now}}
+      left = tonumber(w[4]) - now, waited = w[5] and math.max(0, now - w[5]) or nil, context = w[6] or nil}}
   end
   return {{key = key, holder = (holder(key)), waiters = waiters, queue_length = call('ZCARD', P .. 'q:' .. key)}}
 end
@@ -325,10 +377,11 @@ _MEMORY_PRELUDE: Final = "local NEEDS_MEMORY = true" + FUNCTIONS
 SCRIPTS: Final = {
     "check": _CHECK,
     "open": _MEMORY_PRELUDE + f"local FOLLOWS_CLOCK_FROM = {FOLLOWS_CLOCK_FROM}" + _OPEN,
-    "renew": _PRELUDE + _RENEW,
+    "renew": _PRELUDE + FORCE_FUNCTIONS + _RENEW,
     "close": _PRELUDE + _CLOSE,
-    "acquire": _MEMORY_PRELUDE + NEXT_FENCE + _ACQUIRE,
-    "release": _PRELUDE + _RELEASE_FUNCTION + _RELEASE,
+    "acquire": _MEMORY_PRELUDE + NEXT_FENCE + FORCE_FUNCTIONS + _ACQUIRE,
+    "release": _PRELUDE + FORCE_FUNCTIONS + _RELEASE_FUNCTION + _RELEASE,
+    "force": _PRELUDE + NEXT_FENCE + FORCE_FUNCTIONS + _FORCE,
     "cancel": _PRELUDE + _RELEASE_FUNCTION + _CANCEL,
     "read": _PRELUDE + _VIEW_FUNCTION + "return cjson.encode(view(ARGV[1]))",
     "list": _PRELUDE + _VIEW_FUNCTION + _LIST,

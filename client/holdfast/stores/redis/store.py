@@ -25,7 +25,7 @@ from redis.exceptions import NoPermissionError, NoScriptError, RedisError, Respo
 from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import ClientClosed, Unsuitable
-from holdfast.protocol.views import HolderView, LockState
+from holdfast.protocol.views import HolderView, LockState, QueuedView
 from holdfast.runtime.background import raise_if_cancelled
 from holdfast.runtime.logs import log
 from holdfast.runtime.root_spans import suppress_root_spans
@@ -53,8 +53,8 @@ from holdfast.stores.redis.route import SILENCE_SECONDS, Node, Route
 from holdfast.stores.redis.scripts import CHANNEL, SCRIPTS
 from holdfast.stores.transport import Store, convert_acquire
 from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
-from holdfast.table.operations import Acquire, Operation, Release, ReleaseWithOutcome
-from holdfast.table.outcomes import Granted, Previous, Renewed
+from holdfast.table.operations import Acquire, ForceRelease, Operation, Release, ReleaseWithOutcome
+from holdfast.table.outcomes import ForceReleased, Granted, Previous, Renewed
 from holdfast.wire import MS_PER_SECOND, Code
 
 if TYPE_CHECKING:
@@ -140,19 +140,21 @@ class RedisStore(Store):
         return int(found["left"])
 
     async def renew_session(self, session: str) -> Renewed:
-        """Renew a lease and return the milliseconds left, or fail as expired if Redis has lost one of the session's holds."""
+        """Renew a lease and report the session's forced holds, or fail as expired if Redis has lost another of its holds."""
         tokens = list(self.granted.keys_by_token(session))
-        missing: list[int] = []
+        missing: set[int] = set()
         for first in range(0, len(tokens) or 1, HOLDS_PER_SCRIPT):
             found = await self._run_lua("renew", session, *tokens[first : first + HOLDS_PER_SCRIPT])
-            missing += map(int, found["missing"])
-        if lost := self.granted.filter_unreleased_tokens(session, missing):
+            missing.update(map(int, found["missing"]))
+        forced = tuple(map(int, found["forced"]))
+        lost = self.granted.filter_unreleased_tokens(session, missing.difference(forced))
+        if lost:
             self.granted.forget_session(session)
             log.warning(
                 "%s has lost %d holds; treating the session as expired", self._shown, len(lost)
             )
             raise base.session_gone_refusal("expired")
-        return Renewed(int(found["left"]))
+        return Renewed(int(found["left"]), forced)
 
     async def close_session(self, session: str) -> list[int]:
         return [int(each) for each in (await self._run_lua("close", session))["released"]]
@@ -192,6 +194,11 @@ class RedisStore(Store):
         outcome = operation.outcome if isinstance(operation, ReleaseWithOutcome) else ""
         await self._run_lua("release", operation.session, operation.token, outcome)
 
+    async def force_release(self, operation: ForceRelease) -> ForceReleased:
+        token = "" if operation.token is None else operation.token
+        found = await self._run_lua("force", operation.key, token, self._fence_floor)
+        return ForceReleased((int(found["token"]),), int(found["floor"]))
+
     async def cancel_acquire(self, session: str, request_id: int) -> int | None:
         released = (await self._run_lua("cancel", session, request_id)).get("released")
         return None if released is None else int(released)
@@ -227,7 +234,8 @@ class RedisStore(Store):
     def _list_arguments(self, request: StoreAcquireRequest, first: bool) -> tuple[object, ...]:
         return (
             request.session, request.request_id, request.settled, request.wait_ms, request.fingerprint,
-            request.owner or "", int(first), self._fence_floor, self._listener.own_channel, *request.keys,
+            request.owner or "", int(first), self._fence_floor, self._listener.own_channel,
+            request.context or "", *request.keys,
         )  # fmt: skip
 
     def _run_directly(self, operation: Operation, seconds: float) -> object:
@@ -396,12 +404,16 @@ def _parse_acquire_result(
 ) -> Granted | QueuedAcquireState:
     if found.get("waiting"):
         return QueuedAcquireState(found["number"], int(found["wait_left"]), found.get("blocked"))
-    previous = tuple(
-        each and Previous(int(each["token"]), each["ended"], failed="failed" in each)
-        for each in found["previous"]
-    )
+    previous = tuple(map(_parse_previous, found["previous"]))
     left, horizon = int(found["left"]), int(found["horizon"])
     return base.build_grant(request, int(found["token"]), left, previous, horizon)
+
+
+def _parse_previous(found: dict[str, Any] | None) -> Previous | None:
+    if found is None:
+        return None
+    floor = int(found["floor"]) if "floor" in found else None
+    return Previous(int(found["token"]), found["ended"], floor, failed="failed" in found)
 
 
 def _parse_refusal(problem: dict[str, Any]) -> Refusal:
@@ -412,14 +424,28 @@ def _parse_refusal(problem: dict[str, Any]) -> Refusal:
 
 
 def _parse_holder(found: dict[str, Any]) -> HolderView:
-    token, session, left_ms = found["token"], found["session"], found["left"]
-    return base.build_holder_view(token, session, found.get("owner"), left_ms)
+    return base.build_holder_view(
+        found["token"],
+        found["session"],
+        found.get("owner"),
+        found["left"],
+        context=found.get("context") or None,
+        held_ms=found.get("held"),
+    )
+
+
+def _parse_waiter(found: dict[str, Any]) -> QueuedView:
+    return base.build_queued_view(
+        found["session"],
+        found.get("owner"),
+        found["keys"],
+        found["left"],
+        context=found.get("context") or None,
+        waited_ms=found.get("waited"),
+    )
 
 
 def _parse_lock_view(found: dict[str, Any]) -> LockState:
     holders = [_parse_holder(holder)] if (holder := found.get("holder")) else []
-    waiters = [
-        base.build_queued_view(each["session"], each.get("owner"), each["keys"], each["left"])
-        for each in found["waiters"]
-    ]
+    waiters = [_parse_waiter(each) for each in found["waiters"]]
     return LockState(found["key"], holders, waiters, found["queue_length"], None, None, None)
