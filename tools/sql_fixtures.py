@@ -1,15 +1,13 @@
-"""Write tests/fixtures/sql/NAME, which tests that later versions can read this version's SQL tables.
+"""Write a fixture with which later versions test that they can read this version's SQL tables.
 
-    python tools/sql_fixtures.py NAME [--out tests/fixtures/sql]
-    python tools/sql_fixtures.py NAME --ledger-only --out tests/fixtures/ledger
+    python tools/sql_fixtures.py store tests/fixtures/stores/VERSION
+    python tools/sql_fixtures.py ledger tests/fixtures/ledger/VERSION
 
-Run it once with the release whose tables you want to keep, and never edit the output. (`first` was made by commit b3ce5fc,
-`second` by 4c5322a and `third` by cc0b7a0, each with its `client/` in PYTHONPATH.)
+Run it once, with the `client/` of the release whose tables you want to keep in PYTHONPATH, and never edit the output. It writes
+a SQLite file (`*.db.gz`), and the dumps of PostgreSQL, MySQL and MariaDB (`*.sql`). The locks are held by sessions that
+practically never expire.
 
-It writes the lock store and the payment ledger, each as a SQLite file (`*.db.gz`) and as the text
-that pg_dump writes (`*.sql`). The locks are held by a session that practically never expires.
-`--ledger-only` omits the store, and also dumps the ledger on MySQL and MariaDB. (Each folder in tests/fixtures/ledger was made
-this way, by the release whose name it has.)
+tests/fixtures/sql has both for the builds of 0.1.0: `first` was made by commit b3ce5fc, `second` by 4c5322a and `third` by cc0b7a0.
 """
 
 from __future__ import annotations
@@ -23,23 +21,23 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from sqlalchemy import create_engine, event, update
+from sqlalchemy import create_engine, update
 from sqlalchemy.engine import make_url
 
 import holdfast
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.sql.calls import acquires, endings, session_calls
-from holdfast.stores.sql.schema import migration, tables
+from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.schema import tables
 from holdfast.stores.waiting import QueuedAcquireState
-from holdfast.table.operations import Attempt
+from holdfast.table.operations import Attempt, ForceRelease
 from holdfast_jepsen.servers.mysql import MariadbServer, MysqlServer
 from holdfast_jepsen.servers.postgres import PostgresServer
 from holdfast_ledger import Ledger
 
 if TYPE_CHECKING:
-    from sqlalchemy import Connection, Engine
+    from sqlalchemy import Connection
 
-OUT: Final = Path(__file__).parents[1] / "tests" / "fixtures" / "sql"
 FOR_EVER_MS: Final = 10**14
 """A lease of three thousand years, so that the locks in a fixture never expire."""
 HOLDER: Final = "a-session-that-is-kept"
@@ -49,12 +47,13 @@ CRASHED: Final = "a-session-that-crashed"
 
 def fill_store(url: str) -> None:
     """Fill the store with held and released locks, a waiting request, a refused request, done records and keys in doubt."""
-    engine = create_engine(url)
-    if engine.dialect.name == "sqlite":
-        _as_the_client_does(engine)
+    _call_once(url)
+    address = make_url(url)
+    if address.drivername in ("mysql", "mariadb"):
+        address = address.set(drivername="mysql+pymysql")
+    engine = create_engine(address)
     with engine.begin() as connection:
-        tables.prepare_database(connection)
-        migration.create_records_table(connection)
+        connection.info.update(get_dialect(connection).read_access(connection))
         session_calls.open_session(connection, HOLDER, FOR_EVER_MS, "keeper")
         session_calls.open_session(connection, OTHER, FOR_EVER_MS, None)
         for number in range(1, 6):
@@ -76,16 +75,16 @@ def fill_store(url: str) -> None:
         _acquire(connection, CRASHED, 1, "crashed", attempt=Attempt("crashed", "digest", False))
         crashed = tables.sessions.c.id == CRASHED
         connection.execute(update(tables.sessions).where(crashed).values(deadline_ms=1))
-    _call_once(url)
-    with engine.begin() as connection:
-        is_done = tables.records.c.expires_ms.isnot(None)
+        if hasattr(tables, "shares"):
+            _add_shared_and_forced_locks(connection)
+        is_done = tables.records.c.expires_ms < FOR_EVER_MS
         connection.execute(update(tables.records).where(is_done).values(expires_ms=FOR_EVER_MS))
     engine.dispose()
 
 
 def _call_once(url: str) -> None:
     """Create one done payment and one in doubt through `once`, so that the records have real payload digests."""
-    with holdfast.connect_sync(url) as client:
+    with holdfast.connect_sync(url, owner="payer") as client:
 
         @client.once("payments/{payment}")
         def collect(payment: str, amount: int) -> int:
@@ -109,10 +108,20 @@ def _acquire(
     return granted.token
 
 
-def _as_the_client_does(engine: Engine) -> None:
-    @event.listens_for(engine, "connect")
-    def prepare(connection: object, _record: object) -> None:
-        connection.execute("PRAGMA journal_mode=WAL")  # type: ignore[attr-defined]
+def _add_shared_and_forced_locks(connection: Connection) -> None:
+    from holdfast.stores.sql.calls import forcing  # release 0.5.0 lacks it
+
+    for session in (HOLDER, OTHER):
+        for number, key, limit in ((20, "read", None), (21, "permits", 1)):
+            request = StoreAcquireRequest(
+                session, number, (key,), FOR_EVER_MS, -1, None, "größe", mode="shared", limit=limit
+            )
+            acquires.acquire(connection, request, True)
+    acquires.acquire(
+        connection, StoreAcquireRequest(HOLDER, 22, ("noted",), 0, -1, None, "größe"), True
+    )
+    token = _acquire(connection, HOLDER, 23, "forced")
+    forcing.force_release(connection, ForceRelease("forced", token, "stuck", "operator"))
 
 
 def fill_ledger(url: str) -> None:
@@ -128,27 +137,25 @@ def fill_ledger(url: str) -> None:
         ledger.raise_floor("k/2", 2**41)
 
 
-def write(directory: Path, *, is_ledger_only: bool) -> None:
-    """Write the store and the ledger on SQLite and PostgreSQL, or only the ledger, on all databases."""
+def write(what: str, directory: Path) -> None:
+    """Write the "store" or the "ledger" on all databases."""
+    fill = fill_store if what == "store" else fill_ledger
     directory.mkdir(parents=True)
-    fills = {"ledger": fill_ledger}
-    if is_ledger_only:
-        for kind in (MysqlServer, MariadbServer):
-            with kind() as mysql:
-                fill_ledger(url := mysql.new_database())
-                own = ["--set-gtid-purged=OFF"] if kind is MysqlServer else []
-                dump = mysql.dump(url, "--skip-comments", "--hex-blob", *own)
-                (directory / f"ledger.{kind.scheme}.sql").write_bytes(dump.strip() + b"\n")
-    else:
-        fills["store"] = fill_store
-    with tempfile.TemporaryDirectory() as name, PostgresServer() as server:
-        for what, fill in fills.items():
-            file = Path(name) / f"{what}.db"
-            fill(f"sqlite:///{file}")
-            (directory / f"{what}.db.gz").write_bytes(gzip.compress(file.read_bytes(), mtime=0))
-            url = server.new_database()
+    with tempfile.TemporaryDirectory() as name:
+        file = Path(name) / f"{what}.db"
+        fill(f"sqlite:///{file}")
+        (directory / f"{what}.db.gz").write_bytes(gzip.compress(file.read_bytes(), mtime=0))
+    with PostgresServer() as server:
+        url = server.new_database()
+        fill(url)
+        (directory / f"{what}.sql").write_text(_dump(server, url))
+    for kind in (MysqlServer, MariadbServer):
+        with kind() as mysql:
+            url = mysql.new_database()
             fill(url)
-            (directory / f"{what}.sql").write_text(_dump(server, url))
+            own = ["--set-gtid-purged=OFF"] if kind is MysqlServer else []
+            dump = mysql.dump(url, "--skip-comments", "--hex-blob", *own)
+            (directory / f"{what}.{kind.scheme}.sql").write_bytes(dump.strip() + b"\n")
 
 
 def _dump(server: PostgresServer, url: str) -> str:
@@ -165,11 +172,10 @@ def _dump(server: PostgresServer, url: str) -> str:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("name")
-    parser.add_argument("--out", type=Path, default=OUT)
-    parser.add_argument("--ledger-only", action="store_true")
+    parser.add_argument("what", choices=("store", "ledger"))
+    parser.add_argument("directory", type=Path)
     options = parser.parse_args()
-    write(options.out / options.name, is_ledger_only=options.ledger_only)
+    write(options.what, options.directory)
     return 0
 
 

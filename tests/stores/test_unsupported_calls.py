@@ -22,8 +22,7 @@ def address(tmp_path: Path) -> str:
 @pytest.mark.parametrize(
     "terms",
     [
-        {"mode": "shared"},
-        {"mode": "shared", "limit": 3},
+        {"mode": "shared", "require_clean": True},
         {"on_unclean": "refuse"},
         {"on_unclean": "delay", "delay": 5.0},
         {"require_clean": True},
@@ -66,16 +65,21 @@ def test_saving_progress_on_a_store_without_support_raises_and_keeps_the_lock(ad
         assert hf.read_lock("k").holders[0].token == grant.token
 
 
-async def test_sqlite_store_rejects_history_explain_and_force_release_calls_as_unsupported(
+async def test_sqlite_store_rejects_history_and_explain_calls_as_unsupported(
     address: str,
 ) -> None:
     async with holdfast.connect(address) as hf:
         for call in (hf.explain("k"), hf.history_page("k")):
-            with pytest.raises(holdfast.Unsuitable, match="sqlite has exclusive locks"):
+            with pytest.raises(holdfast.Unsuitable, match="sqlite has no history"):
                 await call
-        async with hf.lock("k"):
-            with pytest.raises(holdfast.Unsuitable, match="sqlite has exclusive locks"):
-                await hf.force_release("k", reason="stuck", operator="me")
+
+
+def test_redis_store_rejects_shared_locks_also_on_the_direct_path(redis_url):
+    with holdfast.connect_sync(redis_url) as hf, hf.lock("opens the session"):
+        for lock in (hf.shared("k"), hf.semaphore("k", 2)):
+            with pytest.raises(holdfast.Unsuitable, match=r"no shared locks .* Use SQLite"), lock:
+                pytest.fail("the body ran")
+        assert not hf.read_lock("k").holders
 
 
 async def test_redis_store_rejects_calls_that_need_stored_results_as_unsupported(

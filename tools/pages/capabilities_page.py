@@ -61,7 +61,27 @@ def render_reference_page() -> str:
         "After a loss of data, tokens that follow a clock rise only if that clock was not set back.",
         "Tokens do not follow the clock in a SQL or Redis store whose first token was 1; `?fence_floor=` raises them.",
     ]
-    return "\n".join(lines) + "\n" + _ONCE_IN_SQL
+    return "\n".join(lines) + "\n" + _SHARING_IN_SQL + _ONCE_IN_SQL
+
+
+_SHARING_IN_SQL: Final = """
+## Shared locks and semaphores on SQL stores
+
+They follow the [cluster's rules](../guide/lock-types.md#shared-locks), with these differences:
+
+| topic | behaviour |
+| --- | --- |
+| waiting readers | They enter one after the other, each in a transaction of its own. \
+One that has died holds up those behind it until its lease ends. |
+| many holders | Each acquire and release counts the key's holders, and a renewal writes a row for each shared key of its client. \
+For many thousands of either, use a cluster. |
+| an exclusive request for a semaphore's key | It is refused with `conflict` while a permit is held. \
+If permits are only waited for, it queues. |
+| a role without DDL rights | Both calls raise `Unsuitable` until the owner has \
+[extended the tables](../operations/upgrading.md#sql-stores). |
+| workers of 0.5.0 | They see one exclusive holder, named `(readers)` or `(semaphore)`, and wait for it. \
+If the last holder crashes, they may wait for the longest lease that the group has had. |
+"""
 
 
 _ONCE_IN_SQL: Final = """
@@ -130,10 +150,10 @@ _MEANINGS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "waiting": ("`polling`: a waiter polls", "`pushed`: the store notifies a waiter"),
     "calls": (
-        "`locks`: exclusive locks, of one key or several",
-        "`once`: also `once`, `complete`, `resolve` and `closures`",
-        "`all`: also shared locks and semaphores, checkpoints, `on_unclean`, watching, observing elections, "
-        "history, and the calls for operators",
+        "`locks`: exclusive locks, of one key or several, and `force_release`",
+        "`once`: also shared locks, semaphores, `once`, `complete`, `resolve` and `closures`",
+        "`all`: also checkpoints, `on_unclean`, `require_clean`, deadlock detection, watching, observing elections, "
+        "history and explanations",
     ),
 }
 

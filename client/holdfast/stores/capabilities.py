@@ -82,9 +82,9 @@ class WaiterWakeupMethod(GuaranteeLevel):
 class SupportedOperations(GuaranteeLevel):
     """The set of operations that a store supports."""
 
-    LOCKS = "locks"  # exclusive locks only
-    ONCE = "once"  # once, complete, resolve, closures
-    ALL = "all"  # also shared locks, checkpoints, on_unclean, watch, history, force
+    LOCKS = "locks"  # exclusive locks, force
+    ONCE = "once"  # also shared locks, once, complete, resolve, closures
+    ALL = "all"  # also checkpoints, on_unclean, watch, history
 
 
 @dataclass(frozen=True, slots=True)

@@ -237,7 +237,7 @@ class StoreTransport:
         """Force a release, and log it, because these stores have no history."""
         forced = await self._store.force_release(operation)
         log.warning(
-            "%s forced the release of %r (tokens %s, floor %d): %s",
+            "%r forced the release of %r (tokens %s, floor %d): %r",
             operation.operator,
             operation.key,
             ", ".join(map(str, forced.tokens)),
