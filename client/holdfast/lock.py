@@ -12,7 +12,9 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from holdfast.grant import NOT_PICKLABLE_MESSAGE
+from holdfast.options import Inherited, override_wait
 from holdfast.runtime.background import find_running_task
+from holdfast.runtime.durations import Duration
 from holdfast.runtime.mistakes import (
     ActsWhenUsed,
     begins_when_called,
@@ -185,24 +187,33 @@ class Lock(SharableLock, Generic[G]):
         self._entries = {}
 
     @begins_when_called
-    def acquire(self) -> Coroutine[Any, Any, G]:
+    def acquire(
+        self, wait: Duration | Inherited | None = Inherited.FROM_LOCK
+    ) -> Coroutine[Any, Any, G]:
         """Acquire the lock without a block.
 
         If the lock is lost, the caller is not interrupted: `on_lost` is called and `release` raises `LockLost`.
+
+        Args:
+            wait: Seconds to wait in this call, instead of the lock's `wait`. 0 does not wait, and None waits without limit.
 
         Returns:
             The grant.
 
         Raises:
             NotAcquired: The lock was not granted within `wait`.
+            ValueError: `wait` is invalid.
         """
         # The caller is noted now, because `asyncio.wait_for` may run the rest in a task of its own.
-        return self._acquire(find_running_task(), self._list_entry(is_block=False))
+        return self._acquire(find_running_task(), self._list_entry(is_block=False), wait)
 
-    async def _acquire(self, caller: object, entry: LockEntry) -> G:
+    async def _acquire(
+        self, caller: object, entry: LockEntry, wait: Duration | Inherited | None
+    ) -> G:
         caller = caller or asyncio.current_task()
         try:
-            grant = await self.__aenter__(_list_in_context(entry))  # this may be another task
+            _list_in_context(entry)  # this may be another task
+            grant = await self.__aenter__(entry, override_wait(self._options, wait))
         except BaseException:
             self._note_refusal(caller)
             raise
@@ -226,7 +237,14 @@ class Lock(SharableLock, Generic[G]):
         entry = self._prepare_release(caller or asyncio.current_task(), failed=failed)
         await self.__aexit__(None, None, None, entry)
 
-    async def __aenter__(self, entry: LockEntry | None = None, *, is_block: bool = True) -> G:
+    async def __aenter__(
+        self,
+        entry: LockEntry | None = None,
+        options: LockOptions | None = None,
+        *,
+        is_block: bool = True,
+    ) -> G:
+        options = options or self._options
         entry = entry or (self._list_entry(is_block) if self._is_used else LockEntry(is_block))
         self._is_used = True
         core = self._client._current_core()  # noqa: SLF001 - the client's interface for its locks
@@ -235,9 +253,9 @@ class Lock(SharableLock, Generic[G]):
             raise RuntimeError("a lock is entered in a task")
         entry.task, entry.client = task, self._client
         if not core.requester.admission.places.has_room():
-            await core.acquirer.wait_for_free_place(self._options.wait_seconds)
+            await core.acquirer.wait_for_free_place(options.wait_seconds)
         entry.hold = await core.acquirer.acquire(
-            self._keys, self._options, task, entry, entry.cancel_task
+            self._keys, options, task, entry, entry.cancel_task
         )
         self._entries[entry] = None
         entry.cancelling_before = task.cancelling()

@@ -8,7 +8,8 @@ from __future__ import annotations
 import functools
 import inspect
 import math
-from dataclasses import fields
+from dataclasses import fields, replace
+from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypedDict, TypeVar
 
 from holdfast import wire
@@ -36,6 +37,12 @@ WAIT_OPTIONS_CACHE_SIZE: Final = 64
 """The number of cached option objects for locks that set only `wait`."""
 WAIT_CACHED_MAX: Final = 1000
 """The smallest `wait` whose options are not cached, so that each caller is warned that the value looks like milliseconds."""
+
+
+class Inherited(Enum):
+    """The default of an argument that overrides an option of a lock, and for which None has a meaning."""
+
+    FROM_LOCK = "the option of the lock"
 
 
 class HoldKeywords(TypedDict, total=False):
@@ -72,7 +79,9 @@ class LockOptions:
     * `ttl`: The lease in seconds of a dedicated session for this lock.
     * `max_hold`: Seconds after which the lock is lost even if it could be renewed. Uses a dedicated session.
     * `progress_within`: Seconds without `grant.progress()` after which the lock is lost. Uses a dedicated session.
-    * `context`: A short note that operators see, followed by the name of the task or thread.
+    * `context`: A short note that operators see, followed by the name of the task or thread. On SQL and Redis, each lock has its
+      own note. A cluster and `memory://` detect deadlocks by this text, so there it describes the task or thread: further locks
+      show the note of its first lock, or none if that had none, until it holds no lock.
     * `reentrant`: Whether a task or thread that already holds the keys may enter again under the same grant.
     * `mode`: `"exclusive"` or `"shared"`.
     * `limit`: The number of permits, which makes a shared lock a semaphore.
@@ -241,6 +250,14 @@ def lock_options(
 def option_values(options: LockOptions) -> list[Any]:
     """Return the field values of `options` in order, to pass to the constructor of a `LockOptions` subclass."""
     return [getattr(options, name) for name in _OPTION_NAMES]
+
+
+def override_wait(options: LockOptions, wait: Duration | Inherited | None) -> LockOptions:
+    """Return the options for one acquire with its own `wait`. Raise `ValueError` if that is invalid."""
+    if wait is Inherited.FROM_LOCK:
+        return options
+    given: Any = wait  # `__post_init__` converts it to seconds
+    return replace(options, wait=given)
 
 
 def manual_lock_options(wait: Duration | None, max_hold: Duration | None) -> LockOptions:

@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 from holdfast.blocking.calling_task import acts_for_task
 from holdfast.grant import NOT_PICKLABLE_MESSAGE, Grant
 from holdfast.lock import Lock, LockEntry, SharableLock
+from holdfast.options import Inherited, override_wait
 from holdfast.runtime.docstrings import share_docstring
+from holdfast.runtime.durations import Duration
 
 if TYPE_CHECKING:
     from holdfast.blocking.driver import BlockingDriver
@@ -53,10 +55,11 @@ class BlockingLock(SharableLock, Generic[G]):
 
     @acts_for_task
     @share_docstring(Lock.acquire)
-    def acquire(self) -> G:
+    def acquire(self, wait: Duration | Inherited | None = Inherited.FROM_LOCK) -> G:
         """Acquire the lock without a `with` block, and return its grant."""
         try:
-            return self.__enter__(self._list_entry(is_block=False))
+            options = override_wait(self._options, wait)
+            return self.__enter__(self._list_entry(is_block=False), options)
         except BaseException:
             self._note_refusal(self._find_caller())
             raise
@@ -70,14 +73,20 @@ class BlockingLock(SharableLock, Generic[G]):
     def _find_caller(self) -> object:
         return self._client._find_caller()  # noqa: SLF001 - the client's interface for its locks
 
-    def __enter__(self, entry: LockEntry | None = None, *, is_block: bool = True) -> G:
+    def __enter__(
+        self,
+        entry: LockEntry | None = None,
+        options: LockOptions | None = None,
+        *,
+        is_block: bool = True,
+    ) -> G:
         entry = entry or (self._list_entry(is_block) if self._is_used else LockEntry(is_block))
         self._is_used = True
         entry.driver, holder = driver_and_holder(self._client)
         # Before the acquire, because no call may follow the grant.
         was_refused = self._refused is not None and self._forget_refusal(self._find_caller())
         try:
-            entry.hold = entry.driver.acquire(self._keys, self._options, holder, entry)
+            entry.hold = entry.driver.acquire(self._keys, options or self._options, holder, entry)
         except BaseException:
             if was_refused:
                 self._note_refusal(self._find_caller())

@@ -86,6 +86,8 @@ class AcquireSteps:
         self._clock = requester.clock
         self._names = TaskAndThreadNames()
         self._make_grant = make_grant
+        store = settings.store
+        self._detects_deadlocks = store is None or store.capabilities.store.startswith("memory")
 
     # -- checking
 
@@ -109,7 +111,8 @@ class AcquireSteps:
         is_holding = self.holds.is_holding(call.holder)
         if is_holding:
             self.holds.raise_if_self_deadlock(call.keys, call.options, call.holder, self.settings)
-        return self._names.context_name_of(call.holder, call.options.context, is_holding)
+        keeps_name = is_holding and self._detects_deadlocks
+        return self._names.context_name_of(call.holder, call.options.context, keeps_name)
 
     # -- opening a session
 

@@ -9,7 +9,7 @@ If the text alone were the name, two tasks with the same text would be one to th
 
 For the same reason a new text is not shown while the task holds a lock: the task keeps the name under which it acquired that. A
 lock with its own session (`ttl`, `max_hold`, `progress_within`) does not count as one of the same task, because the cluster tells
-tasks apart within a session.
+tasks apart within a session. SQL and Redis detect no deadlocks, so there every request has its own text.
 """
 
 from __future__ import annotations
@@ -58,10 +58,10 @@ class TaskAndThreadNames:
         self._names: dict[weakref.ref[object], tuple[int, str, str | None]] = {}
         self._numbers = itertools.count(1)
 
-    def context_name_of(self, holder: object, note: str | None, is_holding: bool) -> str:
-        """Return the context name of a task or thread, which stays unchanged while it holds a lock."""
+    def context_name_of(self, holder: object, note: str | None, keeps_name: bool) -> str:
+        """Return the context name of a task or thread. With `keeps_name`, that is its last name, whatever the `note`."""
         known = self._names.get(weakref.ref(holder))
-        if known is not None and (is_holding or known[2] == note):
+        if known is not None and (keeps_name or known[2] == note):
             return known[1]
         number = next(self._numbers) if known is None else known[0]
         kind = "task" if isinstance(holder, asyncio.Task) else "thread"

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from holdfast.errors import LossCode, NotAcquired
 from holdfast.grant import Grant, hold_of
+from holdfast.keys.key_validation import describe_keys
 from holdfast.options import AttemptOptions
 from holdfast.results.locks import Holder
 from holdfast.runtime.logs import log
@@ -286,7 +287,7 @@ class HoldRegistry:
             for hold in self._valid_holds_of_holder(key, holder):
                 if hold.response.mode == options.mode == "shared":
                     continue
-                message = f"{key!r} is held by the caller itself (a lock with reentrant=True can be entered again)"
+                message = f"{key!r} is held by the caller itself ({_advise_on_reentry(hold, keys, options)})"
                 if hold.kept is not None and hold.is_only_kept:
                     if hold.kept.has_ended():
                         hold.session.leave_in_background(hold, hold.kept)
@@ -311,6 +312,32 @@ class HoldRegistry:
         if (first := self._first_blocks.get(holder)) is not None and key in first.response.keys:
             found.append(first)
         return [each for each in found if each.holder is holder and each.remaining() > 0.0]
+
+
+def _advise_on_reentry(hold: ClientHold, keys: tuple[str, ...], options: LockOptions) -> str:
+    """Return what a caller can do whose request for `keys` conflicts with its own `hold`."""
+    granted = hold.response
+    if isinstance(options, AttemptOptions):
+        return "a `once` function cannot enter a lock again; call it outside that lock"
+    if (granted.mode, granted.limit) != (options.mode, options.limit):
+        held = _describe_mode(granted.mode, granted.limit)
+        wanted = _describe_mode(options.mode, options.limit)
+        return f"{held} cannot be entered as {wanted}; use one kind for both, or release it first"
+    missing = [key for key in keys if key not in granted.keys]
+    if missing:
+        return (
+            f"that lock lacks {describe_keys(missing)}, and entering it again cannot add keys; "
+            "take all keys in the outer lock, or only the new ones in the inner lock"
+        )
+    if options.reentrant:
+        return "that lock is still being acquired or released"
+    return "a lock with reentrant=True can be entered again"
+
+
+def _describe_mode(mode: str, limit: int | None) -> str:
+    if limit is not None:
+        return f"a semaphore with limit={limit}"
+    return "a shared lock" if mode == "shared" else "an exclusive lock"
 
 
 def _add_to_index(index: dict[K, dict[int, ClientHold]], name: K, hold: ClientHold) -> None:
