@@ -31,6 +31,13 @@ def prepare_completion(
         raise RuntimeError(
             "a `once` function completes by returning its result; do not call complete()"
         )
+    if hold.kept is not None:
+        for block in list(hold.kept.blocks.values()):
+            block.keep(hold)
+        if hold.list_transaction_uses():
+            raise RuntimeError(
+                "complete() would end the lock before its transaction commits; commit first, or use `once`"
+            )
     hold.is_unclean_on_error = True
     require_string("a result", result)
     arguments = retention_to_ms(retain), _keys_to_complete(grant, key)

@@ -26,10 +26,10 @@ from holdfast.lock import Lock
 from holdfast.locking.cluster_calls import ClusterCalls
 from holdfast.locking.core import ClientCores
 from holdfast.locking.decorator import (
+    LockedFunction,
     OnHeld,
     P,
     R,
-    call_locked,
     lock_async_context_manager,
     locked_options,
     warn_if_in_doubt,
@@ -39,6 +39,7 @@ from holdfast.options import (
     DEFAULTS,
     HoldKeywords,
     LockKeywords,
+    LockOptions,
     build_hooks,
     document_lock_options,
     lock_options,
@@ -55,7 +56,7 @@ from holdfast.runtime.mistakes import (
 )
 from holdfast.sessions.evidence import record_call
 from holdfast.sessions.hold import MANUAL, ClientHold
-from holdfast.sessions.holds import log_nothing_released
+from holdfast.sessions.holds import HoldRegistry, log_nothing_released
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Omitted, Ports, Settings, settings_of
 from holdfast.stores.store_address import SqlEngine, SqlUrl
 
@@ -233,10 +234,32 @@ class AsyncClient(ClusterCalls):
             TypeError: An option is unknown, or a key is not a string.
         """
         options = lock_options(keywords) if keywords else DEFAULTS
-        return Lock(self, (keys,) if type(keys) is str else to_key_tuple(keys), options)
+        if options.transaction is None:
+            return Lock(self, (keys,) if type(keys) is str else to_key_tuple(keys), options)
+        return self._build_lock(to_key_tuple(keys), options)
 
     def _create_lock(self, keys: str | Sequence[str], keywords: LockKeywords) -> Lock[Any]:
-        return Lock(self, to_key_tuple(keys), lock_options(keywords))
+        return self._build_lock(to_key_tuple(keys), lock_options(keywords))
+
+    def _build_lock(self, keys: tuple[str, ...], options: LockOptions) -> Lock[Any]:
+        if not options.has_transaction:
+            return Lock(self, keys, options)
+        from holdfast.once.transaction_locks import TransactionLock
+
+        return TransactionLock(self, keys, options)
+
+    def _declare_locked(
+        self, function: Callable[..., object], templates: str | Sequence[str], options: LockOptions
+    ) -> LockedFunction:
+        keys_for = KeyTemplates(function, templates)
+        if not options.has_transaction:
+            return LockedFunction(keys_for, options)
+        from holdfast.once.transaction_locks import TransactionFunction
+
+        return TransactionFunction(self, function, keys_for, options, is_async=True)
+
+    def _find_hold_registry(self) -> HoldRegistry:
+        return self._current_core().holds
 
     def shared(
         self, keys: str | Sequence[str], **keywords: Unpack[HoldKeywords]
@@ -340,18 +363,19 @@ class AsyncClient(ClusterCalls):
         ) -> Callable[P, Coroutine[Any, Any, Any]]:
             kind = find_wrapped_context_manager_kind(function)
             if kind == "async" and not inspect.iscoroutinefunction(function):
-                return lock_async_context_manager(
-                    function,
-                    KeyTemplates(function, templates),
-                    lambda keys: Lock(self, keys, options),
-                )
+                locked = self._declare_locked(function, templates, options)
+                return lock_async_context_manager(function, locked, self._build_lock)
             _require_coroutine_function(function)
-            keys_for = KeyTemplates(function, templates)
+            locked = self._declare_locked(function, templates, options)
 
             @wraps(function)
             async def run(*args: P.args, **kwargs: P.kwargs) -> Any:
+                if options.transaction is True:
+                    from holdfast.once.keeping import refuse_django_transaction
+
+                    await refuse_django_transaction()
                 await self._current_core().acquirer.wait_for_free_place(options.wait_seconds)
-                flow = call_locked(keys_for, options, Call(function, args, kwargs))
+                flow = locked.call(Call(function, args, kwargs))
                 return await run_flow(flow, self)
 
             return run
@@ -547,7 +571,7 @@ class AsyncClient(ClusterCalls):
         return scheduler.summarize()
 
     async def _run_after_commit(self, flow: Flow, guard: AbstractContextManager[None]) -> None:
-        """Run the last steps of a `once` call after its database transaction ends. Use a temporary client if this one is closed."""
+        """Run the last steps of a call after its database transaction ends. Use a temporary client if this one is closed."""
         with guard:
             if not self._is_closed:
                 await run_flow(flow, self)

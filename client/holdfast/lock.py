@@ -241,7 +241,6 @@ class Lock(SharableLock, Generic[G]):
         self,
         entry: LockEntry | None = None,
         options: LockOptions | None = None,
-        *,
         is_block: bool = True,
     ) -> G:
         options = options or self._options

@@ -60,6 +60,7 @@ class HoldKeywords(TypedDict, total=False):
     unclean_on_error: bool
     on_at_risk: Callable[[Grant, float], object] | None
     on_lost: Callable[[Grant], object] | None
+    transaction: object
 
 
 class LockKeywords(HoldKeywords, total=False):
@@ -92,6 +93,9 @@ class LockOptions:
     * `on_at_risk`: Called with the grant and the seconds left when this lock is about to be lost.
     * `on_lost`: Called with the grant when this lock is lost.
     * `unclean_on_error`: Whether an exception in the block is an unclean end, for `on_unclean` and `require_clean`.
+    * `transaction`: Keeps the keys after the block until a database transaction commits or rolls back. That transaction may take
+      them again. Pass True for Django's `atomic()`. For SQLAlchemy, pass a session or a connection, a function that returns it,
+      or with `locked` the name of its argument. An acquire raises `Unsuitable` if the transaction's end cannot be observed.
     """
 
     wait: float | None = 0.0
@@ -108,6 +112,7 @@ class LockOptions:
     on_at_risk: Callable[[Grant, float], object] | None = None
     on_lost: Callable[[Grant], object] | None = None
     unclean_on_error: bool = False
+    transaction: object = None
 
     def __post_init__(self) -> None:
         for name in _DURATIONS:
@@ -151,6 +156,11 @@ class LockOptions:
         """Whether `max_hold` or `progress_within` limits the hold."""
         return self.max_hold is not None or self.progress_within is not None
 
+    @property
+    def has_transaction(self) -> bool:
+        """Whether the lock lasts until the end of a database transaction."""
+        return self.transaction is not None and self.transaction is not False
+
     def session_ttl(self, client_ttl: float) -> float | None:
         """Return the TTL of this lock's dedicated session, or None if it uses the shared session.
 
@@ -177,10 +187,10 @@ class AttemptOptions(LockOptions):
     reopen: bool = False
     is_rebuilt: bool = False
     """Whether `reconcile` has reconstructed the call's arguments, which are then accepted only if their own digest matches."""
-    enters_kept_hold: bool = False
-    """Whether the call re-enters the first of `kept_holds`, which already holds the call's key, instead of acquiring that key."""
-    kept_holds: tuple[ClientHold, ...] = ()
-    """The holds that the call's transactions keep. The call may borrow their extra keys, even from another task or thread."""
+    kept_hold: ClientHold | None = None
+    """The hold of an earlier call with the same key, which this call enters instead of acquiring that key."""
+    owners: frozenset[int] = frozenset()
+    """`TransactionUse.owners` of the call's transactions. It may borrow the keys that they keep, even on another task or thread."""
 
     def __post_init__(self) -> None:
         """Skip the checks, which ran when the function was decorated."""
@@ -204,6 +214,19 @@ class AttemptOptions(LockOptions):
 @hashable_dataclass
 class SkippableOptions(LockOptions):
     """The options of a call that is skipped if its lock is busy. Tracing does not record such a refusal as an error."""
+
+
+@hashable_dataclass
+class BorrowingOptions(LockOptions):
+    """The options of one acquire with `transaction=`."""
+
+    kept_holds: tuple[ClientHold, ...] = ()
+    """The holds of the same transaction. The acquire may borrow their keys, even from another task or thread, and no others."""
+    is_skippable: bool = False
+    """Whether these options stand for `SkippableOptions`."""
+
+    def __post_init__(self) -> None:
+        """Skip the checks, which ran when the lock was created."""
 
 
 _OPTION_NAMES: Final = tuple(each.name for each in fields(LockOptions))

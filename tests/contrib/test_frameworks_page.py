@@ -60,7 +60,7 @@ def programs(locks: Locks) -> Iterator[dict[str, dict[str, Any]]]:
             exec(compile(source, PAGE.name, "exec"), namespace)  # noqa: S102 - our own page
             if isinstance(app := namespace.get("app"), Celery):
                 app.conf.broker_url = "memory://"
-            found[section.partition(":")[0]] = namespace
+            found[section.splitlines()[0].partition(":")[0]] = namespace
     yield found
     _state._on_app_finalizers.intersection_update(before)
 
@@ -128,6 +128,7 @@ def test_every_documented_snippet_is_tested_and_links_resolve(
     programs: dict[str, dict[str, Any]],
 ) -> None:
     assert set(programs) == {
+        "A lock until the transaction ends",
         "Celery",
         "Celery locks",
         "Celery payments",

@@ -33,10 +33,10 @@ from holdfast.exits import is_work_failure
 from holdfast.keys.key_templates import KeyTemplates
 from holdfast.keys.key_validation import to_key_tuple
 from holdfast.locking.decorator import (
+    LockedFunction,
     OnHeld,
     P,
     R,
-    call_locked,
     lock_context_manager,
     locked_options,
     warn_if_in_doubt,
@@ -46,6 +46,7 @@ from holdfast.options import (
     DEFAULTS,
     HoldKeywords,
     LockKeywords,
+    LockOptions,
     build_hooks,
     document_lock_options,
     lock_options,
@@ -175,10 +176,33 @@ class Client(BlockingClusterCalls):
         """
         if type(keys) is str and not keywords:
             return BlockingLock(self, (keys,), DEFAULTS)
-        return self._create_lock(keys, keywords)
+        options = lock_options(keywords, run=ThreadedCallback)
+        if options.transaction is None:
+            return BlockingLock(self, to_key_tuple(keys), options)
+        return self._build_lock(to_key_tuple(keys), options)
 
     def _create_lock(self, keys: str | Sequence[str], keywords: LockKeywords) -> BlockingLock[Any]:
-        return BlockingLock(self, to_key_tuple(keys), lock_options(keywords, run=ThreadedCallback))
+        return self._build_lock(to_key_tuple(keys), lock_options(keywords, run=ThreadedCallback))
+
+    def _build_lock(self, keys: tuple[str, ...], options: LockOptions) -> BlockingLock[Any]:
+        if not options.has_transaction:
+            return BlockingLock(self, keys, options)
+        from holdfast.blocking.transaction_lock import BlockingTransactionLock
+
+        return BlockingTransactionLock(self, keys, options)
+
+    def _declare_locked(
+        self, function: Callable[..., object], templates: str | Sequence[str], options: LockOptions
+    ) -> LockedFunction:
+        keys_for = KeyTemplates(function, templates)
+        if not options.has_transaction:
+            return LockedFunction(keys_for, options)
+        from holdfast.once.transaction_locks import TransactionFunction
+
+        return TransactionFunction(self, function, keys_for, options, is_async=False)
+
+    def _find_hold_registry(self) -> holds.HoldRegistry:
+        return self._ensure_loop_thread().core.holds
 
     @share_docstring(AsyncClient.shared)
     def shared(
@@ -234,19 +258,16 @@ class Client(BlockingClusterCalls):
                 raise TypeError(
                     f"{function_name(function)} is a coroutine or a generator: its body would run after the lock was released"
                 )
-            keys_for = KeyTemplates(function, templates)
-            make_lock = functools.partial(BlockingLock, self, options=options)
+            locked = self._declare_locked(function, templates, options)
             if kind == "blocking":
-                return lock_context_manager(function, keys_for, make_lock)
+                return lock_context_manager(function, locked, self._build_lock)
             may_return_manager = find_wrapped_context_manager_kind(function) == "blocking"
 
             @functools.wraps(function)
             def run(*args: P.args, **kwargs: P.kwargs) -> Any:
-                result = run_flow(
-                    call_locked(keys_for, options, Call(function, args, kwargs)), self
-                )
+                result = run_flow(locked.call(Call(function, args, kwargs)), self)
                 if may_return_manager and isinstance(result, contextlib.ContextDecorator):
-                    manage = lock_context_manager(lambda *_, **__: result, keys_for, make_lock)
+                    manage = lock_context_manager(lambda *_, **__: result, locked, self._build_lock)
                     return manage(*args, **kwargs)
                 return result
 
@@ -417,7 +438,7 @@ class Client(BlockingClusterCalls):
         thread.call_soon(thread.core.late_writes.report, stale)
 
     def _run_after_commit(self, flow: Flow, guard: AbstractContextManager[None]) -> None:
-        """Run the last steps of a `once` call after its database transaction ends. Use a temporary client if this one is closed."""
+        """Run the last steps of a call after its database transaction ends. Use a temporary client if this one is closed."""
         with guard:
             if not self._is_closed:
                 run_flow(flow, self)

@@ -124,7 +124,7 @@ def _run_step(step: Step, client: LockClientProtocol, scope: LockScope) -> objec
         return None
     if isinstance(step, Release):
         thread = client._ensure_loop_thread()  # noqa: SLF001 - the client's interface for its locks
-        return thread.run_coroutine(thread.core.sessions.release_kept_hold(step.hold))
+        return thread.run_coroutine(thread.core.sessions.release_kept_hold(step.hold, step.user))
     return call_with_value(running_grant, scope.grant, _call, step, scope)
 
 

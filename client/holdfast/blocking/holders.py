@@ -12,6 +12,7 @@ A call for a key of its own holder enters that lock again if it is reentrant, an
 another holder waits like any other caller. The first row that applies gives the holder:
 
     the thread holds a lock    and                                                       the holder
+    of this context            another job has acquired it with `transaction=`           (see the last three rows)
     of this context            this job has acquired it, or a transaction keeps it       the holder of that lock
     of this context            the call has no wait, or is reentrant                     the holder of that lock
     under its own identity     the thread runs an event loop, which a wait would block   the thread
@@ -84,5 +85,7 @@ def _should_share_holder(hold: ClientHold, options: LockOptions, job: object) ->
     The jobs of a pool may share their thread's context, as with `run_in_executor`. So a call that would wait shares the holder
     only if its own job has acquired the lock, or an open transaction keeps it.
     """
+    if hold.kept is not None and not hold.is_attempt:
+        return hold.job is job  # another job must name the transaction to share its lock
     would_wait = options.wait_seconds > 0 and not options.reentrant
     return not would_wait or hold.job is job or hold.kept is not None

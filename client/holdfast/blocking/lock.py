@@ -77,7 +77,6 @@ class BlockingLock(SharableLock, Generic[G]):
         self,
         entry: LockEntry | None = None,
         options: LockOptions | None = None,
-        *,
         is_block: bool = True,
     ) -> G:
         entry = entry or (self._list_entry(is_block) if self._is_used else LockEntry(is_block))

@@ -1,4 +1,4 @@
-"""Lets `once` wait for Django transactions to commit. This module is imported only after `django.db`.
+"""Lets `once` and locks wait for Django transactions to commit. This module is imported only after `django.db`.
 
 Django has a hook for a commit, `on_commit`, but none for a rollback, and no object that stands for one transaction. The only sign
 is how long it keeps a commit callback:
@@ -12,13 +12,15 @@ is how long it keeps a commit callback:
 nothing but Django may keep a callback alive. If something else does, such as a traceback, the drop shows late, on any thread.
 
 Detecting a `TestCase`, disabled autocommit or an `async_to_sync` caller relies on undocumented attributes. If such an
-attribute is missing, `once` falls back to waiting for the commit, or omits a warning.
+attribute is missing, `once` falls back to waiting for the commit, or omits a warning. `_EndWatch` reads the connection's lists of
+savepoints and callbacks.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import os
 import sys
 import threading
 import weakref
@@ -26,8 +28,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import django
 from asgiref.sync import AsyncToSync, sync_to_async
-from django.conf import settings
-from django.db import connections, transaction
+from django.conf import ENVIRONMENT_VARIABLE, settings
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.signals import connection_created
 
 from holdfast.contrib._statement_watch import (
@@ -90,6 +92,51 @@ class _CommitCallbacks:
         on_drop()
 
 
+class _EndWatch:
+    """Reports the end of a whole transaction. When a savepoint's rollback drops its commit callback, it adds a new one."""
+
+    def __init__(self, connection: Any, observer: TransactionObserver) -> None:
+        self._connection = connection
+        self._observer = observer
+        self._thread = threading.get_ident()
+        self._callbacks = _CommitCallbacks(connection.alias)
+        self._add_callback()
+
+    def _add_callback(self) -> None:
+        self._savepoints = set(self._connection.savepoint_ids)
+        # A savepoint's rollback drops only the newest callbacks, so the index stays valid.
+        self._index = len(self._connection.run_on_commit)
+        waiting = WaitingObserver(self._observer)
+        self._callback = weakref.WeakMethod(waiting.end)
+        self._callbacks.add(waiting, on_drop=self._follow_drop)
+
+    def _is_callback_listed(self) -> bool:
+        entries = self._connection.run_on_commit
+        return self._index < len(entries) and self._callback() in entries[self._index]
+
+    def _follow_drop(self) -> None:
+        if threading.get_ident() != self._thread:
+            return  # this is the garbage collector, which must not wait
+        connection = self._connection
+        has_left_savepoint = not self._savepoints.issubset(connection.savepoint_ids)
+        if connection.in_atomic_block and has_left_savepoint:
+            self._add_callback()
+            return
+        if not connection.autocommit:  # Django turns it on again before the callbacks of a commit
+            self._observer.discard()
+        self._observer.end()
+
+    def has_ended(self) -> bool:
+        """Return whether the transaction is over. The observer's reference to this method keeps the watch alive."""
+        connection = self._connection
+        is_closed = connection.connection is None or connection.closed_in_transaction
+        if is_closed:
+            return True
+        if connection.in_atomic_block and threading.get_ident() == self._thread:
+            return not self._is_callback_listed()  # the block may be that of a later transaction
+        return bool(connection.autocommit and not connection.in_atomic_block)
+
+
 class DjangoTransaction:
     """The open transaction of one database alias in the calling thread."""
 
@@ -128,6 +175,10 @@ class DjangoTransaction:
             wrapper.install()
         wrapper.observe(observer)
         return self._has_ended
+
+    def observe_end(self, observer: TransactionObserver) -> Callable[[], bool]:
+        """Tell `observer` when the outermost `atomic` block ends. Return a poll for that end, which `observer` must keep."""
+        return _EndWatch(self.owner, observer).has_ended
 
     def _find_observing_wrapper(self) -> _WatchingWrapper | None:
         """Return the wrapper that the earlier observers of this transaction share, if there are any."""
@@ -280,6 +331,25 @@ def _list_connections() -> Sequence[Any]:
 def list_open(_session: object = None) -> list[DjangoTransaction]:
     """Return the calling thread's open transactions."""
     return [DjangoTransaction(each) for each in _list_connections() if _is_in_transaction(each)]
+
+
+def is_configured() -> bool:
+    """Return whether the program is a Django project, whose settings may not have been read yet."""
+    return bool(settings.configured or os.environ.get(ENVIRONMENT_VARIABLE))
+
+
+def is_in_atomic_block() -> bool:
+    """Return whether the calling thread is inside `atomic`, which may be that of a `TestCase`."""
+    return any(each.in_atomic_block for each in _list_connections())
+
+
+def find_obstacle() -> str | None:
+    """Return why the end of an open transaction, or of the default database's next one, cannot be observed, or None."""
+    transactions = list_open()
+    default = connections[DEFAULT_DB_ALIAS]
+    if default.connection is None and not default.settings_dict["AUTOCOMMIT"]:
+        transactions.append(DjangoTransaction(default))
+    return next((each.obstacle for each in transactions if each.obstacle), None)
 
 
 def watch_writes(_session: object) -> list[contextlib.AbstractContextManager[Callable[[], bool]]]:

@@ -171,7 +171,7 @@ class ConnectionWatch:
 
     def add(self, observer: TransactionObserver) -> WaitingObserver:
         """Let `observer` wait for all connections, also those attached later. The caller must keep the returned handle alive."""
-        self._waiting.add(waiting := WaitingObserver(observer, _await_if_needed))
+        self._waiting.add(waiting := start_waiting(observer))
         for statements in self._open.values():
             statements.add(waiting)
             if statements.last_failure:
@@ -199,6 +199,8 @@ class ConnectionWatch:
         """Record a connection's rollback, and discard the `once` results that were waiting for the commit."""
         self._commits_outstanding -= 1
         self._open[connection].discard_after()
+        for waiting in self._ready:
+            waiting.discard()
         self.end_if_committed()
 
     def end_if_committed(self) -> None:
@@ -207,6 +209,11 @@ class ConnectionWatch:
             ready, self._ready = self._ready, []
             for waiting in ready:
                 waiting.end()
+
+
+def start_waiting(observer: TransactionObserver) -> WaitingObserver:
+    """Return a handle for `observer`. No statement or savepoint affects it unless it is added to a `StatementWatch`."""
+    return WaitingObserver(observer, _await_if_needed)
 
 
 def _await_if_needed(result: object) -> None:

@@ -1,4 +1,4 @@
-"""Lets `once` wait for a SQLAlchemy session to commit. This module is imported only after the program has imported the ORM."""
+"""Lets `once` and locks wait for a SQLAlchemy transaction to end. This module is imported only after the ORM."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from contextlib import nullcontext
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-from sqlalchemy import Connection, event
+from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session, SessionTransactionOrigin, sessionmaker
 
 from holdfast.contrib._sqlalchemy_connections import (
@@ -21,6 +21,7 @@ from holdfast.contrib._sqlalchemy_connections import (
     find_driver_connection,
     find_last_write,
     find_watch,
+    start_waiting,
     watch_statements,
 )
 from holdfast.contrib._sqlalchemy_events import (
@@ -272,14 +273,29 @@ def end_transaction(session: Session, *, commits: bool) -> Any:
 
 def resolve_session(given: object, *, is_async: bool) -> Session | None:
     """Extract the `Session` from `given`, which may be a session, an `AsyncSession` or a callable. Return None if there is none."""
+    found = resolve_owner(given, is_async=is_async)
+    return found if isinstance(found, Session) else None
+
+
+def resolve_owner(given: object, *, is_async: bool) -> Session | Connection | None:
+    """Return the session or the connection that `given` is, wraps or returns, or None."""
     asyncio = sys.modules.get("sqlalchemy.ext.asyncio")  # importing it would require greenlet
     if isinstance(given, sessionmaker) or (
         asyncio and isinstance(given, asyncio.async_sessionmaker)
     ):
         return None  # its new session would not be the caller's
+    if inspect.ismethod(given) and isinstance(given.__self__, Engine):
+        return None  # nor would the connection of `engine.connect`
     found = given() if callable(given) else given
     if is_async:
-        found = found.sync_session if asyncio and isinstance(found, asyncio.AsyncSession) else None
+        if asyncio and isinstance(found, asyncio.AsyncSession):
+            found = found.sync_session
+        elif asyncio and isinstance(found, asyncio.AsyncConnection):
+            found = found.sync_connection
+        else:
+            return None
+    if isinstance(found, Connection):
+        return found
     if not isinstance(found, Session):
         return None
     _session_listeners.extend_to(found)  # its transaction may be older than the listeners
@@ -296,6 +312,37 @@ def list_open(session: Session | None) -> list[SessionCommit]:
     return [found]
 
 
+def list_keeping(owner: Session | Connection) -> list[SessionCommit] | list[ConnectionCommit]:
+    """Return the open transaction of a session or a connection, if there is one."""
+    if isinstance(owner, Session):
+        return list_open(owner)
+    return [ConnectionCommit(owner)] if owner.in_transaction() else []
+
+
+def _find_file(bind: Engine | Connection | None) -> str | None:
+    if bind is None or bind.dialect.name != "sqlite":
+        return None
+    return find_sqlite_file(bind.engine.url.database or "")
+
+
+class ConnectionCommit:
+    """The open transaction of a connection without a session."""
+
+    obstacle: Final = None
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self.owners: Final = (connection,)
+        self.sqlite_file: Final = _find_file(connection)
+
+    def observe_end(self, observer: TransactionObserver) -> Callable[[], bool]:
+        """Notify `observer` when the transaction has ended. Return a poll for the end, because no event follows a commit."""
+        watch = ConnectionWatch()
+        watch.attach(self._connection)
+        watch.end_after_commits([start_waiting(observer)])
+        return watch.has_ended
+
+
 class SessionCommit:
     """Watches a SQLAlchemy session, and notifies waiting `once` calls of commits and rollbacks, including savepoint rollbacks."""
 
@@ -304,6 +351,7 @@ class SessionCommit:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._waiting: dict[SessionTransaction | None, list[WaitingObserver]] = {}
+        self._waiting_for_end: list[WaitingObserver] = []
         self._committed: SessionTransaction | None = None
         self._watch: ConnectionWatch | None = None
         methods: dict[str, Listener] = {
@@ -341,16 +389,11 @@ class SessionCommit:
     @property
     def sqlite_file(self) -> str | None:
         """The file path of the session's default database, or None if that database is not SQLite."""
-        bind = self._session.bind
-        if bind is None or bind.dialect.name != "sqlite":
-            return None
-        return find_sqlite_file(bind.engine.url.database or "")
+        return _find_file(self._session.bind)
 
     def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
         """Notify `observer` when the transaction ends. Return a function that polls for the end, in case no event is fired."""
-        watch = self._watch or ConnectionWatch()
-        for connection in _list_open_connections(self._session):
-            watch.attach(connection)
+        watch = self._watch_open_connections()
         waiting = watch.add(observer)
         if self._session.get_transaction() is None:
             watch.end_after_commits([waiting])
@@ -358,6 +401,22 @@ class SessionCommit:
             self._watch = watch
             self._waiting.setdefault(self._find_innermost(), []).append(waiting)
         return watch.has_ended
+
+    def observe_end(self, observer: TransactionObserver) -> Callable[[], bool]:
+        """Notify `observer` when the outermost transactions of the session and its connections have ended. Return a poll."""
+        watch = self._watch_open_connections()
+        if self._session.get_transaction() is None:
+            watch.end_after_commits([start_waiting(observer)])
+        else:
+            self._watch = watch
+            self._waiting_for_end.append(start_waiting(observer))
+        return watch.has_ended
+
+    def _watch_open_connections(self) -> ConnectionWatch:
+        watch = self._watch or ConnectionWatch()
+        for connection in _list_open_connections(self._session):
+            watch.attach(connection)
+        return watch
 
     def watch_connection(self, connection: Connection) -> None:
         """Let the waiting observers also wait for a connection that the session has just begun to use."""
@@ -382,6 +441,14 @@ class SessionCommit:
             if each.is_discarded:
                 each.end()
 
+    def _take_waiting_for_end(self, ended: SessionTransaction) -> list[WaitingObserver]:
+        waiting = self._waiting_for_end
+        self._waiting_for_end = []
+        if ended is not self._committed:
+            for each in waiting:
+                each.discard()
+        return waiting
+
     def _end_transaction(self, _: Session, ended: SessionTransaction) -> None:
         if (watch := self._watch) is None:
             return
@@ -391,7 +458,7 @@ class SessionCommit:
             each.discard()
         if ended.parent is None:
             self._watch = None
-            watch.end_after_commits(kept)
+            watch.end_after_commits(kept + self._take_waiting_for_end(ended))
         elif kept:
             self._waiting.setdefault(self._find_innermost(), []).extend(kept)
         for each in undone:

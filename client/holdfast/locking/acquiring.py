@@ -3,11 +3,12 @@
     the caller                                                   the acquire
     holds the keys, and passes `reentrant=True`                  enters that lock again, and sends nothing
     has one lender with all the keys                             enters that lock, and sends nothing
+    has several lenders with all the keys, and `transaction=`    enters the newest, which borrows from the others
     has lenders for only some of the keys                        borrows those, and requests the others
     otherwise                                                    requests them (`acquire_loop.py`), or is refused its own lock
 
-A database transaction *keeps* the locks of a `once` call that has returned inside it, until it ends. Such a lock is a *lender*
-of its `lock=` keys to the later calls of that transaction, which would otherwise wait for their own commit.
+A database transaction *keeps* its locks with `transaction=`, and those of a `once` call that has returned inside it, until it ends.
+Such a lock is a *lender* of its keys to the later calls of that transaction, which would otherwise wait for their own commit.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from holdfast import tracing
 from holdfast.grant import wrap_hold
 from holdfast.locking.acquire_loop import AcquireLoop, rank_new_acquire
 from holdfast.locking.acquire_steps import AcquireCall
-from holdfast.options import SkippableOptions
+from holdfast.options import BorrowingOptions, SkippableOptions
 from holdfast.sessions.hold import MANUAL
 
 if TYPE_CHECKING:
@@ -97,9 +98,8 @@ class Acquirer:
         """Acquire the keys that have no lender. The new lock becomes a user of its lenders, so they last as long as it does."""
         rest = tuple(key for key in call.keys if key not in lenders)
         hold = await self._reuse_or_request(replace(call, keys=rest), takeover)
-        hold.lenders = tuple(set(lenders.values()))
-        for lender in hold.lenders:
-            lender.users[hold] = None
+        for lender in lenders.values():
+            hold.borrow_from(lender)
         _show_borrowed_keys(cast("Grant", hold.grant), call.keys, lenders)
         return hold
 
@@ -108,8 +108,10 @@ class Acquirer:
     ) -> ClientHold | None:
         """Return one lock of the caller that covers all the keys and may be entered again, or None. A lender gets a new grant."""
         has_single_lender = len(set(lenders.values())) == 1
-        if has_single_lender:
-            lender = lenders[call.keys[0]]
+        if has_single_lender or (lenders and isinstance(call.options, BorrowingOptions)):
+            lender = max(lenders.values(), key=lambda each: each.token)
+            for other in lenders.values():
+                lender.borrow_from(other)
             grant = self.steps.allocate_grant(call.options)
             wrap_hold(grant, lender)
             _show_borrowed_keys(grant, call.keys, lenders)
@@ -121,6 +123,8 @@ class Acquirer:
 
 def _expects_refusals(call: AcquireCall) -> bool:
     """Return whether the caller treats a busy lock as a normal result, as `acquire_lock` and `on_held="skip"` do."""
+    if isinstance(call.options, BorrowingOptions):
+        return call.options.is_skippable
     return call.user is MANUAL or type(call.options) is SkippableOptions
 
 
@@ -129,14 +133,20 @@ def _show_borrowed_keys(
 ) -> None:
     """Add to `grant` the keys that the caller's open database transaction already holds (`lenders`).
 
-    The grant gets the transaction's highest fencing token, so that fenced resources accept its writes.
+    The grant gets the transaction's highest fencing token, so that fenced resources accept its writes. A shared key keeps the
+    fence of its readers, because a higher one would shut the other readers out.
     """
     uses = [each.kept for each in lenders.values() if each.kept is not None]
     grant.token = max(grant.token, *(each.newest_token for each in uses))
     for each in uses:
         each.newest_token = grant.token
     grant.keys = keys
-    own = {key: fence for key, fence in grant.fences.items() if key in keys}
-    grant.fences = own | dict.fromkeys(lenders, grant.token)
+    fences = {key: fence for key, fence in grant.fences.items() if key in keys}
+    for key, lender in lenders.items():
+        if lender.response.mode == "exclusive":
+            fences[key] = grant.token
+        elif key in lender.response.fences:
+            fences[key] = lender.response.fences[key]
+    grant.fences = fences
     grant.previous_by_key = {key: grant.previous_by_key.get(key) for key in keys}
     grant.checkpoint_by_key = {key: grant.checkpoint_by_key.get(key) for key in keys}

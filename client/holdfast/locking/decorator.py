@@ -51,28 +51,41 @@ def locked_options(
     return SkippableOptions(*option_values(options)) if on_held == "skip" else options
 
 
-def call_locked(keys_for: KeyTemplates, options: LockOptions, body: Call) -> Flow:
-    """Yield the steps that run a `locked` function under its lock. Return the function's result, or None if the call is skipped."""
-    try:
-        yield Acquire(tuple(keys_for(body.args, body.kwargs)), options)
-    except NotAcquired as error:
-        if type(options) is not SkippableOptions:
-            raise
-        warn_if_in_doubt(error)
-        return None
-    return (yield body)
+class LockedFunction:
+    """The keys and the options of a `locked` function."""
+
+    def __init__(self, keys_for: KeyTemplates, options: LockOptions) -> None:
+        self._keys_for = keys_for
+        self._options = options
+
+    def bind(
+        self, args: tuple[object, ...], kwargs: dict[str, Any]
+    ) -> tuple[tuple[str, ...], LockOptions]:
+        """Return the keys and the options of one call's lock."""
+        return tuple(self._keys_for(args, kwargs)), self._options
+
+    def call(self, body: Call) -> Flow:
+        """Yield the steps that run the function under its lock. Return the function's result, or None if the call is skipped."""
+        try:
+            yield Acquire(tuple(self._keys_for(body.args, body.kwargs)), self._options)
+        except NotAcquired as error:
+            if type(self._options) is not SkippableOptions:
+                raise
+            warn_if_in_doubt(error)
+            return None
+        return (yield body)
 
 
 def lock_context_manager(
     function: Callable[..., Any],
-    keys_for: KeyTemplates,
-    make_lock: Callable[[tuple[str, ...]], Any],
+    locked: LockedFunction,
+    make_lock: Callable[[tuple[str, ...], LockOptions], Any],
 ) -> Callable[..., Any]:
     """Wrap a `contextmanager` function, so that its own code and the caller's block run under the lock."""
 
     @functools.wraps(function)
     def run(*args: object, **kwargs: object) -> Iterator[object]:
-        lock = make_lock(tuple(keys_for(args, kwargs)))
+        lock = make_lock(*locked.bind(args, kwargs))
         with lock as grant, _expose_grant(grant), function(*args, **kwargs) as value:
             yield value
 
@@ -81,14 +94,14 @@ def lock_context_manager(
 
 def lock_async_context_manager(
     function: Callable[..., Any],
-    keys_for: KeyTemplates,
-    make_lock: Callable[[tuple[str, ...]], Any],
+    locked: LockedFunction,
+    make_lock: Callable[[tuple[str, ...], LockOptions], Any],
 ) -> Callable[..., Any]:
     """Wrap an `asynccontextmanager` function, so that its own code and the caller's block run under the lock."""
 
     @functools.wraps(function)
     async def run(*args: object, **kwargs: object) -> AsyncIterator[object]:
-        async with make_lock(tuple(keys_for(args, kwargs))) as grant:
+        async with make_lock(*locked.bind(args, kwargs)) as grant:
             with _expose_grant(grant):
                 async with function(*args, **kwargs) as value:
                     yield value

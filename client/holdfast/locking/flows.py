@@ -57,6 +57,7 @@ class Release(msgspec.Struct):
     """An I/O step that releases a lock held for a database transaction. The result is whether the store confirmed the release."""
 
     hold: ClientHold
+    user: object
 
 
 Step: TypeAlias = Acquire | Call | Complete | Mark | Release
@@ -101,7 +102,7 @@ async def run_flow(flow: Flow, client: CoreProvider) -> Any:
     while isinstance(step, Acquire | Release):
         if isinstance(step, Release):
             core = client._current_core()  # noqa: SLF001 - the client's interface for its locks
-            step = resume(flow, await core.sessions.release_kept_hold(step.hold))
+            step = resume(flow, await core.sessions.release_kept_hold(step.hold, step.user))
             continue
         lock: Lock[Grant] = Lock(client, step.keys, step.options)
         grant = None

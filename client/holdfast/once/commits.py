@@ -97,9 +97,8 @@ class KeptAttempt:
         """The transactions that have not reported their end, each with a function that tells whether it has ended."""
         self._client = client
         self._owners: list[object] = []  # kept alive, so that their ids stay unique
-        self._use = TransactionUse(
-            functools.partial(_has_ended, weakref.ref(self)), call.hold.token
-        )
+        self._use = TransactionUse(functools.partial(_has_ended, weakref.ref(self)))
+        self._state = call.hold.session.prepare_keeping(call.hold)
         self._call = call.copy_for_own_key(call.options)
 
     def wait_for(self, transactions: list[Transaction]) -> None:
@@ -107,13 +106,14 @@ class KeptAttempt:
         hold = self.hold
         weakref.finalize(self, hold.session.leave_in_background, hold, self._use).atexit = False
         self.open.update(dict.fromkeys(transactions, bool))
-        hold.session.keep(hold, self._use)
+        hold.users[self._use] = None
+        hold.leave_kept_lenders()
         for each in transactions:
             self.open[each] = each.observe(_Observer(self, each))
             self._owners += each.owners
         for owner in self._owners:
-            for key in hold.response.keys:
-                _kept[_name_in(self._client, owner, key)] = self
+            self._use.owners.add(id(owner))
+            _kept[_name_in(self._client, owner, hold.response.keys[0])] = self
             if not ((first := _kept.get(id(owner))) and first.open):
                 _kept[id(owner)] = self
 
@@ -129,10 +129,10 @@ class KeptAttempt:
         """Release the lock, and store the call's result if it has one that was not rolled back."""
         self.open.clear()
         if (text := self.text) is None:
-            yield Release(self.hold)
+            yield Release(self.hold, self._use)
             return
-        self._use.completion = text, self._call.function.retain_ms
-        if not (yield Release(self.hold)):
+        self._state.completion = text, self._call.function.retain_ms
+        if not (yield Release(self.hold, self._use)):
             yield from self._store_late(text)
         self.is_stored = True
 
@@ -200,7 +200,7 @@ def _has_ended(reference: weakref.ref[KeptAttempt]) -> bool:
 
 
 _kept: Final[weakref.WeakValueDictionary[Hashable, KeptAttempt]] = weakref.WeakValueDictionary()
-"""The kept attempts, by `_name_in` for each of their keys. The id of a transaction's owner alone finds its first attempt."""
+"""The kept attempts, by `_name_in` for their first key. The id of a transaction's owner alone finds its first attempt."""
 
 
 def _name_in(client: CommitClient, owner: object, key: str) -> Hashable:
@@ -210,8 +210,8 @@ def _name_in(client: CommitClient, owner: object, key: str) -> Hashable:
 
 
 def _list_owners(call: CallState) -> list[object]:
-    """Return the database connections and sessions of the caller's open transactions. Return [] if no result awaits a commit."""
-    if call.client is None or not _kept:
+    """Return the database connections and sessions of the caller's open transactions. Return [] if they can lend it no key."""
+    if call.client is None or (not _kept and len(call.keys) == 1):
         return []
     return [it for each in call.function.transaction.list_open(call.session) for it in each.owners]
 
@@ -229,7 +229,7 @@ def find_uncommitted_result(call: CallState) -> str | None:
     """
     key = call.keys[0]
     found = _find_kept(call, _list_owners(call), key)
-    if found is None or found.text is None or found.hold.response.keys[0] != key:
+    if found is None or found.text is None:
         return None
     others = call.function.iterate_alternatives(call.options, call.arguments)
     if call.digest in found.digests or any(
@@ -245,7 +245,7 @@ def find_uncommitted_result(call: CallState) -> str | None:
 def enter_kept_attempt(call: CallState) -> Flow:
     """Let `call` reuse the lock of an earlier call in the same open transaction. Return the earlier call's `KeptAttempt`."""
     kept = cast("KeptAttempt", _find_kept(call, _list_owners(call), call.keys[0]))
-    options = replace(call.options, kept_holds=(kept.hold,), enters_kept_hold=True)
+    options = replace(call.options, kept_hold=kept.hold)
     call.hold = yield Acquire(call.keys[:1], options)
     if call.hold is not kept.hold:  # the kept hold is lost
         call.hold.outcome = "unused"
@@ -256,14 +256,13 @@ def prepare_acquire(call: CallState) -> Flow:
     """Keep `call` from deadlocking on keys that earlier calls in the same database transaction still hold."""
     if not (owners := _list_owners(call)):
         return
-    own, *further = (_find_kept(call, owners, each) for each in call.keys)
-    if own and own.text is None and own.hold.response.keys[0] == call.keys[0]:
+    own = _find_kept(call, owners, call.keys[0])
+    if own and own.text is None:
         yield from own.finish()
     wait = call.options.wait
     if wait is None and any((it := _kept.get(id(each))) and it.open for each in owners):
         wait = KEEPING_WAIT_SECONDS
-    holds = tuple(each.hold for each in further if each)
-    call.options = replace(call.options, wait=wait, kept_holds=holds)
+    call.options = replace(call.options, wait=wait, owners=frozenset(map(id, owners)))
 
 
 def call_and_note_writes(call: CallState, step: Call) -> Flow:

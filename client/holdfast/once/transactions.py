@@ -1,7 +1,7 @@
 """Finds the application's open Django and SQLAlchemy transactions, which must commit before a `once` result is stored.
 
-A framework is watched only if the program has imported it, and has declared a function without `transaction=False`.
-`commits.py` has the steps that wait for a transaction.
+A framework is watched only if the program has imported it, and has declared a function without `transaction=False`, or a lock
+with `transaction=`. `commits.py` and `keeping.py` have the steps that wait for a transaction.
 """
 
 from __future__ import annotations
@@ -36,16 +36,12 @@ _ASYNC_IN_DJANGO: Final = "it is an `async def` inside Django's atomic(); use a 
 _PLAIN_TYPES: Final = frozenset((str, int, bool, float, type(None), dict, list, tuple))
 
 
-class Transaction(Protocol):
-    """An open database transaction of the application. `once` can delay storing a result until the transaction commits."""
+class KeepingTransaction(Protocol):
+    """An open database transaction of the application, which can keep a lock until it ends."""
 
     @property
     def owners(self) -> tuple[object, ...]:
         """The Django connection, or the SQLAlchemy session and connections. Later calls use them to recognize this transaction."""
-
-    @property
-    def has_only_read(self) -> bool:
-        """Whether the transaction was begun by a read and has written nothing, so that the application need not commit it."""
 
     @property
     def obstacle(self) -> str | None:
@@ -54,6 +50,17 @@ class Transaction(Protocol):
     @property
     def sqlite_file(self) -> str | None:
         """The file name of the transaction's database if that is SQLite, or else None."""
+
+    def observe_end(self, observer: TransactionObserver) -> Callable[[], bool]:
+        """Tell `observer` when the whole transaction ends, whatever its savepoints do. Return a thread-safe poll for that end."""
+
+
+class Transaction(KeepingTransaction, Protocol):
+    """An open transaction whose writes are watched. `once` can delay storing a result until the transaction commits."""
+
+    @property
+    def has_only_read(self) -> bool:
+        """Whether the transaction was begun by a read and has written nothing, so that the application need not commit it."""
 
     def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
         """Tell `observer` when the transaction commits, or when the transaction or a currently open savepoint rolls back.
@@ -78,11 +85,16 @@ class Framework(Protocol):
 
 
 class _Django(Framework, Protocol):
+    def is_configured(self) -> bool: ...
+    def is_in_atomic_block(self) -> bool: ...
+    def find_obstacle(self) -> str | None: ...
     async def is_awaited_in_transaction(self) -> bool: ...
 
 
 class _SQLAlchemy(Framework, Protocol):
     def resolve_session(self, given: object, *, is_async: bool) -> Any: ...
+    def resolve_owner(self, given: object, *, is_async: bool) -> Any: ...
+    def list_keeping(self, owner: Any) -> Sequence[KeepingTransaction]: ...
     def list_transactions(self, session: Any) -> Sequence[DatabaseTransaction]: ...
     def ask_database_after(self, step: Call, named: Any) -> Call: ...
     def watch_other_sessions(self, named: Any) -> Callable[[], str | None]: ...
@@ -197,7 +209,7 @@ class TransactionOption:
         """Return the open transactions that must commit before the result is stored. Warn if a commit cannot be observed."""
         if self._given is True:
             for name, value in arguments.items():
-                if type(value) not in _PLAIN_TYPES and _is_in_transaction(value):
+                if is_in_transaction(value):
                     self._warn_of_early_result(
                         f"its argument {name!r} is in a transaction; pass a Session, and name its argument in transaction="
                     )
@@ -210,7 +222,7 @@ class TransactionOption:
             if each.has_only_read:
                 continue
             awaited.append(each)
-            if _is_store_file(each.sqlite_file, client._settings):  # noqa: SLF001 - see `CommitClient`
+            if is_store_file(each.sqlite_file, client._settings):  # noqa: SLF001 - see `CommitClient`
                 self._warn(
                     "runs in a transaction on the SQLite file of its own lock store, which has one writer at a time, "
                     "so its requests may time out; give the store a file of its own"
@@ -234,7 +246,10 @@ class TransactionOption:
             log.warning("%s %s", self._name, message)
 
 
-def _is_in_transaction(value: Any) -> bool:
+def is_in_transaction(value: Any) -> bool:
+    """Return whether `value` is a SQLAlchemy session or connection with an open transaction."""
+    if type(value) in _PLAIN_TYPES:
+        return False
     scoped = getattr(sys.modules.get("sqlalchemy.orm"), "scoped_session", None)
     if scoped is not None and issubclass(type(value), scoped):
         return bool(value.registry.has() and value().in_transaction())
@@ -245,7 +260,8 @@ def _is_in_transaction(value: Any) -> bool:
     return False
 
 
-def _is_store_file(name: str | None, settings: Settings) -> bool:
+def is_store_file(name: str | None, settings: Settings) -> bool:
+    """Return whether the SQLite file `name` is the client's lock store."""
     if not name or settings.store is None or not settings.store.url.startswith("sqlite"):
         return False
     return os.path.realpath(read_sqlite_path(settings.store.url)) == os.path.realpath(name)

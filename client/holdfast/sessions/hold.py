@@ -6,7 +6,7 @@ caller cannot know which of its changes took effect.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 from holdfast.errors import LockLost, LossCode
@@ -54,7 +54,7 @@ NO_HOOKS: Final = Hooks()
 
 @dataclass(eq=False, slots=True)
 class TransactionUse:
-    """An open database transaction of the application, which keeps the locks of a `once` call held until the transaction ends.
+    """An open database transaction of the application, which keeps a lock held until the transaction ends.
 
     A later call in the same transaction may need one of these locks. It borrows that lock, because waiting would deadlock:
 
@@ -65,13 +65,35 @@ class TransactionUse:
 
     has_ended: Callable[[], bool]
     """A thread-safe check of whether the transaction is over, for cases in which the framework does not report the end."""
-    newest_token: int
-    """The token of the kept hold, or of the latest hold that has borrowed one of its keys."""
-    completion: tuple[str, int] | None = None
-    """After the commit, the result and its retention in milliseconds, which the end of the hold stores."""
+    owners: set[int] = field(default_factory=set)
+    """The ids of the transaction's connections and its session, by which later calls recognize it."""
+    is_for_lock: bool = False
+    """Whether a lock's `transaction=` has made this use, rather than a `once` call."""
     was_seen_ended: bool = False
     warn_at: float | None = None
     """The time at which to warn that the transaction is still open. The first lease renewal sets this time."""
+
+
+class TransactionBlock(Protocol):
+    """A running block or function whose lock has `transaction=`."""
+
+    session: Any
+    """Its SQLAlchemy session or connection, or None for Django."""
+
+    def keep(self, hold: ClientHold) -> None:
+        """Make the block's open transactions users of `hold` and of its lenders."""
+
+
+@dataclass(eq=False, slots=True)
+class KeptState:
+    """The further state of a hold that transactions may keep."""
+
+    newest_token: int
+    """The token of the hold, or of the latest hold that has borrowed one of its keys."""
+    completion: tuple[str, int] | None = None
+    """After the commit, the result of `once` and its retention in milliseconds, which the end of the hold stores."""
+    blocks: dict[object, TransactionBlock] = field(default_factory=dict)
+    """The users that pass the hold on to their transactions when they leave."""
 
 
 @dataclass(eq=False, repr=False, slots=True)
@@ -123,8 +145,8 @@ class HoldSession(Protocol):
     def begin_release(self, hold: ClientHold) -> bool:
         """Mark a hold as released locally. Return False if the hold had already ended."""
 
-    def keep(self, hold: ClientHold, use: TransactionUse) -> None:
-        """Keep the lock of a finished `once` call held until the application's database transaction `use` ends."""
+    def prepare_keeping(self, hold: ClientHold) -> KeptState:
+        """Let database transactions keep `hold`, and later calls find it. Return `hold.kept`."""
 
     def leave_in_background(self, hold: ClientHold, user: object) -> None:
         """Record that `user`, such as a transaction, no longer needs the lock. If no user is left, release it in the background."""
@@ -246,7 +268,7 @@ class ClientHold(Handover):
         """The `Grant` that wraps this hold, for the caller and its callbacks."""
         self.users: Final[dict[object, Callable[[], object] | None]] = {}
         """The users of the hold, outermost first, each with the function that stops its body if the lock is lost."""
-        self.kept: TransactionUse | None = None
+        self.kept: KeptState | None = None
         self.lenders: tuple[ClientHold, ...] = ()
         """The holds, kept by a transaction, from which this hold has borrowed keys."""
         self.hooks: Hooks = NO_HOOKS
@@ -286,9 +308,43 @@ class ClientHold(Handover):
         """Whether the lock is still held only for an open database transaction, with no block or function running under it."""
         users = list(self.users)
         return bool(users) and all(
-            each is self.kept or (isinstance(each, ClientHold) and each.is_only_kept)
+            isinstance(each, TransactionUse) or (isinstance(each, ClientHold) and each.is_only_kept)
             for each in users
         )
+
+    def list_transaction_uses(self) -> list[TransactionUse]:
+        """Return the database transactions that keep the lock."""
+        return [each for each in list(self.users) if isinstance(each, TransactionUse)]
+
+    def list_running_users(self) -> list[object]:
+        """Return the blocks and `acquire_lock` calls that use the lock, outermost first."""
+        return [it for it in list(self.users) if not isinstance(it, TransactionUse | ClientHold)]
+
+    # -- borrowing keys
+
+    def list_with_lenders(self) -> list[ClientHold]:
+        """Return this hold, and all holds on whose keys it relies."""
+        found = [self]
+        for hold in found:  # the loop also visits what it appends
+            found.extend(each for each in hold.lenders if each not in found)
+        return found
+
+    def borrow_from(self, lender: ClientHold) -> None:
+        """Make `lender` last as long as this hold, unless the two would then keep each other for ever."""
+        if lender not in self.lenders and self not in lender.list_with_lenders():
+            self.lenders += (lender,)
+            lender.users[self] = None
+
+    def forget_lender(self, lender: ClientHold) -> None:
+        """Stop relying on `lender`. The caller must then take this hold out of the lender's users."""
+        self.lenders = tuple(each for each in self.lenders if each is not lender)
+
+    def leave_kept_lenders(self) -> None:
+        """Leave to their transactions the lenders that are kept too, so that the commit releases them itself."""
+        for lender in self.lenders:
+            if lender.list_transaction_uses():
+                self.forget_lender(lender)
+                lender.session.leave_in_background(lender, self)
 
     # -- the caller's side
 
@@ -303,7 +359,9 @@ class ClientHold(Handover):
         `error` marks the work as failed only in the outermost block, because an outer block may catch an inner block's error.
         """
         users = self.users
-        if error is not None and user in users and len(users) == 1:
+        if self.kept is not None:
+            self._pass_to_transactions(self.kept, user)
+        if error is not None and self._is_outermost(user):
             self.error_type = type(error)
             if self.outcome not in ("no_effect", "unused") and is_work_failure(error):
                 self.mark_failed()
@@ -312,9 +370,24 @@ class ClientHold(Handover):
             self.drop_references()
         return not users and count_forks() == self._forks
 
+    def _pass_to_transactions(self, kept: KeptState, user: object) -> None:
+        block = kept.blocks.pop(user, None)
+        if block is not None:
+            block.keep(self)
+            if self.list_running_users() == [user]:
+                self.leave_kept_lenders()
+
+    def _is_outermost(self, user: object) -> bool:
+        if self.is_attempt:  # a kept attempt has its outcome already
+            return list(self.users) == [user]
+        return self.list_running_users() == [user]
+
     def innermost_user(self) -> object:
         """Return which use of a re-entered lock an explicit release ends: `acquire_lock` if it was used, or the innermost block."""
-        return MANUAL if self.is_manual else next(reversed(list(self.users)), None)
+        if MANUAL in self.users:
+            return MANUAL
+        users = list(self.users) if self.kept is None else self.list_running_users()
+        return users[-1] if users else None
 
     async def release_innermost(self) -> bool:
         """Release one level of a re-entrant lock. Return True if an outer block still holds it, or the release is acknowledged."""

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from holdfast.errors import LossCode, NotAcquired
 from holdfast.grant import Grant, hold_of
 from holdfast.keys.key_validation import describe_keys
-from holdfast.options import AttemptOptions
+from holdfast.options import AttemptOptions, BorrowingOptions
 from holdfast.results.locks import Holder
 from holdfast.runtime.logs import log
 from holdfast.sessions import evidence
@@ -243,6 +243,8 @@ class HoldRegistry:
     ) -> ClientHold | None:
         """Return a lock that `holder` already holds on all of `keys` in the mode that `options` requests, or None."""
         for hold in self._valid_holds_of_holder(keys[0], holder):
+            if hold.kept is not None and hold.is_only_kept and not hold.is_attempt:
+                continue  # it is its transaction's, which `find_lenders` recognizes
             granted = hold.response
             is_same_mode = (granted.mode, granted.limit) == (options.mode, options.limit)
             if (
@@ -254,29 +256,31 @@ class HoldRegistry:
                 return hold
         return None
 
+    def list_kept_holds(self, keys: Sequence[str]) -> list[ClientHold]:
+        """Return the holds on any of `keys` that transactions may keep."""
+        holds = [hold for key in keys for hold in list(self.by_key.get(key, {}).values())]
+        return [hold for hold in dict.fromkeys(holds) if hold.kept is not None]
+
     def find_lenders(
         self, keys: tuple[str, ...], options: LockOptions, holder: object
     ) -> dict[str, ClientHold]:
         """Return, by key, the locks among `keys` that the caller's open database transaction holds and that a new call may reuse.
 
-        The first key of a `once` call, which stores its result, is reused only if `options.enters_kept_hold` is set.
+        The first key of a `once` call, which stores its result, is reused only from `options.kept_hold`.
         """
         if not self.by_key:
             return {}
-        own: tuple[ClientHold, ...] = ()
         if isinstance(options, AttemptOptions):
-            own = options.kept_holds
-            if options.enters_kept_hold and own[0].remaining() > 0.0:
-                return {keys[0]: own[0]}
+            if options.kept_hold is not None and options.kept_hold.remaining() > 0.0:
+                return {keys[0]: options.kept_hold}
             keys = keys[1:]
         return {
             key: hold
             for key in keys
             for hold in list(self.by_key.get(key, {}).values())
-            if hold.is_only_kept
-            and key != hold.response.keys[0]
-            and hold.remaining() > 0.0
-            and (hold in own or (hold.holder is holder and is_in_context(hold)))
+            if hold.kept is not None
+            and _covers(hold, key, options)
+            and _may_borrow(hold, options, holder)
         }
 
     def raise_if_self_deadlock(
@@ -289,12 +293,13 @@ class HoldRegistry:
                     continue
                 message = f"{key!r} is held by the caller itself ({_advise_on_reentry(hold, keys, options)})"
                 if hold.kept is not None and hold.is_only_kept:
-                    if hold.kept.has_ended():
-                        hold.session.leave_in_background(hold, hold.kept)
+                    if _leave_ended_transactions(hold):
                         continue
                     if hold.caller is holder and not is_in_context(hold):
                         continue  # a thread of a pool, whose earlier caller commits on another thread
                     message = f"{key!r} is held until an open transaction of the caller ends; commit it or roll it back first"
+                    if hold.response.mode == "shared":
+                        message += ", or take the exclusive lock before the shared one"
                 if not is_in_context(hold):
                     message = (
                         f"{key!r} is held by another caller on this thread ({describe_holder(hold.caller)}), for which the "
@@ -312,6 +317,39 @@ class HoldRegistry:
         if (first := self._first_blocks.get(holder)) is not None and key in first.response.keys:
             found.append(first)
         return [each for each in found if each.holder is holder and each.remaining() > 0.0]
+
+
+def _covers(hold: ClientHold, key: str, options: LockOptions) -> bool:
+    """Return whether `hold` gives at least the protection of `key` that `options` ask for."""
+    granted = hold.response
+    if hold.remaining() <= 0.0 or (hold.is_attempt and key == granted.keys[0]):
+        return False
+    is_same_mode = (granted.mode, granted.limit) == (options.mode, options.limit)
+    return is_same_mode or granted.mode == "exclusive"
+
+
+def _may_borrow(hold: ClientHold, options: LockOptions, holder: object) -> bool:
+    """Return whether a call belongs to the transaction of `hold`. A call that names no transaction is judged by its holder."""
+    if isinstance(options, BorrowingOptions):
+        return hold in options.kept_holds
+    if not hold.is_only_kept:
+        return False
+    if isinstance(options, AttemptOptions):
+        if any(use.owners & options.owners for use in hold.list_transaction_uses()):
+            return True
+        if options.owners and not hold.is_attempt:
+            return False
+    return hold.holder is holder and is_in_context(hold)
+
+
+def _leave_ended_transactions(hold: ClientHold) -> bool:
+    """If all transactions that keep `hold` have ended without a report, release it in the background and return True."""
+    uses = hold.list_transaction_uses()
+    if not all(use.has_ended() for use in uses):
+        return False
+    for use in uses:
+        hold.session.leave_in_background(hold, use)
+    return True
 
 
 def _advise_on_reentry(hold: ClientHold, keys: tuple[str, ...], options: LockOptions) -> str:

@@ -320,7 +320,9 @@ def _check_kept_holds(holds: list[ClientHold], now: float) -> None:
     The release is delayed by one lease renewal, to let the application's framework report the commit or rollback first.
     """
     for hold in holds:
-        if (use := hold.kept) is not None:
+        if hold.kept is None:
+            continue
+        for use in hold.list_transaction_uses():
             if use.was_seen_ended:
                 hold.session.leave_in_background(hold, use)
             use.was_seen_ended = use.has_ended()

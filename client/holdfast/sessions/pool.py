@@ -255,13 +255,13 @@ class SessionPool:
         """Start a background task for which `aclose` waits."""
         self._background.spawn(work, name)
 
-    async def release_kept_hold(self, hold: ClientHold) -> bool:
-        """Release a lock held for a database transaction. Return True if the store confirmed, or another call uses the lock.
+    async def release_kept_hold(self, hold: ClientHold, user: object) -> bool:
+        """Release a lock that `user` keeps for a transaction. Return True if the store confirmed, or another call uses the lock.
 
         A lock that was lost, or whose client has closed, may still exist at the store. It is released too, as no code uses it.
         """
         requester = self._requester
-        if not hold.leave(hold.kept):
+        if not hold.leave(user):
             return hold.remaining() > 0.0
         if hold.state != "lost" and await hold.session.release(hold):
             return True
@@ -316,7 +316,7 @@ class SessionPool:
         has_failed = self.has_failed or terminated.is_set()
         kept, released, in_transactions = [], [], []
         for hold in lost:
-            if hold.kept in hold.users:
+            if hold.list_transaction_uses():
                 in_transactions.append(hold)
             elif hold.users and self._is_at_work(hold, running):
                 kept.append(hold)

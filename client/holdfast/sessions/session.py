@@ -55,7 +55,7 @@ from holdfast.protocol.requests import CloseSessionBody, Request
 from holdfast.runtime.background import BackgroundTasks, find_running_loop
 from holdfast.runtime.logs import log
 from holdfast.sessions import cleanup
-from holdfast.sessions.hold import ClientHold
+from holdfast.sessions.hold import ClientHold, KeptState
 from holdfast.sessions.holds import log_lost_locks
 from holdfast.sessions.lease import Lease
 from holdfast.sessions.lease_keeper import LeaseKeeper, report_unreleased_holds
@@ -68,7 +68,7 @@ if TYPE_CHECKING:
     from holdfast.connection.requester import FirstTry, Requester
     from holdfast.connection.stream.pending_call import PendingCall
     from holdfast.connection.stream.stream_frames import Entry
-    from holdfast.sessions.hold import Hooks, TransactionUse
+    from holdfast.sessions.hold import Hooks
     from holdfast.sessions.holds import HoldRegistry
 
 
@@ -267,15 +267,12 @@ class Session:
 
     # -- releasing and cancelling in the background
 
-    def keep(self, hold: ClientHold, use: TransactionUse) -> None:
-        """Keep the lock of a finished `once` call held until the application's database transaction `use` ends. Thread-safe."""
-        hold.kept = use
-        hold.users[use] = None
-        self._registry.index_by_key(hold)
-        for lender in hold.lenders:
-            if lender.kept in lender.users:  # the transaction keeps that hold too
-                hold.lenders = tuple(each for each in hold.lenders if each is not lender)
-                lender.session.leave_in_background(lender, hold)
+    def prepare_keeping(self, hold: ClientHold) -> KeptState:
+        """Let database transactions keep `hold`, and later calls find it. Return `hold.kept`. Thread-safe."""
+        if hold.kept is None:
+            hold.kept = KeptState(hold.token)
+            self._registry.index_by_key(hold)
+        return hold.kept
 
     def leave_in_background(self, hold: ClientHold, user: object) -> None:
         """Remove `user` from the lock's users, and release the lock if none is left. Never blocks, so it is safe in a finalizer."""

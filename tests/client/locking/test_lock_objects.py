@@ -6,11 +6,13 @@ import gc
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
+from datetime import timedelta
 from functools import partial, wraps
 
 import pytest
 
 import holdfast
+from kit.waiting import block_until
 
 
 @pytest.fixture
@@ -238,3 +240,77 @@ async def enter_in_own_task(lock):
 
 async def leave_in_own_task(lock):
     await lock.release()
+
+
+def test_wait_of_one_acquire_does_not_affect_other_users_of_the_object(hf, holdfast_cluster):
+    lock = hf.lock("k")
+    with ThreadPoolExecutor(1) as pool:
+        with holdfast_cluster.connect_sync().lock("k"):
+            patient = pool.submit(lock.acquire, wait=None)
+            block_until(lambda: holdfast_cluster.waiting("k"))
+            with pytest.raises(holdfast.NotAcquired) as refused:
+                lock.acquire()
+        assert (refused.value.code, patient.result(50).token) == ("held", 2)
+        pool.submit(lock.release).result(50)
+
+
+@pytest.mark.parametrize(("wait", "code"), [(0, "held"), (timedelta(seconds=2), "wait_timeout")])
+async def test_wait_of_an_acquire_overrides_the_option(client, holdfast_cluster, wait, code):
+    async with client.semaphore("k", 1):
+        call = asyncio.ensure_future(client.semaphore("k", 1, wait=None).acquire(wait=wait))
+        await holdfast_cluster.advance(3)
+        assert call.exception().code == code
+
+
+@pytest.mark.parametrize("wait", [-1, True, "5", float("nan")])
+async def test_invalid_wait_of_an_acquire_raises_value_error(client, wait):
+    with pytest.raises(ValueError, match="wait must be"):
+        await client.lock("k").acquire(wait=wait)
+    with holdfast.connect_sync("memory://") as hf, pytest.raises(ValueError, match="wait must be"):
+        hf.lock("k").acquire(wait=wait)
+
+
+@pytest.mark.parametrize("reentrant", [False, True])
+@pytest.mark.parametrize(
+    ("outer", "inner", "advice"),
+    [
+        ({}, {"keys": ["x", "y"]}, "lacks 'y'"),
+        ({}, {"keys": "x", "mode": "shared"}, "exclusive lock cannot be entered as a shared"),
+        (
+            {"mode": "shared", "limit": 2},
+            {"keys": "x"},
+            "limit=2 cannot be entered as an exclusive",
+        ),
+    ],
+)
+def test_refusal_does_not_advise_reentrant_where_it_cannot_help(
+    hf, outer, inner, advice, reentrant
+):
+    with hf.lock("x", **outer), pytest.raises(holdfast.NotAcquired, match=advice) as refused:
+        hf.lock(**inner, reentrant=reentrant).acquire()
+    assert "reentrant=True" not in str(refused.value)
+
+
+def test_refusal_advises_reentrant_to_a_lock_but_not_to_once(hf):
+    with hf.lock(["x", "y"]):
+        with pytest.raises(holdfast.NotAcquired, match="reentrant=True"):
+            hf.lock("x").acquire()
+        with pytest.raises(holdfast.NotAcquired, match="call it outside that lock"):
+            hf.once("k", lock="x", transaction=False)(lambda: None)()
+
+
+def test_note_describes_the_thread_where_deadlocks_are_detected(hf):
+    with hf.lock("a", context="first"), hf.lock("b", context="second"):
+        assert hf.read_lock("b").holders[0].context == "first (thread 1)"
+    with hf.lock("b", context="second"):
+        assert hf.read_lock("b").holders[0].context == "second (thread 1)"
+
+
+def test_each_lock_shows_its_own_note_on_sql(tmp_path):
+    with (
+        holdfast.connect_sync(f"sqlite:///{tmp_path}/locks.db") as hf,
+        hf.lock("a", context="first"),
+        hf.lock("b", context="second"),
+    ):
+        notes = [hf.read_lock(key).holders[0].context for key in "ab"]
+    assert notes == ["first (thread 1)", "second (thread 1)"]

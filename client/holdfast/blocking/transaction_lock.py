@@ -1,0 +1,51 @@
+"""The blocking lock object for `transaction=`. It adds the steps of `once/keeping.py` to a plain lock."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+from holdfast.blocking.flows import run_flow
+from holdfast.blocking.lock import BlockingLock, G
+from holdfast.once import keeping
+
+if TYPE_CHECKING:
+    from holdfast.lock import LockEntry
+    from holdfast.options import LockOptions
+
+
+class BlockingTransactionLock(BlockingLock[G]):
+    """A blocking lock that lasts until its block and its database transaction have ended."""
+
+    def __enter__(
+        self,
+        entry: LockEntry | None = None,
+        options: LockOptions | None = None,
+        is_block: bool = True,
+    ) -> G:
+        self._is_used = True
+        entry = entry or self._list_entry(is_block)
+        client = cast("keeping.KeepingClient", self._client)
+        block = keeping.KeepingBlock(client, options or self._options, is_async=False)
+        options = run_flow(block.prepare(self._keys), self._client)
+        try:
+            grant = super().__enter__(entry, options)
+            block.begin(entry.hold, entry)
+        except BaseException as error:
+            if entry in self._entries:
+                super().__exit__(type(error), error, None, entry)
+            raise
+        return grant
+
+    def __exit__(
+        self,
+        exc_type: object,
+        exc: BaseException | None,
+        tb: object,
+        entry: LockEntry | None = None,
+    ) -> None:
+        try:
+            entry = entry or self._find_entry(self._find_caller)
+            if entry is not None:
+                run_flow(keeping.release_lenders(entry.hold, entry), self._client)
+        finally:
+            super().__exit__(exc_type, exc, tb, entry)

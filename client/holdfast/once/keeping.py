@@ -1,0 +1,261 @@
+"""Keeps a lock with `transaction=` held until the application's database transaction ends.
+
+A lock that ends with its block does not protect rows that commit later:
+
+    time 0  request 1 locks, counts two administrators, deletes one, and leaves the block; its transaction stays open
+    time 1  request 2 locks, still counts two, and deletes the other
+    time 2  both transactions commit
+
+Invariants:
+* Each transaction that is open when the block begins or ends is a user of the hold, and of the holds whose keys it has borrowed.
+  So the keys are released at the end of the block or of the last such transaction, whichever is later.
+* Only the end of the whole transaction counts. After a savepoint's rollback, it may still act on what it has read under the lock.
+* After the block, a hold refers to its transaction only weakly, so an abandoned transaction frees the keys when it is collected.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib
+import sys
+import threading
+import weakref
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
+
+from holdfast.errors import LossCode, Unsuitable
+from holdfast.keys.key_validation import describe_keys
+from holdfast.locking.flows import Release
+from holdfast.once.transactions import CommitClient, is_store_file, load_frameworks
+from holdfast.options import BorrowingOptions, SkippableOptions, option_values
+from holdfast.runtime.contexts import find_pool_job
+from holdfast.runtime.logs import log
+from holdfast.sessions.hold import TransactionUse
+from holdfast.sessions.ownership import is_in_context
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from holdfast.locking.flows import Flow
+    from holdfast.once.transactions import KeepingTransaction
+    from holdfast.options import LockOptions
+    from holdfast.sessions.hold import ClientHold
+    from holdfast.sessions.holds import HoldRegistry
+
+SAME_FILE_MESSAGE: Final = (
+    "%r is locked for a transaction on the SQLite file of its own lock store, which has one writer at a time, so requests and "
+    "renewals may time out; give the store a file of its own"
+)
+
+
+class KeepingClient(CommitClient, Protocol):
+    """The members of a client that a lock with `transaction=` needs."""
+
+    def _find_hold_registry(self) -> HoldRegistry: ...
+
+
+def refuse_unobservable(reason: str) -> NoReturn:
+    """Raise `Unsuitable` for a lock whose transaction cannot be watched."""
+    raise Unsuitable(
+        f"the lock was not requested, because the end of its transaction cannot be observed: {reason}"
+    )
+
+
+async def refuse_django_transaction() -> None:
+    """Raise `Unsuitable` if the calling task runs in a Django transaction, whose commit cannot await a release."""
+    django = load_frameworks().django
+    if django and (django.list_open(None) or await django.is_awaited_in_transaction()):
+        refuse_unobservable(
+            "the lock is asynchronous inside Django's atomic(); use a blocking function and holdfast.connect_sync"
+        )
+
+
+def _watch_django() -> None:
+    django = load_frameworks().django
+    if django is None or not django.is_configured():
+        refuse_unobservable(
+            "transaction=True means Django's atomic(), and Django is not configured; for SQLAlchemy, pass the session"
+        )
+    obstacle = django.find_obstacle()
+    if obstacle is not None:
+        refuse_unobservable(obstacle)
+    django.start_watching()
+
+
+def watch_session(given: object, *, is_async: bool) -> Any:
+    """Start watching SQLAlchemy, and return the session or the connection that `given` selects. Raise `TypeError` if none."""
+    if "sqlalchemy" in sys.modules:
+        importlib.import_module("sqlalchemy.orm")  # a program may use only connections
+    orm = load_frameworks().sqlalchemy
+    if orm is not None and not isinstance(given, type):  # a class would give a new session
+        orm.start_watching()
+        found = orm.resolve_owner(given, is_async=is_async)
+        if found is not None:
+            return found
+    wanted = "AsyncSession or AsyncConnection" if is_async else "Session or Connection"
+    raise TypeError(
+        f"the transaction of the lock is a {type(given).__name__}, which gives no current {wanted} of SQLAlchemy 2; "
+        "pass one, a scoped session, a function that returns it, or True for Django. Only `locked` takes the name of an argument"
+    )
+
+
+class KeepingBlock:
+    """One run of a block or a function under a lock with `transaction=`."""
+
+    def __init__(self, client: KeepingClient, options: LockOptions, *, is_async: bool) -> None:
+        """Find the transaction's framework. Raise `TypeError` or `Unsuitable` if its end cannot be observed."""
+        self._client = client
+        self._options = options
+        self._is_async = is_async
+        self.session: Any = None
+        if options.transaction is True:
+            _watch_django()
+        else:
+            self.session = watch_session(options.transaction, is_async=is_async)
+
+    def _list_open(self) -> Sequence[KeepingTransaction]:
+        django, orm = load_frameworks()
+        if orm and self.session is not None:
+            return orm.list_keeping(self.session)
+        return django.list_open(None) if django and not self._is_async else ()
+
+    def prepare(self, keys: tuple[str, ...]) -> Flow:
+        """Release what ended transactions still keep of `keys`, and return the options with which to acquire them."""
+        registry = self._client._find_hold_registry()  # noqa: SLF001 - see `KeepingClient`
+        owners: set[int] = set()
+        for transaction in self._list_open():
+            owners.update(map(id, transaction.owners))
+            if is_store_file(transaction.sqlite_file, self._client._settings):  # noqa: SLF001 - see `KeepingClient`
+                registry.warn_once(SAME_FILE_MESSAGE, keys[0])
+        own = []
+        for hold in registry.list_kept_holds(keys):
+            for use in hold.list_transaction_uses():
+                if use.is_for_lock and use.has_ended():
+                    yield Release(hold, use)
+            is_kept = any(use.owners & owners for use in hold.list_transaction_uses())
+            if is_kept or self._is_inside_block_of(hold):
+                own.append(hold)
+        values = option_values(self._options)
+        values += [tuple(own), type(self._options) is SkippableOptions]
+        return BorrowingOptions(*values)
+
+    def _is_inside_block_of(self, hold: ClientHold) -> bool:
+        """Return whether a block runs under `hold` for the same transaction, which had not begun when that block did."""
+        blocks = [] if hold.kept is None else list(hold.kept.blocks.values())
+        if not any(each.session is self.session for each in blocks):
+            return False
+        if self.session is not None:
+            return True
+        django = load_frameworks().django
+        if django is None or not django.is_in_atomic_block():
+            return False
+        is_same_thread = getattr(hold.holder, "thread", None) is threading.current_thread()
+        return is_same_thread and hold.job is find_pool_job() and is_in_context(hold)
+
+    def begin(self, hold: ClientHold, user: object) -> None:
+        """Let the open transactions keep `hold`, and have `ClientHold.leave` repeat that when `user` leaves."""
+        hold.session.prepare_keeping(hold).blocks[user] = self
+        self.keep(hold)
+
+    def keep(self, hold: ClientHold) -> None:
+        """Make the open transactions users of `hold` and of its lenders, unless they are already."""
+        for transaction in self._list_open():
+            if transaction.obstacle is not None:  # it has arisen inside the block
+                message = "%s ends with its block, before its transaction: %s"
+                log.error(message, describe_keys(hold.response.keys), transaction.obstacle)
+                continue
+            for each in hold.list_with_lenders():
+                if each.remaining() > 0.0:
+                    self._keep_for(each, transaction)
+
+    def _keep_for(self, hold: ClientHold, transaction: KeepingTransaction) -> None:
+        for use in hold.list_transaction_uses():
+            is_same = use.owners.issuperset(map(id, transaction.owners))
+            if is_same and use.is_for_lock and not use.has_ended():
+                return
+        _KeptLock(self._client, hold, transaction).start_observing()
+
+
+def release_lenders(hold: ClientHold, user: object) -> Flow:
+    """Give up the borrowed keys of `hold`, if `user` is its last block and about to leave.
+
+    The end of `hold` would release them only in the background, and the caller's next acquire could find them held.
+    """
+    if not hold.lenders or hold.kept is None or hold.find_loss() is not None:
+        return
+    if hold.list_running_users() != [user]:
+        return
+    hold.kept.blocks[user].keep(hold)
+    lenders = hold.lenders
+    try:
+        for lender in lenders:
+            hold.forget_lender(lender)
+        for lender in lenders:
+            yield Release(lender, hold)
+    finally:
+        for lender in lenders:
+            lender.session.leave_in_background(lender, hold)
+
+
+class _KeptLock:
+    """The observer of one transaction that keeps one hold. Only the framework's connection or session keeps it alive."""
+
+    def __init__(
+        self, client: CommitClient, hold: ClientHold, transaction: KeepingTransaction
+    ) -> None:
+        self._client = client
+        self._hold = hold
+        self._transaction = transaction
+        self._owners = transaction.owners  # kept alive, so that their ids stay unique
+        self.has_ended: Callable[[], bool] = lambda: False
+        poll = functools.partial(_has_ended, weakref.ref(self))
+        self._use = TransactionUse(poll, set(map(id, self._owners)), is_for_lock=True)
+        self._finalizer = weakref.finalize(self, _abandon, hold, self._use)
+        self._finalizer.atexit = False
+
+    def start_observing(self) -> None:
+        self._hold.users[self._use] = None
+        self.has_ended = self._transaction.observe_end(self)
+
+    def discard(self) -> None:
+        _note_rollback(self._hold, self._use)
+
+    def end(self) -> Any:
+        """Release the hold unless it has other users. With an asynchronous client, return the coroutine that does so."""
+        hold = self._hold
+        if self._use not in hold.users:
+            return None
+        if hold.remaining() > 0.0 or hold.find_loss_code() is LossCode.CLOSED:
+            return self._client._run_after_commit(self._release(), self._log_failure())  # noqa: SLF001 - see `CommitClient`
+        hold.leave(self._use)  # like any lost lock, it is left to expire
+        return None
+
+    def _release(self) -> Flow:
+        yield Release(self._hold, self._use)
+
+    @contextlib.contextmanager
+    def _log_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - the caller's transaction has ended, and must not fail
+            message = "the transaction has ended, but %s may stay held until its lease ends: %r"
+            log.warning(message, describe_keys(self._hold.response.keys), error)
+        finally:
+            self._hold.session.leave_in_background(self._hold, self._use)
+            self._finalizer.detach()
+
+
+def _has_ended(reference: weakref.ref[_KeptLock]) -> bool:
+    kept = reference()
+    return kept is None or kept.has_ended()
+
+
+def _note_rollback(hold: ClientHold, use: TransactionUse) -> None:
+    """Mark `hold` as failed, unless a block still runs under it, which may repeat the transaction."""
+    if use in hold.users and hold.is_only_kept and hold.outcome is None:
+        hold.mark_failed()
+
+
+def _abandon(hold: ClientHold, use: TransactionUse) -> None:
+    _note_rollback(hold, use)
+    hold.session.leave_in_background(hold, use)
