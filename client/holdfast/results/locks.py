@@ -50,7 +50,7 @@ class Holder:
         mode: `exclusive` or `shared`.
         remaining: Seconds left of the lease.
         limit: The number of permits, for a semaphore.
-        context: The lock's `context` note, if any, and the name of the holding task or thread.
+        context: The note that the lock option `context` describes, if any, and the name of the holding task or thread.
         held: Seconds since the grant, or 0.0 if unknown: on SQL and Redis, a client of 0.5.0 or older stores no time or context.
     """
 
@@ -75,7 +75,7 @@ class Waiter:
         mode: `exclusive` or `shared`.
         remaining_wait: Seconds until the request times out.
         limit: The number of permits, for a semaphore.
-        context: The lock's `context` note, if any, and the name of the waiting task or thread.
+        context: The note that the lock option `context` describes, if any, and the name of the waiting task or thread.
         waited: Seconds since the request was queued, or 0.0 if unknown, as for `Holder.held`.
     """
 
