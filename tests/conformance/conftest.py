@@ -126,7 +126,7 @@ def address(store: str, request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 @pytest.fixture
 def whole_table(store: str) -> str:
-    """Restrict a test to the stores that support all lock types, not only exclusive locks."""
+    """Restrict a test to the stores that run the lock table itself."""
     return store
 
 

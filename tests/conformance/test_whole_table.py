@@ -1,6 +1,6 @@
-"""Tests of the features beyond exclusive locks, on `memory://` and on a cluster, which run the same lock table.
+"""Tests of the features that need the lock table itself, which `memory://` and a cluster run.
 
-They cover shared locks, semaphores, checkpoints, results, unclean ends, operator calls, elections, events and history.
+They cover checkpoints, results, unclean ends, operator calls, elections, events and history.
 """
 
 from __future__ import annotations
@@ -30,44 +30,6 @@ async def dies_with(raw: Raw, key: str, **terms: Any) -> int:
     granted = await raw.call("/locks/acquire", key=key, ttl_ms=1_000, **terms)
     assert granted.status == 200, granted
     return int(granted.body["token"])
-
-
-# -- more than one holder
-
-
-async def test_readers_share_and_a_writer_waits_for_all(
-    clients: Clients, key: str, queue_is: QueueIs
-) -> None:
-    one, other, writer = clients(), clients(), clients()
-    async with one.shared(key) as first, other.shared(key) as second:
-        assert first.token < second.token
-        assert first.fence == second.fence == first.token
-        writing = asyncio.create_task(writer.acquire_lock(key, wait=30.0))
-        await queue_is(key, 1)
-        with pytest.raises(holdfast.NotAcquired):
-            async with other.shared(key):
-                pass
-        assert not writing.done()
-    assert await writing
-    grant = writer.grant_of(key)
-    assert grant is not None
-    assert grant.fence > second.token
-
-
-async def test_a_semaphore_has_as_many_holders_as_permits(clients: Clients, key: str) -> None:
-    one, other, third = clients(), clients(), clients()
-    async with one.semaphore(key, 2) as first, other.semaphore(key, 2):
-        assert (first.fence, first.limit) == (None, 2)
-        with pytest.raises(holdfast.NotAcquired) as refused:
-            async with third.semaphore(key, 2):
-                pass
-        assert len(refused.value.holders) == 2
-        with pytest.raises(holdfast.Refused) as conflict:
-            async with third.semaphore(key, 3):
-                pass
-        assert conflict.value.code == "conflict"
-    async with third.semaphore(key, 3):
-        pass
 
 
 # -- what a holder leaves behind
