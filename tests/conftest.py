@@ -24,6 +24,7 @@ pytest_plugins = (
     "kit.mysql",
     "kit.redis",
     "kit.cluster",
+    "kit.releases",
 )
 
 providers._get_local_constants = lambda: providers._local_constants

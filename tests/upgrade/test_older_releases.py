@@ -28,21 +28,13 @@ from holdfast.table.formats.levels import (
 )
 from holdfast_jepsen.live.disks import slow_disk
 from holdfast_jepsen.raw_calls import raw_call
-from kit.archives import unpack
+from kit.releases import COMMITS
 from kit.requirements import cannot_run
 from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-ROOT: Final = Path(__file__).parents[2]
-COMMITS: Final = {
-    "0.1.0": "cc0b7a0",
-    "0.2.0": "ef995336",
-    "0.3.0": "24f6d67d",
-    "0.4.0": "e8cafdca",
-    "0.5.0": "583f07c9",
-}
 AMOUNT: Final = 5
 WORKER_SECONDS_MAX: Final = 120.0
 STORES: Final = (
@@ -50,26 +42,6 @@ STORES: Final = (
     "sqlite",
     pytest.param("postgres", marks=[pytest.mark.needs("postgres_server"), pytest.mark.release]),
 )
-
-
-@pytest.fixture(scope="module")
-def checkout(
-    external_programs: None, tmp_path_factory: pytest.TempPathFactory
-) -> Callable[[str], Path]:
-    """Return a function that unpacks the source of a release, once."""
-    base = tmp_path_factory.mktemp("releases")
-
-    def unpack_release(release: str) -> Path:
-        archive = base / f"{release}.tar"
-        if not archive.exists():
-            command = ["git", "archive", "-o", archive, COMMITS[release], "client", "coordinator"]
-            done = subprocess.run(command, cwd=ROOT, capture_output=True, check=False, timeout=60)  # noqa: S603 - a fixed command
-            if done.returncode:
-                cannot_run("older_releases", f"git lacks {release}: {done.stderr.decode()}")
-            unpack(archive, base / release)
-        return base / release
-
-    return unpack_release
 
 
 @pytest.fixture(params=STORES)
