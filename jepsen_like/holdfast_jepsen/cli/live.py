@@ -5,6 +5,7 @@ The subdirectory `cluster` contains:
 
     n1.log, n1.yml, ...   each node's log across restarts, and its configuration
     c1.jsonl, ...         each client's history; a later line replaces an earlier line with the same type and number
+    old7.jsonl, ...       the histories of the clients of an older release
     last-word.jsonl       the history of the client that acquires every key after the faults
     clients.log           other output of the clients, such as warnings of the library
     ledger.db             the SQLite ledger of the ledger workloads
@@ -65,7 +66,15 @@ def add_to(commands: Any) -> None:
         help="namespaces need root and iproute2; auto takes them where they can be had",
     )
     live.add_argument(
-        "--mutant", default="", help="nodes that lack a guarantee: the run has to be invalid"
+        "--mutant",
+        default="",
+        help="nodes, or clients of a SQL store, that lack a guarantee: the run has to be invalid",
+    )
+    live.add_argument(
+        "--beside",
+        type=Path,
+        metavar="CHECKOUT",
+        help="also run clients from this checkout of 0.5.0; needs --store and --workload lock-types",
     )
     live.add_argument(
         "--out", type=Path, help="a directory for its files; live-runs/SEED if not given"
@@ -87,7 +96,7 @@ def run(options: argparse.Namespace) -> int:
     asked = LiveOptions(
         directory=directory, seed=seed, nemesis=tuple(nemesis.split(",")), seconds=options.time,
         nodes=options.nodes, workload=workload, network=options.network,
-        mutant=options.mutant, store=options.store,
+        mutant=options.mutant, store=options.store, beside=options.beside,
     )  # fmt: skip
     try:
         outcome = asyncio.run(LiveRun(asked, say).execute())
@@ -99,6 +108,7 @@ def run(options: argparse.Namespace) -> int:
         f"--workload {workload}"
     )
     command += f" --mutant {options.mutant}" if options.mutant else ""
+    command += f" --beside {options.beside}" if options.beside else ""
     summary = summarize_live_run(outcome, seed, command)
     write_files(summary, directory, {"faults.txt": "\n".join([*summary.faults, ""])})
     say(f"the logs of the processes are in {directory / 'cluster'}")

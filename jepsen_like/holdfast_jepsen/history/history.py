@@ -141,6 +141,21 @@ class History:
         for grant in self.grants():
             grant.queued = since.get(grant.token)
 
+    def end_force_released_beliefs(self) -> None:
+        """Cut short the intervals in which clients believed that they held a lock, at the time of its first forced release.
+
+        An interval ends when the forced release was requested, and is removed if it began later. The client learns of the release
+        only at its next renewal. Until then the fencing token protects the resource, so an overlap is no violation.
+        """
+        newest_first = reversed(self.operations)
+        forced = {each.token: each.called for each in newest_first if each.kind == "force"}
+        for belief in self.beliefs:
+            if belief.token in forced:
+                belief.ended = min(belief.ended, max(forced[belief.token], belief.begun))
+        self.beliefs = [
+            each for each in self.beliefs if each.token not in forced or each.ended > each.begun
+        ]
+
     def grants(self) -> list[Operation]:
         """Return the acquires whose grant has reached the client."""
         return [each for each in self.operations if each.kind == "acquire" and each.result == "ok"]

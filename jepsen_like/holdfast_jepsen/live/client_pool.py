@@ -11,6 +11,7 @@ from signal import SIGCONT, SIGKILL, SIGTERM
 from typing import TYPE_CHECKING
 
 from holdfast.exits import SIGTERM_EXIT_STATUS
+from holdfast_jepsen.live import older_clients
 from holdfast_jepsen.live.clock import draw_rate
 from holdfast_jepsen.live.cluster import die_with_parent_prefix
 from holdfast_jepsen.live.net.network import Unavailable
@@ -32,11 +33,18 @@ RESPONSE_PATTERN = re.compile(rb'"result": "(ok|held|done)"')
 class ClientPool:
     """A fixed number of slots that each run one client process.
 
-    Each process follows `template`, with a new client name and, if `skewed` is set, a new clock rate.
+    Each process follows `template`, with a new client name and, if `skewed` is set, a new clock rate. With `beside`, a checkout
+    of an older release, further slots run the clients of that release.
     """
 
     def __init__(
-        self, directory: Path, template: ClientSpecification, *, count: int, skewed: bool = False
+        self,
+        directory: Path,
+        template: ClientSpecification,
+        *,
+        count: int,
+        skewed: bool = False,
+        beside: Path | None = None,
     ) -> None:
         self._template = template
         self._injected_exits = (SIGTERM_EXIT_STATUS, -SIGKILL) if template.backend else ()
@@ -46,15 +54,19 @@ class ClientPool:
         self._log = directory / "clients.log"
         self._rates = Rng(template.seed, "client rates") if skewed else None
         self._slots: list[Process] = []
-        self.count = count
+        self.count = count if beside is None else count + older_clients.COUNT
+        self._first_older_slot = count
+        self._older_environment = (
+            None if beside is None else older_clients.build_environment(beside)
+        )
         self._files: list[Path] = []
         self.harness_errors: list[str] = []
         """Messages about clients that exited unexpectedly or did not stop. They indicate bugs in the harness."""
 
     async def start(self) -> None:
         """Start all client processes, and wait until each has had a response. Raise `Unavailable` on timeout."""
-        for _ in range(self.count):
-            self._slots.append(await self._spawn())
+        for slot in range(self.count):
+            self._slots.append(await self._spawn(slot))
         if not await poll(self._has_all_responses, FIRST_RESPONSE_TIMEOUT_SECONDS):
             raise Unavailable(
                 f"not every client was answered within {FIRST_RESPONSE_TIMEOUT_SECONDS:g} s: see {self._log}"
@@ -79,7 +91,7 @@ class ClientPool:
                 await process.wait()
             else:
                 self._record_exit(process.returncode)
-            self._slots[slot] = await self._spawn()
+            self._slots[slot] = await self._spawn(slot)
         return was_running
 
     async def restart_exited(self) -> None:
@@ -87,7 +99,7 @@ class ClientPool:
         async with self._replacing:
             for place, process in enumerate(self._slots):
                 if process.returncode in self._injected_exits:
-                    self._slots[place] = await self._spawn()
+                    self._slots[place] = await self._spawn(place)
 
     async def stop(self) -> None:
         """Stop all client processes."""
@@ -113,15 +125,22 @@ class ClientPool:
         if status not in self._injected_exits:
             self.harness_errors.append(f"a client ended with {status}: see {self._log.name}")
 
-    async def _spawn(self) -> Process:
-        name = f"c{len(self._files) + 1}"
+    async def _spawn(self, slot: int) -> Process:
+        prefix = "c"
+        template = self._template
+        environment = None
+        if slot >= self._first_older_slot:
+            prefix = older_clients.NAME_PREFIX
+            template = replace(template, workload=older_clients.WORKLOAD, mutant="")
+            environment = self._older_environment
+        name = f"{prefix}{len(self._files) + 1}"
         path = self.directory / f"{name}.jsonl"
         path.touch()
         self._files.append(path)
         rate = 1.0 if self._rates is None else draw_rate(self._rates)
-        specification = replace(self._template, name=name, history=str(path), rate=rate)
+        specification = replace(template, name=name, history=str(path), rate=rate)
         with self._log.open("ab") as log:
             return await asyncio.create_subprocess_exec(
                 *die_with_parent_prefix(), sys.executable, "-m", "holdfast_jepsen.live.worker", specification.to_json(),
-                stdin=asyncio.subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
+                stdin=asyncio.subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True, env=environment,
             )  # fmt: skip

@@ -22,9 +22,19 @@ import time
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from holdfast.stores.capabilities import SupportedOperations
+from holdfast.runtime.clock import BootClock
+from holdfast.stores.address import create_store_transport
+from holdfast.stores.capabilities import SQL_STORES, SupportedOperations
 from holdfast_jepsen.checker import ledger as checker
-from holdfast_jepsen.live import dropped_tables, ledger, mutant, payments, stores
+from holdfast_jepsen.live import (
+    dropped_tables,
+    ledger,
+    mutant,
+    older_clients,
+    payments,
+    sql_mutants,
+    stores,
+)
 from holdfast_jepsen.live import verdict as verdicts
 from holdfast_jepsen.live.client import LiveClient, PersistentHistory, RunClock, read_histories
 from holdfast_jepsen.live.client_pool import ClientPool
@@ -33,7 +43,7 @@ from holdfast_jepsen.live.disks import small_disk
 from holdfast_jepsen.live.disks.slow_disk import SlowDisk
 from holdfast_jepsen.live.disks.small_disk import SmallDisk
 from holdfast_jepsen.live.log_collector import LogCollector
-from holdfast_jepsen.live.nemesis import outages
+from holdfast_jepsen.live.nemesis import forces, outages
 from holdfast_jepsen.live.nemesis.clients import ClientNemesis
 from holdfast_jepsen.live.nemesis.damage import DamageNemesis
 from holdfast_jepsen.live.net import namespaces
@@ -49,12 +59,14 @@ from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import SECOND
 from holdfast_jepsen.workload import once
 from holdfast_jepsen.workload.catalog import STORE_WORKLOADS
+from holdfast_jepsen.workload.lock_types import LOCK_TYPES
 from holdfast_jepsen.workload.once.backend import Backend
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
+    from holdfast.stores.store_address import StoreAddress
     from holdfast_jepsen.nemesis.schedule import Fault
 
 QUIET_PHASE_SECONDS = (1.5, 5.0)
@@ -77,9 +89,11 @@ class LiveOptions:
     workload: str = "many-keys"
     network: str = "auto"
     mutant: str = ""
-    """The name of a scoreboard mutant to apply to the nodes, under which the run must be invalid."""
+    """The name of a mutant of the nodes, or of the clients of a SQL store, under which the run must be invalid."""
     store: str = ""
-    """The kind or address of a store to test instead of a cluster (`live.stores`). `nodes`, `network` and `mutant` are ignored."""
+    """The kind or address of a store to test instead of a cluster (`live.stores`). `nodes` and `network` are ignored."""
+    beside: Path | None = None
+    """A checkout of 0.5.0, whose clients then use the same store (`live.older_clients`)."""
 
 
 def choose_network(options: LiveOptions, say: Callable[[str], None]) -> Network:
@@ -134,6 +148,8 @@ class LiveRun:
             Unavailable: The requested network, store, mutant or fault cannot be set up here.
             ValueError: A fault kind is unknown.
         """
+        if self._options.beside and not (self._options.store and self._mix.name == LOCK_TYPES):
+            raise Unavailable(f"--beside needs --store and --workload {LOCK_TYPES}")
         task = asyncio.current_task()
         assert task is not None
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
@@ -158,6 +174,12 @@ class LiveRun:
                     f"{DROP_TABLES} needs --store {' or '.join(with_tables)}, and --workload {' or '.join(workloads)}"
                 )
             groups = {**groups, DROP_TABLES: (DROP_TABLES,)}
+        if options.workload == LOCK_TYPES:
+            groups = {**groups, forces.FORCE: (forces.FORCE,)}
+        if options.mutant and options.mutant not in sql_mutants.BY_NAME:
+            raise Unavailable(
+                f"a store has no mutant {options.mutant!r}; it has {', '.join(sql_mutants.BY_NAME)}"
+            )
         kinds = plan.parse_kinds(options.nemesis, groups)
         if options.workload not in STORE_WORKLOADS:
             raise Unavailable(
@@ -181,8 +203,26 @@ class LiveRun:
             backend = self._payments.backend
             backend.prepare_for_loss()
             nemesis.add_server_fault(DROP_TABLES, dropped_tables.build_fault(store, backend))
-        await self._run_phases(nemesis, kinds, [address.url])
+        if options.workload == LOCK_TYPES:
+            await self._run_lock_types(nemesis, kinds, address)
+        else:
+            await self._run_phases(nemesis, kinds, [address.url])
         await self._check_history(tokens_rise=store.tokens_rise)
+
+    async def _run_lock_types(
+        self, nemesis: ClientNemesis, kinds: tuple[str, ...], address: StoreAddress
+    ) -> None:
+        """Run the phases with an operator who forces holds, and prepare the history for the checkers."""
+        if address.capabilities.store not in SQL_STORES:
+            raise Unavailable(f"the workload {LOCK_TYPES} needs a cluster or a SQL store")
+        transport = create_store_transport(address, BootClock(), Rng(self._options.seed).random)
+        operator = forces.Operator(transport, self._mix.keys, lambda: self._world.now)
+        nemesis.add_server_fault(forces.FORCE, operator.force_holds)
+        async with contextlib.aclosing(transport):
+            await self._run_phases(nemesis, kinds, [address.url])
+        older_clients.forget_observed_groups(self._result.history)
+        forces.add_to_history(self._result.history, operator.forces)
+        verdicts.check_lock_types(self._result, has_older_clients=self._options.beside is not None)
 
     async def _test_cluster(self, stack: contextlib.AsyncExitStack) -> None:
         options, directory, result = self._options, self._directory, self._result
@@ -240,7 +280,15 @@ class LiveRun:
         seed, workload = self._options.seed, self._options.workload
         backend = self._payments.address if self._payments else ""
         template = ClientSpecification(seed, workload, urls, self._world.began_ns, backend)
-        clients = ClientPool(self._directory, template, count=self._mix.clients, skewed=skewed)
+        if self._options.store:
+            template = replace(template, mutant=self._options.mutant)
+        clients = ClientPool(
+            self._directory,
+            template,
+            count=self._mix.clients,
+            skewed=skewed,
+            beside=self._options.beside,
+        )
         stack.push_async_callback(clients.stop)
         return clients
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from holdfast.table.event_log import EventRecord
 from holdfast_jepsen.checker import linearizability, ordering, watches
 from holdfast_jepsen.history import History
+from holdfast_jepsen.live import older_clients
 from holdfast_jepsen.live.processes import POLL_SECONDS
 from holdfast_jepsen.nemesis.live_schedule import DROP_TABLES
 from holdfast_jepsen.units import SECOND
@@ -91,6 +92,22 @@ def check_activity(result: LiveResult, planned: set[str], phases: tuple[int, int
     result.doubts += [f"no {kind} had an effect" for kind in missed]
     if not planned:
         result.doubts.append("the time was too short for any fault")
+
+
+def check_lock_types(result: LiveResult, *, has_older_clients: bool) -> None:
+    """Count the grants of each type, and mark the run as inconclusive if it lacks a type."""
+    grants = result.history.grants()
+    counts = {
+        "to writers": sum(not each.shared for each in grants),
+        "to readers": sum(bool(each.fences) for each in grants),
+        "into a group": sum(min(each.fences) < each.token for each in grants if each.fences),
+        "of permits": sum(each.limit > 0 for each in grants),
+    }
+    if has_older_clients:
+        sessions = older_clients.list_sessions(result.history)
+        counts["to older clients"] = sum(each.session in sessions for each in grants)
+    result.facts.append("grants: " + ", ".join(f"{count} {kind}" for kind, count in counts.items()))
+    result.doubts += [f"there was no grant {kind}" for kind, count in counts.items() if not count]
 
 
 async def check_events(result: LiveResult, cluster: LiveCluster, *, may_have_gaps: bool) -> None:

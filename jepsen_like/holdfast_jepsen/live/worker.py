@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
 from holdfast.stores.address import parse_store_address
+from holdfast_jepsen.live import sql_mutants
 from holdfast_jepsen.live.client import LiveClient, PersistentHistory, RunClock
 from holdfast_jepsen.live.ledger import create_shop
 from holdfast_jepsen.live.payments import LiveProcess
@@ -36,6 +37,7 @@ class ClientSpecification:
         began_ns: The start of the run, on CLOCK_BOOTTIME.
         history: The path of the client's history file.
         rate: The speed of the client's clock relative to real time.
+        mutant: The name of a bug of `sql_mutants` to plant in the client.
     """
 
     seed: int
@@ -47,10 +49,14 @@ class ClientSpecification:
     name: str = ""
     history: str = ""
     rate: float = 1.0
+    mutant: str = ""
 
     def to_json(self) -> str:
         """Return the specification as the JSON argument of the client process."""
-        return json.dumps(asdict(self))
+        fields = asdict(self)
+        if not self.mutant:
+            del fields["mutant"]  # older clients do not know the field
+        return json.dumps(fields)
 
 
 THINK_AND_WORK_MS = (5, 100)
@@ -86,6 +92,8 @@ async def run_client(specification: ClientSpecification) -> NoReturn:
 
     The exit skips all cleanup: a cancelled task would release its lock, and that request would be missing from the history.
     """
+    if specification.mutant:
+        sql_mutants.BY_NAME[specification.mutant]()
     ended = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, ended.set)
     world = RunClock(specification.began_ns)

@@ -16,7 +16,6 @@ from holdfast_jepsen.checker import (
 from holdfast_jepsen.sim.client import SimClient
 from holdfast_jepsen.sim.cluster import Cluster, session_ref
 from holdfast_jepsen.sim.workload import random_operations
-from holdfast_jepsen.sim.workload.operator import end_force_released_beliefs
 from holdfast_jepsen.units import MILLISECOND, SECOND
 from holdfast_jepsen.workload import redis_transactions
 
@@ -42,7 +41,7 @@ def check_cluster(cluster: Cluster) -> tuple[list[str], list[str], tuple[Operati
         client.crash()  # ends the clients' open operations and holds
     history.finish()
     history.set_queue_times(invariants.waited_since)
-    end_force_released_beliefs(history)
+    history.end_force_released_beliefs()
     found = invariants.violations + history.client_violations
     if cluster.plain_http is not None:
         found += cluster.plain_http.check()

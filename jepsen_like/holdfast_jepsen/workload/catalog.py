@@ -12,6 +12,8 @@ from holdfast_jepsen.workload import ledger, once, payments
 from holdfast_jepsen.workload.careless import CARELESS, disconnect_during_acquire
 from holdfast_jepsen.workload.careless import run_round as careless_round
 from holdfast_jepsen.workload.client_guarantees import check_reentrancy
+from holdfast_jepsen.workload.lock_types import LOCK_TYPES
+from holdfast_jepsen.workload.lock_types import run_round as lock_types_round
 from holdfast_jepsen.workload.parameters import WorkloadParameters
 from holdfast_jepsen.workload.redis_port import REDIS_PORT
 from holdfast_jepsen.workload.redis_port import run_round as redis_round
@@ -36,11 +38,11 @@ LEDGER_KEYS = {ledger.FENCED: 3, ledger.UNFENCED: 3}
 RENEW_STORM = "renew-storm"
 RARE_WORKLOADS = (RENEW_STORM, CARELESS)
 """The workloads that are drawn rarely, from a separate random stream. A renewal storm costs several normal runs."""
-LIVE_WORKLOADS = (*BASIC_WORKLOADS, *RARE_WORKLOADS, *LEDGER_KEYS, *once.NAMES)
+LIVE_WORKLOADS = (*BASIC_WORKLOADS, *RARE_WORKLOADS, LOCK_TYPES, *LEDGER_KEYS, *once.NAMES)
 PLAIN_HTTP = "plain-http"
 """The workload of `sim.workload.plain_http`. It runs only in the simulator, because its checker reads the log."""
 WORKLOADS = (*LIVE_WORKLOADS, REDIS_PORT, PLAIN_HTTP)
-STORE_WORKLOADS = (*PLAIN_LOCK_WORKLOADS, *LEDGER_KEYS, *once.NAMES)
+STORE_WORKLOADS = (*PLAIN_LOCK_WORKLOADS, LOCK_TYPES, *LEDGER_KEYS, *once.NAMES)
 """The workloads that also run on stores other than a cluster."""
 LEDGER_TTL_MS = (400, 1200)
 LEDGER_WORK_MS = (60, 400)
@@ -97,6 +99,7 @@ VARIATIONS: dict[str, dict[str, Any]] = {
     "implicit": {"implicit": 0.5},
     "readers": {"shared": 0.7},
     "done": {"keys": 4, "complete": 0.4},
+    LOCK_TYPES: {"keys": 4, "ttl_ms": (1000, 2500), "waits_ms": (0, 300, 1000), "several": 0.25},
     RENEW_STORM: {"ttl_ms": (300, 2000), "crowd": STORM_SESSIONS},
     CARELESS: {"keys": 1, "ttl_ms": (300, 1200), "waits_ms": QUEUE_WAITS_MS},
     PLAIN_HTTP: {"waits_ms": MIXED_WAITS_MS, "several": 0.15, "implicit": 0.5, "complete": 0.05},
@@ -268,6 +271,7 @@ async def _hold_with_implicit_session(client: Client, library: AsyncClient) -> N
 
 ROUNDS: dict[str, RoundFunction] = {
     **dict.fromkeys(LEDGER_KEYS, payments.process_message),
+    LOCK_TYPES: lock_types_round,
     CARELESS: careless_round,
     REDIS_PORT: redis_round,
 }

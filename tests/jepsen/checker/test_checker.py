@@ -12,7 +12,6 @@ from holdfast_jepsen.checker import linearizability, ordering
 from holdfast_jepsen.checker.search import SearchResult
 from holdfast_jepsen.history import Belief, History, Lease, ObservedHolder, Operation
 from holdfast_jepsen.rng import Rng
-from holdfast_jepsen.sim.workload.operator import end_force_released_beliefs
 
 
 def answer(history: History) -> str:
@@ -314,11 +313,11 @@ def test_grant_delivered_after_force_release_is_not_counted_as_held() -> None:
     late, next_one = Belief("a", "k", 1, 50, 90), Belief("b", "k", 2, 20, 95)
     force = Operation("operator", "force", ("k",), "a", 10, 15, "ok", token=1)
     history = History([force], beliefs=[late, next_one])
-    end_force_released_beliefs(history)
+    history.end_force_released_beliefs()
     assert history.beliefs == [next_one]
     force.called = 60
     history.beliefs.append(Belief("a", "k", 1, 50, 90))
-    end_force_released_beliefs(history)
+    history.end_force_released_beliefs()
     assert len(ordering.check_mutual_exclusion(history)) == 1
 
 

@@ -274,7 +274,7 @@ async def test_unexpected_client_exit_is_reported(tmp_path: Path) -> None:
 
     clients = ClientPool(tmp_path, ClientSpecification(1, "", [], 0), count=1)
     clients._slots = [await ends(3)]
-    clients._spawn = lambda: ends(0)  # type: ignore[method-assign]
+    clients._spawn = lambda slot: ends(0)  # type: ignore[method-assign]
     assert not await clients.replace(0)
     await clients.stop()
     assert clients.harness_errors == ["a client ended with 3: see clients.log"]

@@ -29,7 +29,6 @@ from holdfast_jepsen.workload.once import orders
 
 if TYPE_CHECKING:
     from holdfast.table.entities import Closure, Hold
-    from holdfast_jepsen.history import History
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.cluster import Cluster
     from holdfast_jepsen.sim.node.server import Server
@@ -158,18 +157,3 @@ class Operator:
             asked.result = "not_held" if outcome.code == Code.NOT_HELD else "refused"
         else:
             asked.result, asked.returned = "unknown", None
-
-
-def end_force_released_beliefs(history: History) -> None:
-    """Cut short the recorded intervals in which clients believed that they held a lock, at the time of its forced release.
-
-    An interval ends when the forced release was requested, and is removed if it began later. The client learns of the release only
-    at its next renewal. Until then the fencing token protects the resource, so an overlap with the next holder is no violation.
-    """
-    forced = {each.token: each.called for each in history.operations if each.kind == "force"}
-    for belief in history.beliefs:
-        if belief.token in forced:
-            belief.ended = min(belief.ended, max(forced[belief.token], belief.begun))
-    history.beliefs = [
-        each for each in history.beliefs if each.token not in forced or each.ended > each.begun
-    ]
