@@ -163,7 +163,7 @@ async def test_old_sweep_leaves_a_group_whose_first_reader_has_died(old, new, co
     await die_as_reader(new, "k")
     async with new.shared("k") as reader, new.semaphore("permit", 1):
         await outlast_short_lease(new)
-        url = to_sqlalchemy_url(address)
+        url = to_sqlalchemy_url(address.replace("mariadb://", "mysql://"))
         for _ in range(2):
             await old("sweep", url)
         with sqlalchemy.create_engine(url, poolclass=sqlalchemy.NullPool).connect() as connection:

@@ -67,11 +67,11 @@ def grant(process, key, token, fence=0):
 
 
 def judge_force(grants, released):
-    """Return the verdict if token 1 is forced after the second grant, and no hold ends otherwise. No `released` is no response."""
+    """Return the verdict if token 1 is forced at time 25, and no hold ends otherwise. No `released` is no response."""
     first = grants[0]
     seen = ObservedHolder(1, first.session, first.shared)
     response = (26, "ok") if released else (None, "unknown")
-    asked = Operation("operator", "force", first.keys, first.session, 25, *response, 1, (seen,))
+    asked = Operation("operator", "force", ("a",), first.session, 25, *response, 1, (seen,))
     leases = [Lease(each.session, 0, 1_000) for each in grants]
     beliefs = [
         Belief(it.session, it.keys[0], it.token, it.returned, 900, not it.shared) for it in grants
@@ -94,6 +94,12 @@ def test_force_may_end_another_lock_only_of_an_older_client(holder, verdict):
 def test_force_may_end_the_readers_that_it_lists_or_without_a_response_all(released, verdict):
     grants = [grant("c1", "a", 1, fence=1), grant("c2", "a", 2, fence=1), grant("c3", "a", 3)]
     assert judge_force(grants, released) == verdict
+
+
+def test_force_ends_a_hold_on_all_its_keys():
+    grants = [grant("c1", "a", 1), grant("c2", "b", 3)]
+    grants[0].keys = ("a", "b")
+    assert judge_force(grants, (1,)) == "valid"
 
 
 def test_force_without_a_response_does_not_excuse_the_end_of_a_later_group():

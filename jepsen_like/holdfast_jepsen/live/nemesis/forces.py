@@ -98,18 +98,18 @@ def add_to_history(history: History, forces: list[Force]) -> None:
     for force in forces:
         asked = force.operation
         [seen] = asked.holders
-        certain = replace(asked, holders=())
-        possible = replace(certain, result="unknown", returned=None)
-        tokens: set[int] = set()
+        possible = replace(asked, holders=(), result="unknown", returned=None)
+        tokens = {asked.token}
         if asked.session in older_sessions:
             added.append(replace(possible, kind="end", keys=(), token=0))
-            tokens = {token for token, each in grants.items() if each.session == asked.session}
+            tokens |= {token for token, each in grants.items() if each.session == asked.session}
         elif seen.shared and not seen.limit:
-            tokens = set(force.released) or _find_fellow_readers(history, asked)
-        added.append(asked)
-        for token in sorted(tokens - {asked.token}):
-            is_certain = token in force.released and token in grants
-            added.append(replace(certain if is_certain else possible, token=token))
+            tokens |= set(force.released) or _find_fellow_readers(history, asked)
+        for token in sorted(tokens):
+            if token in force.released and token in grants:
+                added.append(replace(asked, holders=(), token=token, keys=grants[token].keys))
+            else:
+                added.append(replace(possible, token=token))
     history.operations = sorted(history.operations + added, key=lambda each: each.called)
     history.end_force_released_beliefs()
 
