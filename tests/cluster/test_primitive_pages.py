@@ -103,3 +103,9 @@ def test_documentation_examples_run_against_real_cluster(
 ) -> None:
     assert len(code_of(page)) >= 2
     runner.run(run_page(page, cluster.endpoints))
+
+
+async def test_examples_of_lock_types_run_on_sqlite(tmp_path):
+    await run_page("lock-types", f"sqlite:///{tmp_path / 'locks.db'}")
+    async with holdfast.connect(f"sqlite:///{tmp_path / 'locks.db'}") as client:
+        assert (await client.read_lock("exports/2")).previous.ended == "released"

@@ -19,7 +19,7 @@ from kit.waiting import block_until
 from .shop import EITHER_CLIENT, OPERATOR, Shop, find_pause, lose
 
 STORES = tuple(SERVERS)
-NAMES = [each.name for each in mysql_tables.TABLES]
+NAMES = ["holdfast_shares", *(each.name for each in mysql_tables.TABLES)]
 DROP_ALL = f"DROP TABLE {', '.join(NAMES)};"
 TRUNCATE_ALL = "".join(f"TRUNCATE {name};" for name in NAMES)
 ADD_ORIGIN = "CREATE PROCEDURE holdfast_origin() DO 0;"

@@ -74,7 +74,7 @@ They follow the [cluster's rules](../guide/lock-types.md#shared-locks), with the
 | waiting readers | They enter one after the other, each in a transaction of its own. \
 One that has died holds up those behind it until its lease ends. |
 | many holders | Each acquire and release counts the key's holders, and a renewal writes a row for each shared key of its client. \
-For many thousands of either, use a cluster. |
+For more than about a thousand of either, use a cluster. |
 | an exclusive request for a semaphore's key | It is refused with `conflict` while a permit is held. \
 If permits are only waited for, it queues. |
 | a role without DDL rights | Both calls raise `Unsuitable` until the owner has \

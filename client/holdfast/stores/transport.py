@@ -124,9 +124,9 @@ class Store(ABC):
     async def cancel_acquire(self, session: str, request_id: int) -> int | None:
         """Cancel an acquire, even one that has not yet arrived, and return the token if a hold was released."""
 
+    @abstractmethod
     async def force_release(self, operation: ForceRelease) -> outcomes.ForceReleased:
         """End the hold that an operator names, and issue a floor. A retry gets the original floor."""
-        raise Unsuitable(f"{self.name} has no forced release. {FULL_STORES_HINT}.")
 
     @abstractmethod
     async def read_lock(self, key: str) -> LockState:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import itertools
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 from sqlalchemy import NullPool, create_engine, delete, func, select, text, update
 
 import holdfast
+from holdfast.stores.address import parse_store_address
 from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.stores.sql.calls import acquires, endings, forcing, reads, session_calls
+from holdfast.stores.sql.connections.database import Database
 from holdfast.stores.sql.rows import forces
 from holdfast.stores.sql.schema.tables import locks, now_ms, requests, sessions, shares
 from holdfast.table.operations import ForceRelease
@@ -54,9 +57,7 @@ def acquire(connection, session, key="k", mode="shared", limit=None, wait_ms=0):
 
 
 def renew(connection, session):
-    session_calls.renew_groups(
-        connection, session, session_calls.renew_session(connection, session)
-    )
+    return session_calls.renew_session(connection, session).confirm()
 
 
 def read_deadline(connection, which):
@@ -135,6 +136,28 @@ def test_force_also_ends_a_reader_of_further_keys_that_joins_while_it_waits(engi
     assert len(forced.tokens) == 2
     with engine.begin() as connection:
         assert acquire(connection, WRITER, ("a", "k"), "exclusive").token > forced.floor
+
+
+def test_renewal_fails_if_the_lease_runs_out_before_its_groups_are_raised(connection, monkeypatch):
+    acquire(connection, SHORT)
+    monkeypatch.setattr(
+        session_calls, "renew_groups", lambda *_: set_lease(connection, sessions.c.id == SHORT, -1)
+    )
+    with pytest.raises(Refusal, match="has expired"):
+        renew(connection, SHORT)
+
+
+@ON_POSTGRES
+def test_session_is_not_reported_as_expired_while_its_renewal_is_about_to_commit(url, engine):
+    with engine.begin() as connection:
+        set_lease(connection, sessions.c.id == SHORT, -1)
+    with closing(Database(parse_store_address(url))) as database:
+        granted = run_behind(
+            engine,
+            lambda it: set_lease(it, sessions.c.id == SHORT, 60_000),
+            lambda _: database.transact(acquire, SHORT),
+        )
+    assert isinstance(granted, Granted)
 
 
 def test_writer_does_not_wait_for_the_long_lease_of_a_reader_that_has_left(connection):

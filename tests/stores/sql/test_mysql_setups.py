@@ -9,6 +9,8 @@ import secrets
 import socket
 import ssl
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pymysql
 import pytest
@@ -321,24 +323,25 @@ def test_renewal_that_leaves_the_deadline_unchanged_succeeds_through_a_tunnel(
         return session_calls.renew_session(connection, "s")
 
     database = Database(parse_store_address(create_tunnel_engine(mariadb_url, mariadb_server.port)))
-    assert database.transact(renew_at_once) == 10_000
+    assert database.transact(renew_at_once).confirm() == 10_000
     database.close()
 
 
-@pytest.mark.parametrize(("seconds_earlier", "left_ms"), [(2, 12_000), (3600, 10_000)])
-def test_overtaken_renewal_keeps_the_later_deadline_unless_the_clock_was_set_back(
-    mariadb_url, seconds_earlier, left_ms
-):
-    def renew_with_earlier_clock(connection):
-        connection.exec_driver_sql("SET timestamp = 2000000000")
-        session_calls.open_session(connection, "s", 10_000, None)
-        connection.exec_driver_sql(f"SET timestamp = {2000000000 - seconds_earlier}")
-        session_calls.renew_session(connection, "s")
-        return session_calls.open_session(connection, "s", 10_000, None)
-
-    database = Database(parse_store_address(mariadb_url))
-    assert database.transact(renew_with_earlier_clock) == left_ms
-    database.close()
+def test_renewal_that_waits_for_its_row_does_not_undo_a_later_renewal(server, url):
+    """MySQL reads its clock when a statement begins, and not when it gets its row."""
+    with closing(Database(parse_store_address(url))) as database, ThreadPoolExecutor(1) as pool:
+        database.transact(session_calls.open_session, "s", 60_000, None)
+        with database.engine.begin() as other:
+            other.exec_driver_sql("SELECT 1 FROM holdfast_sessions FOR UPDATE").all()
+            waiting = pool.submit(database.transact, session_calls.renew_session, "s")
+            block_until(
+                lambda: (
+                    server.query("SHOW GLOBAL STATUS LIKE 'Innodb_row_lock_current_waits'")[0][1]
+                    != "0"
+                )
+            )
+            later = session_calls.renew_session(other, "s")
+        assert waiting.result().deadline_ms >= later.deadline_ms
 
 
 async def test_round_trip_that_hangs_in_a_tunnel_ends_at_its_deadline(mariadb_server, mariadb_url):

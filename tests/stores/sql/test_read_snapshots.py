@@ -54,7 +54,7 @@ def commit_before_records_are_read(store, change):
 
     @event.listens_for(store._engine, "after_cursor_execute")
     def interleave(_connection, _cursor, statement, *_):
-        if "left_ms" in statement and pending:
+        if "holdfast_locks.hold_details" in statement and pending:
             other = create_engine(store._engine.url, poolclass=NullPool)
             with other.begin() as connection:
                 pending.pop()(connection)

@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import itertools
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, TypeVarTuple, get_args
+from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple, get_args
 
 from holdfast.connection.transport import NotSent
 from holdfast.protocol import bodies, views
@@ -61,7 +61,7 @@ from holdfast.table.operations import (
 from holdfast.wire import LIST_LIMIT_MAX, Code, Due, to_error_label
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable
 
     from sqlalchemy import Connection
 
@@ -81,13 +81,6 @@ MARKING_WAIT_SECONDS: Final = 0.5
 """How long a listing waits for its update of due marks. A slower update goes on alone, so that it cannot fail the listing."""
 CLOSE_SECONDS: Final = 2.0
 """How long closing the store waits for running transactions. Hung threads are left to die with the process."""
-
-
-class _MissingHolds(NamedTuple):
-    """The tokens that a client relies on but no longer holds: those that an operator has forced, and all others."""
-
-    forced: set[int]
-    lost: set[int]
 
 
 class SqlStore(Store):
@@ -136,37 +129,23 @@ class SqlStore(Store):
         return renewed
 
     def _renew_on_thread(self, session: str) -> outcomes.Renewed:
-        """Renew a session and its groups, and then check that the database still has its holds.
+        def work(connection: Connection) -> tuple[session_calls.Renewal | None, set[int]]:
+            self._database.dialect.require_writable(connection)
+            granted = self.granted.keys_by_token(session)
+            missing = session_calls.find_lost_holds(connection, session, granted)
+            missing = self.granted.filter_unreleased_tokens(session, missing)
+            forced = forces.find_forced_tokens(connection, session, missing)
+            if missing == forced:
+                return session_calls.renew_session(connection, session), forced
+            session_calls.require_live_session(session_calls.read_session(connection, session))
+            session_calls.expire_session(connection, session)
+            return None, forced
 
-        With groups, the check is a second transaction, because all their members wait for the commit of the first. It must not
-        come before the renewal: a writer of release 0.5.0 may end a group until its deadline has been raised.
-        """
-        granted = self.granted.keys_by_token(
-            session
-        )  # before any snapshot, which would lack later grants
-
-        def renew(connection: Connection) -> tuple[int, _MissingHolds | None]:
-            left_ms = session_calls.renew_session(connection, session)
-            if session_calls.renew_groups(connection, session, left_ms):
-                return left_ms, None
-            return left_ms, self._find_missing_holds(connection, session, granted)
-
-        left_ms, missing = self._transact(renew)
-        if missing is None:
-            missing = self._transact(self._find_missing_holds, session, granted, read_only=True)
-        if missing.lost:
-            self._transact(session_calls.expire_session, session)
+        renewal, forced = self._transact(work)
+        if renewal is None:
             log.warning("%s has lost a lock that it had granted", self._shown)
             raise base.session_gone_refusal("expired")
-        return outcomes.Renewed(left_ms, tuple(sorted(missing.forced)))
-
-    def _find_missing_holds(
-        self, connection: Connection, session: str, granted: Mapping[int, Sequence[str]]
-    ) -> _MissingHolds:
-        missing = session_calls.find_lost_holds(connection, session, granted)
-        unreleased = self.granted.filter_unreleased_tokens(session, missing)
-        forced = forces.find_forced_tokens(connection, session, unreleased)
-        return _MissingHolds(forced, lost=unreleased - forced)
+        return outcomes.Renewed(renewal.confirm(), tuple(sorted(forced)))
 
     async def close_session(self, session: str) -> list[int]:
         return await self._work.submit(

@@ -291,9 +291,9 @@ def _refuse_shared_hold(connection: Connection, session: str, token: int) -> Non
 
 def _read_time_of_live_hold(holder: Row[Any] | None) -> int:
     """Return the database time from the session row `holder`. Raise `Refusal` if that session is missing, ended or expired."""
-    if holder is None or holder.ended is not None or holder.deadline_ms <= holder.now:
+    if holder is None or holder.ended is not None:
         raise not_held_refusal("expired")
-    return int(holder.now)
+    return int(require_live_session(holder).now)
 
 
 def _replay_completion(connection: Connection, session: str, token: int, done: DoneResult) -> int:

@@ -6,9 +6,9 @@ committed.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from sqlalchemy import case, delete, select, update
+from sqlalchemy import bindparam, delete, select, update
 
 from holdfast.stores.base import Refusal, session_gone_refusal
 from holdfast.stores.sql.calls.attempts import end_attempts_without_outcome
@@ -16,8 +16,8 @@ from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import groups, key_rows, shares
 from holdfast.stores.sql.rows.access import can_use
-from holdfast.stores.sql.rows.key_rows import notify_waiters
-from holdfast.stores.sql.rows.statements import IS_SESSION_ALIVE, SELECT_SESSIONS
+from holdfast.stores.sql.rows.key_rows import SessionOverdue, notify_waiters
+from holdfast.stores.sql.rows.statements import IS_SESSION_ALIVE, LOCK_SESSION, SELECT_SESSIONS
 from holdfast.stores.sql.schema.tables import locks, now_ms, queue, records, requests, sessions
 from holdfast.wire import Code
 
@@ -25,6 +25,12 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from sqlalchemy import Connection, Row
+
+_RENEW_IF_ALIVE: Final = (
+    update(sessions)
+    .where(sessions.c.id == bindparam("a_session"), IS_SESSION_ALIVE)
+    .values(deadline_ms=bindparam("a_deadline_ms"))
+)
 
 
 def open_session(connection: Connection, session: str, ttl_ms: int, owner: str | None) -> int:
@@ -41,35 +47,41 @@ def open_session(connection: Connection, session: str, ttl_ms: int, owner: str |
     return int(found.deadline_ms - found.now)
 
 
-def renew_session(connection: Connection, session: str) -> int:
-    """Restart the lease of a session and return the milliseconds left.
+class Renewal(NamedTuple):
+    """A renewal to `deadline_ms` that may still be queued. `rows` has the session as the renewal leaves it."""
 
-    The update is one statement, so it waits for any transaction that is ending the session and then sees that end.
+    deadline_ms: int
+    rows: Rows
+
+    def confirm(self) -> int:
+        """Return the milliseconds of the new lease, or raise `Refusal` if the old one ran out first. Call this after the commit."""
+        (session,) = self.rows
+        if session.deadline_ms != self.deadline_ms:
+            raise session_gone_refusal("expired")
+        return int(session.ttl_ms)
+
+
+def renew_session(connection: Connection, session: str) -> Renewal:
+    """Restart the lease of a session and of its groups. The transaction should read nothing after this (`rows/groups.py`).
+
+    The session is renewed last, and only if its old lease still lasts. That proves that none of its groups has run out:
+
+        time 0   a renewal finds its session alive, and its process is paused
+        time 1   the deadline of its group passes; a writer of release 0.5.0 ends the group, and takes the key
+        time 2   the renewal goes on, and must fail
     """
-    renewed_ms = now_ms() + sessions.c.ttl_ms
-    # MySQL reads its clock before it waits for the row, so a later renewal may have overtaken this one. A deadline that is
-    # further ahead than a TTL shows instead that the clock was set back.
-    is_overtaken = sessions.c.deadline_ms.between(renewed_ms, renewed_ms + sessions.c.ttl_ms)
-    statement = (
-        update(sessions)
-        .where(sessions.c.id == session, IS_SESSION_ALIVE)
-        .values(deadline_ms=case((is_overtaken, sessions.c.deadline_ms), else_=renewed_ms))
-    )
-    get_dialect(connection).require_writable(connection)
-    query = select(sessions.c.ttl_ms).where(sessions.c.id == session)
-    if connection.execute(statement).rowcount == 0:
-        # A MySQL connection that an engine has opened may not count a row that was renewed in the same millisecond.
-        query = query.with_only_columns(sessions.c.deadline_ms - now_ms()).where(IS_SESSION_ALIVE)
-    if (left_ms := connection.scalar(query)) is None:
-        _raise_session_gone(connection, session)
-    return int(left_ms)
+    send(connection, LOCK_SESSION, {"a_session": session})
+    found = require_live_session(read_session(connection, session))
+    renew_groups(connection, session, found.ttl_ms)
+    deadline_ms = found.now + found.ttl_ms
+    send(connection, _RENEW_IF_ALIVE, {"a_session": session, "a_deadline_ms": deadline_ms})
+    return Renewal(deadline_ms, send_session_query(connection, session))
 
 
-def renew_groups(connection: Connection, session: str, left_ms: int) -> bool:
-    """Make the groups of a session last as long as its lease, in the transaction that has renewed it. Return whether it has any."""
+def renew_groups(connection: Connection, session: str, lease_ms: int) -> None:
+    """Make the groups in which the locked `session` has a member last for `lease_ms`."""
     group_ids = {each.group_id for each in shares.list_memberships(connection, session)}
-    groups.raise_deadlines(connection, group_ids, left_ms)
-    return bool(group_ids)
+    groups.raise_deadlines(connection, group_ids, lease_ms)
 
 
 def find_lost_holds(
@@ -115,7 +127,8 @@ def close_session(connection: Connection, session: str) -> list[int]:
     if ended.rowcount == 0:
         found = read_session(connection, session)
         if found is None or found.ended != "released":
-            _raise_session_gone(connection, session)
+            require_live_session(found)
+            raise SessionOverdue(session)  # it was, until a renewal committed just now
     connection.execute(delete(requests).where(requests.c.session == session))
     notify_waiters(connection, changed)
     groups.remove_lost_members(connection, locked_rows)
@@ -147,11 +160,8 @@ def require_live_session(session: Row[Any] | None) -> Row[Any]:
     """Return a session's row, or raise `Refusal` if the session is unknown or has ended."""
     if session is None:
         raise session_gone_refusal(None)
-    if session.ended is not None or session.deadline_ms <= session.now:
-        raise session_gone_refusal(session.ended or "expired")
+    if session.ended is not None:
+        raise session_gone_refusal(session.ended)
+    if session.deadline_ms <= session.now:
+        raise SessionOverdue(session.id)
     return session
-
-
-def _raise_session_gone(connection: Connection, session: str) -> NoReturn:
-    found = read_session(connection, session)
-    raise session_gone_refusal(None if found is None else found.ended or "expired")

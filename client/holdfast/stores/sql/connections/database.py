@@ -40,7 +40,7 @@ from holdfast.stores.sql.dialects import DIALECTS
 from holdfast.stores.sql.dialects.base import CONNECT_SECONDS, ROUND_TRIP_SECONDS
 from holdfast.stores.sql.losses.detection import LossDetector
 from holdfast.stores.sql.losses.markers import LossSuspected
-from holdfast.stores.sql.rows.key_rows import CHANGED_KEYS
+from holdfast.stores.sql.rows.key_rows import CHANGED_KEYS, SessionOverdue, expire_if_overdue
 from holdfast.stores.sql.schema import migration, namespaces, tables
 from holdfast.stores.waiting import wake_polling_waiters
 from holdfast.wire import Code
@@ -137,7 +137,7 @@ class Database:
         read_only: bool = False,
         keeps_connection: bool = False,
     ) -> T:
-        """Run `work` in a transaction, retrying after an insert conflict or after preparing the schema.
+        """Run `work` in a transaction, retrying after an insert conflict, an overdue session, or preparing the schema.
 
         With `keeps_connection`, a pipelined connection stays out of the pool for the next such call, which saves CPU. Such
         work sees one snapshot only if it uses `pipeline.send` alone.
@@ -158,6 +158,8 @@ class Database:
                     self._viewed = None
                     if prepared.is_for_writes:
                         self._prepare_once(prepared)
+                except SessionOverdue as overdue:
+                    self.transact(expire_if_overdue, overdue.session)
                 except IntegrityError as error:
                     log.debug("retrying the transaction after a conflict: %s", error.orig)
         raise base.overloaded_refusal(

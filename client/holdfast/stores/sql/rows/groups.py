@@ -30,7 +30,7 @@ from holdfast.stores.sql.connections.pipeline import first_row, send
 from holdfast.stores.sql.rows import key_rows, shares
 from holdfast.stores.sql.rows.access import can_share
 from holdfast.stores.sql.rows.details import HoldDetails, decode_hold_details, encode_details
-from holdfast.stores.sql.rows.statements import GRANT_KEYS_WITH_DETAILS
+from holdfast.stores.sql.rows.statements import GRANT_KEYS_WITH_DETAILS, LOCK_SESSION
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.schema.tables import locks, now_ms, sessions
 from holdfast.table.outcomes import Previous
@@ -120,12 +120,6 @@ _MEMBERS_BY_SESSION: Final = (
 _READ_LEASES: Final = select(
     _MEMBERS_BY_SESSION, sessions.c.deadline_ms, sessions.c.ended, now_ms().label("now")
 ).outerjoin(sessions, sessions.c.id == _MEMBERS_BY_SESSION.c.session)
-# On PostgreSQL this is FOR NO KEY UPDATE, which does not wait for the session's other acquires.
-_LOCK_MEMBER_SESSION: Final = (
-    select(sessions.c.id)
-    .where(sessions.c.id == bindparam("a_session"))
-    .with_for_update(key_share=True)
-)
 _OPEN_SESSION: Final = insert(sessions).values(
     id=bindparam("a_group"), ttl_ms=0, deadline_ms=_LEASE_END, settled=-1
 )
@@ -197,7 +191,7 @@ def join_groups(
 
     `lease_ms` is the longest that the member's lease can last without another renewal.
     """
-    send(connection, _LOCK_MEMBER_SESSION, {"a_session": request.session})
+    send(connection, LOCK_SESSION, {"a_session": request.session})
     ids = {key: group.id for key, group in present.items()}
     raise_deadlines(connection, ids.values(), lease_ms)
     for number, (key, previous) in enumerate(free.items()):

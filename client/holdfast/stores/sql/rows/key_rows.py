@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from sqlalchemy import update
 
+from holdfast.stores.base import Refusal, session_gone_refusal
 from holdfast.stores.sql.connections.pipeline import send
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows.details import HoldDetails, describe_holder, encode_details
@@ -37,6 +38,18 @@ if TYPE_CHECKING:
 CHANGED_KEYS: Final = "holdfast_changed_keys"
 """The name in `Connection.info` of the keys whose waiters in this process are woken after the commit."""
 _FLOOR_PREFIX: Final = "floor="
+
+
+class SessionOverdue(Refusal):
+    """The caller's session is past its deadline. That is not final yet, because a renewal that was in time may be about to commit.
+
+    `Database.transact` decides it with `expire_if_overdue`, and repeats the call.
+    """
+
+    def __init__(self, session: str) -> None:
+        expired = session_gone_refusal("expired")
+        super().__init__(expired.code, expired.detail, **expired.extra)
+        self.session = session
 
 
 def create_and_lock_rows(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:

@@ -37,10 +37,15 @@ _IS_OF_SESSION: Final = shares.c.session == bindparam("a_session")
 _HAS_TOKEN: Final = shares.c.token == bindparam("a_token")
 _MEMBERS: Final = select(shares.c.group_id, shares.c.session, shares.c.token, shares.c.key)
 _OF_GROUP: Final = _MEMBERS.where(IS_IN_GROUP).order_by(shares.c.token)
-_OF_SESSION: Final = (
-    _MEMBERS.join(locks, and_(locks.c.key == shares.c.key, locks.c.session == shares.c.group_id))
-    .join(sessions, sessions.c.id == shares.c.group_id)
-    .where(_IS_OF_SESSION, locks.c.ended.is_(None), sessions.c.ended.is_(None))
+# Scalar subqueries run row by row. For a join, PostgreSQL may keep a plan that reads all of a table which was small at first.
+_HOLDER_OF_KEY: Final = select(locks.c.session).where(
+    locks.c.key == shares.c.key, locks.c.ended.is_(None)
+)
+_OPEN_GROUP: Final = select(sessions.c.id).where(
+    sessions.c.id == shares.c.group_id, sessions.c.ended.is_(None)
+)
+_OF_SESSION: Final = _MEMBERS.where(
+    _IS_OF_SESSION, _HOLDER_OF_KEY.scalar_subquery() == _OPEN_GROUP.scalar_subquery()
 )
 _OF_HOLD: Final = _OF_SESSION.where(_HAS_TOKEN)
 _READ_HOLDERS: Final = (

@@ -94,6 +94,7 @@ def add_conflict_clause(
 
 SELECT_REQUEST: Final[Select[Any]] = (
     select(
+        sessions.c.id,
         sessions.c.ttl_ms,
         sessions.c.deadline_ms,
         sessions.c.ended,
@@ -120,6 +121,13 @@ SELECT_SESSIONS: Final[Select[Any]] = select(
     now_ms().label("now"),
 ).where(sessions.c.id.in_(bindparam("some_sessions", expanding=True)))
 """The query for the sessions with ids `some_sessions`, with the current time."""
+
+LOCK_SESSION: Final = (
+    select(sessions.c.id)
+    .where(sessions.c.id == bindparam("a_session"))
+    .with_for_update(key_share=True)
+)
+"""The query that locks the row of `a_session`. On PostgreSQL it is FOR NO KEY UPDATE, which waits for no exclusive acquire."""
 
 _ENDS_MS: Final = case(
     (queue.c.deadline_ms < sessions.c.deadline_ms, queue.c.deadline_ms),

@@ -40,7 +40,7 @@ def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
         if not any(
             connection.execute(select(*table.primary_key).limit(1)).first() for table in others
         ):
-            created |= before
+            created |= before.difference(tables.EXTENSIONS)
     return is_new, created
 
 
