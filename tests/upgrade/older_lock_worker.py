@@ -15,6 +15,7 @@ from typing import Any
 import sqlalchemy
 
 import holdfast
+from holdfast.connection import requester
 from holdfast.runtime.clock import BootClock
 from holdfast.stores import waiting
 from holdfast.stores.sql import obsolete_rows, sweeping
@@ -89,6 +90,7 @@ async def main() -> None:
     assert is_older, f"{holdfast.__file__} is not of an earlier release"
     # On PostgreSQL, only a notification wakes a waiter in time. The sweep keeps as little as it can.
     waiting.POLL_FALLBACK_SECONDS = 3_600
+    requester.RESEND_INTERVAL_SECONDS = 25
     obsolete_rows.ENDED_SESSION_SECONDS = 0
     sweeping.PREVIOUS_HOLDS_RETAINED = 1
     worker = Worker()

@@ -32,7 +32,7 @@ LONG = 300.0
 """The seconds of a lease or a wait that outlasts the test."""
 RESPONSE_SECONDS_MAX = 60.0
 WAKE_SECONDS_MAX = 15.0
-"""Less than the time after which a waiter sends its request again, and so finds a free key without a notification."""
+"""Less than the time after which the older worker sends its request again, and so finds a free key without a notification."""
 
 
 @pytest.fixture(params=STORES)
