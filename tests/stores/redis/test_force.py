@@ -133,3 +133,13 @@ async def test_force_of_a_hold_that_is_older_than_all_remembered_ones_is_remembe
     assert not await client.release_lock("k")
     async with client.lock("k") as grant:
         assert grant.previous == holdfast.Previous(forced.tokens[0], "forced", forced.floor)
+
+
+async def test_release_of_a_hold_that_is_older_than_the_horizon_does_not_lower_it(
+    client: holdfast.AsyncClient, server: redis.Redis
+) -> None:
+    async with client.lock("old"), client.lock("forgotten") as forgotten:
+        later = await client.lock("later").acquire()
+        server.zadd(f"{PREFIX}ended", dict.fromkeys(range(PREVIOUS_HOLDS_RETAINED), later.token))
+    async with client.lock("forgotten") as grant:
+        assert (grant.previous, grant.previous_horizon) == (None, forgotten.token)

@@ -133,7 +133,9 @@ local function end_hold(sid, token, ended, floor)
   while call('ZCARD', P .. 'ended') > {PREVIOUS_HOLDS_RETAINED} do
     local oldest = call('ZPOPMIN', P .. 'ended')
     call('DEL', P .. 'k:' .. oldest[1])
-    call('SET', P .. 'horizon', oldest[2])
+    -- A long hold can end after newer ones were forgotten.
+    local horizon = tonumber(call('GET', P .. 'horizon')) or 0
+    if tonumber(oldest[2]) > horizon then call('SET', P .. 'horizon', oldest[2]) end
   end
   return waited, keys, is_whole
 end
