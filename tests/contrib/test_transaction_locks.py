@@ -296,6 +296,70 @@ def test_connection_keeps_the_key_until_its_transaction_ends(timed):
             assert state(shop) == expected
 
 
+@only_alchemy
+@pytest.mark.parametrize("through_session", [False, True])
+def test_commit_of_a_connection_that_stays_open_frees_the_key_at_once(timed, through_session):
+    shop, _ = timed
+    with shop.database.engine.connect() as connection:
+        seen = []
+        owner = Session(connection) if through_session else connection
+        with connection.begin():
+            take(shop, transaction=owner)
+            sqlalchemy.event.listen(connection, "commit", lambda _: seen.append(state(shop)))
+        seen.append(state(shop))
+        connection.execute(READ)
+        take(shop, transaction=owner)
+        connection.commit()
+        assert [*seen, state(shop)] == ["held", "released"] * 2
+
+
+@only_alchemy
+def test_commit_of_a_transaction_in_a_variable_frees_the_key_without_a_renewal(shop):
+    with shop.database.engine.connect() as connection:
+        begun = connection.begin()
+        take(shop, transaction=connection, ttl=3600)
+        begun.commit()
+        block_until(lambda: state(shop) == "released")
+
+
+@only_alchemy
+def test_failed_commit_of_a_connection_leaves_no_hold_to_its_next_transaction(timed):
+    shop, _ = timed
+    with shop.database.engine.connect() as connection:
+        run = connection.exec_driver_sql
+        run("PRAGMA foreign_keys = ON")
+        run("CREATE TABLE items (id REFERENCES orders DEFERRABLE INITIALLY DEFERRED)")
+        run("INSERT INTO items VALUES ('missing')")
+        first = take(shop, transaction=connection)
+        with pytest.raises(sqlalchemy.exc.IntegrityError):
+            connection.commit()
+        connection.rollback()
+        connection.execute(READ)
+        second = take(shop, transaction=connection)
+        gc.collect()
+        assert second.remaining() > 0
+        assert (second.previous.token, second.previous.failed) == (first.token, True)
+
+
+@only_alchemy
+def test_connection_with_autocommit_keeps_the_key_only_after_an_explicit_begin(shop):
+    with shop.database.engine.connect() as connection:
+        connection.execution_options(isolation_level="AUTOCOMMIT").execute(READ)
+        take(shop, transaction=connection)
+        assert state(shop) == "released"
+        connection.exec_driver_sql("BEGIN")
+        take(shop, transaction=connection)
+        assert state(shop) == "held"
+
+
+@only_alchemy
+def test_transaction_that_begins_in_the_block_warns_of_the_stores_own_file(kind, tmp_path, caplog):
+    url = f"sqlite:///{tmp_path}/shop.db"
+    with open_shop(kind, url, url) as shop, lock(shop):
+        shop.database.session.execute(READ)
+    assert "a file of its own" in caplog.text
+
+
 @only_django
 def test_commit_callbacks_can_take_the_key(shop):
     seen = []
@@ -435,6 +499,36 @@ def test_once_and_locks_of_one_transaction_share_keys(shop):
     assert (shop.state(), shop.hf.is_locked("y")) == ("done", False)
 
 
+@both
+def test_once_inside_a_block_shares_the_key_of_their_transaction(shop):
+    with shop.database.begin():
+        with lock(shop):
+            shop.define(lock="k", wait=0)("o")
+        assert state(shop) == "held"
+    assert (shop.state(), state(shop)) == ("done", "released")
+
+
+@both
+@pytest.mark.parametrize("waits", [False, True])
+def test_once_that_ends_a_reentered_key_before_its_transaction_logs_an_error(shop, waits, caplog):
+    @shop.hf.once("job", lock="k", transaction=waits and options_of(shop)["transaction"])
+    def work():
+        take(shop, reentrant=True)
+
+    with shop.database.begin():
+        work()
+        assert shop.hf.is_locked("k") == waits
+    assert ("before the transaction" in caplog.text) != waits
+
+
+@only_alchemy
+def test_connection_shares_the_key_that_its_session_took_before_connecting(shop):
+    take(shop)  # starts the listeners
+    with shop.database.begin(), lock(shop) as first:
+        assert take(shop, transaction=shop.database.session.connection()).token == first.token
+    assert state(shop) == "released"
+
+
 @only_alchemy
 def test_another_session_of_the_same_thread_is_refused(shop):
     with shop.database.begin(), Session(shop.database.engine) as other, other.begin():
@@ -500,6 +594,18 @@ async def test_async_transaction_keeps_its_keys_from_another_task(postgres_url, 
                 await owner.commit()
         assert describe(await client.read_lock("i")) == end
         assert (await other).failed == (end == "failed")
+    await engine.dispose()
+
+
+async def test_commit_of_an_async_connection_frees_the_key_without_a_renewal(postgres_url, locks):
+    engine = create_async_engine(
+        sqlalchemy.make_url(postgres_url).set(drivername="postgresql+psycopg")
+    )
+    async with holdfast.connect(locks.address, ttl=3600) as client, engine.connect() as connection:
+        async with client.lock("k", transaction=connection):
+            await connection.execute(READ)
+        await connection.commit()
+        await until(lambda: client.read_lock("k"), lambda info: describe(info) == "released")
     await engine.dispose()
 
 

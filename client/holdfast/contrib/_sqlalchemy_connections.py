@@ -4,7 +4,8 @@ Statements are seen through the dialect's events. One listener for a `Connection
 their events, so only a connection for whose commit a result waits gets such listeners.
 
 SQLAlchemy fires a connection's commit event before sending COMMIT. The commit counts as successful if no error follows before
-the connection begins another transaction or returns to its pool.
+the connection begins another transaction or returns to its pool. A lock need not wait for that proof: it ends when SQLAlchemy
+drops the transaction's object. If the program keeps that object, or the release must be awaited, the lock polls instead.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import threading
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
@@ -37,12 +39,12 @@ from holdfast.contrib._statement_watch import (
 from holdfast.runtime.logs import log
 
 if TYPE_CHECKING:
-    from sqlalchemy import Connection
+    from sqlalchemy import Connection, RootTransaction
     from sqlalchemy.engine import ExceptionContext
     from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
     from holdfast.contrib._sqlalchemy_events import Listener
-    from holdfast.contrib._statement_watch import TransactionObserver, Write
+    from holdfast.contrib._statement_watch import LockObserver, TransactionObserver, Write
 
 
 _INFO_KEY: Final = "holdfast_committing_watches"
@@ -157,6 +159,8 @@ class ConnectionWatch:
         self._waiting: weakref.WeakSet[WaitingObserver] = weakref.WeakSet()
         self._commits_outstanding = 0
         self._ready: list[WaitingObserver] = []
+        self._locks: list[LockObserver] = []
+        self._transactions: list[weakref.ref[RootTransaction]] = []
         self._has_session_ended = False
 
     def attach(self, connection: Connection) -> None:
@@ -166,54 +170,97 @@ class ConnectionWatch:
             listeners.watches.append(self)
             self._open[connection] = statements = find_watch(connection)
             self._commits_outstanding += 1
+            transaction = connection.get_transaction()
+            if transaction is not None:
+                self._transactions.append(weakref.ref(transaction))
             for waiting in self._waiting:
                 statements.add(waiting)
 
     def add(self, observer: TransactionObserver) -> WaitingObserver:
         """Let `observer` wait for all connections, also those attached later. The caller must keep the returned handle alive."""
-        self._waiting.add(waiting := start_waiting(observer))
+        waiting = WaitingObserver(observer, _await_if_needed)
+        self._waiting.add(waiting)
         for statements in self._open.values():
             statements.add(waiting)
             if statements.last_failure:
                 statements.note_failure()
         return waiting
 
+    def add_lock(self, lock: LockObserver) -> None:
+        """Let `lock` wait for the session and all connections. No statement or savepoint affects it."""
+        self._locks.append(lock)
+
+    def discard_locks(self) -> None:
+        """Tell the locks that their transaction has not committed."""
+        for lock in self._locks:
+            lock.discard()
+
     def end_after_commits(self, waiting: list[WaitingObserver]) -> None:
         """Record the end of the session's transaction, and notify the `waiting` observers once all connections have committed."""
         self._ready, self._has_session_ended = waiting, True
-        if not waiting:
+        if not (waiting or self._locks):
             for listeners in filter(None, map(_find_listeners, self._open)):
                 listeners.watches = [each for each in listeners.watches if each is not self]
         self.end_if_committed()
 
     def has_ended(self) -> bool:
         """Return whether the transactions of the session and of its connections are over. Safe from any thread."""
-        return self._has_session_ended and not any(each.in_transaction() for each in self._open)
+        transactions = [each() for each in self._transactions]
+        return self._has_session_ended and not any(it and it.is_active for it in transactions)
 
-    def note_commit(self) -> bool:
+    def note_commit(self, connection: Connection) -> bool:
         """Record that a connection is about to commit. Return True if the session has ended and observers are still waiting."""
         self._commits_outstanding -= 1
-        return bool(self._ready)
+        if not self._has_session_ended:
+            return False
+        transaction = connection.get_transaction()
+        if self._locks and transaction is not None and not connection.dialect.is_async:
+            on_drop = functools.partial(self._follow_drop, threading.get_ident())
+            self._transactions.append(weakref.ref(transaction, on_drop))
+        for lock in self._locks:
+            lock.expect_end(self._is_end_unreported)
+        return bool(self._ready or self._locks)
+
+    def _is_end_unreported(self) -> bool:
+        return bool(self._locks) and self.has_ended()
+
+    def _follow_drop(self, committing_thread: int, _: object) -> None:
+        # On another thread this is the garbage collector, which must not wait.
+        if threading.get_ident() == committing_thread and self.has_ended():
+            self._end_locks()
+
+    def _end_locks(self) -> None:
+        locks = self._locks
+        self._locks = []
+        for lock in locks:
+            _await_if_needed(lock.end())
 
     def note_rollback(self, connection: Connection) -> None:
         """Record a connection's rollback, and discard the `once` results that were waiting for the commit."""
         self._commits_outstanding -= 1
         self._open[connection].discard_after()
-        for waiting in self._ready:
-            waiting.discard()
+        self.discard_locks()
         self.end_if_committed()
 
     def end_if_committed(self) -> None:
         """Tell the observers that the transaction has ended, unless a connection has yet to commit."""
-        if not self._commits_outstanding:
+        if self._has_session_ended and not self._commits_outstanding:
             ready, self._ready = self._ready, []
             for waiting in ready:
                 waiting.end()
+            self._end_locks()
 
 
-def start_waiting(observer: TransactionObserver) -> WaitingObserver:
-    """Return a handle for `observer`. No statement or savepoint affects it unless it is added to a `StatementWatch`."""
-    return WaitingObserver(observer, _await_if_needed)
+def watch_for_lock(connection: Connection, lock: LockObserver) -> ConnectionWatch:
+    """Let `lock` wait for the transaction of a connection without a session. All such locks share the returned watch."""
+    listeners = _find_listeners(connection) or _Listeners(connection)
+    if listeners.lock_watch not in listeners.watches:
+        listeners.lock_watch = ConnectionWatch()
+    watch = listeners.lock_watch
+    watch.attach(connection)
+    watch.add_lock(lock)
+    watch.end_after_commits([])
+    return watch
 
 
 def _await_if_needed(result: object) -> None:
@@ -229,6 +276,7 @@ class _Listeners:
 
     def __init__(self, connection: Connection) -> None:
         self.watches: list[ConnectionWatch] = []
+        self.lock_watch = ConnectionWatch()
         _listeners[connection] = weakref.ref(self)
         methods: dict[str, Listener] = {}
         for suffix in ("_twophase", ""):
@@ -259,7 +307,7 @@ class _Listeners:
         if not details and _will_roll_back(connection):
             find_watch(connection).note_failure()
         for watch in watches:
-            if watch.note_commit():
+            if watch.note_commit(connection):
                 connection.info.setdefault(_INFO_KEY, []).append(watch)
 
 
@@ -296,7 +344,8 @@ def _note_error(context: ExceptionContext) -> None:
         unread.pop()
     driver_connection, listeners = find_driver_connection(connection), _find_listeners(connection)
     if driver_connection is not None:
-        connection.info.pop(_INFO_KEY, None)  # the commit has failed
+        for watch in connection.info.pop(_INFO_KEY, []):  # the commit has failed
+            watch.discard_locks()
     # A driver that reports the transaction's status can still do so at the commit.
     is_needed = (listeners and listeners.watches) or not reports_status(driver_connection)
     if is_needed and not has_survived_failure(driver_connection, context.original_exception):

@@ -21,7 +21,7 @@ from holdfast.contrib._sqlalchemy_connections import (
     find_driver_connection,
     find_last_write,
     find_watch,
-    start_waiting,
+    watch_for_lock,
     watch_statements,
 )
 from holdfast.contrib._sqlalchemy_events import (
@@ -31,7 +31,7 @@ from holdfast.contrib._sqlalchemy_events import (
     mutex,
 )
 from holdfast.contrib._statement_watch import NO_WRITE, next_position
-from holdfast.fencing.transactions import is_autocommitting
+from holdfast.fencing.transactions import is_autocommitting, is_in_transaction
 from holdfast.locking.flows import Call
 from holdfast.locking.snapshots import find_caller
 from holdfast.stores.sqlite_paths import find_sqlite_file
@@ -42,7 +42,12 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import SessionTransaction
 
     from holdfast.contrib._sqlalchemy_events import Listener
-    from holdfast.contrib._statement_watch import TransactionObserver, WaitingObserver, Write
+    from holdfast.contrib._statement_watch import (
+        LockObserver,
+        TransactionObserver,
+        WaitingObserver,
+        Write,
+    )
 
 T = TypeVar("T")
 
@@ -316,7 +321,17 @@ def list_keeping(owner: Session | Connection) -> list[SessionCommit] | list[Conn
     """Return the open transaction of a session or a connection, if there is one."""
     if isinstance(owner, Session):
         return list_open(owner)
-    return [ConnectionCommit(owner)] if owner.in_transaction() else []
+    if not owner.in_transaction() or _has_nothing_to_commit(owner):
+        return []
+    return [ConnectionCommit(owner)]
+
+
+def _has_nothing_to_commit(connection: Connection) -> bool:
+    """Return whether the driver shows autocommit and no explicit BEGIN. SQLAlchemy reports a transaction there too."""
+    driver_connection = find_driver_connection(connection)
+    if not is_autocommitting(driver_connection):
+        return False
+    return connection.dialect.name == "sqlite" or is_in_transaction(driver_connection) is False
 
 
 def _find_file(bind: Engine | Connection | None) -> str | None:
@@ -326,21 +341,20 @@ def _find_file(bind: Engine | Connection | None) -> str | None:
 
 
 class ConnectionCommit:
-    """The open transaction of a connection without a session."""
+    """The open transaction of a connection that a lock names instead of a session."""
 
     obstacle: Final = None
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self.owners: Final = (connection,)
+        # A session may have taken keys before it had this connection.
+        sessions = [it for it in list_own_sessions() if connection in _list_open_connections(it)]
+        self.owners: Final = (connection, *sessions)
         self.sqlite_file: Final = _find_file(connection)
 
-    def observe_end(self, observer: TransactionObserver) -> Callable[[], bool]:
+    def observe_end(self, observer: LockObserver) -> Callable[[], bool]:
         """Notify `observer` when the transaction has ended. Return a poll for the end, because no event follows a commit."""
-        watch = ConnectionWatch()
-        watch.attach(self._connection)
-        watch.end_after_commits([start_waiting(observer)])
-        return watch.has_ended
+        return watch_for_lock(self._connection, observer).has_ended
 
 
 class SessionCommit:
@@ -351,7 +365,6 @@ class SessionCommit:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._waiting: dict[SessionTransaction | None, list[WaitingObserver]] = {}
-        self._waiting_for_end: list[WaitingObserver] = []
         self._committed: SessionTransaction | None = None
         self._watch: ConnectionWatch | None = None
         methods: dict[str, Listener] = {
@@ -402,14 +415,14 @@ class SessionCommit:
             self._waiting.setdefault(self._find_innermost(), []).append(waiting)
         return watch.has_ended
 
-    def observe_end(self, observer: TransactionObserver) -> Callable[[], bool]:
+    def observe_end(self, observer: LockObserver) -> Callable[[], bool]:
         """Notify `observer` when the outermost transactions of the session and its connections have ended. Return a poll."""
         watch = self._watch_open_connections()
+        watch.add_lock(observer)
         if self._session.get_transaction() is None:
-            watch.end_after_commits([start_waiting(observer)])
+            watch.end_after_commits([])
         else:
             self._watch = watch
-            self._waiting_for_end.append(start_waiting(observer))
         return watch.has_ended
 
     def _watch_open_connections(self) -> ConnectionWatch:
@@ -441,14 +454,6 @@ class SessionCommit:
             if each.is_discarded:
                 each.end()
 
-    def _take_waiting_for_end(self, ended: SessionTransaction) -> list[WaitingObserver]:
-        waiting = self._waiting_for_end
-        self._waiting_for_end = []
-        if ended is not self._committed:
-            for each in waiting:
-                each.discard()
-        return waiting
-
     def _end_transaction(self, _: Session, ended: SessionTransaction) -> None:
         if (watch := self._watch) is None:
             return
@@ -458,7 +463,9 @@ class SessionCommit:
             each.discard()
         if ended.parent is None:
             self._watch = None
-            watch.end_after_commits(kept + self._take_waiting_for_end(ended))
+            if ended is not self._committed:
+                watch.discard_locks()
+            watch.end_after_commits(kept)
         elif kept:
             self._waiting.setdefault(self._find_innermost(), []).extend(kept)
         for each in undone:

@@ -134,6 +134,13 @@ class TransactionObserver(Protocol):
         """Handle the transaction's end, which is a commit unless `discard` was called. For an async function, await the result."""
 
 
+class LockObserver(TransactionObserver, Protocol):
+    """The observer of a lock with `transaction=`, which ends whether or not the commit succeeds."""
+
+    def expect_end(self, is_unreported: Callable[[], bool]) -> None:
+        """Note that a commit has begun, after which `end` may not be called. `is_unreported` polls for that case."""
+
+
 class WaitingObserver:
     """An observer waiting for a commit. `position` is a sequence number that orders it against savepoints and failed statements."""
 

@@ -291,6 +291,8 @@ def call_and_note_writes(call: CallState, step: Call) -> Flow:
 def complete_now_or_after_commit(call: CallState, text: str) -> Flow:
     """Store the encoded result `text`. If the caller is in a database transaction, keep the lock and store `text` at the commit."""
     if not (awaited := list_awaited(call)):
+        if call.hold.kept is not None:
+            _report_early_release(call.hold)
         yield Complete(text, call.function.retain_ms)
         return
     # A lookup of an unused key would leave no doubt. A payment leaves one, because it has recorded its outcome.
@@ -299,6 +301,15 @@ def complete_now_or_after_commit(call: CallState, text: str) -> Flow:
         yield Mark("body")
     call.hold.outcome = "failed"
     _keep(call, awaited, text, NotCommitted)
+
+
+def _report_early_release(hold: ClientHold) -> None:
+    """Log an error if a lock with `transaction=` has entered the keys of an attempt whose result is stored at once."""
+    if any(use.is_for_lock and not use.has_ended() for use in hold.list_transaction_uses()):
+        log.error(
+            "the call for %r releases its keys before the transaction of a lock in its body ends; take that lock before the call",
+            hold.response.keys[0],
+        )
 
 
 def keep_without_result(call: CallState, error: Exception) -> None:

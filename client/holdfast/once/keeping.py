@@ -125,7 +125,7 @@ class KeepingBlock:
         owners: set[int] = set()
         for transaction in self._list_open():
             owners.update(map(id, transaction.owners))
-            if is_store_file(transaction.sqlite_file, self._client._settings):  # noqa: SLF001 - see `KeepingClient`
+            if self._is_on_store_file(transaction):
                 registry.warn_once(SAME_FILE_MESSAGE, keys[0])
         own = []
         for hold in registry.list_kept_holds(keys):
@@ -138,6 +138,9 @@ class KeepingBlock:
         values = option_values(self._options)
         values += [tuple(own), type(self._options) is SkippableOptions]
         return BorrowingOptions(*values)
+
+    def _is_on_store_file(self, transaction: KeepingTransaction) -> bool:
+        return is_store_file(transaction.sqlite_file, self._client._settings)  # noqa: SLF001 - see `KeepingClient`
 
     def _is_inside_block_of(self, hold: ClientHold) -> bool:
         """Return whether a block runs under `hold` for the same transaction, which had not begun when that block did."""
@@ -173,6 +176,8 @@ class KeepingBlock:
             is_same = use.owners.issuperset(map(id, transaction.owners))
             if is_same and use.is_for_lock and not use.has_ended():
                 return
+        if self._is_on_store_file(transaction):
+            hold.session.warn_once(SAME_FILE_MESSAGE, hold.response.keys[0])
         _KeptLock(self._client, hold, transaction).start_observing()
 
 
@@ -219,6 +224,9 @@ class _KeptLock:
 
     def discard(self) -> None:
         _note_rollback(self._hold, self._use)
+
+    def expect_end(self, is_unreported: Callable[[], bool]) -> None:
+        self._hold.session.leave_when(is_unreported, self._hold, self._use)
 
     def end(self) -> Any:
         """Release the hold unless it has other users. With an asynchronous client, return the coroutine that does so."""

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
-    from holdfast.contrib._statement_watch import TransactionObserver
+    from holdfast.contrib._statement_watch import LockObserver, TransactionObserver
     from holdfast.locking.flows import Call, Flow
     from holdfast.locking.snapshots import DatabaseTransaction
     from holdfast.settings import Settings
@@ -51,7 +51,7 @@ class KeepingTransaction(Protocol):
     def sqlite_file(self) -> str | None:
         """The file name of the transaction's database if that is SQLite, or else None."""
 
-    def observe_end(self, observer: TransactionObserver) -> Callable[[], bool]:
+    def observe_end(self, observer: LockObserver) -> Callable[[], bool]:
         """Tell `observer` when the whole transaction ends, whatever its savepoints do. Return a thread-safe poll for that end."""
 
 

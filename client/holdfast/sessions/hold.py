@@ -123,7 +123,7 @@ class AcquireRecord:
 
 
 class HoldSession(Protocol):
-    """The interface of `Session` for code that works with a held lock. The first nine members are thread-safe."""
+    """The interface of `Session` for code that works with a held lock. The first ten members are thread-safe."""
 
     is_open: bool
 
@@ -150,6 +150,9 @@ class HoldSession(Protocol):
 
     def leave_in_background(self, hold: ClientHold, user: object) -> None:
         """Record that `user`, such as a transaction, no longer needs the lock. If no user is left, release it in the background."""
+
+    def leave_when(self, has_ended: Callable[[], bool], hold: ClientHold, user: object) -> None:
+        """Poll for the end of a commit that has begun, and then call `leave_in_background`."""
 
     def forget(self, hold: ClientHold) -> None:
         """Stop tracking `hold`, after the cluster has acknowledged the release of its lock."""

@@ -332,14 +332,14 @@ def _may_borrow(hold: ClientHold, options: LockOptions, holder: object) -> bool:
     """Return whether a call belongs to the transaction of `hold`. A call that names no transaction is judged by its holder."""
     if isinstance(options, BorrowingOptions):
         return hold in options.kept_holds
-    if not hold.is_only_kept:
+    if hold.is_attempt and not hold.is_only_kept:
         return False
     if isinstance(options, AttemptOptions):
         if any(use.owners & options.owners for use in hold.list_transaction_uses()):
             return True
         if options.owners and not hold.is_attempt:
             return False
-    return hold.holder is holder and is_in_context(hold)
+    return hold.is_only_kept and hold.holder is holder and is_in_context(hold)
 
 
 def _leave_ended_transactions(hold: ClientHold) -> bool:

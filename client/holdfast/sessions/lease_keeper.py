@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from holdfast.connection.requester import Requester
     from holdfast.connection.transport import Response
     from holdfast.runtime.background import BackgroundTasks
+    from holdfast.runtime.clock import Clock
     from holdfast.sessions.hold import ClientHold
     from holdfast.sessions.lease import HoldTimeLimit, Lease
 
@@ -48,6 +49,8 @@ RETRY_FRACTION: Final = 1 / 20
 """The backoff after a temporary refusal, as a fraction of the TTL."""
 LAST_CHANCE_INTERVALS: Final = 2.5
 """The time before a lease is at risk, in renewal intervals, during which extra renewals are sent despite unanswered ones."""
+COMMIT_POLL_PAUSES: Final = (0.1, 0.1, 0.2, 0.4, 0.8, 1.6)
+"""The seconds before each check whether a commit has ended. After the last one, only the renewals check."""
 LONG_TRANSACTION_SECONDS: Final = 30.0
 """How long a transaction may keep a key before the client warns of a forgotten commit. Duplicate calls wait equally long."""
 
@@ -312,6 +315,20 @@ def report_unreleased_holds(holds: list[ClientHold], now: float) -> None:
         if hold.report_at is not None and hold.report_at < now:
             hold.report_at = math.inf
             log.error(NEVER_RELEASED_MESSAGE, hold.response.keys[0])
+
+
+async def poll_commit(
+    has_ended: Callable[[], bool], hold: ClientHold, user: object, clock: Clock
+) -> None:
+    """Take `user` out of `hold` once its commit has ended. That is delayed by one pause, to let the framework report it first."""
+    was_seen_ended = False
+    for pause in COMMIT_POLL_PAUSES:
+        await clock.sleep_until(clock.now() + pause)
+        if was_seen_ended and has_ended():
+            hold.session.leave_in_background(hold, user)
+        if user not in hold.users:
+            return
+        was_seen_ended = has_ended()
 
 
 def _check_kept_holds(holds: list[ClientHold], now: float) -> None:
