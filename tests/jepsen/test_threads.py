@@ -10,13 +10,15 @@ import pytest
 
 from holdfast.blocking.driver import BlockingDriver
 from holdfast.blocking.loop_thread import LoopThread
+from holdfast.once.keeping import KeepingBlock
 from holdfast.sessions.hold import ClientHold
 from holdfast.sessions.session import Session
 from holdfast_jepsen.threads.network import LOOP_FAULTS, STREAM_FAULTS
-from holdfast_jepsen.threads.workload import FAULTS, SIGNALS, run_seed
+from holdfast_jepsen.threads.workload import FAULTS, FIRST_TRANSACTION_SEED, SIGNALS, run_seed
 
 SEEDS = range(int(os.environ.get("HOLDFAST_TEST_THREAD_SEEDS", "300")))
 GATE_SEEDS = range(60)
+TRANSACTION_SEEDS = range(FIRST_TRANSACTION_SEED, FIRST_TRANSACTION_SEED + len(SEEDS) // 15)
 ERRORS = ("ClientClosed", "LockLost", "NotAcquired", "InDoubt", "UnknownOutcome")
 
 # An interrupt may come after a coroutine or a socket was created, and before it was stored.
@@ -29,6 +31,23 @@ pytestmark = pytest.mark.filterwarnings(
 def test_first_interleavings_break_no_invariant():
     for seed in GATE_SEEDS:
         assert run_seed(seed).violations == [], f"seed {seed}"
+
+
+@pytest.mark.slow
+def test_no_interleaving_frees_or_strands_the_keys_of_a_transaction():
+    reached = Counter()
+    for seed in TRANSACTION_SEEDS:
+        report = run_seed(seed)
+        assert report.violations == [], f"seed {seed}"
+        reached += report.reached
+    assert {"commit", "rollback"} <= set(reached)
+
+
+@pytest.mark.release
+def test_interleavings_expose_a_lock_that_ends_before_its_transaction(monkeypatch):
+    monkeypatch.setattr(KeepingBlock, "keep", lambda *_: None)
+    found = (each for seed in TRANSACTION_SEEDS for each in run_seed(seed).violations)
+    assert any("under a running body" in each for each in found)
 
 
 @pytest.mark.release

@@ -44,6 +44,7 @@ TEST_PATHS: Final = (
     "contrib/test_transactions.py",
     "contrib/test_payment_transactions.py",
     "contrib/test_kept_holds.py",
+    "contrib/test_transaction_locks.py",
 )
 SLOW_TEST_FILES: Final = (
     "tests/client/locking/test_admission.py",

@@ -36,7 +36,17 @@ AREAS: Final = {
     ),
     "once": tuple(
         f"{CLIENT}/once/{name}.py"
-        for name in ("flow", "commits", "reconcile", "scheduler", "passes", "due_keys", "undecided")
+        for name in (
+            "flow",
+            "commits",
+            "reconcile",
+            "scheduler",
+            "passes",
+            "due_keys",
+            "undecided",
+            "keeping",
+            "transaction_locks",
+        )
     ),
     "payment": (f"{CLIENT}/payments/flow.py", f"{CLIENT}/payments/progress.py"),
 }

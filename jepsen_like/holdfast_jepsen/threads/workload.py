@@ -2,7 +2,7 @@
 
 A "body" is the application code that runs under a lock, or under `once`, the client's run-once decorator. The invariants are:
 
-* No request of the client frees a key while a body is running under it.
+* No request of the client frees a key while a body is running under it, or while a transaction keeps it.
 * No body starts under a lock that the client knows to be lost, and no body of `once` runs twice.
 * No lock is leaked: the only holds left at the end are those that the client reported as lost, which will expire.
 * Each release correctly reports whether a body has run under the lock.
@@ -78,6 +78,8 @@ BLIND_LINES_MAX: Final = 15
 FAULTS: Final = (*["close"] * 4, *["outage"] * 3, "expiry", "session end", "force", "pause")
 SIGNALS: Final = ("interrupt", "handler locks", "")
 CALLS: Final = ("block", "reentered block", "own session", "acquire_lock", "locked", *["once"] * 3)
+FIRST_TRANSACTION_SEED: Final = 1_000_000
+"""The seeds from this one on also take locks with `transaction=`. The others run without SQLAlchemy."""
 
 UNTRACED_MODULES: Final = ("direct_stream", "options", "wire")
 """Modules without shared state. The lock table calls some of them under its mutex, where a switch or a signal would deadlock."""
@@ -175,16 +177,23 @@ class _Run:
         self.body_faults: dict[int, Callable[[], None]] = {}
         """The faults to inject inside a body, by the number of tokens used so far."""
         self.lost: set[int] = set()
+        self.kept: set[int] = set()
+        """The tokens that a transaction has kept."""
         self.busy_threads = rng.choice((2, 3))
         # Few kinds of calls in each seed: a rare race needs several threads at the same step.
         self.calls, self.keys = rng.sample(CALLS, 2), rng.choice((3, 100))
+        if seed >= FIRST_TRANSACTION_SEED:
+            self.calls.append("transaction")
         self.body_seconds: tuple[float, ...] = (0.0, 0.0, 0.0, 0.005)
         self.must_close = self.has_ended = False
         hooks = build_hooks(None, lambda grant: self.lost.add(grant.token))
         settings = Settings(ENDPOINTS, ttl=TTL_SECONDS, timeout=TIMEOUT_SECONDS, hooks=hooks)
         sessions = (f"{number:032}" for number in range(1000))
-        ports = Ports(self.scheduler, rng.random, sessions.__next__, LoopTransport(self.network))
-        self.client = holdfast.Client(settings, lambda: ports)
+
+        def build_ports() -> Ports:
+            return Ports(self.scheduler, rng.random, sessions.__next__, LoopTransport(self.network))
+
+        self.client = holdfast.Client(settings, build_ports)
         recover = self.recover if rng.random() < 0.5 else None
         # Without `transaction=False`, a seed would run differently in a process that has imported Django.
         once = self.client.once(
@@ -340,6 +349,8 @@ class _Run:
             self.locked(key)
         elif kind == "acquire_lock":
             self.hold_without_block(key, wait)
+        elif kind == "transaction":
+            self.hold_for_transaction(key, wait)
         elif kind == "reentered block":
             with client.lock(key, wait=wait) as grant:
                 self.running[grant.token] += 1
@@ -363,6 +374,28 @@ class _Run:
             except KeyboardInterrupt:
                 self.client.release_lock(key)
                 raise
+
+    def hold_for_transaction(self, key: str, wait: float) -> None:
+        """Take `key`, and then again with another key. Each hold counts as a running body until the transaction ends."""
+        from sqlalchemy.orm import Session  # slow to import, and few seeds need it
+
+        sys.setprofile(None)  # SQLAlchemy does not survive an interrupt in its listeners
+        tokens: list[int] = []
+        with Session() as session:
+            session.begin()
+            try:
+                for keys in ([key], [key, f"{key}/part"], [f"{key}/part", key]):
+                    with self.client.lock(keys, wait=wait, transaction=session) as grant:
+                        tokens.append(grant.token)
+                        self.kept.add(grant.token)
+                        self.running[grant.token] += 1
+                        self.run_body(grant, is_checked=False)
+                self.scheduler.wait(seconds=self.rng.choice(self.body_seconds))
+            finally:
+                self.running.subtract(tokens)
+            end = self.rng.choice((session.commit, session.rollback))
+            self.report.reached[end.__name__] += 1
+            end()
 
     def charge_body(self, key: str) -> int:
         error = self.rng.choice(BODY_ERRORS)
@@ -458,7 +491,10 @@ class _Run:
 
     def check_end(self) -> None:
         violations = self.report.violations
-        if stranded := self.node.held_tokens() - self.lost:
+        stranded = self.node.held_tokens() - self.lost
+        if self.must_close:  # a closed client may leave the keys of a transaction to expire
+            stranded -= self.kept
+        if stranded:
             violations.append(f"the tokens {sorted(stranded)} are stranded")
         if self.node.query_table(lambda machine: len(machine.state.waiters)):
             violations.append("a waiter is stranded")
