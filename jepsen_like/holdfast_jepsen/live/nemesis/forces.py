@@ -19,6 +19,7 @@ from holdfast_jepsen.history import Operation
 from holdfast_jepsen.live import older_clients
 from holdfast_jepsen.raw_calls import raw_call
 from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.units import SECOND
 from holdfast_jepsen.workload.recorder import describe_holder
 
 if TYPE_CHECKING:
@@ -32,6 +33,8 @@ FORCE: Final = "force"
 NAME: Final = "operator"
 PAUSE_SECONDS: Final = 0.1
 TIMEOUT_SECONDS: Final = 5.0
+OVERTIME_NS: Final = 10 * SECOND
+"""How much longer a fault goes on while it has forced nothing, because the server may be down for all of its duration."""
 
 
 @dataclass(slots=True)
@@ -49,6 +52,8 @@ class Operator:
         self._transport = transport
         self._keys = keys
         self._now = now
+        self._turn = asyncio.Lock()
+        """Keeps overlapping faults from forcing the same hold, which would succeed twice."""
         self.forces: list[Force] = []
 
     async def force_holds(self, fault: Fault, note: Callable[[str], None]) -> bool:
@@ -56,9 +61,10 @@ class Operator:
         rng = Rng(fault.draw)
         end = self._now() + fault.duration
         count = 0
-        while self._now() < end:
+        while self._now() < end + (0 if count else OVERTIME_NS):
             try:
-                count += await self._force_one(rng)
+                async with self._turn:
+                    count += await self._force_one(rng)
             except (NotSent, NoResponse) as error:
                 note(f"the operator got no response: {error}")
             await asyncio.sleep(PAUSE_SECONDS)
