@@ -4,12 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from contextlib import closing
 
 import pytest
-from sqlalchemy import NullPool, create_engine, make_url
+from sqlalchemy import NullPool, create_engine, event, make_url
 
 import holdfast
+from holdfast.stores.address import parse_store_address
+from holdfast.stores.base import Refusal, StoreAcquireRequest
+from holdfast.stores.sql import obsolete_rows
+from holdfast.stores.sql.calls import acquires, session_calls
+from holdfast.stores.sql.connections.database import EXTENSION_PAUSE_SECONDS, Database
+from holdfast.stores.sql.rows.access import can_share
 from holdfast.stores.sql.schema import mysql_tables, postgres_tables, tables
+from holdfast.testing.clock import VirtualTime
 
 pytestmark = pytest.mark.slow
 
@@ -122,6 +130,54 @@ def test_exclusive_locks_work_while_a_running_dump_keeps_the_column_from_being_a
         with client.shared("k") as grant:
             assert grant.fence == grant.token
         assert read_note_of_own_lock(client) == "größe"
+
+
+@ON_SERVERS
+def test_client_lets_the_workers_run_between_its_tries_to_add_the_column(old_url, monkeypatch):
+    time = VirtualTime()
+    monkeypatch.setattr("holdfast.stores.sql.connections.database.BootClock", time)
+    statements = []
+    with closing(Database(parse_store_address(old_url))) as database:
+        event.listen(database.engine, "before_cursor_execute", lambda *it: statements.append(it[2]))
+        with create_engine(old_url, poolclass=NullPool).begin() as dump:
+            dump.exec_driver_sql("SELECT * FROM holdfast_locks").all()
+            for _ in range(5):
+                with pytest.raises(Refusal, match="a dump or another long transaction"):
+                    database.extend_tables()
+        assert sum("ADD COLUMN" in each for each in statements) == 2  # one is the client's start
+        time.move_to(time.now() + EXTENSION_PAUSE_SECONDS)
+        database.extend_tables()
+        assert database.transact(can_share)
+
+
+@ON_SERVERS
+@pytest.mark.parametrize("privileges", ["REFERENCES", "SELECT", "SELECT, INSERT, UPDATE"])
+def test_role_that_sees_the_new_table_but_may_not_use_it_keeps_its_exclusive_locks(
+    old_url, role, privileges
+):
+    address = role[0]
+    grantee = make_url(address).username
+    with closing(Database(parse_store_address(old_url))) as owner:
+        owner.transact(session_calls.open_session, "reader", 60_000, None)
+        request = StoreAcquireRequest("reader", 1, ("k",), 0, -1, None, None, mode="shared")
+        owner.transact(acquires.acquire, request, True)
+    execute(old_url, "UPDATE holdfast_sessions SET deadline_ms = 1")
+    if old_url.startswith("postgres"):
+        execute(old_url, f"REVOKE ALL ON holdfast_shares FROM {grantee}")
+        execute(old_url, f"GRANT {privileges} ON holdfast_shares TO {grantee}")
+    else:
+        execute(old_url, f"GRANT {privileges} ON * TO {grantee}@'127.0.0.1'")
+    with holdfast.connect_sync(address) as worker:
+        assert worker.acquire_lock("k")
+        with pytest.raises(holdfast.Unsuitable, match="holdfast sql-schema"), worker.shared("s"):
+            pytest.fail("the body ran")
+    with closing(Database(parse_store_address(address))) as database:
+        database.transact(session_calls.open_session, "worker", 60_000, None)
+        assert database.transact(session_calls.renew_session, "worker").confirm() == 60_000
+        sweep = obsolete_rows.KINDS["lost members"]
+        batch = obsolete_rows.Batch(0, 0, 10)
+        found = database.transact(sweep.find, batch, "", read_only=True)
+        assert not database.transact(sweep.remove, batch, found.keys)
 
 
 def test_running_client_goes_on_when_the_extensions_disappear_as_in_an_older_dump(url):

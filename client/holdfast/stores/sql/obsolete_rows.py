@@ -178,6 +178,8 @@ def _find_groups_with_lost_members(connection: Connection, _batch: Batch, after:
 
 def _remove_lost_members(connection: Connection, _batch: Batch, group_ids: list[str]) -> None:
     """Remove the members whose session is over, and all members of a group whose key an earlier release has taken over."""
+    if not can_share(connection):  # the search needed only the right to read
+        return
     keys = connection.scalars(
         select(shares.c.key).where(shares.c.group_id.in_(group_ids)).distinct()
     ).all()

@@ -28,6 +28,7 @@ from sqlalchemy.util import memoized_property
 
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
+from holdfast.runtime.clock import BootClock
 from holdfast.runtime.logs import log
 from holdfast.runtime.native_threads import build_caller
 from holdfast.runtime.root_spans import suppress_root_spans
@@ -60,8 +61,13 @@ CHECK_WAIT_SECONDS: Final = 1.0
 """How long a thread waits for another thread's check of the tables, before it runs its own."""
 TRANSACTION_TRIES_MAX: Final = 3
 """The maximum number of tries per transaction. An insert conflict normally needs a single retry."""
+EXTENSION_PAUSE_SECONDS: Final = 4.0
+"""How long a client lets the workers run after it has waited in vain to extend the tables."""
 
-
+_TABLE_BUSY: Final = (
+    "shared locks and semaphores need a new column in holdfast_locks, which cannot be added while a dump or another long "
+    "transaction uses that table; retry when it has ended"
+)
 _PREPARED: Final = "holdfast_prepared"
 
 
@@ -123,6 +129,8 @@ class Database:
         """The latest choice of a schema, even if its preparation failed."""
         self._may_have_written = False
         self._preparing = threading.Lock()
+        self._extending = threading.Lock()
+        self._next_extension_at = 0.0
         self._losses = LossDetector(address.shown, address.fence_floor)
 
     def _count_lost_connection(self, *_: object) -> None:
@@ -190,11 +198,29 @@ class Database:
                     connection.detach()  # its settings may have changed
 
     def extend_tables(self) -> None:
-        """Add the column and the table for shared locks, if they were missing at the last check and the role may."""
+        """Add the column and the table for shared locks, if they were missing at the last check and the role may.
+
+        All workers wait while a try waits for its table. So the client makes one try at a time, and pauses after a vain one.
+        """
         with suppress_root_spans():
             prepared = self._prepared or self._prepare_once(None)
-            if self._extend(prepared).access != prepared.access:
+            if not migration.list_missing_extensions(prepared.access):
+                return
+            with self._extending:
+                extended = self._extend_unless_paused(prepared)
+            if extended.access != prepared.access:
                 self._prepare_once(prepared)
+
+    def _extend_unless_paused(self, prepared: _Prepared) -> _Prepared:
+        if BootClock.now() < self._next_extension_at:
+            raise base.overloaded_refusal(_TABLE_BUSY)
+        try:
+            return self._extend(prepared)
+        except Refusal as refusal:
+            if refusal.extra.get("lasting"):
+                raise
+            self._next_extension_at = BootClock.now() + EXTENSION_PAUSE_SECONDS
+            raise base.overloaded_refusal(_TABLE_BUSY) from refusal
 
     def _extend(self, prepared: _Prepared) -> _Prepared:
         """Add what `prepared` lacks of `tables.EXTENSIONS`, if the role may. Return it with the new access."""

@@ -25,6 +25,7 @@ from holdfast.errors import Unsuitable
 from holdfast.runtime.logs import log
 from holdfast.stores.base import overloaded_refusal
 from holdfast.stores.sql.connections.driver_errors import get_sqlstate
+from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION
 from holdfast.stores.sql.losses.markers import MARKER_ROW, is_reserved_row
 from holdfast.stores.sql.schema import ddl, migration, tables
 from holdfast.stores.sql.schema.mysql_types import TABLE_OPTIONS
@@ -112,6 +113,12 @@ _ADD_DETAILS_IF_MISSING: Final = (
     "EXECUTE holdfast_step",
     "DEALLOCATE PREPARE holdfast_step",
 )
+_READ_SHARES: Final = "SELECT * FROM holdfast_shares WHERE group_id = ''"
+_WRITE_SHARES: Final = (
+    f"INSERT INTO holdfast_shares {_READ_SHARES}",
+    "DELETE FROM holdfast_shares WHERE group_id = '' LIMIT 1",
+)
+_DENIED_OR_DROPPED: Final = ("42501", "42P01")
 _EXTENSION_LOCK: Final = "LEFT(CONCAT('holdfast ', DATABASE()), 64)"
 
 
@@ -139,10 +146,28 @@ def build_mysql_script(accounts: Sequence[str]) -> str:
 
 
 def read_access(connection: Connection) -> dict[str, bool | None]:
-    """Return, by name, True for each added table and extension that the account can see, and None for the others."""
+    """Return, by name, whether the account may use each added table and extension; None means that it cannot see it."""
     found = set(connection.exec_driver_sql(_ADDED_IN_CATALOG).scalars())
     found.update(connection.exec_driver_sql(_DETAILS_IN_CATALOG).scalars())
-    return migration.describe_access(found)
+    access = migration.describe_access(found)
+    if shares.name in found:
+        access[shares.name] = _may_use_shares(connection)
+    return access
+
+
+def _may_use_shares(connection: Connection) -> bool:
+    """Have the server check the privileges on `holdfast_shares`. Any privilege on the database makes the catalog list it."""
+    uses = [_READ_SHARES]
+    if not connection.get_execution_options().get(READ_ONLY_OPTION):
+        uses += _WRITE_SHARES
+    try:
+        for each in uses:
+            connection.exec_driver_sql(f"EXPLAIN {each}").all()
+    except DBAPIError as error:
+        if get_sqlstate(error) not in _DENIED_OR_DROPPED:
+            raise
+        return False
+    return True
 
 
 def extend_tables(connection: Connection) -> None:
