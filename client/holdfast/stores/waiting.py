@@ -196,6 +196,8 @@ async def wait_for_grant(
     finally:
         wakes.unregister(request, number, woken)
         _remove_polling_waiter(request.keys, woken)
+        if request.mode == "shared":  # the next waiter may join too, and is the first only now
+            wake_polling_waiters(request.keys)
 
 
 async def _poll_first(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -10,14 +11,16 @@ import pytest
 from sqlalchemy import NullPool, create_engine, delete, func, select, text, update
 
 import holdfast
+from holdfast.stores import waiting
 from holdfast.stores.address import parse_store_address
-from holdfast.stores.base import Refusal, StoreAcquireRequest
+from holdfast.stores.base import Refusal, StoreAcquireRequest, build_grant
 from holdfast.stores.sql.calls import acquires, endings, forcing, reads, session_calls
 from holdfast.stores.sql.connections.database import Database
 from holdfast.stores.sql.rows import forces
 from holdfast.stores.sql.schema.tables import locks, now_ms, requests, sessions, shares
 from holdfast.table.operations import ForceRelease
 from holdfast.table.outcomes import Granted, Previous
+from holdfast.testing.clock import VirtualClock, VirtualTime
 from kit.waiting import block_until, until
 from stores.sql.sweeps import run_round
 
@@ -223,3 +226,87 @@ def test_many_readers_are_counted_although_only_some_are_listed(connection):
     assert acquire(connection, WRITER, mode="exclusive").extra["holder_count"] == 102
     assert session_calls.close_session(connection, SHORT) == tokens
     assert count(connection, shares) == count(connection, sessions, IS_GROUP) == 0
+
+
+@pytest.mark.parametrize(
+    ("waiters", "newcomer", "is_granted"),
+    [
+        ([{}, {}], {}, True),
+        ([{}], {"mode": "exclusive"}, False),
+        ([{}, {"mode": "exclusive"}], {}, False),
+        ([{}, {"key": ("k", "other")}], {}, False),
+        ([{}, {"key": ("k", "other")}], {"key": ("k", "other")}, True),
+        ([{}], {"limit": 5}, False),
+    ],
+)
+def test_new_reader_passes_only_waiters_that_it_cannot_delay(
+    connection, waiters, newcomer, is_granted
+):
+    writer = acquire(connection, WRITER, mode="exclusive")
+    for each in waiters:
+        acquire(connection, SHORT, wait_ms=60_000, **each)
+    endings.release_hold(connection, WRITER, writer.token)
+    assert isinstance(acquire(connection, LONG, **newcomer), Granted) is is_granted
+
+
+def test_new_request_gets_only_the_permits_that_no_waiter_needs(connection):
+    permits = [acquire(connection, WRITER, limit=3) for _ in range(3)]
+    acquire(connection, SHORT, limit=3, wait_ms=60_000)
+    for each in permits[:2]:
+        endings.release_hold(connection, WRITER, each.token)
+    assert isinstance(acquire(connection, LONG, limit=3), Granted)
+    assert acquire(connection, LONG, limit=3).code == "held"
+
+
+async def test_granted_reader_wakes_the_next_one_of_its_process_before_its_poll_is_due():
+    wakes = waiting.WaiterWakeups()
+    stopped_clock = VirtualClock(VirtualTime())
+
+    async def has_notifications():
+        return False
+
+    async def read(number):
+        request = StoreAcquireRequest(SHORT, number, ("k",), 60_000, -1, None, None, mode="shared")
+
+        async def poll(first):
+            if first:
+                return waiting.QueuedAcquireState(number, 60_000, None, number)
+            return build_grant(request, number, 60_000, (None,), 0)
+
+        return await waiting.wait_for_grant(
+            request, poll, wakes, has_notifications, stopped_clock, lambda: 1
+        )
+
+    readers = asyncio.gather(*map(read, range(3)))
+    await until(lambda: len(wakes.by_number) == 3)
+    waiting.wake_polling_waiters(["k"])
+    await until(readers.done)
+    assert [each.token for each in readers.result()] == [0, 1, 2]
+
+
+@ON_POSTGRES
+def test_reader_does_not_scan_the_sessions_with_a_plan_from_when_they_were_few(url, engine):
+    def count_scanned_rows(connection):
+        scanned = text(
+            "SELECT pg_stat_get_xact_tuples_returned('holdfast_sessions_pkey'::regclass)"
+        )
+        before = connection.scalar(scanned)
+        reader = acquire(connection, SHORT)
+        assert acquire(connection, WRITER, mode="exclusive").code == "held"
+        endings.end_hold(connection, SHORT, reader.token, "unused")
+        return connection.scalar(scanned) - before
+
+    with engine.begin() as connection:
+        connection.execute(delete(sessions).where(sessions.c.id != SHORT))
+        connection.execute(text("ANALYZE"))
+        session_calls.open_session(connection, WRITER, 600_000, None)
+    with closing(Database(parse_store_address(url))) as database:
+        for _ in range(12):
+            database.transact(count_scanned_rows, keeps_connection=True)
+        others = [
+            {"id": f"other-{each}", "ttl_ms": 0, "deadline_ms": 0, "settled": 0}
+            for each in range(2_000)
+        ]
+        with engine.begin() as connection:
+            connection.execute(sessions.insert(), others)
+        assert database.transact(count_scanned_rows, keeps_connection=True) < len(others)

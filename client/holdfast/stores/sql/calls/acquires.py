@@ -15,6 +15,7 @@ take the lock; or it is first, and the renewal finds its session ended.
 * Locks are taken in the order key rows, session rows, request rows, so that there is no deadlock.
 
 Readers and permits hold a key as a group (`rows/groups.py`). They wait in the same queue as writers, and each wakes the next.
+A new one does not queue behind waiters whose turn has come, and who only have to poll for it: that queue might never drain.
 
 A refusal that must be stored is returned (and committed); one that is raised is rolled back.
 """
@@ -44,6 +45,7 @@ from holdfast.stores.sql.rows.statements import (
     READ_FIRST_WAITER,
     READ_HOLDER_LEASE,
     READ_WAIT_LEFT,
+    READ_WAITERS,
 )
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.waiting import QueuedAcquireState
@@ -146,13 +148,46 @@ def acquire(
         return _save_refusal(connection, request, number, refusal)
     closed_groups = [each for each in keys.groups.values() if not each.admits(request)]
     blockers = _Blockers(keys.holders, closed_groups, list(reads.waiters))
-    if not any(blockers):
+    may_pass = number is None and _may_pass_waiters(connection, request, keys, blockers)
+    if may_pass or not any(blockers):
         return _grant_acquire(connection, request, number, keys, known, reads)
     if number is None:
         return _begin_wait(connection, request, known, keys, blockers)
     if first:
         send(connection, EXTEND_WAIT, {"a_number": number, "a_wait_ms": request.wait_ms})
     return _continue_wait(connection, request, number, blockers)
+
+
+def _may_pass_waiters(
+    connection: Connection,
+    request: StoreAcquireRequest,
+    keys: attempts.LockedKeys,
+    blockers: _Blockers,
+) -> bool:
+    """Return whether a new shared request can hold its keys together with all their waiters, so that it delays none of them."""
+    if request.mode != "shared" or blockers.holders or blockers.groups:
+        return False
+    for queue in blockers.ahead:
+        members = keys.groups[queue.key].size if queue.key in keys.groups else 0
+        if request.limit is not None and members + queue.waiters >= request.limit:
+            return False
+        # A long queue usually begins with a writer, and then need not be read.
+        for query in (READ_FIRST_WAITER, READ_WAITERS):
+            waiters = list(send(connection, query, {"a_key": queue.key}))
+            if not _are_admitted_with(connection, request, waiters):
+                return False
+    return True
+
+
+def _are_admitted_with(
+    connection: Connection, request: StoreAcquireRequest, waiters: Sequence[Row[Any]]
+) -> bool:
+    """Return whether `waiters` want the same kind of hold as `request`, and no further key that could block them."""
+    awaited = {key for each in waiters for key in json.loads(each.names)}
+    if not awaited.issubset(request.keys):
+        return False
+    details = outcomes.read_wait_details(connection, waiters).values()
+    return all(each.mode == request.mode and each.limit == request.limit for each in details)
 
 
 def _replay_if_decided(

@@ -102,11 +102,12 @@ class Group:
 
 _IS_THE_GROUP: Final = sessions.c.id == bindparam("a_group")
 _LEASE_END: Final = now_ms() + bindparam("a_lease_ms", type_=BigInteger)
-_READ_HOLD: Final = (
-    select(locks.c.token, locks.c.hold_details, sessions.c.id, sessions.c.ended)
-    .outerjoin(sessions, sessions.c.id == locks.c.session)
-    .where(locks.c.key == bindparam("a_key"))
-)
+_READ_HOLD: Final = select(
+    locks.c.token,
+    locks.c.hold_details,
+    shares.select_of_session(sessions.c.id, locks.c.session),
+    shares.select_of_session(sessions.c.ended, locks.c.session),
+).where(locks.c.key == bindparam("a_key"))
 _MEMBERS_BY_SESSION: Final = (
     select(
         tables.shares.c.session,
@@ -118,8 +119,11 @@ _MEMBERS_BY_SESSION: Final = (
     .subquery()
 )
 _READ_LEASES: Final = select(
-    _MEMBERS_BY_SESSION, sessions.c.deadline_ms, sessions.c.ended, now_ms().label("now")
-).outerjoin(sessions, sessions.c.id == _MEMBERS_BY_SESSION.c.session)
+    _MEMBERS_BY_SESSION,
+    shares.select_of_session(sessions.c.deadline_ms, _MEMBERS_BY_SESSION.c.session),
+    shares.select_of_session(sessions.c.ended, _MEMBERS_BY_SESSION.c.session),
+    now_ms().label("now"),
+)
 _OPEN_SESSION: Final = insert(sessions).values(
     id=bindparam("a_group"), ttl_ms=0, deadline_ms=_LEASE_END, settled=-1
 )

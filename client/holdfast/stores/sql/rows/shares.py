@@ -17,9 +17,18 @@ from holdfast.table.limits.definitions import REPORTED_HOLDERS_MAX
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from sqlalchemy import Connection, Row
+    from sqlalchemy import Column, ColumnElement, Connection, Label, Row
 
     from holdfast.protocol.views import HolderView
+
+
+def select_of_session(column: Column[Any], session: ColumnElement[str]) -> Label[Any]:
+    """Build the subquery for a column of `holdfast_sessions`, under its own name. It is null if `session` has no row.
+
+    A scalar subquery runs row by row. For a join, PostgreSQL may keep a plan that reads all of a table which was small at first.
+    """
+    return select(column).where(sessions.c.id == session).scalar_subquery().label(column.name)
+
 
 IS_IN_GROUP: Final = shares.c.group_id == bindparam("a_group")
 HAS_LIVE_SESSION: Final = and_(sessions.c.id == shares.c.session, IS_SESSION_ALIVE)
@@ -37,7 +46,6 @@ _IS_OF_SESSION: Final = shares.c.session == bindparam("a_session")
 _HAS_TOKEN: Final = shares.c.token == bindparam("a_token")
 _MEMBERS: Final = select(shares.c.group_id, shares.c.session, shares.c.token, shares.c.key)
 _OF_GROUP: Final = _MEMBERS.where(IS_IN_GROUP).order_by(shares.c.token)
-# Scalar subqueries run row by row. For a join, PostgreSQL may keep a plan that reads all of a table which was small at first.
 _HOLDER_OF_KEY: Final = select(locks.c.session).where(
     locks.c.key == shares.c.key, locks.c.ended.is_(None)
 )
@@ -48,10 +56,12 @@ _OF_SESSION: Final = _MEMBERS.where(
     _IS_OF_SESSION, _HOLDER_OF_KEY.scalar_subquery() == _OPEN_GROUP.scalar_subquery()
 )
 _OF_HOLD: Final = _OF_SESSION.where(_HAS_TOKEN)
+_LIVE_DEADLINE: Final = select(sessions.c.deadline_ms).where(HAS_LIVE_SESSION).scalar_subquery()
 _READ_HOLDERS: Final = (
-    select(shares, sessions.c.deadline_ms, now_ms().label("now"))
-    .join(sessions, HAS_LIVE_SESSION)
-    .where(IS_IN_GROUP)
+    select(
+        shares, select_of_session(sessions.c.deadline_ms, shares.c.session), now_ms().label("now")
+    )
+    .where(IS_IN_GROUP, _LIVE_DEADLINE.isnot(None))
     .order_by(shares.c.token)
     .limit(REPORTED_HOLDERS_MAX)
 )

@@ -149,14 +149,14 @@ COUNT_WAITERS_AHEAD: Final[Select[Any]] = (
 )
 """The query for the live waiters ahead of request `a_request` on each of `some_keys`, and the time until the first one expires."""
 
-READ_FIRST_WAITER: Final[Select[Any]] = (
-    select(queue.c.session, queue.c.number)
+READ_WAITERS: Final[Select[Any]] = (
+    select(queue.c.session, queue.c.number, queue.c.names)
     .select_from(LIVE_WAITERS)
     .where(queue.c.key == bindparam("a_key"))
     .order_by(queue.c.number)
-    .limit(1)
 )
-"""The query for the first live waiter of `a_key`."""
+"""The query for the live waiters of `a_key`, in their order."""
+READ_FIRST_WAITER: Final = READ_WAITERS.limit(1)
 
 READ_HOLDER_LEASE: Final[Select[Any]] = (
     select(
