@@ -188,3 +188,10 @@ def test_running_client_goes_on_when_the_extensions_disappear_as_in_an_older_dum
         with client.shared("k") as grant:
             assert grant.fence == grant.token
         assert read_note_of_own_lock(client) == "größe"
+
+
+async def test_reader_that_is_the_first_to_miss_the_extensions_adds_them_again(url):
+    async with holdfast.connect(url, ttl=600) as client, client.lock("opens the session"):
+        execute(url, *REMOVE_EXTENSIONS)
+        async with client.shared("k") as grant:
+            assert grant.fence == grant.token

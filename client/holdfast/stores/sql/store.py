@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple, get_args
 
 from holdfast.connection.transport import NotSent
+from holdfast.errors import Unsuitable
 from holdfast.protocol import bodies, views
 from holdfast.protocol.operations import parse_closed_keys_request
 from holdfast.protocol.record_calls import parse_records_request
@@ -155,7 +156,7 @@ class SqlStore(Store):
     async def acquire(self, request: StoreAcquireRequest) -> Granted:
         def decide(first: bool, *, looks_first: bool) -> Granted | QueuedAcquireState | Refusal:
             if first and request.mode == "shared":
-                self._database.extend_tables()
+                return self._begin_shared_acquire(request)
             waits = None
             if looks_first:
                 waits = self._transact(
@@ -180,6 +181,18 @@ class SqlStore(Store):
         )
         self._sweeper.start_if_due()
         return granted
+
+    def _begin_shared_acquire(
+        self, request: StoreAcquireRequest
+    ) -> Granted | QueuedAcquireState | Refusal:
+        """Extend the tables if necessary, and run the first transaction of a shared acquire."""
+        acquire = partial(self._transact, acquires.acquire, request, True, keeps_connection=True)
+        self._database.extend_tables()
+        try:
+            return acquire()
+        except Unsuitable:  # it may have just noticed that an older dump was restored
+            self._database.extend_tables()
+            return acquire()
 
     async def release(self, operation: Release) -> None:
         outcome = operation.outcome if isinstance(operation, ReleaseWithOutcome) else None
