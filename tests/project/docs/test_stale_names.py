@@ -14,6 +14,7 @@ ALLOWED = {
     "systems": "HTTP_PROXY HTTPS_PROXY MemoryMax ReadWritePaths dirty_expire_centisecs overcommit_memory protocol_version",
     "systemd": "SyslogLevelPrefix UnsetEnvironment",
     "PostgreSQL": "csearch_path pg_control_checkpoint synchronous_standby_names",
+    "advisory locks": "advisory_lock pg_advisory_lock pg_advisory_lock_shared",
     "PgBouncer": "connect_query",
     "Alembic": "env.py include_schemas",
     "other lock services": "ETCD_LOCK_REV NewMutex add_listener max_leases",
