@@ -98,7 +98,9 @@ class _Connection(Connection):
     """A connection that looks up its `info` only once. It is never used again after it has lost its driver connection."""
 
     # Python 3.11's `cached_property` takes a lock, which a forked child could inherit while it is held.
-    info = memoized_property(lambda self: self.connection.info)
+    @memoized_property
+    def info(self) -> dict[Any, Any]:
+        return self.connection.info
 
 
 class Database:
