@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -40,6 +41,17 @@ async def test_force_with_the_token_of_a_reader_that_has_left_spares_the_group(
     with pytest.raises(holdfast.Refused, match="not_held"):
         await force(raw.client, key, first)
     assert await read_tokens(raw.client, key) == [second]
+
+
+async def test_force_without_a_token_ends_the_group_although_its_oldest_reader_has_just_left(
+    raw, key, monkeypatch
+):
+    session = await raw.session()
+    first, *others = [await take(raw, session, key, mode="shared") for _ in range(3)]
+    outdated = await raw.client.read_lock(key)
+    await raw.release(session, first)
+    monkeypatch.setattr(type(raw.client), "read_lock", AsyncMock(return_value=outdated))
+    assert sorted((await force(raw.client, key)).tokens) == others
 
 
 async def test_force_of_a_semaphore_ends_the_named_permit_or_else_all(raw: Raw, key: str) -> None:

@@ -72,7 +72,7 @@ They follow the [cluster's rules](../guide/lock-types.md#shared-locks), with the
 | topic | behaviour |
 | --- | --- |
 | waiting readers | They enter one after the other, each in a transaction of its own. \
-One that has died holds up those behind it until its lease ends. |
+One that has died holds up those behind it until its lease ends. A new reader does not wait for them, unless a writer waits too. |
 | many holders | Each acquire and release counts the key's holders, and a renewal writes a row for each shared key of its client. \
 For more than about a thousand of either, use a cluster. |
 | an exclusive request for a semaphore's key | It is refused with `conflict` while a permit is held. \

@@ -489,7 +489,7 @@ class ClusterCalls:
             )
         tokens = [each.token for each in holders]
         if holders[0].limit is None:
-            return await self._force_release_tokens(tokens[:1], request, Forced((), 0))
+            return await self._force_release_together(tokens, request)
         ended = Forced((), 0)
         # One response lists only some of many holders. Later holders are spared: their tokens are above the first floor.
         newest = 0
@@ -499,6 +499,16 @@ class ClusterCalls:
             holders = (await self.read_lock(key)).holders
             tokens = [each.token for each in holders if each.token < newest]
         return ended
+
+    async def _force_release_together(self, tokens: list[int], request: Request) -> Forced:
+        """Force-release holds that end together, by naming the first of `tokens` that has not ended meanwhile."""
+        for each in tokens[:-1]:
+            try:
+                return await self._force_release_tokens([each], request, Forced((), 0))
+            except Refused as error:
+                if error.code != wire.Code.NOT_HELD:
+                    raise
+        return await self._force_release_tokens(tokens[-1:], request, Forced((), 0))
 
     async def _force_release_tokens(
         self, tokens: list[int], request: Request, before: Forced
