@@ -57,6 +57,8 @@ class Side:
         # A SQL store shows the previous hold only while a key is free or shared.
         modes = {each["mode"] for each in answer.body.get("holders", ())}
         hidden = {"previous": None} if "exclusive" in modes else {}
+        if path.startswith("/records/"):  # its floor also counts tokens that were never granted
+            hidden["floor"] = None
         if provider_key := answer.body.get("idempotency_key"):
             # It depends on the generation, which is a token of this store.
             generation = answer.body.get("generation")
