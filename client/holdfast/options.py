@@ -190,7 +190,7 @@ class AttemptOptions(LockOptions):
     kept_hold: ClientHold | None = None
     """The hold of an earlier call with the same key, which this call enters instead of acquiring that key."""
     owners: frozenset[int] = frozenset()
-    """`TransactionUse.owners` of the call's transactions. It may borrow the keys that they keep, even on another task or thread."""
+    """The ids of the call's database sessions and connections. It may use the keys that their transactions keep, on any thread."""
 
     def __post_init__(self) -> None:
         """Skip the checks, which ran when the function was decorated."""

@@ -501,7 +501,7 @@ class ClusterCalls:
         return ended
 
     async def _force_release_together(self, tokens: list[int], request: Request) -> Forced:
-        """Force-release holds that end together, by naming the first of `tokens` that has not ended meanwhile."""
+        """Force-release an exclusive holder, or all readers of a key. One token ends them all, so try each until one is held."""
         for each in tokens[:-1]:
             try:
                 return await self._force_release_tokens([each], request, Forced((), 0))

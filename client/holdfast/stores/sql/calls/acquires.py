@@ -93,7 +93,7 @@ class _KeyReads:
 
 
 class _Blockers(NamedTuple):
-    """What keeps a request from its keys: exclusive holders, groups that do not admit it, and the rows of `COUNT_WAITERS_AHEAD`."""
+    """What keeps a request from its keys: exclusive holders, groups that do not admit it, and each key's earlier waiters."""
 
     holders: list[HolderView]
     groups: list[groups.Group]
