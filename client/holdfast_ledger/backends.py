@@ -12,7 +12,12 @@ from sqlalchemy import URL, event, func, insert, select, text, tuple_
 from sqlalchemy.engine import make_url
 
 from holdfast.fencing.sql import insert_into
-from holdfast.stores.address import check_mysql_url, split_postgres_url
+from holdfast.stores.address import (
+    check_mysql_url,
+    refuse_connection_limit,
+    split_connection_limit,
+    split_postgres_url,
+)
 from holdfast.stores.sql.connections import borrowing, deadlines, engines, poolers
 from holdfast_ledger.errors import UnsafeFile
 from holdfast_ledger.migration import choose_ledger_schema, prepare_tables
@@ -101,6 +106,8 @@ class SqliteBackend(Backend):
     SET_LOCK_WAIT = "PRAGMA busy_timeout = {ms}"
 
     def __init__(self, address: str | Path, given: Engine | None, timeouts: Timeouts) -> None:
+        if isinstance(address, str):
+            refuse_connection_limit(address)
         url = (
             URL.create("sqlite", database=str(address.absolute()))
             if isinstance(address, Path)
@@ -132,7 +139,8 @@ class PostgresBackend(Backend):
     SET_LOCK_WAIT = "SET LOCAL lock_timeout = {ms}"
 
     def __init__(self, address: str | Path, given: Engine | None, timeouts: Timeouts) -> None:
-        address, self._named_schema = split_postgres_url(str(address))
+        address, pool_options = _split_pool_options(str(address))
+        address, self._named_schema = split_postgres_url(address)
         self._placement: Placement | None = None
         url = make_url(address)
         engines.require_driver(url)
@@ -145,7 +153,7 @@ class PostgresBackend(Backend):
         # Under gevent, the driver waits on the caller's thread, like the application's own queries. If it yielded instead, one
         # of those could wait in C for a row that the ledger has locked, and the ledger's greenlet could not commit.
         watchdog = deadlines.Watchdog(timeouts.response_seconds)
-        self.engine = engines.open_postgres(url, arguments, watchdog, pool_size=POOL_SIZE)
+        self.engine = engines.open_postgres(url, arguments, watchdog, **pool_options)
         if given is not None:
             borrowing.connect_like(self.engine, given)
         elif url.get_driver_name() == "pg8000":
@@ -206,7 +214,8 @@ class MysqlBackend(Backend):
     SET_LOCK_WAIT = "SET innodb_lock_wait_timeout = {seconds}, lock_wait_timeout = {seconds}"
 
     def __init__(self, address: str | Path, given: Engine | None, timeouts: Timeouts) -> None:
-        url = make_url(check_mysql_url(str(address), given))
+        address, pool_options = _split_pool_options(str(address))
+        url = make_url(check_mysql_url(address, given))
         engines.require_driver(url)
         from holdfast.stores.sql.connections.mysql import open_mysql  # lazy: PyMySQL is an extra
 
@@ -218,7 +227,7 @@ class MysqlBackend(Backend):
             connect_seconds=timeouts.connect_seconds,
             lock_seconds=wait_seconds,
             idle_seconds=wait_seconds,
-            pool_size=POOL_SIZE,
+            **pool_options,
         )
 
     def prepare(self, connection: Connection) -> Table:
@@ -265,6 +274,14 @@ BACKENDS: Final[Mapping[str, type[Backend]]] = {
     "mariadb": MysqlBackend,
 }
 """The class for each of SQLAlchemy's dialect names."""
+
+
+def _split_pool_options(address: str) -> tuple[str, dict[str, Any]]:
+    """Split a server's address into the address without `?max_connections=`, and the arguments of `create_engine` for its pool."""
+    address, limit = split_connection_limit(address, least=1)
+    if limit is None:
+        return address, {"pool_size": POOL_SIZE}
+    return address, {"pool_size": limit, "max_overflow": 0}
 
 
 def _watch_pg8000(engine: Engine, watchdog: deadlines.Watchdog, connect_seconds: int) -> None:

@@ -204,7 +204,9 @@ class Database:
                     if (denial := self._explain_denial(error)) is not None:
                         error.add_detail(denial)
                     elif driver_errors.is_invalid_option(error):
-                        error.add_detail("the address takes schema= and libpq's parameters")
+                        error.add_detail(
+                            "the address takes schema=, max_connections= and libpq's parameters"
+                        )
                     elif is_lock_timeout(error):
                         error.add_detail(
                             f"if the caller's own transaction has the lock, as after a fence guard: {OWN_LOCK_REMEDY}"

@@ -6,9 +6,9 @@ Invariants:
 * The meaning of an address is fixed when the client is made. A relative path becomes absolute then, because a daemon changes its
   folder afterwards.
 * A password in an address is never shown.
-* Holdfast's own options are parameters of the address, for every store in the same way: `?fence_floor=41`, and for PostgreSQL
-  `?direct=host:port` and `?schema=name`. So they can be given wherever an address can (`--endpoints`, the settings of Celery and
-  Django).
+* Holdfast's own options are parameters of the address, for every store in the same way: `?fence_floor=41`, for database servers
+  `?max_connections=3`, and for PostgreSQL `?direct=host:port` and `?schema=name`. So they can be given wherever an address can
+  (`--endpoints`, the settings of Celery and Django).
 * An address works as a hosting provider prints it. Of several TLS requirements, the strictest applies.
 """
 
@@ -59,6 +59,10 @@ ASYNCIO_DRIVERS: Final = ("aiosqlite", "asyncpg", "psycopg_async", "aiomysql", "
 MYSQL_SCHEMES: Final = ("mysql", "mariadb")
 SCHEMA_BYTES_MAX: Final = 63
 """The longest name that PostgreSQL does not truncate."""
+CLIENT_CONNECTIONS_MIN: Final = 3
+"""The lowest `?max_connections=` of a client: one connection each for calls, renewals and notifications."""
+CONNECTION_LIMIT_OPTION: Final = "holdfast_max_connections"
+"""The execution option that stands for `?max_connections=` on an application's engine, whose driver would refuse it in the URL."""
 
 _SCHEME_ALIASES: Final = {
     "postgres": "postgresql",
@@ -160,6 +164,7 @@ def _parse_address_text(text: str, engine: object = None) -> StoreAddress | None
 
 
 def _parse_memory_address(url: str, fence_floor: int) -> StoreAddress:
+    refuse_connection_limit(url)
     shown = mask_passwords(url)
     if parse_memory_store_path(url) is None:
         return StoreAddress(url, shown, capabilities.MEMORY, fence_floor)
@@ -168,6 +173,7 @@ def _parse_memory_address(url: str, fence_floor: int) -> StoreAddress:
 
 
 def _parse_sqlite_address(url: str, fence_floor: int, engine: object) -> StoreAddress:
+    refuse_connection_limit(url)
     _require_posix(url)
     url = normalize_sql_url(url)
     shown = mask_passwords(url)
@@ -184,6 +190,7 @@ def _parse_postgres_address(
     url: str, scheme: str, fence_floor: int, direct: str | None, engine: object
 ) -> StoreAddress:
     url = normalize_sql_url(url)
+    url, limit = split_connection_limit(url, CLIENT_CONNECTIONS_MIN)
     shown = mask_passwords(url)
     driver = _scheme(url).partition("+")[2]
     if driver not in POSTGRES_DRIVERS:
@@ -193,17 +200,27 @@ def _parse_postgres_address(
     _require_package("sqlalchemy", "sql", shown)
     url, schema = split_postgres_url(f"postgresql+{driver}://{_strip_scheme(url)}")
     unpooled = None if direct is None else _parse_pooler_bypass_address(direct)
-    return StoreAddress(url, shown, capabilities.POSTGRESQL, fence_floor, unpooled, schema, engine)
+    return StoreAddress(
+        url,
+        shown,
+        capabilities.POSTGRESQL,
+        fence_floor,
+        unpooled,
+        schema,
+        engine,
+        max_connections=limit,
+    )
 
 
 def _parse_mysql_address(url: str, kind: str, fence_floor: int, engine: object) -> StoreAddress:
     url = normalize_sql_url(url)
+    url, limit = split_connection_limit(url, CLIENT_CONNECTIONS_MIN)
     shown = mask_passwords(url)
     _require_package("pymysql", "mysql", shown)
     _require_package("sqlalchemy", "mysql", shown)
     promised = capabilities.MYSQL if kind == "mysql" else capabilities.MARIADB
     url = check_mysql_url(url, engine)
-    return StoreAddress(url, shown, promised, fence_floor, engine=engine)
+    return StoreAddress(url, shown, promised, fence_floor, engine=engine, max_connections=limit)
 
 
 def _parse_redis_address(url: str, kind: str, fence_floor: int) -> StoreAddress:
@@ -212,6 +229,31 @@ def _parse_redis_address(url: str, kind: str, fence_floor: int) -> StoreAddress:
     shown = mask_passwords(url)
     _require_package("redis", "redis", shown)
     return StoreAddress(url, shown, capabilities.REDIS, fence_floor)
+
+
+def split_connection_limit(url: str, least: int) -> tuple[str, int | None]:
+    """Split the address of a database server into the address without `?max_connections=`, and that limit or None.
+
+    Raises:
+        ValueError: The limit is not a whole number of at least `least`.
+    """
+    url, text = _pop_query_parameter(url, "max_connections")
+    if text is None:
+        return url, None
+    if not (text.isascii() and text.isdecimal() and int(text) >= least):
+        raise ValueError(
+            f"max_connections= must be a whole number of at least {least}, not {text!r}; leave it out for the default"
+        )
+    return url, int(text)
+
+
+def refuse_connection_limit(url: str) -> None:
+    """Raise `ValueError` if `url`, which names no server, has `?max_connections=`."""
+    _, limit = _pop_query_parameter(url, "max_connections")
+    if limit is not None:
+        raise ValueError(
+            "max_connections= limits the connections to a server such as PostgreSQL or MySQL; remove it from this address"
+        )
 
 
 def _refuse_postgres_options(url: str, direct: str | None) -> None:
@@ -273,7 +315,7 @@ def unpack_sqlalchemy_object(given: SqlUrl | SqlEngine) -> tuple[str, Any]:
             )
         schema = (engine.get_execution_options().get("schema_translate_map") or {}).get(None)
         if schema is not None:
-            rest += f"{'&' if '?' in rest else '?'}schema={quote(schema, safe='')}"
+            rest = _add_query_parameter(rest, "schema", schema)
     elif kind in MYSQL_SCHEMES:
         if engine is not None and engine.driver != "pymysql":
             raise ValueError(
@@ -281,6 +323,10 @@ def unpack_sqlalchemy_object(given: SqlUrl | SqlEngine) -> tuple[str, Any]:
                 f"{engine.driver}; pass engine.url, or the address as text, with any TLS settings as parameters (?ssl_ca=...)"
             )
         driver = ""
+    if engine is not None and kind != "sqlite":
+        limit = engine.get_execution_options().get(CONNECTION_LIMIT_OPTION)
+        if limit is not None:
+            rest = _add_query_parameter(rest, "max_connections", str(limit))
     scheme = kind if driver in ("", *ASYNCIO_DRIVERS) else f"{kind}+{driver}"
     return f"{scheme}://{rest}", engine
 
@@ -470,6 +516,11 @@ def _translate_option(option: str) -> str:
 
 def _strip_scheme(url: str) -> str:
     return url.partition("://")[2]
+
+
+def _add_query_parameter(url: str, name: str, value: str) -> str:
+    separator = "&" if "?" in url else "?"
+    return f"{url}{separator}{name}={quote(value, safe='')}"
 
 
 def _pop_query_parameter(url: str, name: str) -> tuple[str, str | None]:

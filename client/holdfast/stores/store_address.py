@@ -42,7 +42,8 @@ class StoreAddress:
 
     `shown` is the address with passwords masked. All new fencing tokens exceed `fence_floor`. `direct` is where waiters listen
     if `url` leads to a pooler. `schema` is the PostgreSQL schema, if one was named. `engine` is the application's SQLAlchemy
-    engine, if it gave one. `requires_disk` says that the application has required `durability=disk`.
+    engine, if it gave one. `requires_disk` says that the application has required `durability=disk`. `max_connections` limits
+    the client's connections to PostgreSQL or MySQL.
     """
 
     url: str = field(repr=False)
@@ -53,6 +54,7 @@ class StoreAddress:
     schema: str | None = None
     engine: Any = field(default=None, repr=False)
     requires_disk: bool = False
+    max_connections: int | None = None
 
 
 def parse_memory_store_path(url: str) -> Path | None:

@@ -5,7 +5,7 @@ Invariants:
 * If a hold is missing while its session lives, and was not forced, the next renewal ends the session (`granted_holds.py`).
 * No session-level advisory locks: a pooler in front of the database would give them to other clients.
 * Renewals have threads of their own, so that neither an acquire nor a renewal that hangs delays them. The row cleanup
-  (`sweeping.py`) has its own thread too.
+  (`sweeping.py`) has its own thread too, unless the connections are limited (`connections/budget.py`).
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from holdfast.stores.sql.calls import (
     session_calls,
 )
 from holdfast.stores.sql.connections.database import Database, DiskFull
+from holdfast.stores.sql.connections.renewal_threads import create_renewal_threads
 from holdfast.stores.sql.losses import detection
 from holdfast.stores.sql.rows import forces, periods
 from holdfast.stores.transport import Store, convert_acquire
@@ -76,8 +77,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
-RENEWAL_THREADS_MAX: Final = 8
-"""The most threads for renewals. Another one starts only while all are busy."""
 MARKING_WAIT_SECONDS: Final = 0.5
 """How long a listing waits for its update of due marks. A slower update goes on alone, so that it cannot fail the listing."""
 CLOSE_SECONDS: Final = 2.0
@@ -95,13 +94,17 @@ class SqlStore(Store):
         self._database = Database(address)
         self._engine = self._database.engine
         self._transact = self._database.transact
-        self._work = DaemonThreadPool("store", self._database.dialect.threads, self._on_pool_closed)
-        self._renewals = DaemonThreadPool(
-            "renew", RENEWAL_THREADS_MAX, self._on_pool_closed, is_on_demand=True
+        budget = self._database.budget
+        self._work = DaemonThreadPool("store", budget.calls, self._on_pool_closed)
+        self._renewals = create_renewal_threads(
+            budget, self._database.watchdog, self._on_pool_closed
         )
-        sweep_thread = DaemonThreadPool("sweep", 1, self._on_pool_closed)
+        sweep_thread = self._work
+        if not budget.is_limited:
+            sweep_thread = DaemonThreadPool("sweep", 1, self._on_pool_closed)
         self._sweeper = sweeping.Sweeper(self._database, sweep_thread, clock, address.shown)
-        self._pools_left = itertools.count(2, -1)  # counts down as each of the three ends
+        pools = {self._work, self._renewals, sweep_thread}
+        self._pools_left = itertools.count(len(pools) - 1, -1)  # counts down as each one ends
         self._notify_closed: Callable[[], object] = lambda: None
         self._marking: asyncio.Future[None] | None = None
         self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)

@@ -35,6 +35,7 @@ from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores import base
 from holdfast.stores.base import Refusal
 from holdfast.stores.sql.connections import deadlines, driver_errors, engines, pipeline
+from holdfast.stores.sql.connections.budget import divide_connections
 from holdfast.stores.sql.connections.driver_errors import describe_driver_error
 from holdfast.stores.sql.connections.engines import PLACE, READ_ONLY_OPTION
 from holdfast.stores.sql.dialects import DIALECTS
@@ -120,8 +121,12 @@ class Database:
         self._returning = threading.Lock()
         self._lost_connections = 0
         self._kept: list[tuple[Connection, _Prepared | None]] = []
+        self.budget: Final = divide_connections(
+            address.max_connections, url.get_driver_name(), self.dialect.threads
+        )
+        pool_options = self.budget.build_pool_options(self.watchdog)
         self.engine: Engine = self.dialect.open_engine(
-            address, self.watchdog, pool_size=self.dialect.threads + 2, pool_timeout=CONNECT_SECONDS
+            address, self.watchdog, pool_timeout=CONNECT_SECONDS, **pool_options
         )
         event.listen(self.engine, "invalidate", self._count_lost_connection)
         self._prepared: _Prepared | None = None
@@ -187,6 +192,8 @@ class Database:
 
     def add_due_index(self) -> str | None:
         """Add the index of due keys to tables of an earlier release. Return the remedy if an operator must do that."""
+        if not self.budget.can_build_index:
+            return "building it would block all calls of this client, so reconcile once with max_connections=4 or more"
         with (
             suppress_root_spans(),
             self._connect(
@@ -400,7 +407,7 @@ class Database:
                 raise Refusal(
                     Code.BAD_REQUEST,
                     f"the address {self._shown} is invalid: {describe_driver_error(error)}; its options are schema, direct, "
-                    "fence_floor and libpq's connection parameters",
+                    "fence_floor, max_connections and libpq's connection parameters",
                 ) from error
             reason = engines.diagnose_open_failure(self.engine.url)
             raise NotSent(

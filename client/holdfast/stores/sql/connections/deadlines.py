@@ -58,11 +58,13 @@ DEADLINE_OPTION: Final = "holdfast_deadline"
 class SocketWatch:
     """The deadline of one connection's socket. Each `with` block is a round trip."""
 
-    __slots__ = ("_depth", "_socket", "_ticks_left", "has_expired", "seconds")
+    __slots__ = ("_depth", "_socket", "_ticks_left", "has_expired", "seconds", "thread")
 
     def __init__(self, descriptor: int, seconds: float) -> None:
         self.seconds = seconds
         self.has_expired = False
+        self.thread = threading.get_ident()
+        """The thread that has opened the connection, or last taken it from the pool."""
         self._socket = _socket.socket(
             socket.AF_INET, socket.SOCK_STREAM, 0, _socket.dup(descriptor)
         )
@@ -78,6 +80,10 @@ class SocketWatch:
         if self.has_expired and isinstance(error, Exception):
             # The driver would blame the server for closing the connection.
             error.args = (*error.args[:-1], f"the server did not respond within {self.seconds:g} s")
+
+    def shorten(self, seconds: float) -> None:
+        """Give the running round trip only `seconds` in all. The next one has the usual time again."""
+        self._ticks_left -= math.floor((self.seconds - seconds) / TICK_SECONDS)
 
     def count_tick(self) -> None:
         """Count one tick against a running round trip, and shut the socket down if its time is up."""
@@ -167,6 +173,12 @@ class Watchdog:
         """Return the context manager for a round trip of a driver's connection."""
         return self._own.get().watches.get(id(connection)) or contextlib.nullcontext()
 
+    def shorten_round_trip(self, thread: int, seconds: float) -> None:
+        """Give the running round trip of `thread` only `seconds` in all, unless it has a deadline of its own."""
+        for watch in self._own.get().watches.copy().values():
+            if watch.thread == thread and watch.seconds == self.seconds:
+                watch.shorten(seconds)
+
     def close_idle_connections(self) -> None:
         """Close every connection that is not in use, because they may all lead to a server that hangs."""
         own = self._own.get()
@@ -213,6 +225,9 @@ class Watchdog:
             own.idle.pop(weakref.ref(entry), None)
         if connection is None or entry.dbapi_connection is not connection:
             raise DisconnectionError("the idle connection has just been closed")
+        watch = own.watches.get(id(connection))
+        if watch is not None:
+            watch.thread = threading.get_ident()
         if (setup := entry.info.pop(self, None)) is not None:
             setup.__exit__(None, None, None)
 

@@ -1,0 +1,69 @@
+"""The division of a client's database connections among calls, renewals and notifications.
+
+A thread uses one connection at a time, also while it checks the tables. So `?max_connections=` sets the numbers of threads:
+
+    max_connections     3   4   8   9   11
+    notifications       1   1   1   1   1     only with psycopg; other drivers have one more to divide
+    renewals            1   1   1   2   2
+    calls               1   2   6   6   8     the sweep and an index build count as calls
+
+Invariants under a limit:
+* The pool has exactly one connection for each thread, so a renewal never waits for one. `Database` keeps some outside the pool,
+  but a thread takes or returns those before it asks the pool.
+* The pool is never replaced. A new one would not count the connections of the old one that are still in use.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from sqlalchemy import QueuePool
+
+if TYPE_CHECKING:
+    from holdfast.stores.sql.connections.deadlines import Watchdog
+
+RENEWAL_THREADS_MAX: Final = 8
+"""The most threads for renewals. Another one starts only while all are busy."""
+CONNECTIONS_PER_RENEWAL_THREAD: Final = 4
+
+
+@dataclass(frozen=True, slots=True)
+class ConnectionBudget:
+    """The numbers of a client's threads that use connections. Without a limit, the sweep has a further one."""
+
+    calls: int
+    renewals: int
+    is_limited: bool
+
+    @property
+    def can_build_index(self) -> bool:
+        """Whether calls go on while an index build occupies a connection for minutes."""
+        return self.calls > 1
+
+    def build_pool_options(self, watchdog: Watchdog) -> dict[str, Any]:
+        """Return the arguments of `create_engine` for a pool that serves these threads, and that `watchdog` watches."""
+        if not self.is_limited:
+            return {"pool_size": self.calls + 2}
+
+        class PermanentPool(QueuePool):
+            """A pool that stays in place when its engine is disposed of, as after a lost connection."""
+
+            def dispose(self) -> None:
+                watchdog.close_idle_connections()
+
+            def recreate(self) -> Self:
+                return self
+
+        size = self.calls + self.renewals
+        return {"poolclass": PermanentPool, "pool_size": size, "max_overflow": 0}
+
+
+def divide_connections(limit: int | None, driver: str, calls_max: int) -> ConnectionBudget:
+    """Return the budget of a client that may open `limit` connections with `driver`, of which at most `calls_max` serve calls."""
+    if limit is None:
+        return ConnectionBudget(calls_max, RENEWAL_THREADS_MAX, is_limited=False)
+    listeners = 1 if driver == "psycopg" else 0
+    pooled = limit - listeners
+    renewals = max(1, min(pooled // CONNECTIONS_PER_RENEWAL_THREAD, RENEWAL_THREADS_MAX))
+    return ConnectionBudget(min(pooled - renewals, calls_max), renewals, is_limited=True)
