@@ -7,7 +7,8 @@
 Parts:
     datacenter  latency and cycles with 1 ms between nodes and 2 ms more for each sync, beside etcd and Redis
     shapes      cycles without added delays, beside etcd and one fsyncing Redis
-    stores      cycles on PostgreSQL, MySQL, SQLite and Redis beside a plain lock there; a hot key on a cluster beside etcd's lock
+    stores      cycles on PostgreSQL (also behind PgBouncer), MySQL, SQLite and Redis beside a plain lock there;
+                a hot key on a cluster beside etcd's lock
     production  prefix rights, a quota and TLS, relative to the default settings
     once        `once` with a million records on disk, relative to a plain lock cycle
     payments    `payment` and `once` on a cluster and on PostgreSQL, and `once` on MySQL and MariaDB, beside a DBOS workflow
@@ -39,6 +40,7 @@ from peers import (
     etcd,
     holdfast_cluster,
     mysql_server,
+    pgbouncer_server,
     postgres_server,
     redis_server,
     sqlite_file,
@@ -180,6 +182,7 @@ async def measure_shapes(run: Run) -> None:
 async def measure_stores(run: Run) -> None:
     for unstarted in (
         postgres_server.Server(),
+        pgbouncer_server.Server(),
         mysql_server.Server("MySQL"),
         sqlite_file.Server(),
         redis_server.Server(durable=False),
@@ -187,10 +190,12 @@ async def measure_stores(run: Run) -> None:
         server = await run.start(unstarted)
         if server.title != "Redis":
             stores.create_plain_table(server.address)
+        may_prepare = getattr(server, "supports_prepared_statements", True)
+        peer = "plain" if may_prepare else "plain-unprepared"
         for shape, suffix in STORE_SHAPES.items():
             contenders = {
                 "holdfast": connect(f"store{suffix}", server, shape),
-                "peer": connect(f"plain{suffix}", server, shape),
+                "peer": connect(f"{peer}{suffix}", server, shape),
             }
             await run.compare(f"{server.title}, {shape.title}", contenders, 7, 1)
     contenders = {

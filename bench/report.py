@@ -150,6 +150,13 @@ def render_production(part: Part) -> str:
     return format_table(["settings", "workers", "to the default settings"], rows, labels=2)
 
 
+def format_cpu_ratio(ours: Part, theirs: Part) -> str:
+    """Format their CPU time for a cycle, in clients and servers, divided by ours. As with rates, more is better for us."""
+    our_us = ours["client_us"] + ours["server_us"]
+    their_us = theirs["client_us"] + theirs["server_us"]
+    return f"{their_us / our_us:.2f}"
+
+
 def render_pairs(part: Part, head: Sequence[str], base: str, other: str) -> str:
     rows = [
         [
@@ -157,10 +164,11 @@ def render_pairs(part: Part, head: Sequence[str], base: str, other: str) -> str:
             format_rate_and_cpu(row[base]),
             format_rate_and_cpu(row[other]),
             format_ratio(row[other], row[base]),
+            format_cpu_ratio(row[other], row[base]),
         ]
         for title, row in part["comparisons"].items()
     ]
-    return format_table([*head, "ratio"], rows)
+    return format_table([*head, "ratio", "CPU ratio"], rows)
 
 
 def render_once(part: Part) -> str:

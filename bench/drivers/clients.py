@@ -229,6 +229,8 @@ CLIENTS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "store-hot": ("holdfast.blocking.client", partial(stores.connect_holdfast, is_hot=True)),
     "plain": ("time", stores.connect_plain),
     "plain-hot": ("time", partial(stores.connect_plain, is_hot=True)),
+    "plain-unprepared": ("time", partial(stores.connect_plain, prepares=False)),
+    "plain-unprepared-hot": ("time", partial(stores.connect_plain, is_hot=True, prepares=False)),
     "etcd-hot": ("peers.etcd_client", stores.connect_etcd_lock),
     "dbos": ("dbos", connect_dbos),
     "holdfast-async": ("holdfast", connect_holdfast_async),

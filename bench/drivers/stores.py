@@ -46,7 +46,9 @@ def connect_holdfast(address: Any, *, is_hot: bool = False) -> Callable[[str], f
     return build_cycle(lambda key: client.acquire_lock(key, wait=wait), client.release_lock, is_hot)
 
 
-def connect_plain(url: str, *, is_hot: bool = False) -> Callable[[str], float]:
+def connect_plain(
+    url: str, *, is_hot: bool = False, prepares: bool = True
+) -> Callable[[str], float]:
     if url.startswith("redis:"):
         import redis
 
@@ -58,6 +60,8 @@ def connect_plain(url: str, *, is_hot: bool = False) -> Callable[[str], float]:
 
         return build_cycle(take, lambda key: held.pop(key).release(), is_hot)
     cursor, insert, delete = _connect_sql(url)
+    if not prepares:  # psycopg behind a pooler that does not support prepared statements
+        cursor.connection.prepare_threshold = None
 
     def repeat_until_done(statement: str, key: str) -> bool:
         for _ in range(int(WAIT_SECONDS / POLL_SECONDS)):

@@ -54,7 +54,7 @@ class PostgresServer(TemporaryServer):
         )
 
     def _initialize(self) -> None:
-        who = _unprivileged()
+        who = build_unprivileged_options()
         if who:
             os.chown(self.directory, who["user"], who["group"])
         self._binaries = _binaries(who, self.directory)
@@ -84,7 +84,7 @@ class PostgresServer(TemporaryServer):
         )
 
 
-def _unprivileged() -> dict[str, Any]:
+def build_unprivileged_options() -> dict[str, Any]:
     """Return the `subprocess` arguments that run a child as `nobody`, or an empty dict if the harness does not run as root."""
     if os.geteuid() != 0:
         return {}

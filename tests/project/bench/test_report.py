@@ -95,6 +95,11 @@ def test_terminal_report_shows_missed_targets_and_cpu_used_by_other_programs(rep
     assert "Other programs used up to 0.40 cores during `shapes`." in text
 
 
+def test_cpu_ratio_of_a_store_counts_clients_and_servers(report: Any) -> None:
+    row = {"holdfast": summary(50, 50) | {"server_us": 1100}, "peer": summary(100, 100)}
+    assert report.render_stores({"comparisons": {"SQLite": row}}).endswith("| 0.25 |")
+
+
 def test_store_is_compared_with_its_target_for_new_keys_or_for_one_key(report: Any) -> None:
     row = {"holdfast": summary(25, 25), "peer": summary(100, 100)}
     titles = ("SQLite, 8 processes", "SQLite, 8 processes on one key")
