@@ -57,6 +57,7 @@ class Backend(ABC):
     """One kind of database. Its constructor creates `engine`, which connects like the application's engine `given`, if any."""
 
     engine: Engine
+    max_connections: int | None = None
     SET_LOCK_WAIT: ClassVar[str]
     """The statement that sets how long a connection waits for a lock, in `ms` or whole `seconds`."""
 
@@ -139,7 +140,8 @@ class PostgresBackend(Backend):
     SET_LOCK_WAIT = "SET LOCAL lock_timeout = {ms}"
 
     def __init__(self, address: str | Path, given: Engine | None, timeouts: Timeouts) -> None:
-        address, pool_options = _split_pool_options(str(address))
+        address, self.max_connections = split_connection_limit(str(address), least=1)
+        pool_options = _build_pool_options(self.max_connections)
         address, self._named_schema = split_postgres_url(address)
         self._placement: Placement | None = None
         url = make_url(address)
@@ -214,7 +216,8 @@ class MysqlBackend(Backend):
     SET_LOCK_WAIT = "SET innodb_lock_wait_timeout = {seconds}, lock_wait_timeout = {seconds}"
 
     def __init__(self, address: str | Path, given: Engine | None, timeouts: Timeouts) -> None:
-        address, pool_options = _split_pool_options(str(address))
+        address, self.max_connections = split_connection_limit(str(address), least=1)
+        pool_options = _build_pool_options(self.max_connections)
         url = make_url(check_mysql_url(address, given))
         engines.require_driver(url)
         from holdfast.stores.sql.connections.mysql import open_mysql  # lazy: PyMySQL is an extra
@@ -276,12 +279,11 @@ BACKENDS: Final[Mapping[str, type[Backend]]] = {
 """The class for each of SQLAlchemy's dialect names."""
 
 
-def _split_pool_options(address: str) -> tuple[str, dict[str, Any]]:
-    """Split a server's address into the address without `?max_connections=`, and the arguments of `create_engine` for its pool."""
-    address, limit = split_connection_limit(address, least=1)
+def _build_pool_options(limit: int | None) -> dict[str, Any]:
+    """Return the arguments of `create_engine` for a pool of connections to a server."""
     if limit is None:
-        return address, {"pool_size": POOL_SIZE}
-    return address, {"pool_size": limit, "max_overflow": 0}
+        return {"pool_size": POOL_SIZE}
+    return {"pool_size": limit, "max_overflow": 0}
 
 
 def _watch_pg8000(engine: Engine, watchdog: deadlines.Watchdog, connect_seconds: int) -> None:

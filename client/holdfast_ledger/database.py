@@ -33,6 +33,7 @@ from holdfast.stores.sql.connections import deadlines, driver_errors, engines
 from holdfast.stores.sql.schema import namespaces
 from holdfast.stores.store_address import SqlEngine, SqlUrl
 from holdfast_ledger.backends import BACKENDS, Timeouts
+from holdfast_ledger.connection_line import ConnectionLine
 from holdfast_ledger.errors import CommitUnknown
 
 if TYPE_CHECKING:
@@ -118,6 +119,7 @@ class Database:
         self._retry_seconds = response_seconds + RESPONSE_MARGIN_SECONDS
         timeouts = Timeouts(lock_wait_ms, response_seconds, CONNECT_TIMEOUT_SECONDS, TCP_TIMEOUT_MS)
         self._backend: Final = BACKENDS[self.dialect](address, given, timeouts)
+        self._line: Final = ConnectionLine(self._backend.max_connections)
         forks.register_for_fork_reset(self)
 
     @property
@@ -224,7 +226,7 @@ class Database:
     ) -> Result:
         options = self._backend.build_options(is_read_only=is_read_only)
         options[HAS_TIMES_OPTION] = self.has_times
-        with suppress_root_spans(), self.engine.connect() as bare:
+        with suppress_root_spans(), self._line.take_turn(), self.engine.connect() as bare:
             connection = bare.execution_options(**options)
             transaction = connection.begin()
             try:

@@ -127,6 +127,8 @@ def parse_store_address(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> 
         )
     parts = list(endpoints)
     if all(_is_cluster_address(each) for each in parts):
+        for each in parts:
+            refuse_connection_limit(each)
         return None
     if len(parts) != 1:
         raise ValueError(f"a store takes one address, not {len(parts)}; only a cluster has several")
@@ -141,6 +143,7 @@ def _parse_address_text(text: str, engine: object = None) -> StoreAddress | None
     """Take Holdfast's own options out of one address, and pass the rest to its store's parser. Return None for a cluster."""
     url = _translate_address(text.strip())
     if _is_cluster_address(url):
+        refuse_connection_limit(url)
         return None
     scheme = _scheme(url)
     kind = scheme.partition("+")[0]
@@ -248,11 +251,11 @@ def split_connection_limit(url: str, least: int) -> tuple[str, int | None]:
 
 
 def refuse_connection_limit(url: str) -> None:
-    """Raise `ValueError` if `url`, which names no server, has `?max_connections=`."""
+    """Raise `ValueError` if `url`, which names no database server, has `?max_connections=`."""
     _, limit = _pop_query_parameter(url, "max_connections")
     if limit is not None:
         raise ValueError(
-            "max_connections= limits the connections to a server such as PostgreSQL or MySQL; remove it from this address"
+            "max_connections= limits the connections to a database server such as PostgreSQL or MySQL; remove it from this address"
         )
 
 
