@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import NullPool, create_engine
 
 import holdfast
 from holdfast.stores.address import parse_store_address
@@ -105,7 +105,10 @@ def test_four_workers_pay_through_a_session_pooler_of_twenty_connections(
     charged, all_done = [], threading.Barrier(4, timeout=WITHIN_SECONDS)
 
     def work(address):
-        with holdfast.connect_sync(address) as client, Ledger(address) as ledger:
+        with (
+            holdfast.connect_sync(f"{address}?max_connections=3") as client,
+            Ledger(f"{address}?max_connections=1") as ledger,
+        ):
             outcomes = pay_all(client, ledger, payments, charged)
             all_done.wait()  # a worker that ended would leave its connections to the others
             return outcomes
@@ -114,7 +117,10 @@ def test_four_workers_pay_through_a_session_pooler_of_twenty_connections(
         PgBouncer(postgres_server, mode="session", pool_size=20) as pooler,
         ThreadPoolExecutor(4) as workers,
     ):
-        address = f"{pooler.redirect(postgres_url)}?max_connections=3"
+        address = pooler.redirect(postgres_url)
         outcomes = list(workers.map(work, [address] * 4))
+        with create_engine(address, poolclass=NullPool).connect() as connection:
+            listing = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()"
+            assert connection.exec_driver_sql(listing).scalar() < 20, "the pool was full"
     assert outcomes == [list(map(holdfast.Paid, payments))] * 4
     assert sorted(charged) == payments
