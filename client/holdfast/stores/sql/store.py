@@ -2,6 +2,8 @@
 
 Invariants:
 * Every call is one short transaction on a thread of a small pool. A waiter has neither a connection nor a transaction.
+* A blocking caller's own thread sends only transactions that the server finishes without it (`calls/uncontended.py`), because a
+  signal handler may stop that thread at any time.
 * If a hold is missing while its session lives, and was not forced, the next renewal ends the session (`granted_holds.py`).
 * No session-level advisory locks: a pooler in front of the database would give them to other clients.
 * Renewals have threads of their own, so that neither an acquire nor a renewal that hangs delays them. The row cleanup
@@ -14,9 +16,9 @@ import asyncio
 import contextlib
 import itertools
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple, get_args
+from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple, get_args
 
-from holdfast.connection.transport import NotSent
+from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
 from holdfast.protocol import bodies, views
 from holdfast.protocol.operations import parse_closed_keys_request
@@ -38,6 +40,7 @@ from holdfast.stores.sql.calls import (
     session_calls,
 )
 from holdfast.stores.sql.connections.database import Database, DiskFull
+from holdfast.stores.sql.connections.pipeline import run_batch
 from holdfast.stores.sql.connections.renewal_threads import create_renewal_threads
 from holdfast.stores.sql.losses import detection
 from holdfast.stores.sql.rows import forces, periods
@@ -69,6 +72,7 @@ if TYPE_CHECKING:
 
     from holdfast.protocol.views import LockState
     from holdfast.runtime.clock import Clock
+    from holdfast.stores.sql.calls.uncontended import UncontendedLocks
     from holdfast.stores.store_address import StoreAddress
     from holdfast.table.operations import Operation
     from holdfast.table.outcomes import Granted
@@ -107,6 +111,11 @@ class SqlStore(Store):
         self._pools_left = itertools.count(len(pools) - 1, -1)  # counts down as each one ends
         self._notify_closed: Callable[[], object] = lambda: None
         self._marking: asyncio.Future[None] | None = None
+        self._uncontended: UncontendedLocks | None = None
+        if self._database.dialect.has_uncontended_path:
+            from holdfast.stores.sql.calls import uncontended  # lazy: it loads PostgreSQL's dialect
+
+            self._uncontended = uncontended.UncontendedLocks()
         self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)
         listen = self._database.dialect.prepare_listener(address, self._engine)
         self._listener = listen(self._database.watchdog, self._wakes, clock) if listen else None
@@ -160,6 +169,8 @@ class SqlStore(Store):
         def decide(first: bool, *, looks_first: bool) -> Granted | QueuedAcquireState | Refusal:
             if first and request.mode == "shared":
                 return self._begin_shared_acquire(request)
+            if first and self._wakes.find_event(request) is None:
+                return self._transact(self._begin_acquire, request, keeps_connection=True)
             waits = None
             if looks_first:
                 waits = self._transact(
@@ -185,6 +196,21 @@ class SqlStore(Store):
         self._sweeper.start_if_due()
         return granted
 
+    def _begin_acquire(
+        self, connection: Connection, request: StoreAcquireRequest
+    ) -> Granted | QueuedAcquireState | Refusal:
+        """Decide an acquire that is not known to be queued, on the fast path if possible."""
+        granted = None
+        if self._uncontended is not None and self._uncontended.can_acquire(request):
+            granted = self._uncontended.acquire(connection, run_batch, request)
+        return granted or acquires.acquire(connection, request, True)
+
+    def _release_cleanly(self, connection: Connection, session: str, token: int) -> None:
+        """Release a hold without an outcome, on the fast path if possible."""
+        fast_path = self._uncontended
+        if fast_path is None or not fast_path.release(connection, run_batch, session, token):
+            endings.release_hold(connection, session, token)
+
     def _begin_shared_acquire(
         self, request: StoreAcquireRequest
     ) -> Granted | QueuedAcquireState | Refusal:
@@ -198,6 +224,9 @@ class SqlStore(Store):
             return acquire()
 
     async def release(self, operation: Release) -> None:
+        if type(operation) is Release:
+            await self._write_txn(self._release_cleanly, operation.session, operation.token)
+            return
         outcome = operation.outcome if isinstance(operation, ReleaseWithOutcome) else None
         error = operation.error if isinstance(operation, ReleaseWithError) else None
         ending = operation.session, operation.token, outcome, error and to_error_label(error)
@@ -314,25 +343,52 @@ class SqlStore(Store):
                 await ended.wait()
 
     def _run_directly(self, operation: Operation, seconds: float) -> object:
-        """Run a transaction for `DirectCalls`, on a pool thread: no signal handler may run while rows or the file are locked."""
-        work: tuple[Any, ...] = ()
-        match operation:
-            case Acquire() if request := convert_acquire(operation, has_shared_locks=True):
-                work = acquires.acquire, request, True
-            case Release(session, token):
-                work = endings.release_hold, session, token
-            case Complete(session, token):
-                done = self.granted.build_result(operation)
-                work = endings.complete_hold, session, token, done, None
-            case MarkAttempt():
-                work = endings.mark_attempt, operation
-        if not (work and self._work.is_ready):
-            return NotSent("the event loop must run this call")
-        transaction = partial(self._transact, *work, keeps_connection=True)
+        """Run a call for `DirectCalls`, and return its result or its error."""
+        if self._work.is_ready:
+            match operation:
+                case Acquire() if request := convert_acquire(operation, has_shared_locks=True):
+                    return self._acquire_directly(request, seconds)
+                case Release(session, token):
+                    return self._release_directly(session, token, seconds)
+                case Complete(session, token):
+                    done = self.granted.build_result(operation)
+                    return self._block_on(
+                        seconds, endings.complete_hold, session, token, done, None
+                    )
+                case MarkAttempt():
+                    return self._block_on(seconds, endings.mark_attempt, operation)
+        return NotSent("the event loop must run this call")
+
+    def _acquire_directly(self, request: StoreAcquireRequest, seconds: float) -> object:
         received = self._wakes.received
-        outcome = self._work.run_blocking(transaction, seconds)
+        outcome: object = None
+        if self._uncontended is not None and self._uncontended.can_acquire(request):
+            outcome = self._database.run_on_calling_thread(
+                self._uncontended.acquire, request, seconds=seconds, pool=self._work
+            )
+        if outcome is None:
+            outcome = self._block_on(seconds, acquires.acquire, request, True)
+        elif isinstance(outcome, NotSent):
+            outcome = self._block_on(seconds, self._begin_acquire, request)
         if type(outcome) is QueuedAcquireState:
-            self._wakes.note_queued(work[1], outcome, received)
+            self._wakes.note_queued(request, outcome, received)
+        return outcome
+
+    def _release_directly(self, session: str, token: int, seconds: float) -> object:
+        if self._uncontended is not None and self._uncontended.can_release(token):
+            outcome = self._database.run_on_calling_thread(
+                self._uncontended.release, session, token, seconds=seconds, pool=self._work
+            )
+            if outcome is True or isinstance(outcome, NoResponse):
+                return outcome
+        return self._block_on(seconds, self._release_cleanly, session, token)
+
+    def _block_on(
+        self, seconds: float, work: Callable[[Connection, *Arguments], object], *args: *Arguments
+    ) -> object:
+        """Wait up to `seconds` for a transaction on a pool thread, and return its result or its error."""
+        transaction = partial(self._transact, work, *args, keeps_connection=True)
+        outcome = self._work.run_blocking(transaction, seconds)
         return NotSent(outcome.detail) if isinstance(outcome, DiskFull) else outcome
 
     async def _ensure_listening(self) -> bool:

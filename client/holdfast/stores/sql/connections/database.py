@@ -34,10 +34,11 @@ from holdfast.runtime.native_threads import build_caller
 from holdfast.runtime.root_spans import suppress_root_spans
 from holdfast.stores import base
 from holdfast.stores.base import Refusal
-from holdfast.stores.sql.connections import deadlines, driver_errors, engines, pipeline
+from holdfast.stores.sql.connections import deadlines, driver_errors, engines, pipeline, poolers
 from holdfast.stores.sql.connections.budget import divide_connections
 from holdfast.stores.sql.connections.driver_errors import describe_driver_error
 from holdfast.stores.sql.connections.engines import PLACE, READ_ONLY_OPTION
+from holdfast.stores.sql.connections.kept import KeptConnections, close_connection
 from holdfast.stores.sql.dialects import DIALECTS
 from holdfast.stores.sql.dialects.base import CONNECT_SECONDS, ROUND_TRIP_SECONDS
 from holdfast.stores.sql.losses.detection import LossDetector
@@ -52,6 +53,8 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Engine
 
+    from holdfast.runtime.threads import DaemonThreadPool
+    from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
     from holdfast.stores.store_address import StoreAddress
 
 
@@ -115,12 +118,13 @@ class Database:
         self._shown = address.shown
         self.dialect: Final = DIALECTS[url.get_backend_name()]
         call_driver = build_caller(partial(self.dialect.waits_in_c, url.get_driver_name()))
+        self._kept = KeptConnections(self.dialect)
         self.watchdog: Final = deadlines.Watchdog(
-            ROUND_TRIP_SECONDS, self._return_kept, call_driver
+            ROUND_TRIP_SECONDS, self._kept.return_all, call_driver
         )
-        self._returning = threading.Lock()
-        self._lost_connections = 0
-        self._kept: list[tuple[Connection, _Prepared | None]] = []
+        self._in_use: set[Connection] = set()
+        """The connections on which the store's threads are running transactions."""
+        self._is_closed = False
         self.budget: Final = divide_connections(
             address.max_connections, url.get_driver_name(), self.dialect.threads
         )
@@ -128,7 +132,7 @@ class Database:
         self.engine: Engine = self.dialect.open_engine(
             address, self.watchdog, pool_timeout=CONNECT_SECONDS, **pool_options
         )
-        event.listen(self.engine, "invalidate", self._count_lost_connection)
+        event.listen(self.engine, "invalidate", self._kept.count_loss)
         self._prepared: _Prepared | None = None
         self._viewed: _Prepared | None = None
         """What stands in for `_prepared` while this client has only read."""
@@ -140,10 +144,48 @@ class Database:
         self._next_extension_at = 0.0
         self._losses = LossDetector(address.shown, address.fence_floor)
 
-    def _count_lost_connection(self, *_: object) -> None:
-        self._lost_connections += 1
+    # -- on a thread of the application
 
-    # -- on a thread
+    def run_on_calling_thread(
+        self,
+        work: Callable[[Connection, pipeline.BatchRunner, *Arguments], T],
+        *args: *Arguments,
+        seconds: float,
+        pool: DaemonThreadPool,
+    ) -> T | NotSent | NoResponse:
+        """Run `work`, which sends one batch of statements, on a borrowed connection. This never connects, and takes no mutex.
+
+        If the response takes more than `seconds`, or the caller is interrupted, a thread of `pool` looks after the connection.
+
+        Returns:
+            The result of `work`; `NotSent` if the batch had no effect, and `transact` may run it; or `NoResponse`.
+        """
+        prepared = self._prepared
+        # Beside other transactions, the borrowed connection would raise the client's peak number of connections.
+        if prepared is None or self._in_use or self.budget.is_limited:
+            return NotSent("no connection can be borrowed")
+        connection = self._kept.borrow(prepared)
+        if connection is None:
+            return NotSent("no connection can be borrowed")
+        batches = cast("LibpqPipeline", pipeline.get_pipeline(connection))
+        try:
+            if not poolers.count_transaction_without_begin(connection):
+                return NotSent("the transaction needs settings")
+            self._losses.watch(connection)
+            outcome = work(connection, partial(batches.run_unattended, seconds), *args)
+        except (NotSent, NoResponse) as failure:
+            return failure
+        finally:
+            if batches.is_ready:
+                self._kept.keep(connection, prepared)
+            else:
+                pool.run_blocking(partial(_recover, connection, batches), 0)
+            if self._is_closed:  # it was closed while the connection was borrowed
+                self._kept.take(None)
+        self._losses.note_outcome(outcome)
+        return outcome
+
+    # -- on a thread of the store
 
     def transact(
         self,
@@ -314,7 +356,7 @@ class Database:
 
     def _find_tables(self, connection: Connection) -> _Prepared:
         """Choose the schema that has the tables or is to get them, and qualify further statements with it. This only reads."""
-        database_id, lost = connection.info[PLACE], self._lost_connections
+        database_id, lost = connection.info[PLACE], self._kept.lost
         earlier = None if self._prepared is None else self._prepared.placement
         placement = self.dialect.find_placement(connection, self._address.schema, earlier)
         self._placement = placement
@@ -346,10 +388,11 @@ class Database:
         keeps: bool = False,
     ) -> T:
         """Run `work` in one transaction, without retries. `prepared` is the last check of the tables, which must still hold."""
-        connection = self._take_kept_connection(prepared if keeps else None)
+        connection = self._kept.take(prepared if keeps else None)
         connection = connection or self._connect(prepared, read_only=read_only and not keeps)
         is_kept = False
         try:
+            self._in_use.add(connection)
             if connection.get_execution_options()[READ_ONLY_OPTION] != read_only:
                 connection.execution_options(**{READ_ONLY_OPTION: read_only})
             outcome, commit_error = self._run_work(work, connection, prepared)
@@ -360,36 +403,20 @@ class Database:
                 self._commit(connection, commit_error)
             changed = connection.info.pop(CHANGED_KEYS, ())
         finally:
-            if is_kept:
-                self.dialect.set_aside(connection)
-                self._kept.append((connection, prepared))
+            self._in_use.discard(connection)
+            if is_kept and prepared is not None:
+                self._kept.keep(connection, prepared)
             else:
-                _close(connection)
+                close_connection(connection)
         self._losses.note_outcome(outcome)
         wake_polling_waiters(changed)
         return outcome
 
-    def _take_kept_connection(self, prepared: _Prepared | None) -> Connection | None:
-        """Return a cached idle connection, or None. Close those cached under a different check of the tables than `prepared`."""
-        while self._kept:
-            try:
-                connection, kept_under = self._kept.pop()
-            except IndexError:  # another thread was faster
-                break
-            if kept_under is None or kept_under.lost_connections != self._lost_connections:
-                connection.detach()  # it is probably broken too, and its pool may have been replaced
-            elif kept_under is prepared and self.dialect.try_reuse(connection):
-                return connection
-            _close(connection)
-        return None
-
-    def _return_kept(self) -> None:
-        with self._returning:
-            self._take_kept_connection(None)
-
     def close(self) -> None:
         """Close all connections. No transaction may be running."""
-        self._return_kept()
+        self._is_closed = True
+        self._kept.count_loss()  # so that a borrowed connection is closed too when it comes back
+        self._kept.return_all()
         self.engine.dispose()
 
     def _connect(self, prepared: _Prepared | None, *, read_only: bool) -> Connection:
@@ -423,6 +450,10 @@ class Database:
             if connection.in_transaction():  # a kept one, whose commit SQLAlchemy has not seen
                 pipeline.begin_next_transaction(connection)
             else:
+                if prepared is not None:
+                    connection.execution_options(
+                        **{poolers.CHECKED_PLACE_OPTION: prepared.database_id}
+                    )
                 connection.begin()
             if prepared is not None:
                 self._require_checked_tables(connection, prepared)
@@ -432,7 +463,7 @@ class Database:
         except IntegrityError:
             raise
         except DBAPIError as error:
-            if prepared is not None and _is_checked_object_missing(error):
+            if prepared is not None and _is_check_outdated(error):
                 raise _TablesNotChecked from error
             if driver_errors.is_table_altered(error):
                 raise self._build_lasting_error(
@@ -457,7 +488,7 @@ class Database:
             ) from error
 
     def _require_checked_tables(self, connection: Connection, prepared: _Prepared) -> None:
-        now = connection.info[PLACE], self._lost_connections
+        now = connection.info[PLACE], self._kept.lost
         if now != (prepared.database_id, prepared.lost_connections):
             raise _TablesNotChecked
         # A table that was there at the check is taken for granted, so that its loss is an error and leads to the next check.
@@ -492,17 +523,16 @@ class Database:
         )
 
 
-def _is_checked_object_missing(error: DBAPIError) -> bool:
-    """Return whether a statement has missed a table, or the column that a restored dump of an earlier release lacks."""
+def _is_check_outdated(error: DBAPIError) -> bool:
+    """Return whether a statement has met another server, or missed a table or the column that a restored older dump lacks."""
     if driver_errors.is_table_altered(error):
         return tables.DETAILS_COLUMN in describe_driver_error(error)
-    return driver_errors.is_table_missing(error)
+    return driver_errors.is_table_missing(error) or poolers.has_met_other_server(error)
 
 
-def _close(connection: Connection) -> None:
-    """Roll back and return a connection to the pool. If the connection is lost meanwhile, the server rolls back."""
+def _recover(connection: Connection, batches: LibpqPipeline) -> None:
+    """Return a connection to the pool, or discard it, after its borrower has left without the response."""
     try:
-        connection.close()
-    except DBAPIError as error:
-        log.debug("a connection was lost before its rollback: %s", error.orig)
-        connection.close()  # the first call has only discarded the transaction
+        batches.finish_abandoned(connection)
+    finally:
+        close_connection(connection)

@@ -5,6 +5,14 @@ CPU as the server needs for the statement.
 
 Invariant: a failure counts as a rollback only if the server has finished the pipeline. If the connection breaks, libpq blames
 the first statement whose result is missing, although the server may have run them all and committed.
+
+An application's thread may use `run_unattended`. A signal handler or an exception can stop that thread between any two steps:
+
+    before `pipeline_sync`   the statements are only in libpq's buffer, so the server has begun nothing
+    after it                 the server has them all, and commits or rolls back without a further message
+
+So no transaction waits for that thread. libpq sends a part of its buffer early from 8 KiB on, which the limits on keys, owners and
+notes rule out for prepared statements.
 """
 
 from __future__ import annotations
@@ -18,12 +26,15 @@ from psycopg.adapt import PyFormat, Transformer
 from sqlalchemy.dialects.postgresql import psycopg as psycopg_dialect
 from sqlalchemy.exc import DBAPIError
 
-from holdfast.stores.sql.connections.driver_errors import is_read_only
+from holdfast.connection.transport import NoResponse, NotSent
+from holdfast.runtime.logs import log
+from holdfast.stores.sql.connections.driver_errors import describe_driver_error, is_read_only
 from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION
 from holdfast.stores.sql.connections.prebuilt import (
     Compiled,
     QueuedStatement,
     bind_values,
+    discard_pool,
     find_row_maker,
     wrap_error,
 )
@@ -32,6 +43,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
+    from psycopg.abc import Buffer
     from psycopg.pq.abc import PGconn, PGresult
     from sqlalchemy import Connection, Executable
 
@@ -40,7 +52,11 @@ PREPARED_STATEMENTS_MAX: Final = 100
 
 _DIALECT: Final = psycopg_dialect.dialect(paramstyle="numeric_dollar")  # type: ignore[no-untyped-call]
 _FAILED: Final = int(pq.ExecStatus.FATAL_ERROR)
+_HAS_ROWS: Final = int(pq.ExecStatus.TUPLES_OK)
 _SYNCED: Final = int(pq.ExecStatus.PIPELINE_SYNC)
+_PIPELINE_OFF: Final = int(pq.PipelineStatus.OFF)
+_TEXT: Final = PyFormat.TEXT
+_CONNECTED: Final = int(pq.ConnStatus.OK)
 _IDLE: Final = int(pq.TransactionStatus.IDLE)
 
 
@@ -54,6 +70,10 @@ _BEGIN_READ: Final = Compiled("BEGIN ISOLATION LEVEL REPEATABLE READ", has_plan=
 _COMMIT: Final = Compiled("COMMIT", has_plan=False)
 
 
+class _ResponseLate(Exception):
+    """The server has sent nothing for as long as the caller wanted to wait."""
+
+
 class LibpqPipeline:
     """The `Pipeline` of one psycopg connection."""
 
@@ -64,6 +84,7 @@ class LibpqPipeline:
         self._pgconn: PGconn = connection.pgconn
         self._transformer = Transformer(connection)
         self._poller = select.poll()
+        self._poller.register(self._pgconn.socket, select.POLLIN)
         self._may_prepare = connection.prepare_threshold is not None  # not behind a pooler
         # Once psycopg has prepared a statement, it deallocates all of the connection's at each rollback.
         connection.prepare_threshold = None
@@ -71,24 +92,39 @@ class LibpqPipeline:
         self._named = 0
         self._row_makers: dict[str, Callable[[Sequence[Any]], Any]] = {}
         self._queue: list[QueuedStatement] = []
+        self._is_response_late = False
 
     def send(
         self, connection: Connection, statement: Executable, values: Mapping[str, Any]
     ) -> QueuedStatement:
         """Queue a statement and return its rows lazily: reading them sends all queued statements."""
-        schemas = connection.get_execution_options().get("schema_translate_map")
-        compiled, ordered = bind_values(statement, _DIALECT, schemas and schemas.get(None), values)
-        # psycopg would escape bytes for a string literal, which depends on `standard_conforming_strings`.
-        ordered = [rf"\x{each.hex()}" if type(each) is bytes else each for each in ordered]
-        encoded = self._transformer.dump_sequence(ordered, [PyFormat.TEXT] * len(ordered))
-        queued = QueuedStatement(self, connection, compiled, encoded)
+        queued = QueuedStatement(self, connection, *self._bind(connection, statement, values))
         self._queue.append(queued)
         return queued
+
+    def _bind(
+        self, connection: Connection, statement: Executable, values: Mapping[str, Any]
+    ) -> tuple[Compiled, Sequence[Buffer | None]]:
+        schemas = connection.get_execution_options().get("schema_translate_map")
+        compiled, ordered = bind_values(statement, _DIALECT, schemas and schemas.get(None), values)
+        if bytes in map(type, ordered):
+            # psycopg would escape them for a string literal, which depends on `standard_conforming_strings`.
+            ordered = [rf"\x{each.hex()}" if type(each) is bytes else each for each in ordered]
+        return compiled, self._transformer.dump_sequence(ordered, [_TEXT] * len(ordered))
 
     @property
     def is_idle(self) -> bool:
         """Whether the server has no open transaction on this connection."""
         return self._pgconn.transaction_status == _IDLE
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the connection works, and has neither unsent statements nor unread results."""
+        return self._pgconn.pipeline_status == _PIPELINE_OFF and self.is_idle
+
+    def may_be_closed(self) -> bool:
+        """Return whether the server has sent something to this idle connection, as it does when it closes it."""
+        return bool(self._poller.poll(0))
 
     def clear(self) -> None:
         """Drop the statements of an abandoned transaction."""
@@ -141,6 +177,56 @@ class LibpqPipeline:
                 self._names[queued.compiled.text] = name
         return None
 
+    def run_unattended(
+        self,
+        seconds: float,
+        connection: Connection,
+        statements: Sequence[Executable],
+        values: Mapping[str, Any],
+    ) -> Any:
+        """Run prepared statements as one implicit transaction, and return the last one's row or None (`BatchRunner`).
+
+        Unless `is_ready` is true afterwards, call `finish_abandoned`.
+
+        Raises:
+            NotSent: The statements had no effect. `run` can prepare them, or report their error.
+            NoResponse: They may have been committed. The response took more than `seconds`, or the connection is lost.
+        """
+        bound = [self._bind(connection, each, values) for each in statements]
+        if any(compiled.text not in self._names for compiled, _ in bound) or self.may_be_closed():
+            raise NotSent("the connection is not prepared")
+        results: list[PGresult] = []
+        try:
+            self._pgconn.enter_pipeline_mode()
+            for compiled, encoded in bound:
+                self._pgconn.send_query_prepared(self._names[compiled.text], encoded)
+            self._pgconn.pipeline_sync()
+            self._receive_all(results, seconds * 1000)
+        except _ResponseLate:
+            self._is_response_late = True
+            raise NoResponse(f"no response within {seconds:.3g} s") from None
+        except psycopg.OperationalError as lost:
+            raise NoResponse(describe_driver_error(lost)) from lost
+        if len(results) > len(statements):
+            raise NoResponse(f"the commit has failed: {_build_driver_error(results[-1])}")
+        last = results[-1]
+        if last.status != _HAS_ROWS:  # after an error, the server skips all later statements
+            raise NotSent("a statement has failed")
+        return self._load_rows(compiled, last)[0] if last.ntuples else None
+
+    def finish_abandoned(self, connection: Connection) -> None:
+        """Await and drop a late response of `run_unattended`. If that method ended in another way, discard the connection and its pool."""
+        if not self._is_response_late:
+            discard_pool(connection, None)
+            return
+        self._is_response_late = False
+        try:
+            with self._deadline:
+                self._receive_all([])
+        except (psycopg.OperationalError, OSError) as lost:
+            log.debug("a connection was lost before its late response: %s", lost)
+            discard_pool(connection, lost)
+
     def _send_all(self, queue: list[QueuedStatement]) -> list[tuple[QueuedStatement, bytes | None]]:
         """Send the statements in `queue`. Return one (statement, name) pair per expected result; only a PREPARE step has a name."""
         pgconn, names = self._pgconn, self._names
@@ -164,17 +250,19 @@ class LibpqPipeline:
         pgconn.pipeline_sync()
         return steps
 
-    def _receive_all(self, results: list[PGresult]) -> None:
+    def _receive_all(self, results: list[PGresult], silence_ms: float | None = None) -> None:
         """Read all results of the pipeline into `results`. Raise if the connection breaks or is shut down at its deadline."""
         pgconn = self._pgconn
         while pgconn.flush():
-            self._wait(select.POLLIN | select.POLLOUT)
+            writable = select.poll()
+            writable.register(pgconn.socket, select.POLLIN | select.POLLOUT)
+            self._wait(writable, silence_ms)
         while True:
             while pgconn.is_busy():
-                self._wait(select.POLLIN)
+                self._wait(self._poller, silence_ms)
             result = pgconn.get_result()
             if result is None:
-                if pgconn.status != pq.ConnStatus.OK:
+                if pgconn.status != _CONNECTED:
                     raise psycopg.OperationalError("the connection is lost")
             elif result.status == _SYNCED:
                 pgconn.exit_pipeline_mode()
@@ -182,9 +270,9 @@ class LibpqPipeline:
             else:
                 results.append(result)
 
-    def _wait(self, events: int) -> None:
-        self._poller.register(self._pgconn.socket, events)
-        self._poller.poll()
+    def _wait(self, poller: select.poll, silence_ms: float | None) -> None:
+        if not poller.poll(silence_ms):
+            raise _ResponseLate
         self._pgconn.consume_input()
 
 

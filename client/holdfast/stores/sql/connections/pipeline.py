@@ -14,16 +14,21 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from sqlalchemy import event
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from sqlalchemy import Connection, Engine, Executable, Row
     from sqlalchemy.exc import DBAPIError
     from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
     from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
     from holdfast.stores.sql.connections.prebuilt import Pipeline
 
 Rows: TypeAlias = "Iterable[Row[Any]]"
+BatchRunner: TypeAlias = (
+    "Callable[[Connection, Sequence[Executable], Mapping[str, Any]], Row[Any] | None]"
+)
+"""A function that sends statements with their commit, and returns the last one's row. Without a row, they have decided nothing."""
 
 _PIPELINE: Final = "holdfast_pipeline"
 
@@ -33,6 +38,11 @@ class CommitFailed(Exception):
 
     def __init__(self, error: DBAPIError) -> None:
         self.error = error
+
+
+def get_pipeline(connection: Connection) -> Pipeline | None:
+    """Return the pipeline of a connection, if its driver has one."""
+    return connection.info.get(_PIPELINE)
 
 
 def send(connection: Connection, statement: Executable, values: Mapping[str, Any]) -> Rows:
@@ -68,6 +78,21 @@ def commit_early(connection: Connection) -> None:
     """Commit together with the queued statements, whose rows can then be read. Without a pipeline the transaction goes on."""
     if (error := send_commit(connection)) is not None:
         raise CommitFailed(error)
+
+
+def run_batch(
+    connection: Connection, statements: Sequence[Executable], values: Mapping[str, Any]
+) -> Row[Any] | None:
+    """Run a batch at the start of a PostgreSQL transaction (`BatchRunner`). After None, the caller goes on in a transaction."""
+    pipeline: LibpqPipeline | None = connection.info.get(_PIPELINE)
+    if pipeline is not None and pipeline.may_be_closed():
+        return None  # let a round trip without a commit find out, because its failure is definite
+    results = [send(connection, each, values) for each in statements]
+    commit_early(connection)
+    row = first_row(results[-1])
+    if row is None and has_committed(connection):
+        begin_next_transaction(connection)
+    return row
 
 
 def has_committed(connection: Connection | PoolProxiedConnection | ConnectionPoolEntry) -> bool:

@@ -3,6 +3,9 @@
 A pooler reports a made-up backend process id, so each new connection compares that id with the real one. A direct connection
 applies its settings once. A pooled one applies them per transaction, so that they do not leak to other clients, and does not
 prepare statements. A timeout is only ever shortened, and `synchronous_commit` is only ever raised.
+
+A pooler also hides a restart or a failover of its server. So the statement with the settings compares the server's start time
+with that of the last check of the tables. If they differ, it fails, and the statements that were sent with it do not run.
 """
 
 from __future__ import annotations
@@ -10,18 +13,22 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import event
+from sqlalchemy import event, text
 
+from holdfast.stores.sql.connections import driver_errors, pipeline
 from holdfast.stores.sql.connections.engines import PLACE
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from sqlalchemy import Connection, Engine
+    from sqlalchemy.exc import DBAPIError
     from sqlalchemy.pool import ConnectionPoolEntry
 
     from holdfast.runtime.native_threads import Caller
 
+CHECKED_PLACE_OPTION: Final = "holdfast_checked_place"
+"""The name of the execution option with the `PLACE` of the last check of the tables, if the transaction relies on that check."""
 _POOLED: Final = "holdfast_pooled"
 """The key in `Connection.info` of the statement that begins each transaction behind a pooler, or of None."""
 _TRANSACTIONS: Final = "holdfast_transactions"
@@ -30,6 +37,14 @@ TRANSACTIONS_PER_REVIEW: Final = 100
 """The number of transactions after which an unpooled connection rechecks whether the server is configured for `remote_apply`."""
 
 _STARTED: Final = "CAST(EXTRACT(EPOCH FROM pg_postmaster_start_time()) * 1000000 AS BIGINT)"
+_OTHER_SERVER: Final = (
+    "holdfast: the server has restarted or changed, so the client checks its tables again"
+)
+# SQL has no function that raises an error, so this casts the message to a number.
+_REQUIRE_PLACE: Final = (
+    f"CAST(CASE WHEN {_STARTED} <> :a_place THEN '{_OTHER_SERVER}' END AS integer)"
+)
+_READ_COMMITTED: Final = "set_config('default_transaction_isolation', 'read committed', false)"
 # A session's own value hides the configured one, which `reset_val` still shows.
 _ADOPT_REMOTE_APPLY: Final = (
     "SELECT set_config(name, reset_val, false) FROM pg_catalog.pg_settings"
@@ -48,31 +63,38 @@ def build_synchronous_commit(*, is_local: bool) -> str:
     )
 
 
+def _limit_timeout(name: str, seconds: int, *, is_local: bool) -> str:
+    """Return a SQL expression that sets the timeout `name` to `seconds`, unless it is shorter already."""
+    return (
+        f"CASE WHEN CAST(current_setting('{name}') AS interval) NOT BETWEEN '1ms' AND '{seconds}s'"
+        f" THEN set_config('{name}', '{seconds}s', {is_local}) END"
+    )
+
+
 def apply_connection_settings(
     engine: Engine, timeouts: Mapping[str, int], switched_off: Iterable[str], call_driver: Caller
 ) -> None:
     """Limit `timeouts` to their seconds and turn the other settings off, per connection or per transaction behind a pooler."""
-    values = ", ".join(f"('{name}', '{seconds}s')" for name, seconds in timeouts.items())
 
     def set_all(is_local: bool) -> str:
-        texts = [f"set_config('{name}', 'off', {is_local})" for name in switched_off]
-        return (
-            f"(SELECT count(set_config(name, value, {is_local})) FROM (VALUES {values}) AS ours (name, value)"  # noqa: S608
-            " WHERE CAST(current_setting(name) AS interval) NOT BETWEEN '1ms' AND CAST(value AS interval))"
-            f" + length({' || '.join([*texts, build_synchronous_commit(is_local=is_local)])})"
-        )
+        settings = [_limit_timeout(*each, is_local=is_local) for each in timeouts.items()]
+        settings += [f"set_config('{name}', 'off', {is_local})" for name in switched_off]
+        settings.append(build_synchronous_commit(is_local=is_local))
+        return f"concat({', '.join(settings)})"
+
+    begin_pooled = text(f"SELECT {_STARTED}, {_REQUIRE_PLACE}, {set_all(True)}")
 
     def on_connect(connection: Any, entry: ConnectionPoolEntry) -> None:
         reported_pid = connection.info.backend_pid
         cursor = connection.cursor()
         cursor.execute(
             f"SELECT pg_backend_pid() = {reported_pid}, {_STARTED},"
-            f" CASE WHEN pg_backend_pid() = {reported_pid} THEN {set_all(False)} END"
+            f" CASE WHEN pg_backend_pid() = {reported_pid} THEN {set_all(False)} || {_READ_COMMITTED} END"
         )
         is_direct, entry.info[PLACE], _ = cursor.fetchone()
         cursor.close()
         connection.commit()
-        entry.info[_POOLED] = None if is_direct else f"SELECT {_STARTED}, {set_all(True)}"
+        entry.info[_POOLED] = None if is_direct else begin_pooled
         entry.info[_TRANSACTIONS] = 0
         if not is_direct and hasattr(connection, "prepare_threshold"):
             connection.prepare_threshold = None
@@ -85,11 +107,31 @@ def begin_transaction(connection: Connection) -> None:
     """Apply Holdfast's settings to a new transaction behind a pooler. Otherwise, periodically recheck `synchronous_commit`."""
     info = connection.info
     if info[_POOLED] is not None:
-        info[PLACE] = connection.exec_driver_sql(info[_POOLED]).one()[0]
+        checked = connection.get_execution_options().get(CHECKED_PLACE_OPTION)
+        if checked is None:
+            info[PLACE] = connection.scalar(info[_POOLED], {"a_place": None})
+        else:
+            info[PLACE] = checked
+            pipeline.send(connection, info[_POOLED], {"a_place": checked})
         return
     info[_TRANSACTIONS] += 1
     if info[_TRANSACTIONS] % TRANSACTIONS_PER_REVIEW == 0:
         connection.exec_driver_sql(_ADOPT_REMOTE_APPLY)
+
+
+def count_transaction_without_begin(connection: Connection) -> bool:
+    """Count a transaction that skips `begin_transaction`. Return False instead if that function has a statement to run."""
+    info = connection.info
+    is_review_due = (info[_TRANSACTIONS] + 1) % TRANSACTIONS_PER_REVIEW == 0
+    if info[_POOLED] is not None or is_review_due:
+        return False
+    info[_TRANSACTIONS] += 1
+    return True
+
+
+def has_met_other_server(error: DBAPIError) -> bool:
+    """Return whether a transaction has failed because the pooler no longer leads to the server whose tables were checked."""
+    return _OTHER_SERVER in driver_errors.describe_driver_error(error)
 
 
 def is_pooled(connection: Connection) -> bool:

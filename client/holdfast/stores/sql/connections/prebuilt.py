@@ -108,12 +108,17 @@ def find_row_maker(columns: tuple[tuple[Any, ...], ...]) -> Callable[[Sequence[A
     return functools.partial(tuple.__new__, row_type)
 
 
+def discard_pool(connection: Connection, cause: Exception | None) -> None:
+    """Close a broken connection, and the idle ones of its pool, which are probably broken too."""
+    connection.invalidate(cause)
+    connection.engine.dispose()
+
+
 def wrap_error(connection: Connection, cause: Exception, *, is_disconnect: bool) -> DBAPIError:
     """Wrap a driver error in SQLAlchemy's `DBAPIError`. After a disconnect, also discard the connection and its whole pool."""
     driver = connection.dialect.loaded_dbapi
     if is_disconnect:
-        connection.invalidate(cause)
-        connection.engine.dispose()
+        discard_pool(connection, cause)
     if not isinstance(cause, driver.Error):
         cause = driver.OperationalError(str(cause))
     return cast(

@@ -50,6 +50,8 @@ class Dialect(ABC):
     """The execution options with which all statements of a read-only transaction see one snapshot."""
     request_query: ClassVar[sa.Select[Any]] = statements.SELECT_REQUEST
     """The query for a session and its stored request in a transaction that writes."""
+    has_uncontended_path: ClassVar[bool] = False
+    """Whether the database can run the statements of `calls/uncontended.py`."""
     has_token_rows: ClassVar[bool] = False
     """Whether drawing a token leaves rows for `delete_token_rows`."""
     row_writer: ClassVar[sa.ColumnElement[Any]] = sa.null()

@@ -84,6 +84,7 @@ class PostgresDialect(Dialect):
     request_query = statements.SELECT_REQUEST.with_for_update(
         read=True, key_share=True, of=sessions
     )
+    has_uncontended_path = True
     row_writer = sa.literal_column("CAST(xmin AS text)", sa.Text)
 
     def waits_in_c(self, driver: str) -> bool:

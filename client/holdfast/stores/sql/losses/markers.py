@@ -176,6 +176,8 @@ def _or_default(query: sa.Select[Any], default: str) -> ColumnElement[str]:
 
 
 _STAMP: Final = sa.select(current_stamp()).where(is_reserved_row(MARKER, MARKER_ROW))
+STAMP: Final = _STAMP.correlate(None).scalar_subquery()
+"""A SQL expression for the marker's `current_stamp`, or null if there is no marker."""
 _PERIODS: Final = sa.select(requests.c.outcome).where(is_reserved_row(requests, PERIODS_ROW))
 STORED_PERIODS: Final = (_or_default(_STAMP, " ") + _or_default(_PERIODS, "{}")).label("periods")
 """A SQL expression for the marker's current stamp followed by the verification periods, as text for `decode_periods`.

@@ -110,21 +110,26 @@ class Witnesses:
 
     def __init__(self) -> None:
         self.file: WitnessFile | None = None
-        self._seen: Witness | None = None
-        self._mutex = threading.Lock()
+        self._seen: set[Witness] = set()
+        """The latest token. Threads and signal handlers share no mutex, so an earlier one may stay beside it for a while."""
+        self._writing = threading.Lock()
 
     def note(self, witness: Witness) -> None:
         """Keep a token that has been committed, unless a later one of the same store is known."""
-        with self._mutex:
-            if self._seen is None or self._seen.id != witness.id or self._seen < witness:
-                self._seen = witness
-            if self.file is not None:
+        known = self._seen.copy()
+        replaced = [each for each in known if each.id != witness.id or each < witness]
+        if len(replaced) == len(known):
+            self._seen.add(witness)
+        self._seen.difference_update(replaced)
+        if self.file is not None:  # only the store's own threads use SQLite
+            with self._writing:
                 self.file.write(witness)
 
     def read(self) -> list[Witness]:
         """Return the copies that exist."""
-        found = (self._seen, None if self.file is None else self.file.read())
-        return [each for each in found if each is not None]
+        found = list(self._seen.copy())
+        in_file = None if self.file is None else self.file.read()
+        return found if in_file is None else [*found, in_file]
 
 
 def _encode(witness: Witness) -> bytes:

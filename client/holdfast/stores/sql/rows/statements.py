@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 from sqlalchemy import (
     BigInteger,
     Select,
+    Text,
     and_,
     bindparam,
     case,
@@ -48,6 +49,13 @@ LOCK_COLUMNS: Final[dict[bool, Sequence[ColumnElement[Any]]]] = {
     False: [*_FIRST_LOCK_COLUMNS, null().label(DETAILS_COLUMN)],
 }
 """The columns with which a row of `holdfast_locks` is read, by `has_details`."""
+
+
+def inline(value: str | int) -> ColumnElement[Any]:
+    """Return a constant as SQL text, which unlike a parameter costs nothing at each execution. A text must have no apostrophe."""
+    if isinstance(value, str):
+        return literal_column(f"'{value}'", Text)
+    return literal_column(str(value), BigInteger)
 
 
 def has_details(connection: Connection) -> bool:
