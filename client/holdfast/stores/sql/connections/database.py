@@ -169,13 +169,12 @@ class Database:
             return NotSent("no connection can be borrowed")
         batches = cast("LibpqPipeline", pipeline.get_pipeline(connection))
         try:
-            if not poolers.count_transaction_without_begin(connection):
-                return NotSent("the transaction needs settings")
             self._losses.watch(connection)
             outcome = work(connection, partial(batches.run_unattended, seconds), *args)
         except (NotSent, NoResponse) as failure:
             return failure
         finally:
+            batches.clear()
             if batches.is_ready:
                 self._kept.keep(connection, prepared)
             else:

@@ -11,14 +11,13 @@ An application's thread may use `run_unattended`. A signal handler or an excepti
     before `pipeline_sync`   the statements are only in libpq's buffer, so the server has begun nothing
     after it                 the server has them all, and commits or rolls back without a further message
 
-So no transaction waits for that thread. libpq sends a part of its buffer early from 8 KiB on, which the limits on keys, owners and
-notes rule out for prepared statements.
+So no transaction waits for that thread.
 """
 
 from __future__ import annotations
 
 import select
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 import psycopg
 from psycopg import pq
@@ -28,6 +27,7 @@ from sqlalchemy.exc import DBAPIError
 
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.runtime.logs import log
+from holdfast.stores.sql.connections import poolers
 from holdfast.stores.sql.connections.driver_errors import describe_driver_error, is_read_only
 from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION
 from holdfast.stores.sql.connections.prebuilt import (
@@ -43,16 +43,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
-    from psycopg.abc import Buffer
     from psycopg.pq.abc import PGconn, PGresult
     from sqlalchemy import Connection, Executable
 
 PREPARED_STATEMENTS_MAX: Final = 100
 """The maximum number of prepared statements per connection. A statement with a list of keys counts once for each list length."""
+UNATTENDED_BYTES_MAX: Final = 7_000
+"""The most SQL and values that `run_unattended` sends. From 8 KiB on, libpq would send a part before `pipeline_sync`."""
 
 _DIALECT: Final = psycopg_dialect.dialect(paramstyle="numeric_dollar")  # type: ignore[no-untyped-call]
 _FAILED: Final = int(pq.ExecStatus.FATAL_ERROR)
-_HAS_ROWS: Final = int(pq.ExecStatus.TUPLES_OK)
 _SYNCED: Final = int(pq.ExecStatus.PIPELINE_SYNC)
 _PIPELINE_OFF: Final = int(pq.PipelineStatus.OFF)
 _TEXT: Final = PyFormat.TEXT
@@ -68,6 +68,14 @@ def is_supported() -> bool:
 _BEGIN: Final = Compiled("BEGIN ISOLATION LEVEL READ COMMITTED", has_plan=False)
 _BEGIN_READ: Final = Compiled("BEGIN ISOLATION LEVEL REPEATABLE READ", has_plan=False)
 _COMMIT: Final = Compiled("COMMIT", has_plan=False)
+
+_Step: TypeAlias = tuple[QueuedStatement, bytes | None]
+"""A statement that was sent to be run, or to be prepared under the name beside it."""
+
+
+class _Failure(NamedTuple):
+    statement: Compiled
+    cause: psycopg.Error
 
 
 class _ResponseLate(Exception):
@@ -98,19 +106,15 @@ class LibpqPipeline:
         self, connection: Connection, statement: Executable, values: Mapping[str, Any]
     ) -> QueuedStatement:
         """Queue a statement and return its rows lazily: reading them sends all queued statements."""
-        queued = QueuedStatement(self, connection, *self._bind(connection, statement, values))
-        self._queue.append(queued)
-        return queued
-
-    def _bind(
-        self, connection: Connection, statement: Executable, values: Mapping[str, Any]
-    ) -> tuple[Compiled, Sequence[Buffer | None]]:
         schemas = connection.get_execution_options().get("schema_translate_map")
         compiled, ordered = bind_values(statement, _DIALECT, schemas and schemas.get(None), values)
         if bytes in map(type, ordered):
             # psycopg would escape them for a string literal, which depends on `standard_conforming_strings`.
             ordered = [rf"\x{each.hex()}" if type(each) is bytes else each for each in ordered]
-        return compiled, self._transformer.dump_sequence(ordered, [_TEXT] * len(ordered))
+        encoded = self._transformer.dump_sequence(ordered, [_TEXT] * len(ordered))
+        queued = QueuedStatement(self, connection, compiled, encoded)
+        self._queue.append(queued)
+        return queued
 
     @property
     def is_idle(self) -> bool:
@@ -164,13 +168,19 @@ class LibpqPipeline:
         except BaseException as interruption:
             connection.invalidate(interruption)  # it cannot leave pipeline mode with results unread
             raise
+        failure = self._load_results(steps, results)
+        if failure is None:
+            return None
+        error = wrap_error(connection, failure.cause, is_disconnect=is_read_only(failure.cause))
+        if failure.statement is _COMMIT:
+            return error
+        raise error from failure.cause
+
+    def _load_results(self, steps: list[_Step], results: list[PGresult]) -> _Failure | None:
+        """Keep the rows and the prepared names of `steps`, up to the one that has failed. Return that failure, if any."""
         for (queued, name), result in zip(steps, results, strict=True):
             if result.status == _FAILED:
-                cause = _build_driver_error(result)
-                error = wrap_error(connection, cause, is_disconnect=is_read_only(cause))
-                if queued.compiled is _COMMIT:
-                    return error
-                raise error from cause
+                return _Failure(queued.compiled, _build_driver_error(result))
             if name is None:
                 queued.rows = self._load_rows(queued.compiled, result) if result.ntuples else ()
             else:
@@ -184,38 +194,40 @@ class LibpqPipeline:
         statements: Sequence[Executable],
         values: Mapping[str, Any],
     ) -> Any:
-        """Run prepared statements as one implicit transaction, and return the last one's row or None (`BatchRunner`).
+        """Run statements as one implicit transaction, and return the last one's row or None (`BatchRunner`).
 
         Unless `is_ready` is true afterwards, call `finish_abandoned`.
 
         Raises:
-            NotSent: The statements had no effect. `run` can prepare them, or report their error.
+            NotSent: The statements had no effect. If one has failed, `run` will report its error.
             NoResponse: They may have been committed. The response took more than `seconds`, or the connection is lost.
         """
-        bound = [self._bind(connection, each, values) for each in statements]
-        if any(compiled.text not in self._names for compiled, _ in bound) or self.may_be_closed():
-            raise NotSent("the connection is not prepared")
+        if self.may_be_closed() or not poolers.can_omit_begin(connection):
+            raise NotSent("the connection does not suit an implicit transaction")
+        poolers.begin_transaction(connection)
+        for each in statements:
+            self.send(connection, each, values)
+        queue = self._queue
+        self.clear()
+        if sum(map(_count_bytes, queue)) > UNATTENDED_BYTES_MAX:
+            raise NotSent("the statements are too long")
         results: list[PGresult] = []
         try:
-            self._pgconn.enter_pipeline_mode()
-            for compiled, encoded in bound:
-                self._pgconn.send_query_prepared(self._names[compiled.text], encoded)
-            self._pgconn.pipeline_sync()
+            steps = self._send_all(queue)
             self._receive_all(results, seconds * 1000)
         except _ResponseLate:
             self._is_response_late = True
             raise NoResponse(f"no response within {seconds:.3g} s") from None
         except psycopg.OperationalError as lost:
             raise NoResponse(describe_driver_error(lost)) from lost
-        if len(results) > len(statements):
+        if len(results) > len(steps):
             raise NoResponse(f"the commit has failed: {_build_driver_error(results[-1])}")
-        last = results[-1]
-        if last.status != _HAS_ROWS:  # after an error, the server skips all later statements
+        if self._load_results(steps, results) is not None:
             raise NotSent("a statement has failed")
-        return self._load_rows(compiled, last)[0] if last.ntuples else None
+        return next(iter(queue[-1]), None)
 
     def finish_abandoned(self, connection: Connection) -> None:
-        """Await and drop a late response of `run_unattended`. If that method ended in another way, discard the connection and its pool."""
+        """Await and drop a late response of `run_unattended`. If that method ended in another way, discard the connection."""
         if not self._is_response_late:
             discard_pool(connection, None)
             return
@@ -227,10 +239,10 @@ class LibpqPipeline:
             log.debug("a connection was lost before its late response: %s", lost)
             discard_pool(connection, lost)
 
-    def _send_all(self, queue: list[QueuedStatement]) -> list[tuple[QueuedStatement, bytes | None]]:
-        """Send the statements in `queue`. Return one (statement, name) pair per expected result; only a PREPARE step has a name."""
+    def _send_all(self, queue: list[QueuedStatement]) -> list[_Step]:
+        """Send the statements in `queue`. Return one step for each expected result."""
         pgconn, names = self._pgconn, self._names
-        steps: list[tuple[QueuedStatement, bytes | None]] = []
+        steps: list[_Step] = []
         new_names: dict[str, bytes] = {}
         pgconn.enter_pipeline_mode()
         for queued in queue:
@@ -274,6 +286,10 @@ class LibpqPipeline:
         if not poller.poll(silence_ms):
             raise _ResponseLate
         self._pgconn.consume_input()
+
+
+def _count_bytes(queued: QueuedStatement) -> int:
+    return len(queued.compiled.text.encode()) + sum(map(len, filter(None, queued.values)))
 
 
 def _build_driver_error(result: PGresult) -> psycopg.Error:

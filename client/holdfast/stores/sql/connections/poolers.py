@@ -31,6 +31,7 @@ CHECKED_PLACE_OPTION: Final = "holdfast_checked_place"
 """The name of the execution option with the `PLACE` of the last check of the tables, if the transaction relies on that check."""
 _POOLED: Final = "holdfast_pooled"
 """The key in `Connection.info` of the statement that begins each transaction behind a pooler, or of None."""
+_CAN_OMIT_BEGIN: Final = "holdfast_can_omit_begin"
 _TRANSACTIONS: Final = "holdfast_transactions"
 
 TRANSACTIONS_PER_REVIEW: Final = 100
@@ -44,11 +45,12 @@ _OTHER_SERVER: Final = (
 _REQUIRE_PLACE: Final = (
     f"CAST(CASE WHEN {_STARTED} <> :a_place THEN '{_OTHER_SERVER}' END AS integer)"
 )
-_READ_COMMITTED: Final = "set_config('default_transaction_isolation', 'read committed', false)"
-# A session's own value hides the configured one, which `reset_val` still shows.
-_ADOPT_REMOTE_APPLY: Final = (
-    "SELECT set_config(name, reset_val, false) FROM pg_catalog.pg_settings"
-    " WHERE name = 'synchronous_commit' AND reset_val = 'remote_apply'"
+_SET_READ_COMMITTED: Final = "set_config('default_transaction_isolation', 'read committed', false)"
+_IS_READ_COMMITTED: Final = "current_setting('default_transaction_isolation') = 'read committed'"
+# A session's own value hides the configured one. Setting null restores and returns that.
+_REVIEW: Final = text(
+    "SELECT set_config('synchronous_commit', CASE WHEN current_setting('synchronous_commit') = 'remote_apply' THEN 'remote_apply'"
+    " WHEN set_config('synchronous_commit', NULL, false) = 'remote_apply' THEN 'remote_apply' ELSE 'on' END, false)"
 )
 
 
@@ -88,14 +90,15 @@ def apply_connection_settings(
         reported_pid = connection.info.backend_pid
         cursor = connection.cursor()
         cursor.execute(
-            f"SELECT pg_backend_pid() = {reported_pid}, {_STARTED},"
-            f" CASE WHEN pg_backend_pid() = {reported_pid} THEN {set_all(False)} || {_READ_COMMITTED} END"
+            f"SELECT pg_backend_pid() = {reported_pid}, {_STARTED}, {_IS_READ_COMMITTED},"
+            f" CASE WHEN pg_backend_pid() = {reported_pid} THEN {set_all(False)} || {_SET_READ_COMMITTED} END"
         )
-        is_direct, entry.info[PLACE], _ = cursor.fetchone()
+        is_direct, entry.info[PLACE], is_read_committed, _ = cursor.fetchone()
         cursor.close()
         connection.commit()
         entry.info[_POOLED] = None if is_direct else begin_pooled
         entry.info[_TRANSACTIONS] = 0
+        entry.info[_CAN_OMIT_BEGIN] = is_direct or is_read_committed
         if not is_direct and hasattr(connection, "prepare_threshold"):
             connection.prepare_threshold = None
 
@@ -106,27 +109,22 @@ def apply_connection_settings(
 def begin_transaction(connection: Connection) -> None:
     """Apply Holdfast's settings to a new transaction behind a pooler. Otherwise, periodically recheck `synchronous_commit`."""
     info = connection.info
-    if info[_POOLED] is not None:
-        checked = connection.get_execution_options().get(CHECKED_PLACE_OPTION)
-        if checked is None:
+    checked = connection.get_execution_options().get(CHECKED_PLACE_OPTION)
+    if checked is None:
+        if info[_POOLED] is not None:
             info[PLACE] = connection.scalar(info[_POOLED], {"a_place": None})
-        else:
-            info[PLACE] = checked
-            pipeline.send(connection, info[_POOLED], {"a_place": checked})
-        return
-    info[_TRANSACTIONS] += 1
-    if info[_TRANSACTIONS] % TRANSACTIONS_PER_REVIEW == 0:
-        connection.exec_driver_sql(_ADOPT_REMOTE_APPLY)
+    elif info[_POOLED] is not None:
+        info[PLACE] = checked
+        pipeline.send(connection, info[_POOLED], {"a_place": checked})
+    else:
+        info[_TRANSACTIONS] += 1
+        if info[_TRANSACTIONS] % TRANSACTIONS_PER_REVIEW == 0:
+            pipeline.send(connection, _REVIEW, {})
 
 
-def count_transaction_without_begin(connection: Connection) -> bool:
-    """Count a transaction that skips `begin_transaction`. Return False instead if that function has a statement to run."""
-    info = connection.info
-    is_review_due = (info[_TRANSACTIONS] + 1) % TRANSACTIONS_PER_REVIEW == 0
-    if info[_POOLED] is not None or is_review_due:
-        return False
-    info[_TRANSACTIONS] += 1
-    return True
+def can_omit_begin(connection: Connection) -> bool:
+    """Return whether a transaction without BEGIN is READ COMMITTED. A stricter one would be safe, but would often fail."""
+    return bool(connection.info[_CAN_OMIT_BEGIN])
 
 
 def has_met_other_server(error: DBAPIError) -> bool:
