@@ -213,4 +213,5 @@ $(VENV)/.ready-to-measure: $(VENV)/.ready-with-servers pyproject.toml constraint
 	@echo "Installing what the benchmarks compare with into $(VENV)"
 	@$(PIP_INSTALL) --group bench
 	@VENV=$(VENV) tools/install/get_mysql.sh || echo "MySQL could not be installed, so the parts that measure it will fail" >&2
+	@VENV=$(VENV) tools/install/get_pgbouncer.sh || echo "PgBouncer could not be installed, so the part that measures it will fail" >&2
 	@touch $@

@@ -82,6 +82,17 @@ REDIS_CAPACITY: Final = Capacity(places=32, seats=3000, holders=32, detects_dead
 """For Redis. It leaves a connection for renewals."""
 SQL_CAPACITY: Final = Capacity(places=32, seats=1200, holders=32, detects_deadlocks=False)
 """For SQL, where a waiter costs a transaction every 10 s."""
+PLACES_PER_SQL_CONNECTION: Final = 4
+
+
+def scale_sql_capacity(max_connections: int) -> Capacity:
+    """Return the capacity of a SQL client with limited connections.
+
+    A try's timeout includes its wait for a connection. With all places on one slow connection, every try would time out.
+    """
+    for_calls = max_connections - 2  # the others are for renewals and notifications
+    places = min(for_calls * PLACES_PER_SQL_CONNECTION, SQL_CAPACITY.places)
+    return SQL_CAPACITY._replace(places=places)
 
 
 class Admission:

@@ -208,6 +208,8 @@ class ClientCores:
 def _choose_capacity(settings: Settings) -> admission.Capacity:
     if settings.store is None:
         return admission.TABLE_CAPACITY if settings.stream else admission.HTTP_CAPACITY
+    if settings.store.max_connections is not None:
+        return admission.scale_sql_capacity(settings.store.max_connections)
     return {
         SupportedOperations.ALL: admission.TABLE_CAPACITY,
         SupportedOperations.ONCE: admission.SQL_CAPACITY,

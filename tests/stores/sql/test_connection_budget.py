@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -75,6 +76,17 @@ def test_index_is_not_built_on_the_only_connection_for_calls(postgres_url, limit
         remedy = database.add_due_index()
         assert database.transact(database.dialect.has_due_index) == (limit == 4)
     assert ("max_connections=4" in str(remedy)) == (limit == 3)
+
+
+async def test_batch_queues_for_admission_and_not_for_the_only_connection(postgres_url):
+    """A call that queues for the connection uses up its timeout, so a long queue would never drain on a slow server."""
+    async with holdfast.connect(f"{postgres_url}?max_connections=3") as client:
+
+        async def measure_queue(number):
+            async with client.lock(f"key/{number}"):
+                return client._transport._store._work.queue.qsize()
+
+        assert max(await asyncio.gather(*map(measure_queue, range(100)))) <= 8
 
 
 def pay_all(client, ledger, payments, charged):
