@@ -39,7 +39,7 @@ class Waiters:
             ready,
             VirtualClock(self.time),
             lambda: 1,
-            lambda: poll("look"),
+            lambda _: poll("look"),
         )
         self.tasks.append(asyncio.create_task(wait))
         await self.pass_time(0)

@@ -154,7 +154,7 @@ async def wait_for_grant(
     ready: Callable[[], Awaitable[bool]],
     clock: Clock,
     draw: Callable[[], float],
-    poll_unless_blocked: Callable[[], Awaitable[PollResult]] | None = None,
+    poll_unless_blocked: Callable[[int], Awaitable[PollResult]] | None = None,
 ) -> Granted:
     """Poll a store until an acquire is granted, sleeping between polls until notified or due.
 
@@ -166,7 +166,8 @@ async def wait_for_grant(
         ready: Returns whether the store sends notifications.
         clock: The client's clock.
         draw: Returns a random number from 0 to 1.
-        poll_unless_blocked: A cheaper poll, if the store has one, for a waiter that has no reason to expect its grant.
+        poll_unless_blocked: A cheaper poll, if the store has one, for a waiter that has no reason to expect its grant. Its
+            argument is the waiter's number.
 
     Raises:
         Refusal: A later copy of the request has taken over the wait. The errors of a poll propagate too.
@@ -236,7 +237,7 @@ class _Poller:
     woken: asyncio.Event
     wakes: WaiterWakeups
     poll: Callable[[bool], Awaitable[PollResult]]
-    poll_unless_blocked: Callable[[], Awaitable[PollResult]] | None
+    poll_unless_blocked: Callable[[int], Awaitable[PollResult]] | None
 
     async def poll_again(self, state: QueuedAcquireState) -> PollResult:
         """Poll as soon as the waiter's allowance has room. `state` is the result of the previous poll."""
@@ -249,7 +250,7 @@ class _Poller:
                 raise Refusal(Code.UNKNOWN_OUTCOME, detail)
             if expects_grant or self.poll_unless_blocked is None:
                 return await self.poll(False)
-            return await self.poll_unless_blocked()
+            return await self.poll_unless_blocked(state.number)
 
     def _expects_grant(self, state: QueuedAcquireState) -> bool:
         """Return whether the waiter was woken, and either a recent notification names it, or it is the head of its queue."""

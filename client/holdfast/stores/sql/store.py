@@ -1,9 +1,8 @@
 """The SQL lock store: runs the transaction of each call on a worker thread.
 
 Invariants:
-* Every call is one short transaction on a thread of a small pool. A waiter has neither a connection nor a transaction.
-* A blocking caller's own thread sends only transactions that the server finishes without it (`calls/uncontended.py`), because a
-  signal handler may stop that thread at any time.
+* Every call is one short transaction on a thread of a small pool, except on the fast path of `first_tries.py`.
+* A waiter has neither a connection nor a transaction.
 * If a hold is missing while its session lives, and was not forced, the next renewal ends the session (`granted_holds.py`).
 * No session-level advisory locks: a pooler in front of the database would give them to other clients.
 * Renewals have threads of their own, so that neither an acquire nor a renewal that hangs delays them. The row cleanup
@@ -18,7 +17,7 @@ import itertools
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple, get_args
 
-from holdfast.connection.transport import NoResponse, NotSent
+from holdfast.connection.transport import NotSent
 from holdfast.errors import Unsuitable
 from holdfast.protocol import bodies, views
 from holdfast.protocol.operations import parse_closed_keys_request
@@ -36,16 +35,17 @@ from holdfast.stores.sql.calls import (
     export_import,
     forcing,
     listings,
+    polls,
     reads,
     session_calls,
 )
 from holdfast.stores.sql.connections.database import Database, DiskFull
-from holdfast.stores.sql.connections.pipeline import run_batch
 from holdfast.stores.sql.connections.renewal_threads import create_renewal_threads
+from holdfast.stores.sql.first_tries import FirstTries
 from holdfast.stores.sql.losses import detection
 from holdfast.stores.sql.rows import forces, periods
 from holdfast.stores.transport import Store, convert_acquire
-from holdfast.stores.waiting import QueuedAcquireState, wait_for_grant
+from holdfast.stores.waiting import PollResult, QueuedAcquireState, wait_for_grant
 from holdfast.table import outcomes
 from holdfast.table.operations import (
     Acquire,
@@ -66,13 +66,12 @@ from holdfast.table.operations import (
 from holdfast.wire import LIST_LIMIT_MAX, Code, Due, to_error_label
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from sqlalchemy import Connection
 
     from holdfast.protocol.views import LockState
     from holdfast.runtime.clock import Clock
-    from holdfast.stores.sql.calls.uncontended import UncontendedLocks
     from holdfast.stores.store_address import StoreAddress
     from holdfast.table.operations import Operation
     from holdfast.table.outcomes import Granted
@@ -111,11 +110,7 @@ class SqlStore(Store):
         self._pools_left = itertools.count(len(pools) - 1, -1)  # counts down as each one ends
         self._notify_closed: Callable[[], object] = lambda: None
         self._marking: asyncio.Future[None] | None = None
-        self._uncontended: UncontendedLocks | None = None
-        if self._database.dialect.has_uncontended_path:
-            from holdfast.stores.sql.calls import uncontended  # lazy: it loads PostgreSQL's dialect
-
-            self._uncontended = uncontended.UncontendedLocks()
+        self._first_tries = FirstTries(self._database, self._work)
         self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)
         listen = self._database.dialect.prepare_listener(address, self._engine)
         self._listener = listen(self._database.watchdog, self._wakes, clock) if listen else None
@@ -166,21 +161,9 @@ class SqlStore(Store):
         )
 
     async def acquire(self, request: StoreAcquireRequest) -> Granted:
-        def decide(first: bool, *, looks_first: bool) -> Granted | QueuedAcquireState | Refusal:
-            if first and request.mode == "shared":
-                return self._begin_shared_acquire(request)
-            if first and self._wakes.find_event(request) is None:
-                return self._transact(self._begin_acquire, request, keeps_connection=True)
-            waits = None
-            if looks_first:
-                waits = self._transact(
-                    acquires.read_state_if_blocked, request, read_only=True, keeps_connection=True
-                )
-            return waits or self._transact(acquires.acquire, request, first, keeps_connection=True)
-
-        async def poll(first: bool, *, looks_first: bool = False) -> Granted | QueuedAcquireState:
+        async def decide(work: Callable[[], PollResult | Refusal]) -> PollResult:
             try:
-                outcome = await self._work.submit(partial(decide, first, looks_first=looks_first))
+                outcome = await self._work.submit(work)
             except DiskFull as full:
                 if request.attempt is None:
                     raise
@@ -189,31 +172,40 @@ class SqlStore(Store):
                 raise outcome
             return outcome
 
-        look = partial(poll, False, looks_first=True)
+        def poll(first: bool) -> Awaitable[PollResult]:
+            return decide(partial(self._poll, request, first))
+
+        def poll_unless_blocked(number: int) -> Awaitable[PollResult]:
+            return decide(partial(self._poll_unless_blocked, request, number))
+
         granted = await wait_for_grant(
-            request, poll, self._wakes, self._ensure_listening, self._clock, self._draw, look
+            request,
+            poll,
+            self._wakes,
+            self._ensure_listening,
+            self._clock,
+            self._draw,
+            poll_unless_blocked,
         )
         self._sweeper.start_if_due()
         return granted
 
-    def _begin_acquire(
-        self, connection: Connection, request: StoreAcquireRequest
-    ) -> Granted | QueuedAcquireState | Refusal:
-        """Decide an acquire that is not known to be queued, on the fast path if possible."""
-        granted = None
-        if self._uncontended is not None and self._uncontended.can_acquire(request):
-            granted = self._uncontended.acquire(connection, run_batch, request)
-        return granted or acquires.acquire(connection, request, True)
+    def _poll(self, request: StoreAcquireRequest, first: bool) -> PollResult | Refusal:
+        if first and request.mode == "shared":
+            return self._begin_shared_acquire(request)
+        if first and self._wakes.find_event(request) is None:
+            return self._transact(self._first_tries.acquire, request, keeps_connection=True)
+        return self._transact(acquires.acquire, request, first, keeps_connection=True)
 
-    def _release_cleanly(self, connection: Connection, session: str, token: int) -> None:
-        """Release a hold without an outcome, on the fast path if possible."""
-        fast_path = self._uncontended
-        if fast_path is None or not fast_path.release(connection, run_batch, session, token):
-            endings.release_hold(connection, session, token)
+    def _poll_unless_blocked(
+        self, request: StoreAcquireRequest, number: int
+    ) -> PollResult | Refusal:
+        state = self._transact(
+            polls.read_state_if_blocked, request, number, read_only=True, keeps_connection=True
+        )
+        return state or self._poll(request, first=False)
 
-    def _begin_shared_acquire(
-        self, request: StoreAcquireRequest
-    ) -> Granted | QueuedAcquireState | Refusal:
+    def _begin_shared_acquire(self, request: StoreAcquireRequest) -> PollResult | Refusal:
         """Extend the tables if necessary, and run the first transaction of a shared acquire."""
         acquire = partial(self._transact, acquires.acquire, request, True, keeps_connection=True)
         self._database.extend_tables()
@@ -225,7 +217,9 @@ class SqlStore(Store):
 
     async def release(self, operation: Release) -> None:
         if type(operation) is Release:
-            await self._write_txn(self._release_cleanly, operation.session, operation.token)
+            await self._write_txn(
+                self._first_tries.release_hold, operation.session, operation.token
+            )
             return
         outcome = operation.outcome if isinstance(operation, ReleaseWithOutcome) else None
         error = operation.error if isinstance(operation, ReleaseWithError) else None
@@ -349,47 +343,24 @@ class SqlStore(Store):
                 case Acquire() if request := convert_acquire(operation, has_shared_locks=True):
                     return self._acquire_directly(request, seconds)
                 case Release(session, token):
-                    return self._release_directly(session, token, seconds)
+                    return self._first_tries.release_blocking(seconds, session, token)
                 case Complete(session, token):
                     done = self.granted.build_result(operation)
-                    return self._block_on(
+                    return self._first_tries.transact_blocking(
                         seconds, endings.complete_hold, session, token, done, None
                     )
                 case MarkAttempt():
-                    return self._block_on(seconds, endings.mark_attempt, operation)
+                    return self._first_tries.transact_blocking(
+                        seconds, endings.mark_attempt, operation
+                    )
         return NotSent("the event loop must run this call")
 
     def _acquire_directly(self, request: StoreAcquireRequest, seconds: float) -> object:
         received = self._wakes.received
-        outcome: object = None
-        if self._uncontended is not None and self._uncontended.can_acquire(request):
-            outcome = self._database.run_on_calling_thread(
-                self._uncontended.acquire, request, seconds=seconds, pool=self._work
-            )
-        if outcome is None:
-            outcome = self._block_on(seconds, acquires.acquire, request, True)
-        elif isinstance(outcome, NotSent):
-            outcome = self._block_on(seconds, self._begin_acquire, request)
+        outcome = self._first_tries.acquire_blocking(seconds, request)
         if type(outcome) is QueuedAcquireState:
             self._wakes.note_queued(request, outcome, received)
         return outcome
-
-    def _release_directly(self, session: str, token: int, seconds: float) -> object:
-        if self._uncontended is not None and self._uncontended.can_release(token):
-            outcome = self._database.run_on_calling_thread(
-                self._uncontended.release, session, token, seconds=seconds, pool=self._work
-            )
-            if outcome is True or isinstance(outcome, NoResponse):
-                return outcome
-        return self._block_on(seconds, self._release_cleanly, session, token)
-
-    def _block_on(
-        self, seconds: float, work: Callable[[Connection, *Arguments], object], *args: *Arguments
-    ) -> object:
-        """Wait up to `seconds` for a transaction on a pool thread, and return its result or its error."""
-        transaction = partial(self._transact, work, *args, keeps_connection=True)
-        outcome = self._work.run_blocking(transaction, seconds)
-        return NotSent(outcome.detail) if isinstance(outcome, DiskFull) else outcome
 
     async def _ensure_listening(self) -> bool:
         return self._listener is not None and await self._listener.ensure_listening()

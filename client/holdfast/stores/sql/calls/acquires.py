@@ -44,7 +44,6 @@ from holdfast.stores.sql.rows.statements import (
     ENQUEUE,
     EXTEND_WAIT,
     READ_FIRST_WAITER,
-    READ_HOLDER_LEASE,
     READ_WAIT_LEFT,
     READ_WAITERS,
 )
@@ -53,7 +52,7 @@ from holdfast.stores.waiting import QueuedAcquireState
 from holdfast.table.rules.refusals import limit_conflict_refusal
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
 
     from sqlalchemy import Connection, Row
 
@@ -66,18 +65,25 @@ if TYPE_CHECKING:
 class _KeyReads:
     """The first queries of an acquire. They lock the keys' rows, and then read the request, `once` records and waiters.
 
-    On a server, a new request first checks with a single query whether any record or waiter exists, because most keys have none.
+    A new request first checks with a single query whether any record or waiter exists, because most keys have none. If its keys
+    are probably in use, it draws its number in the queue instead. Both save a round trip while the rows are locked.
     """
 
-    def __init__(self, connection: Connection, request: StoreAcquireRequest, first: bool) -> None:
+    def __init__(
+        self, connection: Connection, request: StoreAcquireRequest, first: bool, is_contended: bool
+    ) -> None:
         keys, dialect = request.keys, get_dialect(connection)
         self.locked = dialect.send_row_locks(connection, keys)
         self.stored = outcomes.send_request_query(connection, request.session, request.request_id)
         self.drawn: Rows = ()
+        self.number: Rows = ()
         self.records: Rows = ()
         self.waiters: Rows = ()
         self.generations: Rows = ()
-        if (
+        if is_contended:
+            if request.wait_ms > 0:
+                self.number = dialect.send_number_draw(connection)
+        elif (
             first
             and can_use(connection, tables.records)
             and can_use(connection, tables.generations)
@@ -101,7 +107,8 @@ class _Blockers(NamedTuple):
 
     @property
     def queue_length(self) -> int:
-        return _longest_queue_length(self.ahead)
+        """The most waiters ahead on one key."""
+        return max((int(each.waiters) for each in self.ahead), default=0)
 
     @property
     def blocked_ms(self) -> int:
@@ -121,17 +128,18 @@ def _name_waiter(request: StoreAcquireRequest) -> dict[str, Any]:
 
 
 def acquire(
-    connection: Connection, request: StoreAcquireRequest, first: bool
+    connection: Connection, request: StoreAcquireRequest, first: bool, *, is_contended: bool = False
 ) -> Granted | QueuedAcquireState | Refusal:
     """Grant, queue or refuse an acquire in one transaction.
 
-    `first` marks a new call from the client, which may extend the wait, as opposed to a poll.
+    `first` marks a new call from the client, which may extend the wait, as opposed to a poll. `is_contended` says that the keys
+    are probably in use, which changes only the order of the queries.
     """
     if request.attempt is not None:
         require_table(connection, tables.records)
     if request.mode == "shared":
         require_sharing(connection)
-    reads = _KeyReads(connection, request, first)
+    reads = _KeyReads(connection, request, first, is_contended)
     known = require_live_session(first_row(reads.stored))
     replayed = _replay_if_decided(connection, request, known)
     if replayed is not None:
@@ -153,7 +161,7 @@ def acquire(
     if may_pass or not any(blockers):
         return _grant_acquire(connection, request, number, keys, known, reads)
     if number is None:
-        return _begin_wait(connection, request, known, keys, blockers)
+        return _begin_wait(connection, request, known, keys, blockers, reads)
     if first:
         send(connection, EXTEND_WAIT, {"a_number": number, "a_wait_ms": request.wait_ms})
     return _continue_wait(connection, request, number, blockers)
@@ -212,6 +220,7 @@ def _begin_wait(
     session: Row[Any],
     keys: attempts.LockedKeys,
     blockers: _Blockers,
+    reads: _KeyReads,
 ) -> QueuedAcquireState | Refusal:
     """Queue a new request that is blocked. Refuse it if it has the wrong limit, or does not want to wait."""
     for limit in _read_limits_in_use(connection, request, keys):
@@ -221,7 +230,8 @@ def _begin_wait(
     if request.wait_ms == 0:
         refusal = _build_held_refusal(connection, keys, blockers.queue_length)
         return _save_refusal(connection, request, None, refusal)
-    number = _enqueue_waiter(connection, request, session)
+    ((number,),) = reads.number or get_dialect(connection).send_number_draw(connection)
+    _enqueue_waiter(connection, request, session, number)
     return QueuedAcquireState(number, request.wait_ms, blockers.blocked_ms, blockers.queue_length)
 
 
@@ -265,45 +275,6 @@ def _continue_wait(
     return QueuedAcquireState(
         int(number), int(wait.left_ms), blockers.blocked_ms, blockers.queue_length
     )
-
-
-def read_state_if_blocked(
-    connection: Connection, request: StoreAcquireRequest
-) -> QueuedAcquireState | None:
-    """Return a waiter's queue state if it is certainly still blocked, or None if `acquire` must decide.
-
-    This takes no locks, so polling waiters do not block other transactions. The next notification or poll catches later
-    changes.
-    """
-    waits, holders, waiters = (
-        send(connection, each, _name_waiter(request))
-        for each in (READ_WAIT_LEFT, READ_HOLDER_LEASE, COUNT_WAITERS_AHEAD)
-    )
-    found = once_rows.read_records(connection, request.keys)
-    wait, ahead = first_row(waits), list(waiters)
-    ends = _list_ends_of_holds(connection, request, list(holders))
-    ends += [int(each.left_ms) for each in ahead]
-    if wait is None or wait.left_ms <= 0 or not ends or min(ends) <= 0:
-        return None
-    if once_rows.acquire_refusal_from_record(request, found, is_waiting=True):
-        return None
-    return QueuedAcquireState(
-        int(wait.number), int(wait.left_ms), min(ends), _longest_queue_length(ahead)
-    )
-
-
-def _list_ends_of_holds(
-    connection: Connection, request: StoreAcquireRequest, holders: Sequence[Row[Any]]
-) -> list[int]:
-    """Return the time until a lease ends for each row of `READ_HOLDER_LEASE` that blocks `request`."""
-    shared = groups.read_groups(connection, holders)
-    ends = [int(each.left_ms) for each in holders if each.key not in shared]
-    return ends + [each.blocked_ms for each in shared.values() if not each.admits(request)]
-
-
-def _longest_queue_length(ahead: Iterable[Row[Any]]) -> int:
-    """Return the largest waiter count among the queues of a request's keys."""
-    return max((int(each.waiters) for each in ahead), default=0)
 
 
 def _grant_acquire(
@@ -366,16 +337,16 @@ def _store_outcome(
         outcomes.end_wait(connection, request.session, request.request_id, number, state, **row)
 
 
-def _enqueue_waiter(connection: Connection, request: StoreAcquireRequest, session: Row[Any]) -> int:
+def _enqueue_waiter(
+    connection: Connection, request: StoreAcquireRequest, session: Row[Any], number: int
+) -> None:
     owner = _choose_owner(request, session)
-    number = get_dialect(connection).draw_waiter_number(connection)
     names = json.dumps(request.keys, ensure_ascii=False)
     row = {"number": number, "session": request.session, "owner": owner, "names": names}
     for key in request.keys:
         send(connection, ENQUEUE, {**row, "key": key, "a_wait_ms": request.wait_ms})
     details = encode_details(WaitDetails(session.now, request.context, request.mode, request.limit))
     outcomes.insert_request(connection, request, "waiting", number=number, outcome=details)
-    return number
 
 
 # -- cancel

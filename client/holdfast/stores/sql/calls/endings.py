@@ -62,7 +62,7 @@ def release_hold(
     """Release a hold. A retry succeeds without effect."""
     if outcome is None:
         dialect, has_records = get_dialect(connection), bool(can_use(connection, records))
-        if has_records and (keys := dialect.release_and_commit(connection, session, token)):
+        if has_records and (keys := dialect.release_plain_hold(connection, session, token)):
             connection.info[key_rows.CHANGED_KEYS] = keys
             return
         if freed := dialect.release_holds(connection, session, token, has_records=has_records):

@@ -144,7 +144,7 @@ class LibpqPipeline:
     def run(self, connection: Connection, *, commits: bool = False) -> DBAPIError | None:
         """Send all queued statements, followed by COMMIT if `commits`. See `Pipeline.run`."""
         queue, self._queue = self._queue, []
-        if not queue:
+        if not queue and (self.is_idle or not commits):
             return None
         if self.is_idle:
             begin = (

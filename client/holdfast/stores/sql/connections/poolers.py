@@ -38,6 +38,7 @@ TRANSACTIONS_PER_REVIEW: Final = 100
 """The number of transactions after which an unpooled connection rechecks whether the server is configured for `remote_apply`."""
 
 _STARTED: Final = "CAST(EXTRACT(EPOCH FROM pg_postmaster_start_time()) * 1000000 AS BIGINT)"
+_READ_PLACE: Final = text(f"SELECT {_STARTED}")
 _OTHER_SERVER: Final = (
     "holdfast: the server has restarted or changed, so the client checks its tables again"
 )
@@ -84,7 +85,7 @@ def apply_connection_settings(
         settings.append(build_synchronous_commit(is_local=is_local))
         return f"concat({', '.join(settings)})"
 
-    begin_pooled = text(f"SELECT {_STARTED}, {_REQUIRE_PLACE}, {set_all(True)}")
+    begin_pooled = text(f"SELECT {_REQUIRE_PLACE}, {set_all(True)}")
 
     def on_connect(connection: Any, entry: ConnectionPoolEntry) -> None:
         reported_pid = connection.info.backend_pid
@@ -112,7 +113,8 @@ def begin_transaction(connection: Connection) -> None:
     checked = connection.get_execution_options().get(CHECKED_PLACE_OPTION)
     if checked is None:
         if info[_POOLED] is not None:
-            info[PLACE] = connection.scalar(info[_POOLED], {"a_place": None})
+            connection.execute(info[_POOLED], {"a_place": None})
+            info[PLACE] = connection.scalar(_READ_PLACE)
     elif info[_POOLED] is not None:
         info[PLACE] = checked
         pipeline.send(connection, info[_POOLED], {"a_place": checked})

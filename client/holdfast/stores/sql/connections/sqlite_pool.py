@@ -155,6 +155,9 @@ def _forget_connection(connection: DBAPIConnection) -> None:
 def _begin_use(use: _Use) -> None:
     """Wait until no other thread is forking, and register `use`. Each try registers before it checks, so no fork can miss it."""
     own = _connections.get()
+    own.uses.add(use)
+    if not own.forking_threads:
+        return
 
     def try_begin() -> bool:
         own.uses.add(use)

@@ -151,8 +151,8 @@ class Dialect(ABC):
             send(connection, updates[has_records], {"a_session": session, "a_token": token})
         )
 
-    def release_and_commit(self, connection: Connection, session: str, token: int) -> list[str]:
-        """Release a hold that is no attempt, notify and commit, if that saves a round trip. Return the freed keys, or none."""
+    def release_plain_hold(self, connection: Connection, session: str, token: int) -> list[str]:
+        """Release a hold that is no attempt and notify, if there is a cheap way, which may commit. Return any freed keys."""
         return []
 
     def select_for_write(self, connection: Connection, query: sa.Select[Any]) -> Any:
@@ -175,7 +175,7 @@ class Dialect(ABC):
         """Draw a fencing token. The one row has the token, and `markers.STORED_PERIODS`."""
 
     def send_early_token_draw(self, connection: Connection, keys: Sequence[str] | None) -> Rows:
-        """Draw a token before an acquire is decided, if that saves a round trip. With no row, the caller draws one later.
+        """Draw a token before an acquire is decided, if that saves work. With no row, the caller draws one later.
 
         If `keys` are given, the token is drawn only if they have no holder, record, waiter or generation.
         """
@@ -186,8 +186,8 @@ class Dialect(ABC):
         """Draw `count` fencing tokens."""
 
     @abstractmethod
-    def draw_waiter_number(self, connection: Connection) -> int:
-        """Draw the place of a waiter in the order of arrival."""
+    def send_number_draw(self, connection: Connection) -> Rows:
+        """Draw the place of a waiter in the order of arrival. The one row has only that number."""
 
     @abstractmethod
     def read_last_token(self, connection: Connection) -> int:

@@ -210,7 +210,8 @@ class MysqlDialect(Dialect):
         return rows
 
     def draw_tokens(self, connection: Connection, count: int) -> Sequence[int]:
-        first, salt = self.draw_waiter_number(connection), -secrets.randbits(62) - 1
+        ((first,),) = self.send_number_draw(connection)
+        salt = -secrets.randbits(62) - 1
         if count == 1:
             return [first]
         connection.execute(sa.insert(token_rows), [{"salt": salt}] * count)
@@ -219,9 +220,9 @@ class MysqlDialect(Dialect):
         )
         return connection.scalars(drawn.order_by(token_rows.c.token)).all()
 
-    def draw_waiter_number(self, connection: Connection) -> int:
+    def send_number_draw(self, connection: Connection) -> Rows:
         send(connection, _INSERT_TOKEN, {})
-        return int(next(iter(send(connection, _READ_NUMBER, {})))[0])
+        return send(connection, _READ_NUMBER, {})
 
     def read_last_token(self, connection: Connection) -> int:
         return int(connection.scalar(sa.select(sa.func.max(token_rows.c.token))) or 0)

@@ -173,7 +173,7 @@ class PostgresDialect(Dialect):
             self.build_upsert(records, sa.select(*columns), *statements.RECORD_VALUES)
         )
 
-    def release_and_commit(self, connection: Connection, session: str, token: int) -> list[str]:
+    def release_plain_hold(self, connection: Connection, session: str, token: int) -> list[str]:
         hold = {"a_session": session, "a_token": token}
         freed = send(connection, _RELEASE_UNLESS_ATTEMPT, hold)
         # A statement of its own, so that it sees a waiter that was queued while the release waited for its rows.
@@ -203,8 +203,8 @@ class PostgresDialect(Dialect):
         query = sa.select(tokens.next_value()).select_from(sa.func.generate_series(1, count))
         return connection.execute(query).scalars().all()
 
-    def draw_waiter_number(self, connection: Connection) -> int:
-        return int(next(iter(send(connection, _DRAW_NUMBER, {})))[0])
+    def send_number_draw(self, connection: Connection) -> Rows:
+        return send(connection, _DRAW_NUMBER, {})
 
     def read_last_token(self, connection: Connection) -> int:
         last = sa.func.pg_sequence_last_value(qualify_name(connection, tokens.name))

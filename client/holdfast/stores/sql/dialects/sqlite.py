@@ -20,6 +20,7 @@ from holdfast.stores.sql.connections.sqlite_pipeline import SqlitePipeline
 from holdfast.stores.sql.dialects.base import LOCK_SECONDS, Dialect
 from holdfast.stores.sql.losses import inspection, markers
 from holdfast.stores.sql.losses.witnesses import WitnessFile
+from holdfast.stores.sql.rows import statements
 from holdfast.stores.sql.rows.statements import LOCK_COLUMNS, NEVER_HELD, add_conflict_clause
 from holdfast.stores.sql.schema import migration
 from holdfast.stores.sql.schema.tables import due_index, locks, now_ms, records, requests, store
@@ -58,7 +59,20 @@ _NEXT_TOKEN: Final = sa.case(
 _DRAW_TOKEN: Final = (
     sa.update(store).values(token=_NEXT_TOKEN).returning(store.c.token, markers.STORED_PERIODS)
 )
+_DRAW_TOKEN_IF_UNUSED: Final = _DRAW_TOKEN.where(statements.ARE_KEYS_UNUSED)
 _DRAW_NUMBER: Final = sa.update(store).values(number=store.c.number + 1).returning(store.c.number)
+# Unlike the general release, this sorts no rows, and does not rewrite a page of the index on `session`.
+_RELEASE_UNLESS_ATTEMPT: Final = (
+    sa.update(locks)
+    .where(
+        statements.IS_THE_HOLD,
+        locks.c.ended.is_(None),
+        statements.IS_HOLDER_ALIVE,
+        ~statements.IS_ATTEMPT,
+    )
+    .values(ended="released")
+    .returning(locks.c.key)
+)
 
 
 class SqliteDialect(Dialect):
@@ -107,16 +121,25 @@ class SqliteDialect(Dialect):
     def is_listed(self, column: sa.Column[str], keys: Sequence[str]) -> sa.ColumnElement[bool]:
         return column.in_(_select_listed(keys))
 
+    def release_plain_hold(self, connection: Connection, session: str, token: int) -> list[str]:
+        hold = {"a_session": session, "a_token": token}
+        return [each.key for each in send(connection, _RELEASE_UNLESS_ATTEMPT, hold)]
+
     def send_token_draw(self, connection: Connection) -> Rows:
         return send(connection, _DRAW_TOKEN, {})
+
+    def send_early_token_draw(self, connection: Connection, keys: Sequence[str] | None) -> Rows:
+        if keys is None:
+            return ()
+        return send(connection, _DRAW_TOKEN_IF_UNUSED, {"some_keys": keys})
 
     def draw_tokens(self, connection: Connection, count: int) -> Sequence[int]:
         drawing = sa.update(store).values(token=_NEXT_TOKEN + (count - 1)).returning(store.c.token)
         last = connection.execute(drawing).scalar_one()
         return range(last - count + 1, last + 1)
 
-    def draw_waiter_number(self, connection: Connection) -> int:
-        return int(next(iter(send(connection, _DRAW_NUMBER, {})))[0])
+    def send_number_draw(self, connection: Connection) -> Rows:
+        return send(connection, _DRAW_NUMBER, {})
 
     def read_last_token(self, connection: Connection) -> int:
         return int(connection.scalar(sa.select(store.c.token)) or 0)
@@ -152,8 +175,13 @@ class SqliteDialect(Dialect):
     def watch(self, connection: Connection, checked: Marker, witnesses: Witnesses) -> None:
         """Compare the store with its marker and its witnesses at once, because a file can be replaced unnoticed at any time."""
         file = witnesses.file
-        copies = witnesses.read()  # before the snapshot, which must not be older
+        copies = witnesses.list_seen()  # before the snapshot, which must not be older
         if file is not None:
+            in_file = file.read()
+            if in_file is not None:
+                copies.append(in_file)
+            elif checked.has_witness_file and not os.access(file.path, os.F_OK):
+                raise markers.LossSuspected
             version = file.read_database_version()
             if connection.info.get(_VERSION) != version:
                 # After a copy over the file, the cache would still show the former pages.
@@ -164,7 +192,6 @@ class SqliteDialect(Dialect):
             token is None
             or (has_tag, marker) != (checked.records, markers.encode_marker(checked))
             or any(each.token > token for each in copies)
-            or (file is not None and checked.has_witness_file and not os.access(file.path, os.F_OK))
         ):
             raise markers.LossSuspected
 

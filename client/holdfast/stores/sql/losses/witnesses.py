@@ -6,6 +6,7 @@ Invariant: a token is copied only after its transaction commits. So a copy that 
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import stat
 import threading
@@ -125,9 +126,13 @@ class Witnesses:
             with self._writing:
                 self.file.write(witness)
 
+    def list_seen(self) -> list[Witness]:
+        """Return the copies in memory."""
+        return list(self._seen.copy())
+
     def read(self) -> list[Witness]:
         """Return the copies that exist."""
-        found = list(self._seen.copy())
+        found = self.list_seen()
         in_file = None if self.file is None else self.file.read()
         return found if in_file is None else [*found, in_file]
 
@@ -137,6 +142,7 @@ def _encode(witness: Witness) -> bytes:
     return f"{text} {zlib.crc32(text.encode())}".ljust(_LINE_BYTES - 1).encode() + b"\n"
 
 
+@functools.lru_cache(maxsize=16)  # a lock cycle reads each line three times
 def _decode(line: bytes) -> Witness | None:
     try:
         name, token, checksum = line.split()

@@ -137,16 +137,17 @@ LOCK_SESSION: Final = (
 )
 """The query that locks the row of `a_session`. On PostgreSQL it is FOR NO KEY UPDATE, which waits for no exclusive acquire."""
 
-_ENDS_MS: Final = case(
+WAIT_ENDS_MS: Final = case(
     (queue.c.deadline_ms < sessions.c.deadline_ms, queue.c.deadline_ms),
     else_=sessions.c.deadline_ms,
 )
+"""The time at which a row of `LIVE_WAITERS` stops waiting."""
 _OWN_NUMBER: Final = select(requests.c.number).where(IS_THE_REQUEST).scalar_subquery()
 COUNT_WAITERS_AHEAD: Final[Select[Any]] = (
     select(
         queue.c.key,
         func.count().label("waiters"),
-        (func.min(_ENDS_MS) - now_ms()).label("left_ms"),
+        (func.min(WAIT_ENDS_MS) - now_ms()).label("left_ms"),
     )
     .select_from(LIVE_WAITERS)
     .where(
@@ -166,18 +167,6 @@ READ_WAITERS: Final[Select[Any]] = (
 """The query for the live waiters of `a_key`, in their order."""
 READ_FIRST_WAITER: Final = READ_WAITERS.limit(1)
 
-READ_HOLDER_LEASE: Final[Select[Any]] = (
-    select(
-        locks.c.key,
-        locks.c.session,
-        locks.c.ended,
-        (sessions.c.deadline_ms - now_ms()).label("left_ms"),
-    )
-    .join_from(sessions, locks, IS_LIVE_HOLD)
-    .where(locks.c.key.in_(SOME_KEYS))
-)
-"""The query for the time until each live holder of `some_keys` expires."""
-
 _IS_WAITER: Final = queue.c.number == bindparam("a_number")
 _WAIT_END: Final = now_ms() + bindparam("a_wait_ms", type_=BigInteger)
 ENQUEUE: Final = insert(queue).values(
@@ -188,11 +177,11 @@ EXTEND_WAIT: Final = (
     update(queue).where(_IS_WAITER, queue.c.deadline_ms < _WAIT_END).values(deadline_ms=_WAIT_END)
 )
 READ_WAIT_LEFT: Final[Select[Any]] = (
-    select(queue.c.number, (queue.c.deadline_ms - now_ms()).label("left_ms"))
-    .join(sessions, sessions.c.id == queue.c.session)
+    select((queue.c.deadline_ms - now_ms()).label("left_ms"))
+    .join_from(queue, sessions, sessions.c.id == queue.c.session)
     .where(queue.c.number == _OWN_NUMBER, IS_SESSION_ALIVE)
 )
-"""The query for the number and the remaining wait of request `a_request`, if it is queued and its session is alive."""
+"""The query for the remaining wait of request `a_request`, if it is queued and its session is alive."""
 
 
 def select_unsettled(query: Select[Any]) -> Select[Any]:

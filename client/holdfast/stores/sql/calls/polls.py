@@ -1,0 +1,114 @@
+"""The cheap poll of a waiter that has no reason to expect its grant: usually one query, which takes no locks.
+
+It never decides a request. A wrong "still blocked" only delays the waiter until its next notification or poll.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from sqlalchemy import Select, and_, bindparam, case, false, func, select
+
+from holdfast.stores.sql.connections.pipeline import send
+from holdfast.stores.sql.rows import groups, once_rows
+from holdfast.stores.sql.rows.access import can_use
+from holdfast.stores.sql.rows.statements import (
+    IS_LIVE_HOLD,
+    LIVE_WAITERS,
+    SOME_KEYS,
+    WAIT_ENDS_MS,
+    inline,
+)
+from holdfast.stores.sql.schema.tables import locks, now_ms, queue, records, sessions
+from holdfast.stores.waiting import QueuedAcquireState
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from sqlalchemy import ColumnElement, Connection, Row
+
+    from holdfast.stores.base import StoreAcquireRequest
+
+_NUMBER: Final[Any] = bindparam("a_number")
+_IS_OWN: Final = and_(queue.c.number == _NUMBER, queue.c.session == bindparam("a_session"))
+_HELD_BY_GROUP: Final = -1
+"""The `lease_left_ms` of a key that a group holds. The leases of its members count instead."""
+_IS_GROUP: Final = func.substr(locks.c.session, inline(1), inline(len(groups.ID_PREFIX))) == inline(
+    groups.ID_PREFIX
+)
+_LEASE_LEFT_MS: Final = (
+    select(case((_IS_GROUP, inline(_HELD_BY_GROUP)), else_=sessions.c.deadline_ms - now_ms()))
+    .join_from(locks, sessions, IS_LIVE_HOLD)
+    .where(locks.c.key == queue.c.key)
+    .correlate(queue)
+    .scalar_subquery()
+)
+
+
+def _build_state_query(has_record: ColumnElement[Any]) -> Select[Any]:
+    own_end_ms = func.min(case((_IS_OWN, queue.c.deadline_ms)))
+    first_end_ms = func.min(case((queue.c.number < _NUMBER, WAIT_ENDS_MS)))
+    return (
+        select(
+            func.count().label("place"),
+            (own_end_ms - now_ms()).label("wait_left_ms"),
+            (first_end_ms - now_ms()).label("ahead_left_ms"),
+            _LEASE_LEFT_MS.label("lease_left_ms"),
+            has_record.label("has_record"),
+        )
+        .select_from(LIVE_WAITERS)
+        .where(queue.c.key.in_(SOME_KEYS), queue.c.number <= _NUMBER)
+        .group_by(queue.c.key)
+    )
+
+
+_READ_STATE: Final = {
+    True: _build_state_query(select(1).where(records.c.key == queue.c.key).scalar_subquery()),
+    False: _build_state_query(false()),
+}
+"""The query for a waiter's state on each of its keys, by the access to `holdfast_records`. A time is null if nobody has it."""
+
+_READ_HOLDERS: Final = (
+    select(
+        locks.c.key,
+        locks.c.session,
+        locks.c.ended,
+        (sessions.c.deadline_ms - now_ms()).label("left_ms"),
+    )
+    .join_from(sessions, locks, IS_LIVE_HOLD)
+    .where(locks.c.key.in_(SOME_KEYS))
+)
+
+
+def read_state_if_blocked(
+    connection: Connection, request: StoreAcquireRequest, number: int
+) -> QueuedAcquireState | None:
+    """Return the state of the waiter `number` if it is certainly still blocked, or None if `acquires.acquire` must decide."""
+    waiter = {"some_keys": request.keys, "a_session": request.session, "a_number": number}
+    keys = list(send(connection, _READ_STATE[bool(can_use(connection, records))], waiter))
+    wait_left_ms = min((each.wait_left_ms or 0 for each in keys), default=0)
+    if wait_left_ms <= 0:
+        return None
+    ends = [each.ahead_left_ms for each in keys if each.ahead_left_ms is not None]
+    ends += _list_ends_of_holds(connection, request, keys)
+    if not ends or min(ends) <= 0:
+        return None
+    if any(each.has_record for each in keys):
+        found = once_rows.read_records(connection, request.keys)
+        if once_rows.acquire_refusal_from_record(request, found, is_waiting=True):
+            return None
+    waiters_ahead = max(each.place for each in keys) - 1
+    return QueuedAcquireState(number, int(wait_left_ms), int(min(ends)), waiters_ahead)
+
+
+def _list_ends_of_holds(
+    connection: Connection, request: StoreAcquireRequest, keys: Sequence[Row[Any]]
+) -> list[int]:
+    """Return the time until a lease ends, for each holder that blocks `request`. `keys` are the rows of `_READ_STATE`."""
+    ends = [each.lease_left_ms for each in keys if each.lease_left_ms is not None]
+    if _HELD_BY_GROUP not in ends:
+        return ends
+    holders = list(send(connection, _READ_HOLDERS, {"some_keys": request.keys}))
+    shared = groups.read_groups(connection, holders)
+    ends = [each.left_ms for each in holders if each.key not in shared]
+    return ends + [each.blocked_ms for each in shared.values() if not each.admits(request)]

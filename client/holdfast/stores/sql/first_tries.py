@@ -1,0 +1,110 @@
+"""The choice of the cheapest transaction, and of its thread, for the first try of a call to a SQL store.
+
+    an uncontended acquire or release on PostgreSQL    `calls/uncontended.py`, on a blocking caller's own thread if possible
+    any other call, or if that path declines           the general transaction, on a thread of the store
+
+Invariant: a caller's own thread sends only transactions that the server finishes without it, because a signal handler may stop
+that thread at any time. For the same reason, this module has no mutex.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, TypeVarTuple
+
+from holdfast.connection.transport import NoResponse, NotSent
+from holdfast.stores.sql.calls import acquires, endings
+from holdfast.stores.sql.connections.database import Database, DiskFull
+from holdfast.stores.sql.connections.pipeline import run_batch
+from holdfast.table.outcomes import Granted
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from sqlalchemy import Connection
+
+    from holdfast.runtime.threads import DaemonThreadPool
+    from holdfast.stores.base import Refusal, StoreAcquireRequest
+    from holdfast.stores.sql.calls.uncontended import UncontendedLocks
+    from holdfast.stores.waiting import QueuedAcquireState
+
+Arguments = TypeVarTuple("Arguments")
+
+
+class FirstTries:
+    """Makes the first tries of one client. `threads` is the store's pool for calls."""
+
+    def __init__(self, database: Database, threads: DaemonThreadPool) -> None:
+        self._database = database
+        self._threads = threads
+        self._contended_keys: tuple[str, ...] = ()
+        """The keys that were last found in use. The next acquire of them skips the statements that only help free keys."""
+        self._fast_path: UncontendedLocks | None = None
+        if database.dialect.has_uncontended_path:
+            from holdfast.stores.sql.calls import uncontended  # lazy: it loads PostgreSQL's dialect
+
+            self._fast_path = uncontended.UncontendedLocks()
+
+    def _choose_fast_path(self, request: StoreAcquireRequest) -> UncontendedLocks | None:
+        if self._fast_path is None or request.keys == self._contended_keys:
+            return None
+        return self._fast_path if self._fast_path.can_acquire(request) else None
+
+    # -- as the work of a transaction
+
+    def acquire(
+        self, connection: Connection, request: StoreAcquireRequest
+    ) -> Granted | QueuedAcquireState | Refusal:
+        """Grant, queue or refuse an acquire that is not known to be queued already."""
+        is_contended = request.keys == self._contended_keys
+        fast_path = self._choose_fast_path(request)
+        if fast_path is not None:
+            granted = fast_path.acquire(connection, run_batch, request)
+            if granted is not None:
+                return granted
+            is_contended = True
+        outcome = acquires.acquire(connection, request, True, is_contended=is_contended)
+        if not isinstance(outcome, Granted):
+            self._contended_keys = request.keys
+        elif is_contended:
+            self._contended_keys = ()
+        return outcome
+
+    def release_hold(self, connection: Connection, session: str, token: int) -> None:
+        """Release a hold without an outcome."""
+        fast_path = self._fast_path
+        if fast_path is None or not fast_path.release(connection, run_batch, session, token):
+            endings.release_hold(connection, session, token)
+
+    # -- on a blocking caller's thread; each step takes at most `seconds`, and an error is returned like a result
+
+    def acquire_blocking(self, seconds: float, request: StoreAcquireRequest) -> object:
+        """Do what `acquire` does."""
+        fast_path = self._choose_fast_path(request)
+        if fast_path is not None:
+            outcome = self._database.run_on_calling_thread(
+                fast_path.acquire, request, seconds=seconds, pool=self._threads
+            )
+            if isinstance(outcome, Granted | NoResponse):
+                return outcome
+            if outcome is None:
+                self._contended_keys = request.keys
+        return self.transact_blocking(seconds, self.acquire, request)
+
+    def release_blocking(self, seconds: float, session: str, token: int) -> object:
+        """Do what `release_hold` does."""
+        if self._fast_path is not None and self._fast_path.can_release(token):
+            outcome = self._database.run_on_calling_thread(
+                self._fast_path.release, session, token, seconds=seconds, pool=self._threads
+            )
+            if outcome is True or isinstance(outcome, NoResponse):
+                return outcome
+        return self.transact_blocking(seconds, self.release_hold, session, token)
+
+    def transact_blocking(
+        self, seconds: float, work: Callable[[Connection, *Arguments], object], *args: *Arguments
+    ) -> object:
+        """Run any transaction on a thread of the store, and wait for it."""
+        transaction = partial(self._database.transact, work, *args, keeps_connection=True)
+        outcome = self._threads.run_blocking(transaction, seconds)
+        return NotSent(outcome.detail) if isinstance(outcome, DiskFull) else outcome
