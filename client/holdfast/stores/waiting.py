@@ -51,6 +51,10 @@ URGENT_POLLS_AT_ONCE_MAX: Final = 16
 """The polls in flight that begin or end a wait, or follow a notification."""
 REMEMBERED_MAX: Final = 256
 """The most notifications, and the most states of directly queued acquires, that a client keeps for waiters that are starting."""
+WAKEUPS_BEFORE_TRUST: Final = 3
+"""The number of waits in a row that must end with a wake-up before a client without notifications polls more slowly."""
+WAKEUPS_AFTER_MISTAKE: Final = 1_000
+"""The number of such waits after which it does so again, if a slow poll has had to find its turn."""
 EXPIRY_MARGIN_SECONDS: Final = 0.002
 """The margin added to a deadline, so that a poll arrives just after the expiry rather than just before."""
 
@@ -79,6 +83,31 @@ class FirstPoll(NamedTuple):
     received_before: int
 
 
+class WakeupRecord:
+    """The evidence that a client's waiters are woken, on a store whose wake-ups depend on the process that releases.
+
+    A waiter that expects a wake-up polls at most every `POLL_HEAD_SECONDS_MAX`. Beside processes that send none, that delays at
+    most one wait in `WAKEUPS_AFTER_MISTAKE`.
+    """
+
+    def __init__(self) -> None:
+        self._wakeups_needed = WAKEUPS_BEFORE_TRUST
+
+    @property
+    def expects_wakeups(self) -> bool:
+        """Whether enough of the latest waits have ended with a wake-up."""
+        return self._wakeups_needed == 0
+
+    def note_grant(self, *, was_woken: bool) -> None:
+        """Count a wait that has ended with its grant."""
+        if was_woken:
+            self._wakeups_needed = max(0, self._wakeups_needed - 1)
+        elif self.expects_wakeups:
+            self._wakeups_needed = WAKEUPS_AFTER_MISTAKE
+        else:
+            self._wakeups_needed = max(self._wakeups_needed, WAKEUPS_BEFORE_TRUST)
+
+
 @dataclass(slots=True, eq=False)
 class WaiterWakeups:
     """The wake-up events of one client's waiters, by waiter number for notifications and by request id for retries."""
@@ -95,6 +124,7 @@ class WaiterWakeups:
     """The count of notifications received. `wake_all` adds `REMEMBERED_MAX`, so that a starting waiter assumes it missed one."""
     queued: dict[tuple[str, int], FirstPoll] = field(default_factory=dict)
     """The first polls that blocking callers have made on their own threads, by session and request id."""
+    record: WakeupRecord = field(default_factory=WakeupRecord)
 
     def wake(self, number: int) -> None:
         """Wake the waiter with this number, if it belongs to this client."""
@@ -185,12 +215,14 @@ async def wait_for_grant(
         has_notifications = await ready()
         if not has_notifications:
             _add_polling_waiter(request.keys, number, woken)
-        timer = _PollTimer(clock, draw, has_notifications=has_notifications)
+        timer = _PollTimer(clock, draw, wakes.record, has_notifications=has_notifications)
         poller = _Poller(request, number, woken, wakes, poll, poll_unless_blocked)
         while True:
             await timer.sleep(state, woken)
             result = await poller.poll_again(state)
             if isinstance(result, Granted):
+                if not has_notifications:
+                    wakes.record.note_grant(was_woken=number in wakes.notified)
                 return result
             timer.adapt_to_progress(state.waiters_ahead, result.waiters_ahead)
             state = result
@@ -262,7 +294,15 @@ class _Poller:
 class _PollTimer:
     """Decides how long one waiter sleeps between two polls."""
 
-    def __init__(self, clock: Clock, draw: Callable[[], float], *, has_notifications: bool) -> None:
+    def __init__(
+        self,
+        clock: Clock,
+        draw: Callable[[], float],
+        record: WakeupRecord,
+        *,
+        has_notifications: bool,
+    ) -> None:
+        self._record = record
         self._clock = clock
         self._draw = draw
         self._has_notifications = has_notifications
@@ -283,6 +323,8 @@ class _PollTimer:
         else:
             waiters_ahead = state.waiters_ahead or 0
             interval = min(self._pause * (1 + 2 * waiters_ahead), POLL_MAX_SECONDS)
+            if self._record.expects_wakeups:
+                interval = max(interval, POLL_HEAD_SECONDS_MAX)
         jitter = 0.5 + self._draw() / 2
         # No notification comes when the wait ends, or when a blocker expires.
         expiry_ms = state.wait_left_ms
@@ -299,9 +341,10 @@ class _PollTimer:
         elif ahead_now == 0:
             self._pause = POLL_FIRST_SECONDS
         else:
-            # At the pace of the queue, the waiter then polls again after about a fifth of its way to the head.
+            # At the pace of the queue, the waiter then polls again after about two fifths of its way to the head. With a longer
+            # pause it would often be late there, which slows the queue and so lengthens the next pauses.
             seconds_per_waiter = (self._clock.now() - self._slept_at) / (ahead_before - ahead_now)
-            paced = max(seconds_per_waiter / 10, POLL_FIRST_SECONDS)
+            paced = max(seconds_per_waiter / 5, POLL_FIRST_SECONDS)
             self._pause = min(paced, POLL_HEAD_SECONDS_MAX)
 
 

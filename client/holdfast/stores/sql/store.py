@@ -41,6 +41,7 @@ from holdfast.stores.sql.calls import (
 )
 from holdfast.stores.sql.connections.database import Database, DiskFull
 from holdfast.stores.sql.connections.renewal_threads import create_renewal_threads
+from holdfast.stores.sql.connections.wake_sockets import WakeSockets
 from holdfast.stores.sql.first_tries import FirstTries
 from holdfast.stores.sql.losses import detection
 from holdfast.stores.sql.rows import forces, periods
@@ -112,6 +113,7 @@ class SqlStore(Store):
         self._marking: asyncio.Future[None] | None = None
         self._first_tries = FirstTries(self._database, self._work)
         self.direct_calls = DirectCalls(self._run_directly, self.granted, clock)
+        self._wake_sockets = WakeSockets(self._wakes.wake)
         listen = self._database.dialect.prepare_listener(address, self._engine)
         self._listener = listen(self._database.watchdog, self._wakes, clock) if listen else None
 
@@ -178,14 +180,13 @@ class SqlStore(Store):
         def poll_unless_blocked(number: int) -> Awaitable[PollResult]:
             return decide(partial(self._poll_unless_blocked, request, number))
 
+        async def listen() -> bool:
+            if self._database.dialect.has_wake_sockets:
+                self._wake_sockets.listen(request.session)
+            return self._listener is not None and await self._listener.ensure_listening()
+
         granted = await wait_for_grant(
-            request,
-            poll,
-            self._wakes,
-            self._ensure_listening,
-            self._clock,
-            self._draw,
-            poll_unless_blocked,
+            request, poll, self._wakes, listen, self._clock, self._draw, poll_unless_blocked
         )
         self._sweeper.start_if_due()
         return granted
@@ -324,6 +325,7 @@ class SqlStore(Store):
     async def aclose(self) -> None:
         """Stop the listener and the worker threads, and close all connections."""
         self._sweeper.close()
+        self._wake_sockets.close()
         if self._listener is not None:
             await self._listener.aclose()
         self._wakes.wake_all()
@@ -361,9 +363,6 @@ class SqlStore(Store):
         if type(outcome) is QueuedAcquireState:
             self._wakes.note_queued(request, outcome, received)
         return outcome
-
-    async def _ensure_listening(self) -> bool:
-        return self._listener is not None and await self._listener.ensure_listening()
 
     def _on_pool_closed(self) -> None:
         if next(self._pools_left) == 0:

@@ -90,9 +90,11 @@ class _KeyReads:
         ):
             self.drawn = list(dialect.send_early_token_draw(connection, keys))
         if not self.drawn:
-            self.records = once_rows.send_records_query(connection, keys)
             self.waiters = send(connection, COUNT_WAITERS_AHEAD, _name_waiter(request))
-            if request.attempt is not None:
+            if request.attempt is None:
+                self.records = once_rows.send_rare_records_query(connection, keys)
+            else:
+                self.records = once_rows.send_records_query(connection, keys)
                 self.generations = generations.send_generation_query(connection, keys[0])
         if not first:
             self.drawn = dialect.send_early_token_draw(connection, None)

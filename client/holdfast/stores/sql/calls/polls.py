@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import Select, and_, bindparam, case, false, func, select
 
-from holdfast.stores.sql.connections.pipeline import send
+from holdfast.stores.sql.connections.pipeline import ensure_transaction, send
+from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import groups, once_rows
 from holdfast.stores.sql.rows.access import can_use
 from holdfast.stores.sql.rows.statements import (
@@ -85,7 +86,8 @@ def read_state_if_blocked(
 ) -> QueuedAcquireState | None:
     """Return the state of the waiter `number` if it is certainly still blocked, or None if `acquires.acquire` must decide."""
     waiter = {"some_keys": request.keys, "a_session": request.session, "a_number": number}
-    keys = list(send(connection, _READ_STATE[bool(can_use(connection, records))], waiter))
+    query = _READ_STATE[bool(can_use(connection, records))]
+    keys = get_dialect(connection).read_alone(connection, query, waiter)
     wait_left_ms = min((each.wait_left_ms or 0 for each in keys), default=0)
     if wait_left_ms <= 0:
         return None
@@ -93,7 +95,9 @@ def read_state_if_blocked(
     ends += _list_ends_of_holds(connection, request, keys)
     if not ends or min(ends) <= 0:
         return None
-    if any(each.has_record for each in keys):
+    # The record of a held key is its running attempt, which refuses no waiter.
+    if any(each.has_record and each.lease_left_ms is None for each in keys):
+        ensure_transaction(connection)
         found = once_rows.read_records(connection, request.keys)
         if once_rows.acquire_refusal_from_record(request, found, is_waiting=True):
             return None
@@ -108,6 +112,7 @@ def _list_ends_of_holds(
     ends = [each.lease_left_ms for each in keys if each.lease_left_ms is not None]
     if _HELD_BY_GROUP not in ends:
         return ends
+    ensure_transaction(connection)
     holders = list(send(connection, _READ_HOLDERS, {"some_keys": request.keys}))
     shared = groups.read_groups(connection, holders)
     ends = [each.left_ms for each in holders if each.key not in shared]

@@ -400,6 +400,7 @@ class Database:
             is_kept = keeps and commit_error is None and pipeline.has_committed(connection)
             if not is_kept:
                 self._commit(connection, commit_error)
+            self.dialect.send_wakeups(connection)
             changed = connection.info.pop(CHANGED_KEYS, ())
         finally:
             self._in_use.discard(connection)

@@ -52,7 +52,7 @@ END_OF_TRANSACTION: Final = f"SET wait_timeout = {POOLED_SECONDS_MAX}"
 _FOREIGN_SOCKET: Final = "Not connected"
 """How PyMySQL describes a connection on a socket that it was given, as by a tunnel. No parameters can open an equal one."""
 _BEGIN: Final = text("SET wait_timeout = :idle").bindparams(bindparam("idle"))
-_BEGIN_READ: Final = text("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+BEGIN_READ: Final = text("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
 _OWN_OPTIONS: Final = {
     "charset": "utf8mb4",
     "collation": "utf8mb4_bin",
@@ -163,7 +163,7 @@ def _begin_transaction(idle_seconds: int, connection: Connection) -> None:
     """Apply the settings of a transaction, which its first statement then begins."""
     pipeline.send(connection, _BEGIN, {"idle": idle_seconds})
     if connection.get_execution_options().get(engines.READ_ONLY_OPTION):
-        pipeline.send(connection, _BEGIN_READ, {})
+        pipeline.send(connection, BEGIN_READ, {})
 
 
 def takes_batches(connection: Any) -> bool:

@@ -14,7 +14,7 @@ import pymysql
 from pymysql.constants import FIELD_TYPE
 
 from holdfast.stores.sql.connections.driver_errors import is_read_only
-from holdfast.stores.sql.connections.mysql import END_OF_TRANSACTION
+from holdfast.stores.sql.connections.mysql import BEGIN_READ, END_OF_TRANSACTION
 from holdfast.stores.sql.connections.prebuilt import (
     QueuedStatement,
     bind_values,
@@ -61,10 +61,15 @@ class MysqlPipeline:
     def run(self, connection: Connection, *, commits: bool = False) -> DBAPIError | None:
         """Send all queued statements, followed by COMMIT if `commits`. See `Pipeline.run`."""
         queue, self._queue = self._queue, []
-        if not queue and not commits:
+        if not queue and (self.is_idle or not commits):
             return None
+        ending = _COMMIT if commits else []
+        if commits and _is_one_query(queue):
+            # It needs no settings: it never waits for the client, and has one snapshot at any isolation level.
+            queue = queue[-1:]
+            ending = ["COMMIT"]
         cursor, answered = self._cursor, 0
-        texts = [each.compiled.text for each in queue] + (_COMMIT if commits else [])
+        texts = [each.compiled.text for each in queue] + ending
         try:
             with self._deadline:
                 cursor.execute(";".join(texts), [value for each in queue for value in each.values])
@@ -89,6 +94,11 @@ class MysqlPipeline:
             raise
         self.is_idle = commits
         return None
+
+
+def _is_one_query(queue: Sequence[QueuedStatement]) -> bool:
+    """Return whether `queue` has only the settings that begin a read-only transaction, and one query."""
+    return len(queue) > 1 and queue[-2].compiled.text == BEGIN_READ.text
 
 
 def _load_rows(rows: Sequence[Sequence[Any]], columns: Any) -> list[Any]:

@@ -90,8 +90,8 @@ def run_batch(
     results = [send(connection, each, values) for each in statements]
     commit_early(connection)
     row = first_row(results[-1])
-    if row is None and has_committed(connection):
-        begin_next_transaction(connection)
+    if row is None:
+        ensure_transaction(connection)
     return row
 
 
@@ -104,6 +104,12 @@ def has_committed(connection: Connection | PoolProxiedConnection | ConnectionPoo
 def begin_next_transaction(connection: Connection) -> None:
     """Begin another transaction on a connection for which `has_committed` is true, by running the engine's `begin` hooks."""
     connection.dispatch.begin(connection)
+
+
+def ensure_transaction(connection: Connection) -> None:
+    """Begin another transaction if `commit_early` has ended the last one."""
+    if has_committed(connection):
+        begin_next_transaction(connection)
 
 
 def enable_pipelines(

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
 
 import sqlalchemy as sa
 
-from holdfast.stores.sql.connections.pipeline import Rows, send
+from holdfast.stores.sql.connections.pipeline import Rows, commit_early, send
 from holdfast.stores.sql.rows import statements
 from holdfast.stores.sql.schema import migration
 from holdfast.stores.sql.schema.tables import locks, metadata, records
@@ -52,6 +52,8 @@ class Dialect(ABC):
     """The query for a session and its stored request in a transaction that writes."""
     has_uncontended_path: ClassVar[bool] = False
     """Whether the database can run the statements of `calls/uncontended.py`."""
+    has_wake_sockets: ClassVar[bool] = False
+    """Whether `notify_waiters` uses `connections/wake_sockets.py`."""
     has_token_rows: ClassVar[bool] = False
     """Whether drawing a token leaves rows for `delete_token_rows`."""
     row_writer: ClassVar[sa.ColumnElement[Any]] = sa.null()
@@ -155,12 +157,23 @@ class Dialect(ABC):
         """Release a hold that is no attempt and notify, if there is a cheap way, which may commit. Return any freed keys."""
         return []
 
+    def read_alone(
+        self, connection: Connection, query: sa.Select[Any], values: Mapping[str, Any]
+    ) -> list[Row[Any]]:
+        """Run the first query of a read-only transaction, with the commit if that saves a round trip (`pipeline.commit_early`)."""
+        rows = send(connection, query, values)
+        commit_early(connection)
+        return list(rows)
+
     def select_for_write(self, connection: Connection, query: sa.Select[Any]) -> Any:
         """Return `query`, or its rows, for the IN of a statement that changes the same table."""
         return query
 
     def notify_waiters(self, connection: Connection, keys: list[str], *, only_first: bool) -> None:
         """Wake the waiters of `keys`, or the first one of each key, when the transaction commits."""
+
+    def send_wakeups(self, connection: Connection) -> None:
+        """Finish `notify_waiters` after the commit, if the database does not deliver notifications itself."""
 
     def flush_earlier_commits(self, connection: Connection) -> None:
         """Make the commit wait until all that this transaction has read is durable, even if it changes nothing."""

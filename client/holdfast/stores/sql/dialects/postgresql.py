@@ -179,8 +179,9 @@ class PostgresDialect(Dialect):
         # A statement of its own, so that it sees a waiter that was queued while the release waited for its rows.
         send(connection, notify.NOTIFY_FIRST_OF_HOLD, hold)
         pipeline.commit_early(connection)
-        if not (keys := [each.key for each in freed]) and pipeline.has_committed(connection):
-            pipeline.begin_next_transaction(connection)
+        keys = [each.key for each in freed]
+        if not keys:
+            pipeline.ensure_transaction(connection)
         return keys
 
     def notify_waiters(self, connection: Connection, keys: list[str], *, only_first: bool) -> None:

@@ -14,7 +14,7 @@ from sqlalchemy.schema import CreateIndex
 from holdfast.runtime.logs import log
 from holdfast.stores.base import Refusal
 from holdfast.stores.fence_recovery import FENCES_PER_MS, FOLLOWS_CLOCK_FROM
-from holdfast.stores.sql.connections import borrowing, engines, pipeline, sqlite_pool
+from holdfast.stores.sql.connections import borrowing, engines, pipeline, sqlite_pool, wake_sockets
 from holdfast.stores.sql.connections.pipeline import Rows, send
 from holdfast.stores.sql.connections.sqlite_pipeline import SqlitePipeline
 from holdfast.stores.sql.dialects.base import LOCK_SECONDS, Dialect
@@ -23,11 +23,19 @@ from holdfast.stores.sql.losses.witnesses import WitnessFile
 from holdfast.stores.sql.rows import statements
 from holdfast.stores.sql.rows.statements import LOCK_COLUMNS, NEVER_HELD, add_conflict_clause
 from holdfast.stores.sql.schema import migration
-from holdfast.stores.sql.schema.tables import due_index, locks, now_ms, records, requests, store
+from holdfast.stores.sql.schema.tables import (
+    due_index,
+    locks,
+    now_ms,
+    queue,
+    records,
+    requests,
+    store,
+)
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from sqlalchemy import Connection, Engine, Row
 
@@ -49,6 +57,7 @@ _STATE: Final = sa.text(
     f" WHERE session = '{markers.RESERVED_SESSION}' AND request_id = {markers.MARKER_ROW})"
 )
 _VERSION: Final = "holdfast_file_version"
+_WAITERS_TO_WAKE: Final = "holdfast_waiters_to_wake"
 _DROP_CACHE: Final = sa.text("PRAGMA shrink_memory")
 _CLOCK: Final = now_ms() * FENCES_PER_MS
 _NEXT_TOKEN: Final = sa.case(
@@ -61,6 +70,7 @@ _DRAW_TOKEN: Final = (
 )
 _DRAW_TOKEN_IF_UNUSED: Final = _DRAW_TOKEN.where(statements.ARE_KEYS_UNUSED)
 _DRAW_NUMBER: Final = sa.update(store).values(number=store.c.number + 1).returning(store.c.number)
+_IS_AWAITED: Final = locks.c.key.in_(sa.select(queue.c.key))
 # Unlike the general release, this sorts no rows, and does not rewrite a page of the index on `session`.
 _RELEASE_UNLESS_ATTEMPT: Final = (
     sa.update(locks)
@@ -71,7 +81,7 @@ _RELEASE_UNLESS_ATTEMPT: Final = (
         ~statements.IS_ATTEMPT,
     )
     .values(ended="released")
-    .returning(locks.c.key)
+    .returning(locks.c.key, _IS_AWAITED.label("is_awaited"))
 )
 
 
@@ -79,6 +89,7 @@ class SqliteDialect(Dialect):
     """The particulars of SQLite."""
 
     threads = 2
+    has_wake_sockets = True
     rows_per_batch = 1_000
 
     def waits_in_c(self, driver: str) -> bool:
@@ -123,7 +134,25 @@ class SqliteDialect(Dialect):
 
     def release_plain_hold(self, connection: Connection, session: str, token: int) -> list[str]:
         hold = {"a_session": session, "a_token": token}
-        return [each.key for each in send(connection, _RELEASE_UNLESS_ATTEMPT, hold)]
+        freed = list(send(connection, _RELEASE_UNLESS_ATTEMPT, hold))
+        awaited = [each.key for each in freed if each.is_awaited]
+        self.notify_waiters(connection, awaited, only_first=True)
+        return [each.key for each in freed]
+
+    def notify_waiters(self, connection: Connection, keys: list[str], *, only_first: bool) -> None:
+        """Choose only the first waiter of each key for `send_wakeups`. If that one is refused, it wakes the next."""
+        for key in keys:
+            first = send(connection, statements.READ_FIRST_WAITER, {"a_key": key})
+            connection.info.setdefault(_WAITERS_TO_WAKE, set()).update(first)
+
+    def send_wakeups(self, connection: Connection) -> None:
+        for waiter in connection.info.pop(_WAITERS_TO_WAKE, ()):
+            wake_sockets.send_wakeup(waiter.session, waiter.number)
+
+    def read_alone(
+        self, connection: Connection, query: sa.Select[Any], values: Mapping[str, Any]
+    ) -> list[Row[Any]]:
+        return list(send(connection, query, values))
 
     def send_token_draw(self, connection: Connection) -> Rows:
         return send(connection, _DRAW_TOKEN, {})

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from sqlalchemy import and_, bindparam, case, delete, func, null, or_, select
 
 from holdfast.stores.base import convert_table_refusal
-from holdfast.stores.sql.connections.pipeline import Rows, send
+from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.losses.markers import LAST_LOSS_MS
 from holdfast.stores.sql.rows import once_codec
@@ -62,6 +62,7 @@ _SELECT_BY_TOKEN: Final = _OWN.add_columns(null().label("hold_ended")).where(
     records.c.token == bindparam("a_token")
 )
 _SELECT_BY_KEYS: Final = _CURRENT.where(records.c.key.in_(SOME_KEYS))
+_FIND_ANY: Final = select(records.c.token).where(records.c.key.in_(SOME_KEYS))
 _DELETE: Final = delete(records).where(records.c.key == bindparam("a_key"))
 _BLANK: Final = dict.fromkeys(records.c.keys())
 
@@ -77,6 +78,19 @@ def send_records_query(connection: Connection, keys: Sequence[str]) -> Rows:
     """Query the `holdfast_records` rows of `keys`. Return no rows if that table is missing or inaccessible."""
     is_usable = can_use(connection, records)
     return send(connection, _SELECT_BY_KEYS, {"some_keys": keys}) if is_usable else ()
+
+
+def send_rare_records_query(connection: Connection, keys: Sequence[str]) -> Rows:
+    """Do what `send_records_query` does, for keys that rarely have a record. Its joins are run only if a cheap query finds one."""
+    if not can_use(connection, records):
+        return ()
+    found = send(connection, _FIND_ANY, {"some_keys": keys})
+
+    def read_if_found() -> Iterator[Row[Any]]:
+        if first_row(found) is not None:
+            yield from send_records_query(connection, keys)
+
+    return read_if_found()
 
 
 def send_attempt_query(connection: Connection, token: int) -> Rows:
