@@ -67,6 +67,7 @@ QUICK_ROUNDS, QUICK_SECONDS = 2, 0.4
 NO_PIPELINE: Final = {
     "holdfast.stores.sql.connections.pipeline.enable_pipelines": "lambda *_: None"
 }
+UNCONTENDED: Final = "holdfast.stores.sql.uncontended"
 FAST_PATHS: Final = {
     "client": {"holdfast.connection.requester.Requester.send_on_fast_path": "lambda *_: None"},
     "direct-stream": {"holdfast.blocking.thread_streams.STREAMS_MAX": "0"},
@@ -79,6 +80,10 @@ FAST_PATHS: Final = {
     "sql-pipeline": NO_PIPELINE,
     "mysql-pipeline": NO_PIPELINE,
     "sql-direct": {"holdfast.runtime.threads.DaemonThreadPool.is_ready": "False"},
+    "postgres-uncontended": {f"{UNCONTENDED}.postgresql.is_plain_request": "lambda _: False"},
+    "postgres-caller": {f"{UNCONTENDED}.postgresql.PostgresLocks.is_decided_by_server": "False"},
+    "sqlite-uncontended": {f"{UNCONTENDED}.sqlite.is_plain_request": "lambda _: False"},
+    "sqlite-wakeups": {"holdfast.stores.sql.connections.wake_sockets.IS_SUPPORTED": "False"},
     "redis-direct": {"holdfast.blocking.driver.can_call_directly": "lambda: False"},
     "http": {"holdfast_coordinator.http.server.connections.can_use_fast_path": "lambda: False"},
 }
@@ -278,6 +283,7 @@ async def measure_fast_paths(run: Run) -> None:
     postgres = await run.start(postgres_server.Server())
     mysql = await run.start(mysql_server.Server("MySQL"))
     redis = await run.start(redis_server.Server(durable=False))
+    sqlite = await run.start(sqlite_file.Server())
     for name, client, server, shape in (
         ("client", "holdfast", fast, SHAPES["tasks"]),
         ("direct-stream", "holdfast", fast, SHAPES["processes"]),
@@ -285,6 +291,10 @@ async def measure_fast_paths(run: Run) -> None:
         ("sql-pipeline", "holdfast-once", postgres, PROCESSES_16),
         ("mysql-pipeline", "holdfast-once", mysql, PROCESSES_16),
         ("sql-direct", "holdfast-once", postgres, PROCESSES_16),
+        ("postgres-uncontended", "store", postgres, PROCESSES_8),
+        ("postgres-caller", "store", postgres, PROCESSES_8),
+        ("sqlite-uncontended", "store", sqlite, SHAPES["single"]),
+        ("sqlite-wakeups", "store-hot", sqlite, ONE_KEY),
         ("redis-direct", "store", redis, PROCESSES_8),
     ):
         off = switch_off(name, run.directory)
@@ -292,8 +302,9 @@ async def measure_fast_paths(run: Run) -> None:
             "on": connect(client, server, shape),
             "off": connect(client, server, shape, environment=off),
         }
-        # The gain of short frames is close to the 10 % that a fast path needs, so it takes more rounds to measure.
-        await run.compare(name, contenders, *((31, 1.5) if name == "short-frames" else (9, 1)))
+        # A gain that is close to the 10 % that a fast path needs takes more rounds to measure.
+        is_close = name in ("short-frames", "sqlite-uncontended")
+        await run.compare(name, contenders, *((31, 1.5) if is_close else (9, 1)))
     general = await run.start_holdfast(environment=switch_off("http", run.directory))
     await run.compare("http", {"on": connect_wrk(fast), "off": connect_wrk(general)}, 9, 1)
 

@@ -47,6 +47,10 @@ FAST_PATH_LOADS: Final = {
     "sql-pipeline": "`once` on PostgreSQL, 16 processes",
     "mysql-pipeline": "`once` on MySQL, 16 processes",
     "sql-direct": "`once` on PostgreSQL, 16 processes",
+    "postgres-uncontended": "PostgreSQL, 8 processes",
+    "postgres-caller": "PostgreSQL, 8 processes",
+    "sqlite-uncontended": "SQLite, 1 process",
+    "sqlite-wakeups": "SQLite, 8 processes on one key",
     "redis-direct": "Redis, 8 processes",
     "http": "wrk, 64 connections",
 }

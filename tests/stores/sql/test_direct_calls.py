@@ -16,6 +16,7 @@ from holdfast.runtime import threads
 from holdfast.runtime.threads import DaemonThreadPool
 from holdfast.stores import direct_calls
 from holdfast.stores.sql.calls import acquires
+from holdfast.stores.sql.uncontended.postgresql import PostgresLocks
 from kit.waiting import block_until
 
 pytestmark = pytest.mark.slow
@@ -171,6 +172,7 @@ def test_interrupted_acquire_strands_no_lock_and_loses_no_other(hf, monkeypatch,
 
     with hf.lock("other") as other:
         with monkeypatch.context() as patch:
+            patch.setattr(PostgresLocks, "is_decided_by_server", False)
             patch.setattr(DaemonThreadPool, "run_blocking", interrupt)
             patch.setattr(acquires, "cancel_acquire", cancel_and_tell)
             with pytest.raises(KeyboardInterrupt), hf.lock("k"):

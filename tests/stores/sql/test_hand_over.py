@@ -15,10 +15,10 @@ from holdfast.runtime import threads
 from holdfast.stores import direct_calls, waiting
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.sql import sweeping
-from holdfast.stores.sql.calls import acquires
 from holdfast.stores.sql.connections import sqlite_pool
 from holdfast.stores.sql.connections.database import Database
 from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
+from holdfast.stores.sql.first_tries import FirstTries
 from kit.proxy import Proxy
 
 HOUR = 3_600.0
@@ -61,7 +61,7 @@ def connect(url):
 def test_hand_over_takes_three_transactions_and_builds_no_statement(url, transactions, monkeypatch):
     """Passing a lock to a waiting client on a SQL store must take only two acquire transactions and one release.
 
-    Both clients run in one process, because on SQLite and MySQL a release cannot wake a waiter in another process.
+    Both clients run in one process, because on MySQL a release cannot wake a waiter in another process.
     """
     built, sleeps = [], threading.Event()
 
@@ -96,7 +96,7 @@ def test_hand_over_takes_three_transactions_and_builds_no_statement(url, transac
     assert built == []
 
 
-def test_lock_cycle_on_postgresql_takes_three_round_trips(postgres_url, monkeypatch):
+def test_lock_cycle_on_postgresql_takes_two_round_trips(postgres_url, monkeypatch):
     trips, send_all = [], LibpqPipeline._send_all
     with connect(postgres_url) as hf:
         monkeypatch.setattr(
@@ -104,7 +104,7 @@ def test_lock_cycle_on_postgresql_takes_three_round_trips(postgres_url, monkeypa
         )
         assert hf.acquire_lock("k")
         assert hf.release_lock("k")
-        assert len(trips) == 3
+        assert len(trips) == 2
 
 
 async def test_release_whose_response_is_lost_does_not_free_the_next_hold(
@@ -117,7 +117,7 @@ async def test_release_whose_response_is_lost_does_not_free_the_next_hold(
             holdfast.connect(postgres_url) as other,
         ):
             assert await hf.acquire_lock("k")
-            proxy.lose_reply_to(b"pg_notify")
+            proxy.lose_reply_to(b"released")
             assert await hf.release_lock("k")
             assert proxy.lost == 1
             async with other.lock("k") as grant:
@@ -130,10 +130,10 @@ def test_only_a_running_sqlite_transaction_delays_a_fork(tmp_path, monkeypatch):
     def count_uses():
         return sum(each.file == path for each in sqlite_pool._connections.get().uses.copy())
 
-    uses, acquire = [], acquires.acquire
+    uses, acquire = [], FirstTries.acquire
     with connect(f"sqlite:///{path}") as hf:
         monkeypatch.setattr(
-            acquires, "acquire", lambda *call: uses.append(count_uses()) or acquire(*call)
+            FirstTries, "acquire", lambda *call: uses.append(count_uses()) or acquire(*call)
         )
         assert hf.acquire_lock("k")
         assert (uses, count_uses()) == ([1], 0)

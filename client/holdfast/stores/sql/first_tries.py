@@ -1,10 +1,10 @@
 """The choice of the cheapest transaction, and of its thread, for the first try of a call to a SQL store.
 
-    an uncontended acquire or release on PostgreSQL    `calls/uncontended.py`, on a blocking caller's own thread if possible
-    any other call, or if that path declines           the general transaction, on a thread of the store
+    a lock on one key that may be uncontended    the database's fast path (`uncontended/`)
+    any other call, or if that path declines     the general transaction (`calls/`)
 
-Invariant: a caller's own thread sends only transactions that the server finishes without it, because a signal handler may stop
-that thread at any time. For the same reason, this module has no mutex.
+Invariant: a blocking caller's own thread sends only transactions that the server finishes without it, because a signal handler may
+stop that thread at any time. For the same reason, this module has no mutex.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
     from holdfast.runtime.threads import DaemonThreadPool
     from holdfast.stores.base import Refusal, StoreAcquireRequest
-    from holdfast.stores.sql.calls.uncontended import UncontendedLocks
     from holdfast.stores.waiting import QueuedAcquireState
 
 Arguments = TypeVarTuple("Arguments")
@@ -39,16 +38,10 @@ class FirstTries:
         self._threads = threads
         self._contended_keys: tuple[str, ...] = ()
         """The keys that were last found in use. The next acquire of them skips the statements that only help free keys."""
-        self._fast_path: UncontendedLocks | None = None
-        if database.dialect.has_uncontended_path:
-            from holdfast.stores.sql.calls import uncontended  # lazy: it loads PostgreSQL's dialect
+        self._fast_path = database.dialect.create_fast_path()
 
-            self._fast_path = uncontended.UncontendedLocks()
-
-    def _choose_fast_path(self, request: StoreAcquireRequest) -> UncontendedLocks | None:
-        if self._fast_path is None or request.keys == self._contended_keys:
-            return None
-        return self._fast_path if self._fast_path.can_acquire(request) else None
+    def _suits_fast_path(self, request: StoreAcquireRequest) -> bool:
+        return request.keys != self._contended_keys and self._fast_path.can_acquire(request)
 
     # -- as the work of a transaction
 
@@ -57,9 +50,8 @@ class FirstTries:
     ) -> Granted | QueuedAcquireState | Refusal:
         """Grant, queue or refuse an acquire that is not known to be queued already."""
         is_contended = request.keys == self._contended_keys
-        fast_path = self._choose_fast_path(request)
-        if fast_path is not None:
-            granted = fast_path.acquire(connection, run_batch, request)
+        if self._suits_fast_path(request):
+            granted = self._fast_path.acquire(connection, run_batch, request)
             if granted is not None:
                 return granted
             is_contended = True
@@ -72,18 +64,16 @@ class FirstTries:
 
     def release_hold(self, connection: Connection, session: str, token: int) -> None:
         """Release a hold without an outcome."""
-        fast_path = self._fast_path
-        if fast_path is None or not fast_path.release(connection, run_batch, session, token):
+        if not self._fast_path.release(connection, run_batch, session, token):
             endings.release_hold(connection, session, token)
 
     # -- on a blocking caller's thread; each step takes at most `seconds`, and an error is returned like a result
 
     def acquire_blocking(self, seconds: float, request: StoreAcquireRequest) -> object:
         """Do what `acquire` does."""
-        fast_path = self._choose_fast_path(request)
-        if fast_path is not None:
+        if self._fast_path.is_decided_by_server and self._suits_fast_path(request):
             outcome = self._database.run_on_calling_thread(
-                fast_path.acquire, request, seconds=seconds, pool=self._threads
+                self._fast_path.acquire, request, seconds=seconds, pool=self._threads
             )
             if isinstance(outcome, Granted | NoResponse):
                 return outcome
@@ -93,7 +83,7 @@ class FirstTries:
 
     def release_blocking(self, seconds: float, session: str, token: int) -> object:
         """Do what `release_hold` does."""
-        if self._fast_path is not None and self._fast_path.can_release(token):
+        if self._fast_path.is_decided_by_server and self._fast_path.can_release(token):
             outcome = self._database.run_on_calling_thread(
                 self._fast_path.release, session, token, seconds=seconds, pool=self._threads
             )

@@ -1,7 +1,7 @@
 """The SQL lock store: runs the transaction of each call on a worker thread.
 
 Invariants:
-* Every call is one short transaction on a thread of a small pool, except on the fast path of `first_tries.py`.
+* Every call is one short transaction on a thread of a small pool, or on a blocking caller's own thread (`first_tries.py`).
 * A waiter has neither a connection nor a transaction.
 * If a hold is missing while its session lives, and was not forced, the next renewal ends the session (`granted_holds.py`).
 * No session-level advisory locks: a pooler in front of the database would give them to other clients.

@@ -69,8 +69,9 @@ class WakeSockets:
         """Pass the wake-ups of `session` on from now on, if possible."""
         if not self._is_open:
             return
+        known = self._receivers.pop(session, None)
         try:
-            self._receivers[session] = self._receivers.pop(session, None) or self._bind(session)
+            self._receivers[session] = known or self._bind(session)
         except OSError as error:
             log.debug("cannot listen for wake-ups, so waiters only poll: %s", error)
         if len(self._receivers) > SOCKETS_MAX:

@@ -11,6 +11,7 @@ from holdfast.stores.sql.connections.pipeline import Rows, commit_early, send
 from holdfast.stores.sql.rows import statements
 from holdfast.stores.sql.schema import migration
 from holdfast.stores.sql.schema.tables import locks, metadata, records
+from holdfast.stores.sql.uncontended.base import UncontendedLocks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -50,8 +51,6 @@ class Dialect(ABC):
     """The execution options with which all statements of a read-only transaction see one snapshot."""
     request_query: ClassVar[sa.Select[Any]] = statements.SELECT_REQUEST
     """The query for a session and its stored request in a transaction that writes."""
-    has_uncontended_path: ClassVar[bool] = False
-    """Whether the database can run the statements of `calls/uncontended.py`."""
     has_wake_sockets: ClassVar[bool] = False
     """Whether `notify_waiters` uses `connections/wake_sockets.py`."""
     has_token_rows: ClassVar[bool] = False
@@ -103,6 +102,10 @@ class Dialect(ABC):
         """Raise `NotSent` if the server has become read-only but would let this connection write all the same."""
 
     # -- rows
+
+    def create_fast_path(self) -> UncontendedLocks:
+        """Create one client's fast path for uncontended locks."""
+        return UncontendedLocks()
 
     @abstractmethod
     def build_upsert(self, table: sa.Table, rows: Any, *changed: str) -> Any:

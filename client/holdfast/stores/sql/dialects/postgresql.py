@@ -33,6 +33,7 @@ from holdfast.stores.sql.rows import statements
 from holdfast.stores.sql.schema import namespaces, postgres_tables
 from holdfast.stores.sql.schema.namespaces import qualify_name
 from holdfast.stores.sql.schema.tables import TABLE_SET, locks, numbers, records, sessions, tokens
+from holdfast.stores.sql.uncontended.postgresql import PostgresLocks
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -84,7 +85,6 @@ class PostgresDialect(Dialect):
     request_query = statements.SELECT_REQUEST.with_for_update(
         read=True, key_share=True, of=sessions
     )
-    has_uncontended_path = True
     row_writer = sa.literal_column("CAST(xmin AS text)", sa.Text)
 
     def waits_in_c(self, driver: str) -> bool:
@@ -97,6 +97,7 @@ class PostgresDialect(Dialect):
 
     def open_engine(self, address: StoreAddress, watchdog: Watchdog, **pool_options: Any) -> Engine:
         url = sa.make_url(address.url)
+        pool_options["enable_from_linting"] = False  # it does not see a join on `xmin`
         try:
             engine = engines.open_postgres(url, _build_arguments(url), watchdog, **pool_options)
         except ArgumentError as error:
@@ -141,6 +142,9 @@ class PostgresDialect(Dialect):
                 "crashes; turn fsync on",
                 address.shown,
             )
+
+    def create_fast_path(self) -> PostgresLocks:
+        return PostgresLocks()
 
     def build_upsert(self, table: sa.Table, rows: Any, *changed: str) -> Any:
         return statements.add_conflict_clause(postgresql.insert(table), rows, changed)

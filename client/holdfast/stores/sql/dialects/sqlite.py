@@ -13,7 +13,6 @@ from sqlalchemy.schema import CreateIndex
 
 from holdfast.runtime.logs import log
 from holdfast.stores.base import Refusal
-from holdfast.stores.fence_recovery import FENCES_PER_MS, FOLLOWS_CLOCK_FROM
 from holdfast.stores.sql.connections import borrowing, engines, pipeline, sqlite_pool, wake_sockets
 from holdfast.stores.sql.connections.pipeline import Rows, send
 from holdfast.stores.sql.connections.sqlite_pipeline import SqlitePipeline
@@ -21,17 +20,18 @@ from holdfast.stores.sql.dialects.base import LOCK_SECONDS, Dialect
 from holdfast.stores.sql.losses import inspection, markers
 from holdfast.stores.sql.losses.witnesses import WitnessFile
 from holdfast.stores.sql.rows import statements
+from holdfast.stores.sql.rows.sqlite_tokens import NEXT_TOKEN
 from holdfast.stores.sql.rows.statements import LOCK_COLUMNS, NEVER_HELD, add_conflict_clause
 from holdfast.stores.sql.schema import migration
 from holdfast.stores.sql.schema.tables import (
     due_index,
     locks,
-    now_ms,
     queue,
     records,
     requests,
     store,
 )
+from holdfast.stores.sql.uncontended.sqlite import SqliteLocks
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -59,14 +59,8 @@ _STATE: Final = sa.text(
 _VERSION: Final = "holdfast_file_version"
 _WAITERS_TO_WAKE: Final = "holdfast_waiters_to_wake"
 _DROP_CACHE: Final = sa.text("PRAGMA shrink_memory")
-_CLOCK: Final = now_ms() * FENCES_PER_MS
-_NEXT_TOKEN: Final = sa.case(
-    # Follow the clock (`fence_recovery.py`), because an older copy of the file may have been restored.
-    (sa.and_(store.c.token >= FOLLOWS_CLOCK_FROM, store.c.token < _CLOCK), _CLOCK),
-    else_=store.c.token + 1,
-)
 _DRAW_TOKEN: Final = (
-    sa.update(store).values(token=_NEXT_TOKEN).returning(store.c.token, markers.STORED_PERIODS)
+    sa.update(store).values(token=NEXT_TOKEN).returning(store.c.token, markers.STORED_PERIODS)
 )
 _DRAW_TOKEN_IF_UNUSED: Final = _DRAW_TOKEN.where(statements.ARE_KEYS_UNUSED)
 _DRAW_NUMBER: Final = sa.update(store).values(number=store.c.number + 1).returning(store.c.number)
@@ -117,6 +111,9 @@ class SqliteDialect(Dialect):
         sqlite_pool.resume_use(connection)
         return engines.has_same_files(connection.info)
 
+    def create_fast_path(self) -> SqliteLocks:
+        return SqliteLocks()
+
     def build_upsert(self, table: sa.Table, rows: Any, *changed: str) -> Any:
         return add_conflict_clause(sqlite.insert(table), rows, changed)
 
@@ -163,7 +160,7 @@ class SqliteDialect(Dialect):
         return send(connection, _DRAW_TOKEN_IF_UNUSED, {"some_keys": keys})
 
     def draw_tokens(self, connection: Connection, count: int) -> Sequence[int]:
-        drawing = sa.update(store).values(token=_NEXT_TOKEN + (count - 1)).returning(store.c.token)
+        drawing = sa.update(store).values(token=NEXT_TOKEN + (count - 1)).returning(store.c.token)
         last = connection.execute(drawing).scalar_one()
         return range(last - count + 1, last + 1)
 

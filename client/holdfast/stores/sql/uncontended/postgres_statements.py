@@ -1,8 +1,6 @@
-"""The statements with which PostgreSQL grants and releases an uncontended key by itself (`calls/uncontended.py`).
+"""The statements with which PostgreSQL grants and releases an uncontended key by itself (`postgresql.py`).
 
-They write what the general transactions would write. In every other case they return no row, and change no hold or request.
-
-`GRANT` decides on a snapshot that it takes before it has the key's row. Every release of Holdfast rewrites that row before it
+`GRANT` decides on a snapshot that it takes before it has the key's row. Every version of Holdfast rewrites that row before it
 changes the key's hold, record or queue. So the row's `xmin`, which names its last writer, proves that the snapshot still holds:
 
     time 0   an operator's `resolve` locks the row of a free key by rewriting it with the same values, and stores a result
@@ -28,7 +26,6 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
 from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED
-from holdfast.stores.sql.calls.lost_leases import OTHER_LEASE_MS_MAX
 from holdfast.stores.sql.losses import markers
 from holdfast.stores.sql.rows.statements import (
     FLAG_SEPARATOR,
@@ -39,22 +36,20 @@ from holdfast.stores.sql.rows.statements import (
 from holdfast.stores.sql.schema.tables import (
     locks,
     now_ms,
-    queue,
-    records,
     requests,
     sessions,
     tokens,
 )
+from holdfast.stores.sql.uncontended.conditions import (
+    KEY,
+    MAY_HAVE_FREE_KEY,
+    OWNER,
+    REQUEST,
+    SESSION,
+)
 
-_KEY: Final = sa.bindparam("a_key", type_=sa.Text)
-_SESSION: Final = sa.bindparam("a_session", type_=sa.Text)
-_REQUEST: Final = sa.bindparam("a_request", type_=sa.BigInteger)
 _ROW_VERSION: Final[Any] = sa.literal_column(f"{locks.name}.xmin")
 _last: Final = locks.alias("last_hold")
-
-
-def _has_no_row(*conditions: sa.ColumnElement[bool]) -> sa.ColumnElement[bool]:
-    return ~sa.select(1).where(*conditions).correlate(None).exists()
 
 
 def _concatenate(*parts: str | sa.ColumnElement[Any]) -> sa.ColumnElement[str]:
@@ -63,24 +58,13 @@ def _concatenate(*parts: str | sa.ColumnElement[Any]) -> sa.ColumnElement[str]:
 
 # A group of readers holds the row like any holder. A hold that has expired or was forced has another `ended`, and one that has
 # failed, completed or was resolved has flags.
-_IS_KEY_UNUSED: Final = sa.and_(
+_IS_CLEANLY_FREE: Final = sa.and_(
     _last.c.ended.in_([inline(NEVER_HELD), inline("released")]),
     sa.or_(
         _last.c.session.is_(None),
         sa.func.strpos(_last.c.session, inline(FLAG_SEPARATOR)) == inline(0),
     ),
-    _has_no_row(records.c.key == _KEY),
-    _has_no_row(queue.c.key == _KEY),
 )
-# A copy or a cancellation that commits after the snapshot makes the insert of the request fail, which undoes the grant.
-_IS_REQUEST_NEW: Final = sa.and_(
-    sessions.c.settled < _REQUEST,
-    _has_no_row(requests.c.session == _SESSION, requests.c.request_id == _REQUEST),
-)
-_HAS_FEW_SETTLED_REQUESTS: Final = sessions.c.settled >= sa.bindparam("least_settled")
-_LONGEST_PAUSE_MS: Final = sa.func.greatest(sessions.c.ttl_ms, inline(OTHER_LEASE_MS_MAX))
-_PAUSE_START_MS: Final = sa.bindparam("pause_start_ms", type_=sa.BigInteger)
-_HAVE_LOST_LEASES_ENDED: Final = now_ms() > _PAUSE_START_MS + _LONGEST_PAUSE_MS
 _IS_STORE_AS_CHECKED: Final = sa.func.rtrim(markers.STAMP) == sa.bindparam("a_stamp", type_=sa.Text)
 
 _decision: Final = (
@@ -88,19 +72,16 @@ _decision: Final = (
         sa.literal_column(f"{_last.name}.xmin").label("version"),
         _last.c.token.label("previous_token"),
         tokens.next_value().label("token"),
-        sa.func.coalesce(sa.bindparam("an_owner", type_=sa.Text), sessions.c.owner).label("owner"),
+        OWNER.label("owner"),
         sessions.c.deadline_ms,
         now_ms().label("now"),
     )
-    .join_from(_last, sessions, sessions.c.id == _SESSION)
+    .join_from(_last, sessions, sessions.c.id == SESSION)
     .where(
-        _last.c.key == _KEY,
-        _IS_KEY_UNUSED,
-        IS_SESSION_ALIVE,
-        _IS_REQUEST_NEW,
-        _HAS_FEW_SETTLED_REQUESTS,
+        _last.c.key == KEY,
+        _IS_CLEANLY_FREE,
+        MAY_HAVE_FREE_KEY,
         _IS_STORE_AS_CHECKED,
-        _HAVE_LOST_LEASES_ENDED,
     )
     .subquery("decision")
 )
@@ -114,10 +95,10 @@ _DETAILS: Final = _concatenate(
 
 _hold: Final = (
     sa.update(locks)
-    .where(locks.c.key == _KEY, _decision.c.version == _ROW_VERSION)
+    .where(locks.c.key == KEY, _decision.c.version == _ROW_VERSION)
     .values(
         token=_decision.c.token,
-        session=_SESSION,
+        session=SESSION,
         owner=_decision.c.owner,
         ended=sa.null(),
         hold_details=_DETAILS,
@@ -140,14 +121,15 @@ _OUTCOME: Final = _concatenate('{"previous":[[', _PREVIOUS, ']],"horizon":', _HO
 """The text of `outcomes.encode_grant`."""
 
 _REQUEST_ROW: Final[dict[str, Any]] = {
-    "session": _SESSION,
-    "request_id": _REQUEST,
+    "session": SESSION,
+    "request_id": REQUEST,
     "fingerprint": sa.bindparam("a_fingerprint", type_=sa.Text),
     "names": sa.bindparam("keys_json", type_=sa.Text),
     "state": inline("granted"),
     "token": _hold.c.token,
     "outcome": _OUTCOME,
 }
+# A copy or a cancellation that commits after the snapshot makes this insert fail, which undoes the grant.
 _stored_request: Final = (
     sa.insert(requests)
     .from_select(list(_REQUEST_ROW), sa.select(*_REQUEST_ROW.values()))
@@ -155,7 +137,7 @@ _stored_request: Final = (
 )
 
 # A row in a table that was emptied or restored would mislead the check for lost data.
-_NEW_KEY_ROW: Final = sa.select(_KEY, inline(0), inline(NEVER_HELD)).where(_IS_STORE_AS_CHECKED)
+_NEW_KEY_ROW: Final = sa.select(KEY, inline(0), inline(NEVER_HELD)).where(_IS_STORE_AS_CHECKED)
 ADD_KEY_ROW: Final = (
     postgresql.insert(locks)
     .from_select(["key", "token", "ended"], _NEW_KEY_ROW)
@@ -169,13 +151,13 @@ GRANT: Final = sa.select(_hold).add_cte(_stored_request)
 RELEASE: Final = (
     sa.update(locks)
     .where(
-        locks.c.key == _KEY,
+        locks.c.key == KEY,
         sa.cast(_ROW_VERSION, sa.Text) == sa.bindparam("a_version", type_=sa.Text),
         # After a failover, another transaction can have the same id.
-        locks.c.session == _SESSION,
+        locks.c.session == SESSION,
         locks.c.token == sa.bindparam("a_token"),
         locks.c.ended.is_(None),
-        sa.select(1).where(sessions.c.id == _SESSION, IS_SESSION_ALIVE).exists(),
+        sa.select(1).where(sessions.c.id == SESSION, IS_SESSION_ALIVE).exists(),
     )
     .values(ended=inline("released"))
     .returning(locks.c.token)
