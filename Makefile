@@ -126,6 +126,7 @@ mutants: $(VENV)/.ready-to-develop ## inject random bugs into the core, and coun
 
 conformance: $(VENV)/.ready-with-servers ## run one suite on memory, SQLite, PostgreSQL, MySQL, MariaDB, Redis and a cluster
 	$(BIN)/pytest tests/conformance $(ARGS)
+	$(BIN)/pytest tests/conformance --general-sql -k "sqlite or postgres" $(ARGS)
 
 kill: $(VENV)/.ready-to-develop ## kill nodes under load 200 times, and check that nothing acknowledged is lost (ARGS="--all --compaction --minutes 10")
 	$(BIN)/python tools/kill_loop.py $(ARGS)

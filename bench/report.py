@@ -38,8 +38,14 @@ PAYMENTS: Final = {
     "postgres-keep": "the same with `keep=True` and `verify=True`",
 }
 MYSQL_SERVERS: Final = {"mysql-once": "MySQL", "mariadb-once": "MariaDB"}
-STORE_TARGETS: Final = {"PostgreSQL": (0.45, 0.35), "SQLite": (0.3, 0.2), "Redis": (0.6, 0.5)}
-"""The least ratio to the plain lock: with new keys, and on one key."""
+STORE_SHAPES: Final = ("1 process", "8 processes", "8 processes on one key")
+STORE_TARGETS: Final = {
+    "PostgreSQL": (0.6, 0.45, 0.4),
+    "MySQL": (0.26, 0.19, 0.2),
+    "SQLite": (0.33, 0.28, 0.4),
+    "Redis": (0.6, 0.6, 0.5),
+}
+"""The least ratio to the plain lock, for each of `STORE_SHAPES`."""
 FAST_PATH_LOADS: Final = {
     "client": "256 tasks",
     "direct-stream": "32 processes",
@@ -319,9 +325,9 @@ def list_targets(results: dict[str, Part]) -> Iterator[tuple[str, float, str, fl
         ("payments", "16 processes", "cluster-payment", "dbos", 3.0),
         ("payments", "16 processes", "postgres-payment", "dbos", 2.0),
         *(
-            ("stores", f"{store}, {shape}", "holdfast", "peer", hot if "key" in shape else new)
-            for store, (new, hot) in STORE_TARGETS.items()
-            for shape in ("1 process", "8 processes", "8 processes on one key")
+            ("stores", f"{store}, {shape}", "holdfast", "peer", target)
+            for store, targets in STORE_TARGETS.items()
+            for shape, target in zip(STORE_SHAPES, targets, strict=True)
         ),
         ("payments", "16 processes", "cluster-keep", "dbos", 5.0),
         *(("payments", "16 processes", name, "postgres-once", 0.5) for name in MYSQL_SERVERS),

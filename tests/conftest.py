@@ -51,6 +51,25 @@ def without_lease_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("holdfast.stores.sql.calls.lost_leases._find_pause_left", lambda *_: 0)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--general-sql",
+        action="store_true",
+        help="turn off the SQL stores' fast paths for uncontended locks, and SQLite's wake-ups",
+    )
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _choose_sql_paths(pytestconfig: pytest.Config) -> Generator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        if pytestconfig.getoption("--general-sql"):
+            patch.setattr(
+                "holdfast.stores.sql.first_tries.FirstTries._suits_fast_path", lambda *_: False
+            )
+            patch.setattr("holdfast.stores.sql.connections.wake_sockets.IS_SUPPORTED", False)
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _forget_loops_closed_by_hand() -> None:
     """Keep an earlier test that has closed an event loop by hand from moving this test's Redis connections to another thread."""

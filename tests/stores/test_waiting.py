@@ -138,3 +138,20 @@ async def test_release_in_the_process_wakes_only_the_first_waiter_of_its_key(wai
     await asyncio.to_thread(waiting.wake_polling_waiters, ["released", "unknown"])
     await waiters.pass_time(0)
     assert waiters.take_polls() == [(2, "acquire")]
+
+
+async def test_waiter_polls_slowly_only_while_its_client_has_evidence_of_wakeups(waiters):
+    numbers = itertools.count()
+
+    async def polls_soon(*grants):
+        for was_woken in grants:
+            waiters.wakes.record.note_grant(was_woken=was_woken)
+        number = next(numbers)
+        await waiters.start(number)
+        await waiters.pass_time(0.01)
+        return (number, "look") in waiters.take_polls()
+
+    assert await polls_soon(True, True, False, True, True)
+    assert not await polls_soon(True)
+    assert await polls_soon(False, *[True] * (waiting.WAKEUPS_AFTER_MISTAKE - 1))
+    assert not await polls_soon(True)

@@ -38,7 +38,7 @@ from holdfast.stores.sql.connections import deadlines, driver_errors, engines, p
 from holdfast.stores.sql.connections.budget import divide_connections
 from holdfast.stores.sql.connections.driver_errors import describe_driver_error
 from holdfast.stores.sql.connections.engines import PLACE, READ_ONLY_OPTION
-from holdfast.stores.sql.connections.kept import KeptConnections, close_connection
+from holdfast.stores.sql.connections.kept import KeptConnections, Loan, close_connection
 from holdfast.stores.sql.dialects import DIALECTS
 from holdfast.stores.sql.dialects.base import CONNECT_SECONDS, ROUND_TRIP_SECONDS
 from holdfast.stores.sql.losses.detection import LossDetector
@@ -54,7 +54,6 @@ if TYPE_CHECKING:
     from sqlalchemy import Engine
 
     from holdfast.runtime.threads import DaemonThreadPool
-    from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
     from holdfast.stores.store_address import StoreAddress
 
 
@@ -161,28 +160,39 @@ class Database:
             The result of `work`; `NotSent` if the batch had no effect, and `transact` may run it; or `NoResponse`.
         """
         prepared = self._prepared
+        loan = self._kept.offer_loan()
         # Beside other transactions, the borrowed connection would raise the client's peak number of connections.
-        if prepared is None or self._in_use or self.budget.is_limited:
+        if prepared is None or loan is None or self._in_use or self.budget.is_limited:
             return NotSent("no connection can be borrowed")
-        connection = self._kept.borrow(prepared)
-        if connection is None:
-            return NotSent("no connection can be borrowed")
-        batches = cast("LibpqPipeline", pipeline.get_pipeline(connection))
         try:
-            self._losses.watch(connection)
-            outcome = work(connection, partial(batches.run_unattended, seconds), *args)
-        except (NotSent, NoResponse) as failure:
-            return failure
-        finally:
-            batches.clear()
-            if batches.is_ready:
-                self._kept.keep(connection, prepared)
-            else:
-                pool.run_blocking(partial(_recover, connection, batches), 0)
-            if self._is_closed:  # it was closed while the connection was borrowed
-                self._kept.take(None)
+            outcome = self._run_borrowed(loan, prepared, seconds, work, *args)
+            self._end_loan(loan, pool)
+        except BaseException:  # not `finally`, whose only call an interrupt could stop
+            self._end_loan(loan, pool)
+            raise
         self._losses.note_outcome(outcome)
         return outcome
+
+    def _run_borrowed(
+        self,
+        loan: Loan,
+        prepared: _Prepared,
+        seconds: float,
+        work: Callable[[Connection, pipeline.BatchRunner, *Arguments], T],
+        *args: *Arguments,
+    ) -> T | NotSent | NoResponse:
+        if not self._kept.begin_loan(loan, prepared):
+            return NotSent("no connection can be borrowed")
+        self._losses.watch(loan.connection)
+        try:
+            return work(loan.connection, partial(loan.pipeline.run_unattended, seconds), *args)
+        except (NotSent, NoResponse) as failure:
+            return failure
+
+    def _end_loan(self, loan: Loan, pool: DaemonThreadPool) -> None:
+        self._kept.end_loan(loan, pool)
+        if self._is_closed:  # it was closed while the connection was borrowed
+            self._kept.take(None)
 
     # -- on a thread of the store
 
@@ -528,11 +538,3 @@ def _is_check_outdated(error: DBAPIError) -> bool:
     if driver_errors.is_table_altered(error):
         return tables.DETAILS_COLUMN in describe_driver_error(error)
     return driver_errors.is_table_missing(error) or poolers.has_met_other_server(error)
-
-
-def _recover(connection: Connection, batches: LibpqPipeline) -> None:
-    """Return a connection to the pool, or discard it, after its borrower has left without the response."""
-    try:
-        batches.finish_abandoned(connection)
-    finally:
-        close_connection(connection)

@@ -2,7 +2,8 @@
 
 Invariants:
 * A connection is reused only under the check of the tables under which it was kept, and only if no connection was lost since.
-* Whoever uses a connection has removed it from the list in one atomic step. So a signal handler cannot use it too.
+* A connection is taken or borrowed under a claim, which is made in one atomic step. So a signal handler cannot use it too.
+* A borrowed connection stays listed here, and `end_loan` can be repeated. So an interrupted borrower cannot lose it.
 * Application threads may borrow only one particular connection. The store's threads replace whatever is borrowed, so without that
   rule the connections would grow until none is left for renewals.
 """
@@ -10,18 +11,20 @@ Invariants:
 from __future__ import annotations
 
 import threading
-import weakref
-from typing import TYPE_CHECKING, Protocol
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Protocol, cast
 
 from sqlalchemy.exc import DBAPIError
 
 from holdfast.runtime.logs import log
+from holdfast.stores.sql.connections.pipeline import get_pipeline
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from sqlalchemy import Connection
 
+    from holdfast.runtime.threads import DaemonThreadPool
+    from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
     from holdfast.stores.sql.dialects.base import Dialect
 
 
@@ -33,6 +36,18 @@ class TableCheck(Protocol):
         """The value of `KeptConnections.lost` at the check."""
 
 
+@dataclass(slots=True, eq=False)
+class Loan:
+    """One use of a kept PostgreSQL connection by a thread of the application."""
+
+    connection: Connection
+
+    @property
+    def pipeline(self) -> LibpqPipeline:
+        """The pipeline of the connection. A connection without one is never kept."""
+        return cast("LibpqPipeline", get_pipeline(self.connection))
+
+
 class KeptConnections:
     """The kept connections of one client, each with the check of the tables under which it was last used."""
 
@@ -40,13 +55,14 @@ class KeptConnections:
         self.lost = 0
         """The number of connections that the client has lost so far."""
         self._dialect = dialect
-        self._idle: list[tuple[Connection, TableCheck]] = []
+        self._checks: dict[Connection, TableCheck] = {}
+        """The kept connections, with the latest one last."""
+        self._claims: dict[Connection, object] = {}
         self._returning = threading.Lock()
-        # Weak, so that a connection which an interrupted borrower drops is collected, and another one takes its role.
-        self._find_lendable: Callable[[], Connection | None] = lambda: None
+        self._lendable: Connection | None = None
 
     def __len__(self) -> int:
-        return len(self._idle)
+        return len(self._checks)
 
     def count_loss(self, *_: object) -> None:
         """Note that a connection was lost, after which none of the present ones is reused."""
@@ -55,18 +71,16 @@ class KeptConnections:
     def keep(self, connection: Connection, check: TableCheck) -> None:
         """Add a connection whose transaction has ended."""
         self._dialect.set_aside(connection)
-        lendable = self._find_lendable()
-        if lendable is None or lendable.closed:
-            self._find_lendable = weakref.ref(connection)
-        self._idle.append((connection, check))
+        if self._lendable is None or self._lendable.closed:
+            self._lendable = connection
+        self._checks[connection] = check
 
     def take(self, check: TableCheck | None) -> Connection | None:
         """Return a connection that was kept under `check`, or None. Those that it meets of other checks go back to the pool."""
-        while self._idle:
-            try:
-                connection, kept_under = self._idle.pop()
-            except IndexError:  # another thread was faster
-                break
+        for connection in reversed(self._checks.copy()):
+            kept_under = self._remove_unless_claimed(connection)
+            if kept_under is None:
+                continue
             if kept_under.lost_connections != self.lost:
                 connection.detach()  # it is probably broken too, and its pool may have been replaced
             elif kept_under is check and self._dialect.try_reuse(connection):
@@ -74,21 +88,52 @@ class KeptConnections:
             close_connection(connection)
         return None
 
-    def borrow(self, check: TableCheck) -> Connection | None:
-        """Return the connection for application threads, if it is idle and was kept under `check`. This takes no mutex."""
-        connection = self._find_lendable()
-        if connection is None or check.lost_connections != self.lost:
+    def _remove_unless_claimed(self, connection: Connection) -> TableCheck | None:
+        """Stop keeping `connection` and return its check, or return None if another thread was faster."""
+        claim = object()
+        if self._claims.setdefault(connection, claim) is not claim:
             return None
-        try:
-            self._idle.remove((connection, check))
-        except ValueError:
-            return None
-        return connection
+        check = self._checks.pop(connection, None)
+        self._claims.pop(connection, None)
+        return check
 
     def return_all(self) -> None:
         """Return all idle connections to the pool."""
         with self._returning:
             self.take(None)
+
+    # -- on a thread of the application, without a mutex
+
+    def offer_loan(self) -> Loan | None:
+        """Return a loan of the connection for application threads, if there is one. This claims nothing yet."""
+        connection = self._lendable
+        return None if connection is None else Loan(connection)
+
+    def begin_loan(self, loan: Loan, check: TableCheck) -> bool:
+        """Return whether the connection is idle under `check`, and may now be used. Call `end_loan` in either case."""
+        if self._claims.setdefault(loan.connection, loan) is not loan:
+            return False
+        return self._checks.get(loan.connection) is check and check.lost_connections == self.lost
+
+    def end_loan(self, loan: Loan, pool: DaemonThreadPool) -> None:
+        """Let others use the connection again. If the borrower has left a batch unfinished, a thread of `pool` finishes it."""
+        connection = loan.connection
+        if self._claims.get(connection) is not loan:
+            return
+        if connection in self._checks and not loan.pipeline.is_ready:
+            pool.run_blocking(partial(self._recover, loan), 0)
+        else:
+            self._claims.pop(connection, None)
+
+    def _recover(self, loan: Loan) -> None:
+        connection = loan.connection
+        if self._checks.pop(connection, None) is None:
+            return  # `end_loan` was repeated
+        self._claims.pop(connection, None)
+        try:
+            loan.pipeline.finish_abandoned(connection)
+        finally:
+            close_connection(connection)
 
 
 def close_connection(connection: Connection) -> None:

@@ -124,7 +124,7 @@ class LibpqPipeline:
     @property
     def is_ready(self) -> bool:
         """Whether the connection works, and has neither unsent statements nor unread results."""
-        return self._pgconn.pipeline_status == _PIPELINE_OFF and self.is_idle
+        return self._pgconn.pipeline_status == _PIPELINE_OFF and self.is_idle and not self._queue
 
     def may_be_closed(self) -> bool:
         """Return whether the server has sent something to this idle connection, as it does when it closes it."""

@@ -1,0 +1,203 @@
+"""Tests of the transactions that a blocking caller's own thread sends to PostgreSQL: signals, delays and server settings."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import psycopg
+import pytest
+
+import holdfast
+from holdfast.runtime import threads
+from holdfast.stores import direct_calls
+from holdfast.stores.sql.connections import poolers
+from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
+from holdfast.stores.sql.uncontended import conditions
+from holdfast_jepsen.servers.postgres import PostgresServer
+from interruption import blocking_sweeps
+from kit.pgbouncer import PgBouncer
+from kit.waiting import block_until
+
+pytestmark = pytest.mark.slow
+
+OWN = "FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'holdfast'"
+
+
+@pytest.fixture(autouse=True)
+def own_batches(monkeypatch):
+    """Record the row of each batch that a calling thread has finished. A slow response does not turn that path off."""
+    rows, run = [], LibpqPipeline.run_unattended
+
+    def record(*call):
+        row = run(*call)
+        rows.append(row)
+        return row
+
+    monkeypatch.setattr(threads, "has_greenlets", lambda: False)  # other tests import gevent
+    monkeypatch.setattr(direct_calls, "PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr(LibpqPipeline, "run_unattended", record)
+    return rows
+
+
+def connect_admin(url):
+    return psycopg.connect(url.replace("+psycopg", ""), autocommit=True)
+
+
+def count_connections(admin, condition="true"):
+    return admin.execute(f"SELECT count(*) {OWN} AND {condition}").fetchone()[0]
+
+
+def cycle(hf, key="warm"):
+    with hf.lock(key, wait=30) as grant:
+        return grant.fence
+
+
+@contextmanager
+def connect(url):
+    with holdfast.connect_sync(url, ttl=3_600.0) as hf:
+        for _ in range(8):  # starts the worker threads
+            cycle(hf)
+        yield hf
+
+
+def record_setting(admin, name):
+    """Make each write of a lock store its transaction's value of the setting `name` in the table `seen`."""
+    admin.execute(
+        "CREATE TABLE seen (number serial, value text);"  # noqa: S608 - a constant
+        " CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS"
+        f" $$ BEGIN INSERT INTO seen (value) VALUES (current_setting('{name}')); RETURN NULL; END $$;"
+        " CREATE TRIGGER note AFTER UPDATE ON holdfast_locks EXECUTE FUNCTION note()"
+    )
+
+
+@blocking_sweeps.IGNORE_ABANDONED_OBJECTS
+@pytest.mark.timeout(300)
+def test_interrupt_at_any_step_leaves_no_transaction_and_no_lock(postgres_url, own_batches):
+    visited, places, quiet_calls = set(), [], 0
+    with connect(postgres_url) as hf, connect_admin(postgres_url) as admin:
+        assert hf.acquire_lock("bystander")
+        for step in range(blocking_sweeps.CALLS_MAX):
+            own_batches.clear()
+            block_until(lambda: cycle(hf) and own_batches)
+            interrupter = blocking_sweeps.Interrupter(visited)
+            interrupter.run(blocking_sweeps.lock(hf, f"step/{step}", 0.0, lambda: None))
+            places.append(interrupter.place)
+            assert cycle(hf, f"step/{step}"), interrupter.place
+            quiet_calls = 0 if interrupter.place else quiet_calls + 1
+            if quiet_calls == blocking_sweeps.QUIET_CALLS:
+                break
+        block_until(lambda: count_connections(admin, "xact_start IS NOT NULL") == 0)
+        assert count_connections(admin) <= 11
+        assert hf.release_lock("bystander")
+    assert quiet_calls == blocking_sweeps.QUIET_CALLS
+    assert any("_send_all" in each for each in places)
+
+
+def test_server_commits_while_a_handler_stops_the_caller_and_uses_the_client(
+    postgres_url, monkeypatch
+):
+    receive_all, fences, caller = LibpqPipeline._receive_all, [], threading.current_thread()
+
+    def handle_signal(*call):
+        if threading.current_thread() is caller and not fences:
+            fences.append(cycle(hf, "of the handler"))
+            block_until(lambda: count_connections(admin, "xact_start IS NOT NULL") == 0)
+        receive_all(*call)
+
+    with connect(postgres_url) as hf, connect_admin(postgres_url) as admin:
+        monkeypatch.setattr(LibpqPipeline, "_receive_all", handle_signal)
+        block_until(lambda: cycle(hf, "k") and fences)
+        assert not hf.read_lock("k").holders
+
+
+def test_late_response_grants_once_and_costs_no_connection(postgres_url, monkeypatch):
+    late, finish = [], LibpqPipeline.finish_abandoned
+    monkeypatch.setattr(LibpqPipeline, "finish_abandoned", lambda *call: late.append(finish(*call)))
+    keys = (f"k{number}" for number in itertools.count())
+
+    def acquire_late():
+        key = next(keys)
+        cycle(hf)
+        with blocker.transaction():
+            blocker.execute("LOCK holdfast_locks")
+            granted = thread.submit(hf.acquire_lock, key)
+            # The second one is the event loop's copy of the request.
+            block_until(lambda: count_connections(admin, "wait_event_type = 'Lock'") >= 2)
+        assert granted.result()
+        assert thread.submit(hf.grant_of, key).result().previous is None
+        return late
+
+    with (
+        connect(postgres_url) as hf,
+        connect_admin(postgres_url) as admin,
+        connect_admin(postgres_url) as blocker,
+        ThreadPoolExecutor(1) as thread,
+    ):
+        block_until(acquire_late)
+        assert hf._ensure_loop_thread().client._transport._store._database._kept.lost == 0
+
+
+def test_many_callers_do_not_multiply_the_connections(postgres_url):
+    with (
+        connect(postgres_url) as hf,
+        connect_admin(postgres_url) as admin,
+        ThreadPoolExecutor(32) as pool,
+    ):
+        fences = pool.map(lambda number: cycle(hf, f"k{number}"), range(500))
+        assert max(count_connections(admin) for _ in fences) <= 11
+
+
+@pytest.mark.parametrize("level", ["read committed", "repeatable read", "serializable"])
+@pytest.mark.parametrize("is_pooled", [False, True], ids=["direct", "pooled"])
+def test_locks_are_read_committed_whatever_the_default_of_the_server(
+    postgres_url, postgres_server, external_programs, own_batches, level, is_pooled
+):
+    with connect_admin(postgres_url) as admin, PgBouncer(postgres_server) as bouncer:
+        admin.execute(
+            f"ALTER DATABASE {admin.info.dbname} SET default_transaction_isolation = '{level}'"
+        )
+        port = bouncer.port if is_pooled else postgres_server.port
+        with connect(postgres_url.replace(f":{postgres_server.port}/", f":{port}/")) as hf:
+            record_setting(admin, "transaction_isolation")
+            for number in range(10):
+                cycle(hf, f"k{number}")
+        assert admin.execute("SELECT DISTINCT value FROM seen").fetchall() == [("read committed",)]
+    assert bool(own_batches) == (level == "read committed" or not is_pooled)
+
+
+def test_commits_of_the_calling_thread_adopt_remote_apply(
+    external_programs, own_batches, monkeypatch
+):
+    monkeypatch.setattr(conditions, "SETTLED_REQUESTS_MAX", 10_000)
+    with (
+        PostgresServer(["fsync=off"]) as server,
+        connect(server.url()) as hf,
+        connect_admin(server.url()) as admin,
+    ):
+        record_setting(admin, "synchronous_commit")
+        for configured, used in (("off", {"on"}), ("remote_apply", {"on", "remote_apply"})):
+            admin.execute(f"ALTER SYSTEM SET synchronous_commit = {configured}")
+            admin.execute("SELECT pg_reload_conf()")
+            block_until(
+                lambda now=configured: admin.execute("SHOW synchronous_commit").fetchone() == (now,)
+            )
+            for _ in range(poolers.TRANSACTIONS_PER_REVIEW):
+                cycle(hf)
+            seen = {value for (value,) in admin.execute("SELECT value FROM seen")}
+            assert seen == used
+    assert own_batches
+
+
+def test_restart_that_a_pooler_hides_is_noticed_before_the_next_grant(external_programs):
+    with (
+        PostgresServer() as server,
+        PgBouncer(server) as bouncer,
+        connect(server.url().replace(f":{server.port}/", f":{bouncer.port}/")) as hf,
+    ):
+        before = cycle(hf)
+        server.crash()
+        server.start()
+        assert cycle(hf) > before + 1_000  # the check of the tables makes the tokens skip ahead

@@ -1,0 +1,301 @@
+"""Tests that the fast paths for uncontended locks equal the general transactions, also when another transaction interferes."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+import sqlalchemy as sa
+from msgspec.structs import replace
+
+from holdfast.portable import PortableRecord
+from holdfast.stores.address import parse_store_address
+from holdfast.stores.base import (
+    PREVIOUS_HOLDS_RETAINED,
+    REQUESTS_REMEMBERED_MAX,
+    DoneResult,
+    StoreAcquireRequest,
+)
+from holdfast.stores.sql.calls import (
+    acquires,
+    endings,
+    export_import,
+    forcing,
+    reads,
+    session_calls,
+)
+from holdfast.stores.sql.connections import pipeline
+from holdfast.stores.sql.connections.database import Database
+from holdfast.stores.sql.losses.markers import CHECKED_PAUSE_MS
+from holdfast.stores.sql.schema.tables import locks, queue, records, requests, sessions
+from holdfast.stores.sql.uncontended.base import is_plain_request
+from holdfast.stores.sql.uncontended.conditions import SETTLED_REQUESTS_MAX
+from holdfast.table.operations import Attempt, ForceRelease, ImportRecords
+from kit.waiting import block_until
+
+HOUR_MS = 3_600_000
+KEY = "k\"'\\%s $1 é😀"
+REQUEST = StoreAcquireRequest("own", 1_000, (KEY,), 0, -1, None, None)
+NEEDS_POSTGRES = pytest.mark.needs("postgres_server")
+POSTGRES = pytest.param("postgres", marks=NEEDS_POSTGRES)
+on_postgres = pytest.mark.parametrize("url", [POSTGRES], indirect=True)
+on_both = pytest.mark.parametrize("url", ["sqlite", POSTGRES], indirect=True)
+
+request_ids = itertools.count()
+
+
+@pytest.fixture
+def database(url):
+    with closing(Database(parse_store_address(url))) as made:
+        for session in ("own", "other"):
+            made.transact(session_calls.open_session, session, HOUR_MS, f"{session} owner")
+        yield made
+
+
+# -- the histories of a key, as the work of a transaction
+
+
+def hold(connection, **fields):
+    request = replace(REQUEST, session="other", request_id=next(request_ids), **fields)
+    return acquires.acquire(connection, request, True)
+
+
+def release(connection, outcome="no_effect", **fields):
+    assert endings.end_hold(connection, "other", hold(connection, **fields).token, outcome)
+
+
+def complete(connection):
+    endings.complete_hold(
+        connection, "other", hold(connection).token, DoneResult("r", HOUR_MS), None
+    )
+
+
+def force(connection):
+    forcing.force_release(connection, ForceRelease(KEY, hold(connection).token, "why", "who"))
+
+
+def expire(connection):
+    hold(connection)
+    session_calls.expire_session(connection, "other")
+
+
+def queue_behind_another_key(connection):
+    hold(connection, keys=("busy",))
+    hold(connection, keys=("busy", KEY), wait_ms=HOUR_MS)
+
+
+def import_result(connection):
+    record = PortableRecord(KEY, result="r", retain_ms=HOUR_MS)
+    export_import.import_records(connection, ImportRecords((record,), 0, "", "who"))
+
+
+def cancel(connection):
+    acquires.cancel_acquire(connection, "own", REQUEST.request_id)
+
+
+def grant_and_release_a_copy(connection):
+    granted = acquires.acquire(connection, REQUEST, True)
+    endings.end_hold(connection, "own", granted.token, "no_effect")
+
+
+def change_session(**values):
+    return lambda it: it.execute(sa.update(sessions).where(sessions.c.id == "own").values(values))
+
+
+def note_recent_loss(connection):
+    connection.info[CHECKED_PAUSE_MS] = reads.read_clock_ms(connection)
+
+
+CLEAN = {
+    "new": lambda _: None,
+    "released": release,
+    "released by a reader": lambda it: release(it, mode="shared"),
+    "released by a closing session": lambda it: (
+        hold(it),
+        session_calls.close_session(it, "other"),
+    ),
+}
+UNCLEAN = {"failed": lambda it: release(it, "failed"), "forced": force}
+"""The free keys that only SQLite's fast path knows."""
+DOUBTFUL = {
+    "held": hold,
+    "shared": lambda it: hold(it, mode="shared"),
+    "with a permit": lambda it: hold(it, mode="shared", limit=2),
+    "expired": expire,
+    "done": complete,
+    "imported": import_result,
+    "in doubt": lambda it: release(it, "unclean", attempt=Attempt(KEY, "digest")),
+    "awaited": queue_behind_another_key,
+    "request cancelled": cancel,
+    "request decided": grant_and_release_a_copy,
+    "request settled": change_session(settled=REQUEST.request_id),
+    "outcomes to delete": change_session(settled=REQUEST.settled - SETTLED_REQUESTS_MAX - 1),
+    "session ended": change_session(ended="expired"),
+    "session overdue": change_session(deadline_ms=1),
+    "leases lost": note_recent_loss,
+}
+
+
+def run_without_commit(connection, statements, values):
+    return pipeline.first_row([pipeline.send(connection, each, values) for each in statements][-1])
+
+
+def read_rows(connection):
+    """Return the rows that a lock may change, without those that only mark a key's place."""
+    queries = [sa.select(locks).where(locks.c.token > 0)]
+    queries += [sa.select(each) for each in (requests, queue, records, sessions)]
+    return [sorted(map(repr, connection.execute(each))) for each in queries]
+
+
+def observe(connection, acquire):
+    """Call `acquire`, undo its effects, and describe its grant and rows without the new token and the times."""
+    with connection.begin_nested() as savepoint:
+        began_ms = reads.read_clock_ms(connection)
+        granted = acquire()
+        text = repr((replace(granted, remaining_ms=0), read_rows(connection)))
+        ended_ms = reads.read_clock_ms(connection)
+        savepoint.rollback()
+    deadline_ms = session_calls.read_session(connection, "own").deadline_ms
+    granted_ms = deadline_ms - granted.remaining_ms
+    assert began_ms <= granted_ms <= ended_ms
+    text = re.sub(rf"\[{granted.token}, ?{granted_ms},", "[DETAILS,", text)
+    text = text.replace(str(granted.token - PREVIOUS_HOLDS_RETAINED), "HORIZON")
+    return text.replace(str(granted.token), "TOKEN").replace(", ", ",")
+
+
+@on_both
+def test_fast_acquire_equals_the_general_one_or_declines_without_an_effect(database):
+    fast_path = database.dialect.create_fast_path()
+    known = CLEAN if fast_path.is_decided_by_server else CLEAN | UNCLEAN
+    variants = REQUEST, replace(REQUEST, owner="", context='n"é\\😀', wait_ms=5)
+
+    def compare(connection, name, history, request):
+        def acquire_fast():
+            return fast_path.acquire(connection, run_without_commit, request)
+
+        with connection.begin_nested() as savepoint:
+            history(connection)
+            if name in known:
+                general = observe(connection, lambda: acquires.acquire(connection, request, True))
+                assert observe(connection, acquire_fast) == general, name
+            else:
+                before = read_rows(connection)
+                assert acquire_fast() is None, name
+                assert read_rows(connection) == before, name
+            savepoint.rollback()
+
+    for name, history in (CLEAN | UNCLEAN | DOUBTFUL).items():
+        for request in variants:
+            database.transact(compare, name, history, request)
+
+
+@on_both
+def test_tokens_rise_while_the_two_paths_alternate(database):
+    fast_path = database.dialect.create_fast_path()
+    tokens = []
+    for number in range(10):
+        request = replace(REQUEST, request_id=number, keys=(f"fast/{number}",))
+        tokens.append(database.transact(fast_path.acquire, pipeline.run_batch, request).token)
+        assert database.transact(database.dialect.read_last_token) == tokens[-1]
+        tokens.append(database.transact(lambda it: hold(it, mode="shared")).token)
+    assert tokens == sorted(set(tokens))
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"keys": ("a", "b")},
+        {"mode": "shared"},
+        {"attempt": Attempt(KEY, "digest")},
+        {"request_id": REQUESTS_REMEMBERED_MAX},
+    ],
+    ids=lambda fields: next(iter(fields)),
+)
+def test_request_with_a_further_feature_is_left_to_the_general_path(fields):
+    assert is_plain_request(REQUEST)
+    assert not is_plain_request(replace(REQUEST, **fields))
+
+
+@on_postgres
+def test_fast_release_equals_the_general_one(database):
+    fast_path = database.dialect.create_fast_path()
+    token = database.transact(fast_path.acquire, pipeline.run_batch, REQUEST).token
+
+    def try_out(connection):
+        with connection.begin_nested() as savepoint:
+            assert fast_path.release(connection, run_without_commit, "own", token)
+            rows = read_rows(connection)
+            savepoint.rollback()
+        return rows
+
+    after_fast = database.transact(try_out)
+    database.transact(endings.release_hold, "own", token)
+    assert database.transact(read_rows) == after_fast
+
+
+@on_postgres
+def test_fast_acquire_adds_no_row_to_a_store_that_has_lost_its_records(database):
+    database.transact(lambda it: it.exec_driver_sql("TRUNCATE holdfast_records"))
+    fast_path = database.dialect.create_fast_path()
+    assert database.transact(fast_path.acquire, pipeline.run_batch, REQUEST) is None
+    assert database.transact(lambda it: it.execute(sa.select(locks)).all()) == []
+
+
+def race(database, first, second, *arguments):
+    """Begin the transaction `first`, commit it once `second` waits for it, and return the result of `second`."""
+    blocked = sa.text(
+        "SELECT count(*) FROM pg_locks WHERE pg_backend_pid() = ANY(pg_blocking_pids(pid))"
+    )
+
+    def hold_open(connection):
+        first(connection)
+        assert connection.scalar(blocked) == 0  # this also sends the queued statements
+        waiting = thread.submit(database.transact, second, pipeline.run_batch, *arguments)
+        block_until(lambda: connection.scalar(blocked))
+        return waiting
+
+    with ThreadPoolExecutor(1) as thread:
+        return database.transact(hold_open).result()
+
+
+@on_postgres
+@pytest.mark.parametrize("rival", [hold, complete, import_result, queue_behind_another_key, cancel])
+def test_new_key_is_not_granted_past_a_transaction_that_commits_meanwhile(database, rival):
+    assert race(database, rival, database.dialect.create_fast_path().acquire, REQUEST) is None
+
+
+@on_postgres
+@pytest.mark.parametrize("rival", [hold, release, import_result, queue_behind_another_key])
+def test_released_key_is_not_granted_on_an_outdated_snapshot(database, rival):
+    """The rival begins between the two statements, so that the grant itself waits for it."""
+    database.transact(release)
+
+    def acquire(connection, run):
+        def run_last(connection, statements, values):
+            return run(connection, statements[-1:], values)
+
+        return database.dialect.create_fast_path().acquire(connection, run_last, REQUEST)
+
+    assert race(database, rival, acquire) is None
+
+
+@on_postgres
+def test_release_is_left_to_the_general_path_if_a_waiter_queues_meanwhile(database):
+    fast_path = database.dialect.create_fast_path()
+    token = database.transact(fast_path.acquire, pipeline.run_batch, REQUEST).token
+    assert not race(database, lambda it: hold(it, wait_ms=HOUR_MS), fast_path.release, "own", token)
+
+
+@on_postgres
+@pytest.mark.parametrize("end", ["forced", "overdue"])
+def test_release_is_left_to_the_general_path_if_its_hold_was_lost(database, end):
+    fast_path = database.dialect.create_fast_path()
+    token = database.transact(fast_path.acquire, pipeline.run_batch, REQUEST).token
+    if end == "forced":
+        database.transact(forcing.force_release, ForceRelease(KEY, token, "why", "who"))
+    else:
+        database.transact(change_session(deadline_ms=1))
+    assert not database.transact(fast_path.release, pipeline.run_batch, "own", token)
