@@ -77,7 +77,11 @@ def record_setting(admin, name):
 @pytest.mark.timeout(300)
 def test_interrupt_at_any_step_leaves_no_transaction_and_no_lock(postgres_url, own_batches):
     visited, places, quiet_calls = set(), [], 0
-    with connect(postgres_url) as hf, connect_admin(postgres_url) as admin:
+    with (
+        connect(postgres_url) as hf,
+        connect_admin(postgres_url) as admin,
+        connect(f"{postgres_url}?application_name=other") as other,
+    ):
         assert hf.acquire_lock("bystander")
         for step in range(blocking_sweeps.CALLS_MAX):
             own_batches.clear()
@@ -85,7 +89,7 @@ def test_interrupt_at_any_step_leaves_no_transaction_and_no_lock(postgres_url, o
             interrupter = blocking_sweeps.Interrupter(visited)
             interrupter.run(blocking_sweeps.lock(hf, f"step/{step}", 0.0, lambda: None))
             places.append(interrupter.place)
-            assert cycle(hf, f"step/{step}"), interrupter.place
+            assert cycle(other, f"step/{step}"), interrupter.place
             quiet_calls = 0 if interrupter.place else quiet_calls + 1
             if quiet_calls == blocking_sweeps.QUIET_CALLS:
                 break

@@ -77,7 +77,7 @@ class KeptConnections:
 
     def take(self, check: TableCheck | None) -> Connection | None:
         """Return a connection that was kept under `check`, or None. Those that it meets of other checks go back to the pool."""
-        for connection in reversed(self._checks.copy()):
+        for connection in iter(self._find_latest_unclaimed, None):
             kept_under = self._remove_unless_claimed(connection)
             if kept_under is None:
                 continue
@@ -86,6 +86,12 @@ class KeptConnections:
             elif kept_under is check and self._dialect.try_reuse(connection):
                 return connection
             close_connection(connection)
+        return None
+
+    def _find_latest_unclaimed(self) -> Connection | None:
+        for connection in reversed(self._checks.copy()):
+            if connection not in self._claims:
+                return connection
         return None
 
     def _remove_unless_claimed(self, connection: Connection) -> TableCheck | None:
