@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -13,7 +14,7 @@ import pytest
 import holdfast
 from holdfast.runtime import threads
 from holdfast.stores import direct_calls
-from holdfast.stores.sql.connections import poolers
+from holdfast.stores.sql.connections import deadlines, poolers
 from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
 from holdfast.stores.sql.uncontended import conditions
 from holdfast_jepsen.servers.postgres import PostgresServer
@@ -63,6 +64,35 @@ def connect(url):
         yield hf
 
 
+def get_database(hf):
+    return hf._ensure_loop_thread().client._transport._store._database
+
+
+def handle_signal_before(monkeypatch, owner, step, handler):
+    """Call `handler` once, when this thread next reaches the method `step`. Return a list that then gets its result."""
+    original = getattr(owner, step)
+    caller = threading.current_thread()
+    results = []
+
+    def interrupted(*call):
+        if threading.current_thread() is caller:
+            monkeypatch.setattr(owner, step, original)
+            results.append(handler())
+        return original(*call)
+
+    monkeypatch.setattr(owner, step, interrupted)
+    return results
+
+
+def acquire_until(hf, results):
+    keys = (f"k{number}" for number in itertools.count())
+    block_until(lambda: hf.acquire_lock(next(keys)) and results)
+
+
+def interrupt():
+    raise InterruptedError
+
+
 def record_setting(admin, name):
     """Make each write of a lock store its transaction's value of the setting `name` in the table `seen`."""
     admin.execute(
@@ -103,23 +133,88 @@ def test_interrupt_at_any_step_leaves_no_transaction_and_no_lock(postgres_url, o
 def test_server_commits_while_a_handler_stops_the_caller_and_uses_the_client(
     postgres_url, monkeypatch
 ):
-    receive_all, fences, caller = LibpqPipeline._receive_all, [], threading.current_thread()
-
-    def handle_signal(*call):
-        if threading.current_thread() is caller and not fences:
-            fences.append(cycle(hf, "of the handler"))
-            block_until(lambda: count_connections(admin, "xact_start IS NOT NULL") == 0)
-        receive_all(*call)
+    def use_client():
+        block_until(lambda: count_connections(admin, "xact_start IS NOT NULL") == 0)
+        return cycle(hf, "of the handler")
 
     with connect(postgres_url) as hf, connect_admin(postgres_url) as admin:
-        monkeypatch.setattr(LibpqPipeline, "_receive_all", handle_signal)
+        fences = handle_signal_before(monkeypatch, LibpqPipeline, "_receive_all", use_client)
         block_until(lambda: cycle(hf, "k") and fences)
         assert not hf.read_lock("k").holders
 
 
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.parametrize("step", ["_send_all", "_receive_all"])
+def test_child_that_a_handler_forks_does_not_get_its_parents_lock(postgres_url, monkeypatch, step):
+    parent = os.getpid()
+
+    def fork_and_await_child():
+        child = os.fork()
+        return child and os.waitpid(child, 0)[1]
+
+    with connect(postgres_url) as hf:
+        statuses = handle_signal_before(monkeypatch, LibpqPipeline, step, fork_and_await_child)
+        is_refused = False
+        try:
+            acquire_until(hf, statuses)
+        except holdfast.ClientClosed:
+            is_refused = True
+        finally:
+            if os.getpid() != parent:
+                os._exit(0 if is_refused else 1)
+        assert statuses == [0]
+        assert not is_refused
+        assert get_database(hf)._kept.lost == 0
+
+
+def test_reset_after_a_fork_spares_a_reused_descriptor(postgres_url, tmp_path):
+    with connect_admin(postgres_url) as admin, (tmp_path / "log").open("w") as file:
+        pipeline = LibpqPipeline(admin, None)
+        os.dup2(file.fileno(), admin.fileno())
+        pipeline._reset_after_fork()
+        assert os.path.sameopenfile(file.fileno(), admin.fileno())
+
+
+@pytest.mark.parametrize("step", ["_send_all", "_receive_all"])
+def test_handler_that_closes_the_client_and_raises_leaves_no_connection(
+    postgres_url, monkeypatch, step
+):
+    def close_and_interrupt():
+        hf.close()
+        interrupt()
+
+    with connect(postgres_url) as hf, connect_admin(postgres_url) as admin:
+        database = get_database(hf)
+        handle_signal_before(monkeypatch, LibpqPipeline, step, close_and_interrupt)
+        with pytest.raises(InterruptedError):
+            acquire_until(hf, [])
+        block_until(lambda: count_connections(admin) == 0)
+        assert len(database._kept) == 0
+
+
+def test_two_interrupts_in_a_row_cost_neither_the_fast_path_nor_the_pool(
+    postgres_url, monkeypatch, own_batches
+):
+    def interrupt_twice():
+        handle_signal_before(monkeypatch, threads.DaemonThreadPool, "run_blocking", interrupt)
+        interrupt()
+
+    with connect(postgres_url) as hf:
+        pool = get_database(hf).engine.pool
+        handle_signal_before(monkeypatch, LibpqPipeline, "_receive_all", interrupt_twice)
+        with pytest.raises(InterruptedError):
+            acquire_until(hf, [])
+        own_batches.clear()
+        block_until(lambda: cycle(hf) and own_batches)
+        assert get_database(hf).engine.pool is pool
+
+
 def test_late_response_grants_once_and_costs_no_connection(postgres_url, monkeypatch):
     late, finish = [], LibpqPipeline.finish_abandoned
-    monkeypatch.setattr(LibpqPipeline, "finish_abandoned", lambda *call: late.append(finish(*call)))
+    monkeypatch.setattr(
+        LibpqPipeline, "finish_abandoned", lambda *call, **how: late.append(finish(*call, **how))
+    )
+    monkeypatch.setattr(deadlines, "_tidy_up", lambda _: None)  # it would not wait for the response
     keys = (f"k{number}" for number in itertools.count())
 
     def acquire_late():
@@ -141,7 +236,7 @@ def test_late_response_grants_once_and_costs_no_connection(postgres_url, monkeyp
         ThreadPoolExecutor(1) as thread,
     ):
         block_until(acquire_late)
-        assert hf._ensure_loop_thread().client._transport._store._database._kept.lost == 0
+        assert get_database(hf)._kept.lost == 0
 
 
 def test_many_callers_do_not_multiply_the_connections(postgres_url):

@@ -152,9 +152,10 @@ class Database:
         seconds: float,
         pool: DaemonThreadPool,
     ) -> T | NotSent | NoResponse:
-        """Run `work`, which sends one batch of statements, on a borrowed connection. This never connects, and takes no mutex.
+        """Run `work`, which sends one batch of statements, on a borrowed connection. This never connects.
 
         If the response takes more than `seconds`, or the caller is interrupted, a thread of `pool` looks after the connection.
+        No mutex is taken while the client is open, so a signal handler may call it.
 
         Returns:
             The result of `work`; `NotSent` if the batch had no effect, and `transact` may run it; or `NoResponse`.
@@ -166,10 +167,15 @@ class Database:
             return NotSent("no connection can be borrowed")
         try:
             outcome = self._run_borrowed(loan, prepared, seconds, work, *args)
-            self._end_loan(loan, pool)
-        except BaseException:  # not `finally`, whose only call an interrupt could stop
-            self._end_loan(loan, pool)
+            self._kept.end_loan(loan)
+        except BaseException:
+            loan.is_abandoned = True  # not a call, which a second interrupt could stop
             raise
+        finally:
+            if self._is_closed:  # it was closed while the connection was borrowed
+                self._kept.return_all()
+            elif loan.is_abandoned:
+                pool.run_blocking(partial(self._kept.reclaim, loan, may_wait=True), 0)
         self._losses.note_outcome(outcome)
         return outcome
 
@@ -188,11 +194,6 @@ class Database:
             return work(loan.connection, partial(loan.pipeline.run_unattended, seconds), *args)
         except (NotSent, NoResponse) as failure:
             return failure
-
-    def _end_loan(self, loan: Loan, pool: DaemonThreadPool) -> None:
-        self._kept.end_loan(loan, pool)
-        if self._is_closed:  # it was closed while the connection was borrowed
-            self._kept.take(None)
 
     # -- on a thread of the store
 

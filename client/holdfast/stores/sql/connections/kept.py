@@ -3,7 +3,7 @@
 Invariants:
 * A connection is reused only under the check of the tables under which it was kept, and only if no connection was lost since.
 * A connection is taken or borrowed under a claim, which is made in one atomic step. So a signal handler cannot use it too.
-* A borrowed connection stays listed here, and `end_loan` can be repeated. So an interrupted borrower cannot lose it.
+* A borrowed connection stays listed here, and `return_all` reclaims abandoned loans. So an interrupted borrower cannot lose it.
 * Application threads may borrow only one particular connection. The store's threads replace whatever is borrowed, so without that
   rule the connections would grow until none is left for renewals.
 """
@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import threading
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Protocol, cast
 
 from sqlalchemy.exc import DBAPIError
@@ -23,7 +22,6 @@ from holdfast.stores.sql.connections.pipeline import get_pipeline
 if TYPE_CHECKING:
     from sqlalchemy import Connection
 
-    from holdfast.runtime.threads import DaemonThreadPool
     from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
     from holdfast.stores.sql.dialects.base import Dialect
 
@@ -41,6 +39,8 @@ class Loan:
     """One use of a kept PostgreSQL connection by a thread of the application."""
 
     connection: Connection
+    is_abandoned: bool = False
+    """Whether the borrower has left the connection and its claim to `KeptConnections.reclaim`."""
 
     @property
     def pipeline(self) -> LibpqPipeline:
@@ -59,6 +59,7 @@ class KeptConnections:
         """The kept connections, with the latest one last."""
         self._claims: dict[Connection, object] = {}
         self._returning = threading.Lock()
+        self._reclaiming = threading.Lock()
         self._lendable: Connection | None = None
 
     def __len__(self) -> int:
@@ -104,9 +105,29 @@ class KeptConnections:
         return check
 
     def return_all(self) -> None:
-        """Return all idle connections to the pool."""
+        """Return all idle connections to the pool, and reclaim abandoned ones without waiting for the server."""
         with self._returning:
+            for claim in self._claims.copy().values():
+                if isinstance(claim, Loan) and claim.is_abandoned:
+                    self.reclaim(claim, may_wait=False)
             self.take(None)
+
+    def reclaim(self, loan: Loan, *, may_wait: bool) -> None:
+        """End an abandoned loan, unless that has been done. `may_wait` saves a connection whose response is only late."""
+        connection = loan.connection
+        with self._reclaiming:
+            if self._claims.get(connection) is not loan:
+                return
+            check = self._checks.pop(connection, None)
+            del self._claims[connection]
+        if check is None:  # the loan never began
+            return
+        try:
+            loan.pipeline.finish_abandoned(connection, may_wait=may_wait)
+        finally:
+            if check.lost_connections != self.lost and not connection.invalidated:
+                connection.detach()  # as in `take`
+            close_connection(connection)
 
     # -- on a thread of the application, without a mutex
 
@@ -121,25 +142,15 @@ class KeptConnections:
             return False
         return self._checks.get(loan.connection) is check and check.lost_connections == self.lost
 
-    def end_loan(self, loan: Loan, pool: DaemonThreadPool) -> None:
-        """Let others use the connection again. If the borrower has left a batch unfinished, a thread of `pool` finishes it."""
+    def end_loan(self, loan: Loan) -> None:
+        """Let others use the connection again, or abandon the loan if its batch is unfinished."""
         connection = loan.connection
         if self._claims.get(connection) is not loan:
             return
         if connection in self._checks and not loan.pipeline.is_ready:
-            pool.run_blocking(partial(self._recover, loan), 0)
+            loan.is_abandoned = True
         else:
-            self._claims.pop(connection, None)
-
-    def _recover(self, loan: Loan) -> None:
-        connection = loan.connection
-        if self._checks.pop(connection, None) is None:
-            return  # `end_loan` was repeated
-        self._claims.pop(connection, None)
-        try:
-            loan.pipeline.finish_abandoned(connection)
-        finally:
-            close_connection(connection)
+            del self._claims[connection]
 
 
 def close_connection(connection: Connection) -> None:

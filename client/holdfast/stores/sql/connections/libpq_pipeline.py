@@ -16,6 +16,7 @@ So no transaction waits for that thread.
 
 from __future__ import annotations
 
+import os
 import select
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
@@ -26,6 +27,7 @@ from sqlalchemy.dialects.postgresql import psycopg as psycopg_dialect
 from sqlalchemy.exc import DBAPIError
 
 from holdfast.connection.transport import NoResponse, NotSent
+from holdfast.runtime import forks
 from holdfast.runtime.logs import log
 from holdfast.stores.sql.connections import poolers
 from holdfast.stores.sql.connections.driver_errors import describe_driver_error, is_read_only
@@ -101,6 +103,19 @@ class LibpqPipeline:
         self._row_makers: dict[str, Callable[[Sequence[Any]], Any]] = {}
         self._queue: list[QueuedStatement] = []
         self._is_response_late = False
+        self._descriptor = self._pgconn.socket
+        self._socket_identity = os.fstat(self._descriptor)
+        forks.register_for_fork_reset(self)
+
+    def _reset_after_fork(self) -> None:
+        """Cut a forked child off from the parent's socket, so that its copy of the connection is lost.
+
+        The child of a signal handler may return into `run_unattended`. It would repeat the parent's batch, or take its grant.
+        """
+        if _is_open_as(self._descriptor, self._socket_identity):
+            placeholder = os.open(os.devnull, os.O_RDWR)
+            os.dup2(placeholder, self._descriptor, inheritable=False)
+            os.close(placeholder)
 
     def send(
         self, connection: Connection, statement: Executable, values: Mapping[str, Any]
@@ -226,11 +241,16 @@ class LibpqPipeline:
             raise NotSent("a statement has failed")
         return next(iter(queue[-1]), None)
 
-    def finish_abandoned(self, connection: Connection) -> None:
-        """Await and drop a late response of `run_unattended`. If that method ended in another way, discard the connection."""
-        if not self._is_response_late:
+    def finish_abandoned(self, connection: Connection, *, may_wait: bool) -> None:
+        """Make the connection ready again after `run_unattended`, or invalidate it."""
+        if self._pgconn.status != _CONNECTED:
             discard_pool(connection, None)
-            return
+        elif self._is_response_late and may_wait:
+            self._drop_late_response(connection)
+        elif not self.is_ready:
+            connection.invalidate()  # the server is not at fault, so the pool stays
+
+    def _drop_late_response(self, connection: Connection) -> None:
         self._is_response_late = False
         try:
             with self._deadline:
@@ -286,6 +306,14 @@ class LibpqPipeline:
         if not poller.poll(silence_ms):
             raise _ResponseLate
         self._pgconn.consume_input()
+
+
+def _is_open_as(descriptor: int, identity: os.stat_result) -> bool:
+    """Return whether `descriptor` has been neither closed nor reused since its `identity` was read."""
+    try:
+        return os.path.samestat(os.fstat(descriptor), identity)
+    except OSError:
+        return False
 
 
 def _count_bytes(queued: QueuedStatement) -> int:
