@@ -239,6 +239,17 @@ def test_late_response_grants_once_and_costs_no_connection(postgres_url, monkeyp
         assert get_database(hf)._kept.lost == 0
 
 
+def test_token_of_the_calling_thread_is_kept_as_a_witness(postgres_url, own_batches):
+    def cycle_on_this_thread():
+        own_batches.clear()
+        fence = cycle(hf)
+        assert [each.token for each in get_database(hf)._losses._witnesses.read()] == [fence]
+        return len(own_batches) == 2 and all(own_batches)
+
+    with connect(postgres_url) as hf:
+        block_until(cycle_on_this_thread)
+
+
 def test_many_callers_do_not_multiply_the_connections(postgres_url):
     with (
         connect(postgres_url) as hf,

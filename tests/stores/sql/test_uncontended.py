@@ -11,6 +11,7 @@ import pytest
 import sqlalchemy as sa
 from msgspec.structs import replace
 
+from holdfast.connection.transport import NotSent
 from holdfast.portable import PortableRecord
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.base import (
@@ -29,6 +30,7 @@ from holdfast.stores.sql.calls import (
 )
 from holdfast.stores.sql.connections import pipeline
 from holdfast.stores.sql.connections.database import Database
+from holdfast.stores.sql.first_tries import FirstTries
 from holdfast.stores.sql.losses.markers import CHECKED_PAUSE_MS
 from holdfast.stores.sql.schema.tables import locks, queue, records, requests, sessions
 from holdfast.stores.sql.uncontended.base import is_plain_request
@@ -82,6 +84,13 @@ def expire(connection):
     session_calls.expire_session(connection, "other")
 
 
+def expire_and_give_back(connection):
+    """Leave a row that itself says "expired", without flags."""
+    expire(connection)
+    granted = acquires.acquire(connection, replace(REQUEST, request_id=0), True)
+    assert endings.end_hold(connection, "own", granted.token, "unused")
+
+
 def queue_behind_another_key(connection):
     hold(connection, keys=("busy",))
     hold(connection, keys=("busy", KEY), wait_ms=HOUR_MS)
@@ -118,7 +127,11 @@ CLEAN = {
         session_calls.close_session(it, "other"),
     ),
 }
-UNCLEAN = {"failed": lambda it: release(it, "failed"), "forced": force}
+UNCLEAN = {
+    "failed": lambda it: release(it, "failed"),
+    "forced": force,
+    "expired and given back": expire_and_give_back,
+}
 """The free keys that only SQLite's fast path knows."""
 DOUBTFUL = {
     "held": hold,
@@ -237,11 +250,48 @@ def test_fast_release_equals_the_general_one(database):
 
 
 @on_postgres
-def test_fast_acquire_adds_no_row_to_a_store_that_has_lost_its_records(database):
+@pytest.mark.parametrize("history", ["new", "released"])
+def test_fast_acquire_changes_no_row_of_a_store_that_has_lost_its_records(database, history):
+    def read_locks(connection):
+        return connection.execute(sa.select(locks)).all()
+
+    database.transact(CLEAN[history])
+    before = database.transact(read_locks)
     database.transact(lambda it: it.exec_driver_sql("TRUNCATE holdfast_records"))
     fast_path = database.dialect.create_fast_path()
     assert database.transact(fast_path.acquire, pipeline.run_batch, REQUEST) is None
-    assert database.transact(lambda it: it.execute(sa.select(locks)).all()) == []
+    assert database.transact(read_locks) == before
+
+
+@on_postgres
+@pytest.mark.parametrize(
+    "change", [{"session": "other"}, {"token": 1}, {"ended": "forced"}], ids=str
+)
+def test_fast_release_spares_another_hold_whose_writer_had_the_same_id(database, change):
+    """That can happen after a failover. Here, one transaction writes both."""
+    fast_path = database.dialect.create_fast_path()
+
+    def replace_and_release(connection):
+        token = fast_path.acquire(connection, run_without_commit, REQUEST).token
+        connection.execute(sa.update(locks).values(change))
+        return fast_path.release(connection, run_without_commit, "own", token)
+
+    assert not database.transact(replace_and_release)
+
+
+@on_postgres
+def test_no_commit_is_sent_to_a_connection_that_the_server_has_closed(database):
+    """Its outcome would be unknown, whereas the general transaction fails definitely."""
+
+    def acquire_after_close(connection):
+        backend = connection.scalar(sa.func.pg_backend_pid())
+        assert database.transact(
+            lambda it: it.scalar(sa.func.pg_terminate_backend(backend, 10_000))
+        )
+        return FirstTries(database, None).acquire(connection, REQUEST)
+
+    with pytest.raises(NotSent):
+        database.transact(acquire_after_close)
 
 
 def race(database, first, second, *arguments):
