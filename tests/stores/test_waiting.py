@@ -8,17 +8,18 @@ import itertools
 import pytest
 
 from holdfast.stores import waiting
-from holdfast.stores.base import StoreAcquireRequest
+from holdfast.stores.base import StoreAcquireRequest, build_grant
 from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
 from holdfast.testing.clock import VirtualClock, VirtualTime
 
 
 class Waiters:
-    """Waiters on a virtual clock that never get their lock. `polls` records the waiter, kind and time of each poll."""
+    """Waiters on a virtual clock that wait until `grant` is set. `polls` records the waiter, kind and time of each poll."""
 
     def __init__(self):
         self.time, self.wakes, self.polls, self.tasks = VirtualTime(), WaiterWakeups(), [], []
         self.is_pushed, self.hangs, self.before, self.on_enqueue = False, False, 0, lambda: None
+        self.grant = None
 
     async def start(self, number, key=None):
         async def poll(kind):
@@ -27,7 +28,7 @@ class Waiters:
                 self.on_enqueue()
             elif self.hangs:
                 await asyncio.Event().wait()
-            return QueuedAcquireState(number, 60_000, None, self.before)
+            return self.grant or QueuedAcquireState(number, 60_000, None, self.before)
 
         async def ready():
             return self.is_pushed
@@ -155,3 +156,19 @@ async def test_waiter_polls_slowly_only_while_its_client_has_evidence_of_wakeups
     assert not await polls_soon(True)
     assert await polls_soon(False, *[True] * (waiting.WAKEUPS_AFTER_MISTAKE - 1))
     assert not await polls_soon(True)
+
+
+@pytest.mark.parametrize("is_woken_again", [False, True])
+async def test_only_the_wakeup_that_ends_a_wait_is_evidence(waiters, is_woken_again):
+    """A waiter for two keys is woken when the first is free. An earlier release frees the second without a wake-up."""
+    for _ in range(waiting.WAKEUPS_BEFORE_TRUST):
+        waiters.wakes.record.note_grant(was_woken=True)
+    await waiters.start(1)
+    waiters.wakes.wake(1)
+    await waiters.pass_time(0)
+    waiters.grant = build_grant(build_request(1), 1, 1_000, (None,), 0)
+    if is_woken_again:
+        waiters.wakes.wake(1)
+    await waiters.pass_time(waiting.POLL_HEAD_SECONDS_MAX)
+    assert waiters.tasks[0].result() == waiters.grant
+    assert waiters.wakes.record.expects_wakeups == is_woken_again

@@ -222,7 +222,7 @@ async def wait_for_grant(
             result = await poller.poll_again(state)
             if isinstance(result, Granted):
                 if not has_notifications:
-                    wakes.record.note_grant(was_woken=number in wakes.notified)
+                    wakes.record.note_grant(was_woken=poller.was_just_notified())
                 return result
             timer.adapt_to_progress(state.waiters_ahead, result.waiters_ahead)
             state = result
@@ -270,12 +270,14 @@ class _Poller:
     wakes: WaiterWakeups
     poll: Callable[[bool], Awaitable[PollResult]]
     poll_unless_blocked: Callable[[int], Awaitable[PollResult]] | None
+    _was_woken_before_poll: bool = False
 
     async def poll_again(self, state: QueuedAcquireState) -> PollResult:
         """Poll as soon as the waiter's allowance has room. `state` is the result of the previous poll."""
         allowance = self.wakes.urgent_polls if self.woken.is_set() else self.wakes.polls
         async with allowance:
             expects_grant = self._expects_grant(state)
+            self._was_woken_before_poll = self.woken.is_set()
             self.woken.clear()
             if self.wakes.find_event(self.request) is not self.woken:
                 detail = "a retry with the same request id has taken over this wait"
@@ -283,6 +285,11 @@ class _Poller:
             if expects_grant or self.poll_unless_blocked is None:
                 return await self.poll(False)
             return await self.poll_unless_blocked(state.number)
+
+    def was_just_notified(self) -> bool:
+        """Return whether a notification has caused the latest poll, or has come during it."""
+        was_woken = self._was_woken_before_poll or self.woken.is_set()
+        return was_woken and self.number in self.wakes.notified
 
     def _expects_grant(self, state: QueuedAcquireState) -> bool:
         """Return whether the waiter was woken, and either a recent notification names it, or it is the head of its queue."""
