@@ -74,7 +74,7 @@ def add_to(commands: Any) -> None:
         "--beside",
         type=Path,
         metavar="CHECKOUT",
-        help="also run clients from this checkout of 0.5.0; needs --store and --workload lock-types",
+        help="also run clients from this checkout of 0.5.0; needs --store and --workload lock-types or many-keys",
     )
     live.add_argument(
         "--out", type=Path, help="a directory for its files; live-runs/SEED if not given"

@@ -47,6 +47,7 @@ class ClientPool:
         beside: Path | None = None,
     ) -> None:
         self._template = template
+        self._urls_of_every_third = template.urls
         self._injected_exits = (SIGTERM_EXIT_STATUS, -SIGKILL) if template.backend else ()
         """Exit statuses of payment workers that sent themselves a signal."""
         self._replacing = asyncio.Lock()
@@ -62,6 +63,10 @@ class ClientPool:
         self._files: list[Path] = []
         self.harness_errors: list[str] = []
         """Messages about clients that exited unexpectedly or did not stop. They indicate bugs in the harness."""
+
+    def mix_in_address(self, url: str) -> None:
+        """Give the current clients of every third slot `url`, which is another address of the same store."""
+        self._urls_of_every_third = [url]
 
     async def start(self) -> None:
         """Start all client processes, and wait until each has had a response. Raise `Unavailable` on timeout."""
@@ -131,8 +136,11 @@ class ClientPool:
         environment = None
         if slot >= self._first_older_slot:
             prefix = older_clients.NAME_PREFIX
-            template = replace(template, workload=older_clients.WORKLOAD, mutant="")
+            workload = older_clients.WORKLOADS[template.workload]
+            template = replace(template, workload=workload, mutant="")
             environment = self._older_environment
+        elif slot % 3 == 0:
+            template = replace(template, urls=self._urls_of_every_third)
         name = f"{prefix}{len(self._files) + 1}"
         path = self.directory / f"{name}.jsonl"
         path.touch()

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
 COUNT: Final = 2
 NAME_PREFIX: Final = "old"
-WORKLOAD: Final = "several-keys"
-"""The workload of 0.5.0 whose keys are those on which `lock-types` mixes all types."""
+WORKLOADS: Final = {"lock-types": "several-keys", "many-keys": "many-keys"}
+"""For each workload that may have older clients, the workload of 0.5.0 that takes exclusive locks on its keys."""
 PACKAGES: Final = (
     "client/holdfast",
     "coordinator/holdfast_coordinator",

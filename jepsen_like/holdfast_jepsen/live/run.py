@@ -28,6 +28,7 @@ from holdfast.stores.capabilities import SQL_STORES, SupportedOperations
 from holdfast_jepsen.checker import ledger as checker
 from holdfast_jepsen.live import (
     dropped_tables,
+    fast_grants,
     ledger,
     mutant,
     older_clients,
@@ -148,8 +149,9 @@ class LiveRun:
             Unavailable: The requested network, store, mutant or fault cannot be set up here.
             ValueError: A fault kind is unknown.
         """
-        if self._options.beside and not (self._options.store and self._mix.name == LOCK_TYPES):
-            raise Unavailable(f"--beside needs --store and --workload {LOCK_TYPES}")
+        workloads = older_clients.WORKLOADS
+        if self._options.beside and not (self._options.store and self._mix.name in workloads):
+            raise Unavailable(f"--beside needs --store and --workload {' or '.join(workloads)}")
         task = asyncio.current_task()
         assert task is not None
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
@@ -196,6 +198,9 @@ class LiveRun:
         self._announce(f"{address.capabilities.store}, {store.description}", f"--store {shown}")
         result.facts.append(store.guarantees)
         clients = self._create_clients(stack, [address.url])
+        if store.limited_url is not None:
+            clients.mix_in_address(store.limited_url)
+            result.facts.append(f"every third current client has {stores.CONNECTION_LIMIT}")
         nemesis = ClientNemesis(clients, result, self._say, lambda: self._world.now)
         for kind, disturb in store.faults.items():
             nemesis.add_server_fault(kind, disturb)
@@ -207,6 +212,10 @@ class LiveRun:
             await self._run_lock_types(nemesis, kinds, address)
         else:
             await self._run_phases(nemesis, kinds, [address.url])
+        if address.capabilities.store in fast_grants.STORES:
+            fast_tokens = fast_grants.read_tokens(self._directory)
+            is_expected = options.workload in fast_grants.WORKLOADS
+            verdicts.check_fast_grants(result, fast_tokens, is_expected=is_expected)
         await self._check_history(tokens_rise=store.tokens_rise)
 
     async def _run_lock_types(

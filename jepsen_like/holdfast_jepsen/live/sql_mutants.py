@@ -5,10 +5,13 @@ Each function plants its bug for the rest of the process. It imports the store i
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+import inspect
+from typing import TYPE_CHECKING, Any, Final
 from unittest import mock
 
 if TYPE_CHECKING:
+    from types import ModuleType
+
     from holdfast.stores.base import StoreAcquireRequest
 
 
@@ -29,4 +32,29 @@ def keep_group_deadline() -> None:
     mock.patch("holdfast.stores.sql.rows.groups.raise_deadlines").start()
 
 
-BY_NAME: Final = {"extra-permit": grant_extra_permit, "unrenewed-group": keep_group_deadline}
+def overlook_holder() -> None:
+    """Make the fast paths of PostgreSQL and SQLite grant a key that has a holder, but no waiter."""
+    from holdfast.stores.sql.uncontended import postgres_statements, postgresql, sqlite
+
+    grant = _rebuild(postgres_statements, {"_IS_CLEANLY_FREE,": ""})["GRANT"]
+    mock.patch.object(postgresql, "GRANT", grant).start()
+    changes = {"_IS_KEY_FREE,": "", "locks.c.ended.label": "sa.literal('released').label"}
+    mock.patch.object(sqlite, "_DECIDE", _rebuild(sqlite, changes)["_DECIDE"]).start()
+
+
+def _rebuild(module: ModuleType, changes: dict[str, str]) -> dict[str, Any]:
+    """Return the globals of a copy of `module`, with `changes` made to its source."""
+    source = inspect.getsource(module)
+    for old, new in changes.items():
+        assert source.count(old) == 1, f"{module.__name__} must contain {old!r} once"
+        source = source.replace(old, new)
+    names: dict[str, Any] = {"__name__": module.__name__}
+    exec(source, names)  # noqa: S102 - the product's source
+    return names
+
+
+BY_NAME: Final = {
+    "extra-permit": grant_extra_permit,
+    "unrenewed-group": keep_group_deadline,
+    "overlooked-holder": overlook_holder,
+}

@@ -61,6 +61,7 @@ FIRST_PAUSE_SECONDS: Final = 8.0
 """The duration of a run's first pause of a database server, chosen to exceed the client's deadline for a round trip."""
 SERVING_SECONDS: Final = 1.5
 """The time for which a restarted database server gets no fault. A start can take so long that clients would never be served."""
+CONNECTION_LIMIT: Final = "max_connections=3"
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +75,8 @@ class Store:
     """Whether the store's faults may lose acknowledged writes, as its capabilities declare."""
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     """The lock that a fault of a SQL database holds, so that it does not meet a server that another fault has stopped."""
+    limited_url: str | None = None
+    """The address with `CONNECTION_LIMIT`, for a database server that the run has started."""
 
     @property
     def tokens_rise(self) -> bool:
@@ -156,7 +159,8 @@ class DatabaseFaults:
     def build_store(self, url: str) -> Store:
         """Return the store at `url` on this server, with both faults."""
         faults = {"kill": self._kill, "pause": self._pause}
-        return Store(_parsed(url), "one server", faults, turn=self._turn)
+        limited_url = f"{url}?{CONNECTION_LIMIT}"
+        return Store(_parsed(url), "one server", faults, turn=self._turn, limited_url=limited_url)
 
     async def _kill(self, fault: Fault, note: Callable[[str], None]) -> bool:
         async with self._turn:

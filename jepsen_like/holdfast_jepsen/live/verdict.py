@@ -110,6 +110,15 @@ def check_lock_types(result: LiveResult, *, has_older_clients: bool) -> None:
     result.doubts += [f"there was no grant {kind}" for kind, count in counts.items() if not count]
 
 
+def check_fast_grants(result: LiveResult, fast_tokens: set[int], *, is_expected: bool) -> None:
+    """Count the grants of each path of a SQL store. A run is inconclusive if the fast path `is_expected`, and granted nothing."""
+    tokens = {each.token for each in result.history.grants()}
+    fast = len(tokens & fast_tokens)
+    result.facts.append(f"grants: {fast} by the fast path, {len(tokens) - fast} by the general one")
+    if is_expected and not fast:
+        result.doubts.append("there was no grant by the fast path")
+
+
 async def check_events(result: LiveResult, cluster: LiveCluster, *, may_have_gaps: bool) -> None:
     """Check that all nodes report the same events, and that these match the history. Call this after the last response.
 

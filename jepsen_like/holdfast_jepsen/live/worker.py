@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
 from holdfast.stores.address import parse_store_address
-from holdfast_jepsen.live import sql_mutants
+from holdfast_jepsen.live import fast_grants, sql_mutants
 from holdfast_jepsen.live.client import LiveClient, PersistentHistory, RunClock
 from holdfast_jepsen.live.ledger import create_shop
 from holdfast_jepsen.live.payments import LiveProcess
@@ -99,7 +99,10 @@ async def run_client(specification: ClientSpecification) -> NoReturn:
     world = RunClock(specification.began_ns)
     path = Path(specification.history)
     history = PersistentHistory(path)
-    on_store = parse_store_address(specification.urls) is not None
+    store = parse_store_address(specification.urls)
+    if store is not None and store.capabilities.store in fast_grants.STORES:
+        fast_grants.start_recording(path)
+    on_store = store is not None
     mix = live_workload_parameters(specification.workload, specification.seed, on_store=on_store)
     client = LiveClient(
         specification.name,

@@ -7,9 +7,14 @@ from live_runs import live
 
 from holdfast_jepsen.command import main
 from holdfast_jepsen.history import Belief, History, Lease, ObservedHolder, Operation
-from holdfast_jepsen.live import older_clients, sql_mutants
+from holdfast_jepsen.live import older_clients
 from holdfast_jepsen.live.nemesis.forces import Force, add_to_history
-from holdfast_jepsen.live.verdict import LiveResult, check_history, check_lock_types
+from holdfast_jepsen.live.verdict import (
+    LiveResult,
+    check_fast_grants,
+    check_history,
+    check_lock_types,
+)
 from kit.mysql import BOTH
 
 pytestmark = pytest.mark.timeout(740)
@@ -23,6 +28,7 @@ def test_short_run_on_sqlite_beside_older_clients_is_valid(tmp_path, checkout):
     done = live(*WORKLOAD, *options, out=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "to older clients" in done.stdout
+    assert "by the fast path" in done.stdout
 
 
 @pytest.mark.release
@@ -34,12 +40,24 @@ def test_run_on_a_server_beside_older_clients_is_valid(tmp_path, checkout, store
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("mutant", sql_mutants.BY_NAME)
+@pytest.mark.parametrize("mutant", ["extra-permit", "unrenewed-group"])
 def test_run_with_a_planted_bug_is_invalid(tmp_path, checkout, mutant):
     options = ("--store", "sqlite", "--time", "40", "--beside", str(checkout("0.5.0")))
     done = live(*WORKLOAD, *options, "--mutant", mutant, out=tmp_path)
     assert done.returncode == 1, done.stdout + done.stderr
     assert "no order explains the answers" in done.stdout
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("store", ["sqlite", SERVERS[0]])
+@pytest.mark.parametrize("mutant", ["", "overlooked-holder"])
+def test_run_of_the_fast_path_is_invalid_only_with_a_planted_bug(tmp_path, checkout, store, mutant):
+    options = ("--store", store, "--time", "20", "--beside", str(checkout("0.5.0")))
+    done = live(
+        "--workload", "many-keys", "--seed", "1", *options, "--mutant", mutant, out=tmp_path
+    )
+    assert done.returncode == (1 if mutant else 0), done.stdout + done.stderr
+    assert ("no order explains the answers" in done.stdout) == bool(mutant)
 
 
 @pytest.mark.parametrize(
@@ -124,3 +142,10 @@ def test_run_without_some_type_of_grant_is_inconclusive():
     result = LiveResult(history=History([grant("old1", "a", 1), grant("c1", "b", 2, fence=2)]))
     check_lock_types(result, has_older_clients=True)
     assert result.doubts == ["there was no grant into a group", "there was no grant of permits"]
+
+
+@pytest.mark.parametrize(("fast_tokens", "verdict"), [({1}, "valid"), ({2}, "unknown")])
+def test_run_is_inconclusive_unless_a_client_received_a_fast_grant(fast_tokens, verdict):
+    result = LiveResult(history=History([grant("c1", "a", 1)]))
+    check_fast_grants(result, fast_tokens, is_expected=True)
+    assert result.verdict == verdict
