@@ -16,6 +16,7 @@ from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.stores.sql.calls import acquires, endings
 from holdfast.stores.sql.connections.database import Database, DiskFull
 from holdfast.stores.sql.connections.pipeline import run_batch
+from holdfast.stores.sql.uncontended.base import has_current_tables
 from holdfast.table.outcomes import Granted
 
 if TYPE_CHECKING:
@@ -55,7 +56,9 @@ class FirstTries:
             if granted is not None:
                 return granted
             is_contended = True
-        outcome = acquires.acquire(connection, request, True, is_contended=is_contended)
+        # On the tables of an earlier release, the fast path declines free keys too.
+        expects_wait = is_contended and has_current_tables(connection)
+        outcome = acquires.acquire(connection, request, True, is_contended=expects_wait)
         if not isinstance(outcome, Granted):
             self._contended_keys = request.keys
         elif is_contended:
