@@ -301,7 +301,10 @@ def test_commits_of_the_calling_thread_adopt_remote_apply(
     assert own_batches
 
 
-def test_restart_that_a_pooler_hides_is_noticed_before_the_next_grant(external_programs):
+def test_restart_that_a_pooler_hides_is_noticed_before_the_next_grant(
+    external_programs, monkeypatch
+):
+    monkeypatch.setattr(deadlines, "_tidy_up", lambda _: None)  # it would end the loans meanwhile
     with (
         PostgresServer() as server,
         PgBouncer(server) as bouncer,
