@@ -101,13 +101,11 @@ def test_cpu_ratio_of_a_store_counts_clients_and_servers(report: Any) -> None:
 
 
 def test_store_is_compared_with_its_target_for_new_keys_or_for_one_key(report: Any) -> None:
-    row = {"holdfast": summary(25, 25), "peer": summary(100, 100)}
+    row = {"holdfast": summary(30, 30), "peer": summary(100, 100)}
     titles = ("SQLite, 8 processes", "SQLite, 8 processes on one key")
     text = report.render_terminal({"stores": {"comparisons": dict.fromkeys(titles, row)}})
-    assert "| SQLite, 8 processes: holdfast to peer | 0.25 | at least 0.3 | NO |" in text
-    assert (
-        "| SQLite, 8 processes on one key: holdfast to peer | 0.25 | at least 0.2 | yes |" in text
-    )
+    assert "| SQLite, 8 processes: holdfast to peer | 0.30 | at least 0.28 | yes |" in text
+    assert "| SQLite, 8 processes on one key: holdfast to peer | 0.30 | at least 0.4 | NO |" in text
 
 
 def test_payment_on_a_cluster_is_compared_with_three_times_the_rate_of_dbos(report: Any) -> None:

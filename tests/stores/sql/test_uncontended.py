@@ -29,6 +29,7 @@ from holdfast.stores.sql.calls import (
     session_calls,
 )
 from holdfast.stores.sql.connections import pipeline
+from holdfast.stores.sql.connections.batches import run_batch
 from holdfast.stores.sql.connections.database import Database
 from holdfast.stores.sql.first_tries import FirstTries
 from holdfast.stores.sql.losses.markers import CHECKED_PAUSE_MS
@@ -211,7 +212,7 @@ def test_tokens_rise_while_the_two_paths_alternate(database):
     tokens = []
     for number in range(10):
         request = replace(REQUEST, request_id=number, keys=(f"fast/{number}",))
-        tokens.append(database.transact(fast_path.acquire, pipeline.run_batch, request).token)
+        tokens.append(database.transact(fast_path.acquire, run_batch, request).token)
         assert database.transact(database.dialect.read_last_token) == tokens[-1]
         tokens.append(database.transact(lambda it: hold(it, mode="shared")).token)
     assert tokens == sorted(set(tokens))
@@ -235,7 +236,7 @@ def test_request_with_a_further_feature_is_left_to_the_general_path(fields):
 @on_postgres
 def test_fast_release_equals_the_general_one(database):
     fast_path = database.dialect.create_fast_path()
-    token = database.transact(fast_path.acquire, pipeline.run_batch, REQUEST).token
+    token = database.transact(fast_path.acquire, run_batch, REQUEST).token
 
     def try_out(connection):
         with connection.begin_nested() as savepoint:
@@ -259,7 +260,7 @@ def test_fast_acquire_changes_no_row_of_a_store_that_has_lost_its_records(databa
     before = database.transact(read_locks)
     database.transact(lambda it: it.exec_driver_sql("TRUNCATE holdfast_records"))
     fast_path = database.dialect.create_fast_path()
-    assert database.transact(fast_path.acquire, pipeline.run_batch, REQUEST) is None
+    assert database.transact(fast_path.acquire, run_batch, REQUEST) is None
     assert database.transact(read_locks) == before
 
 
@@ -316,7 +317,7 @@ def race(database, first, second, *arguments):
     def hold_open(connection):
         first(connection)
         assert connection.scalar(blocked) == 0  # this also sends the queued statements
-        waiting = thread.submit(database.transact, second, pipeline.run_batch, *arguments)
+        waiting = thread.submit(database.transact, second, run_batch, *arguments)
         block_until(lambda: connection.scalar(blocked))
         return waiting
 
@@ -348,7 +349,7 @@ def test_released_key_is_not_granted_on_an_outdated_snapshot(database, rival):
 @on_postgres
 def test_release_is_left_to_the_general_path_if_a_waiter_queues_meanwhile(database):
     fast_path = database.dialect.create_fast_path()
-    token = database.transact(fast_path.acquire, pipeline.run_batch, REQUEST).token
+    token = database.transact(fast_path.acquire, run_batch, REQUEST).token
     assert not race(database, lambda it: hold(it, wait_ms=HOUR_MS), fast_path.release, "own", token)
 
 
@@ -356,9 +357,9 @@ def test_release_is_left_to_the_general_path_if_a_waiter_queues_meanwhile(databa
 @pytest.mark.parametrize("end", ["forced", "overdue"])
 def test_release_is_left_to_the_general_path_if_its_hold_was_lost(database, end):
     fast_path = database.dialect.create_fast_path()
-    token = database.transact(fast_path.acquire, pipeline.run_batch, REQUEST).token
+    token = database.transact(fast_path.acquire, run_batch, REQUEST).token
     if end == "forced":
         database.transact(forcing.force_release, ForceRelease(KEY, token, "why", "who"))
     else:
         database.transact(change_session(deadline_ms=1))
-    assert not database.transact(fast_path.release, pipeline.run_batch, "own", token)
+    assert not database.transact(fast_path.release, run_batch, "own", token)

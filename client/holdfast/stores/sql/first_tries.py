@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, TypeVarTuple
 
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.stores.sql.calls import acquires, endings
+from holdfast.stores.sql.connections.batches import run_batch
 from holdfast.stores.sql.connections.database import Database, DiskFull
-from holdfast.stores.sql.connections.pipeline import run_batch
 from holdfast.stores.sql.uncontended.base import has_current_tables
 from holdfast.table.outcomes import Granted
 

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
     from holdfast.stores.sql.connections.deadlines import Watchdog
-    from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
     from holdfast.stores.sql.connections.prebuilt import Pipeline
 
 Rows: TypeAlias = "Iterable[Row[Any]]"
@@ -78,21 +77,6 @@ def commit_early(connection: Connection) -> None:
     """Commit together with the queued statements, whose rows can then be read. Without a pipeline the transaction goes on."""
     if (error := send_commit(connection)) is not None:
         raise CommitFailed(error)
-
-
-def run_batch(
-    connection: Connection, statements: Sequence[Executable], values: Mapping[str, Any]
-) -> Row[Any] | None:
-    """Run a batch at the start of a PostgreSQL transaction (`BatchRunner`). After None, the caller goes on in a transaction."""
-    pipeline: LibpqPipeline | None = connection.info.get(_PIPELINE)
-    if pipeline is not None and pipeline.may_be_closed():
-        return None  # let a round trip without a commit find out, because its failure is definite
-    results = [send(connection, each, values) for each in statements]
-    commit_early(connection)
-    row = first_row(results[-1])
-    if row is None:
-        ensure_transaction(connection)
-    return row
 
 
 def has_committed(connection: Connection | PoolProxiedConnection | ConnectionPoolEntry) -> bool:

@@ -1,0 +1,35 @@
+"""The `BatchRunner` of the store's own threads on PostgreSQL. An application's thread uses `LibpqPipeline.run_unattended`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, cast
+
+from holdfast.stores.sql.connections.pipeline import (
+    commit_early,
+    ensure_transaction,
+    first_row,
+    get_pipeline,
+    send,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from sqlalchemy import Connection, Executable, Row
+
+    from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
+
+
+def run_batch(
+    connection: Connection, statements: Sequence[Executable], values: Mapping[str, Any]
+) -> Row[Any] | None:
+    """Run a batch at the start of a transaction, and return its row. Without a row, the caller is in a transaction again."""
+    pipeline = cast("LibpqPipeline | None", get_pipeline(connection))
+    if pipeline is not None and pipeline.may_be_closed():
+        return None  # let a round trip without a commit find out, because its failure is definite
+    results = [send(connection, each, values) for each in statements]
+    commit_early(connection)
+    row = first_row(results[-1])
+    if row is None:
+        ensure_transaction(connection)
+    return row
