@@ -67,7 +67,10 @@ _READ_STATE: Final = {
     True: _build_state_query(select(1).where(records.c.key == queue.c.key).scalar_subquery()),
     False: _build_state_query(false()),
 }
-"""The query for a waiter's state on each of its keys, by the access to `holdfast_records`. A time is null if nobody has it."""
+"""The query for a waiter's state on each of its keys, by the access to `holdfast_records`.
+
+A time is null if there is no such waiter or holder.
+"""
 
 _READ_HOLDERS: Final = (
     select(

@@ -1,4 +1,7 @@
-"""The `BatchRunner` of the store's own threads on PostgreSQL. An application's thread uses `LibpqPipeline.run_unattended`."""
+"""Sends a whole PostgreSQL transaction in one round trip, from a worker thread of the store.
+
+An application's thread uses `LibpqPipeline.run_unattended` instead.
+"""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ class TableCheck(Protocol):
 
     @property
     def lost_connections(self) -> int:
-        """The value of `KeptConnections.lost` at the check."""
+        """The number of connections that the client had lost when it checked the tables."""
 
 
 @dataclass(slots=True, eq=False)

@@ -72,7 +72,7 @@ _BEGIN_READ: Final = Compiled("BEGIN ISOLATION LEVEL REPEATABLE READ", has_plan=
 _COMMIT: Final = Compiled("COMMIT", has_plan=False)
 
 _Step: TypeAlias = tuple[QueuedStatement, bytes | None]
-"""A statement that was sent to be run, or to be prepared under the name beside it."""
+"""One command in a pipeline: a statement to execute, with None, or a statement to prepare, with its new name."""
 
 
 class _Failure(NamedTuple):

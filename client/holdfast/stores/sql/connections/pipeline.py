@@ -46,7 +46,7 @@ def get_pipeline(connection: Connection) -> Pipeline | None:
 
 def send(connection: Connection, statement: Executable, values: Mapping[str, Any]) -> Rows:
     """Execute or queue `statement`, and return its rows. Pass a prebuilt statement, because compiled SQL is cached per object."""
-    pipeline: Pipeline | None = connection.info.get(_PIPELINE)
+    pipeline = get_pipeline(connection)
     if pipeline is not None:
         return pipeline.send(connection, statement, values)
     result = connection.execute(statement, values)
@@ -69,7 +69,7 @@ def send_commit(connection: Connection) -> DBAPIError | None:
     Raises:
         DBAPIError: A statement has failed, and the commit was certainly not run.
     """
-    pipeline: Pipeline | None = connection.info.get(_PIPELINE)
+    pipeline = get_pipeline(connection)
     return None if pipeline is None else pipeline.run(connection, commits=True)
 
 

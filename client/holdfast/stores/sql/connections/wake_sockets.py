@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 IS_SUPPORTED: Final = sys.platform == "linux"
 SOCKETS_MAX: Final = 8
-"""The most sessions for which one client listens. A further one replaces the session that has not begun a wait for longest."""
+"""The most sessions for which one client listens. Beyond that, the least recently used socket is closed."""
 _NUMBER_BYTES: Final = 8
 
 
@@ -66,7 +66,7 @@ class WakeSockets:
         self._is_open = IS_SUPPORTED
 
     def listen(self, session: str) -> None:
-        """Pass the wake-ups of `session` on from now on, if possible."""
+        """Start receiving the wake-ups for the waiters of `session`, if a socket can be opened."""
         if not self._is_open:
             return
         known = self._receivers.pop(session, None)

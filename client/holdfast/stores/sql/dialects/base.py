@@ -157,7 +157,10 @@ class Dialect(ABC):
         )
 
     def release_plain_hold(self, connection: Connection, session: str, token: int) -> list[str]:
-        """Release a hold that is no attempt and notify, if there is a cheap way, which may commit. Return any freed keys."""
+        """Release a hold that is not a `once` attempt, and notify its waiters. This may commit the transaction.
+
+        Return the freed keys. If there are none, the caller must use `release_holds`, which costs more.
+        """
         return []
 
     def read_alone(

@@ -29,7 +29,8 @@ from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED
 from holdfast.stores.sql.losses import markers
 from holdfast.stores.sql.rows.statements import (
     FLAG_SEPARATOR,
-    IS_SESSION_ALIVE,
+    IS_HOLDER_ALIVE,
+    IS_THE_HOLD,
     NEVER_HELD,
     inline,
 )
@@ -154,10 +155,9 @@ RELEASE: Final = (
         locks.c.key == KEY,
         sa.cast(_ROW_VERSION, sa.Text) == sa.bindparam("a_version", type_=sa.Text),
         # After a failover, another transaction can have the same id.
-        locks.c.session == SESSION,
-        locks.c.token == sa.bindparam("a_token"),
+        IS_THE_HOLD,
         locks.c.ended.is_(None),
-        sa.select(1).where(sessions.c.id == SESSION, IS_SESSION_ALIVE).exists(),
+        IS_HOLDER_ALIVE,
     )
     .values(ended=inline("released"))
     .returning(locks.c.token)
