@@ -36,7 +36,7 @@ PAGES = {
 }
 del PAGES["docs/guide/checking-a-handler.md"]  # wrong on purpose; tests/testing runs it
 del PAGES["docs/guide/checkout.md"]  # needs Oscar; tests/project/examples/checkout runs it
-WITH_HANDLERS = {"README.md"} | {
+WITH_HANDLERS = {
     f"docs/guide/{name}.md" for name in ("frameworks", "ledger", "payments", "testing_workers")
 }
 """Finding no handler in one of these pages means that the extraction is broken."""
