@@ -1,4 +1,4 @@
-"""Runs Holdfast and two designs without it through the table of docs/guide/checkout.md. Each scenario returns its cell."""
+"""Runs Holdfast and two designs without it through the table of docs/guide/why-holdfast.md. Each scenario returns its cell."""
 
 import ast
 import re
@@ -171,7 +171,7 @@ def play(shop, scenario, design):
 
 
 def read_table():
-    section = (ROOT / "docs/guide/checkout.md").read_text().partition("## Compared with")[2]
+    section = (ROOT / "docs/guide/why-holdfast.md").read_text().partition("## Compared with")[2]
     lines = re.findall(r"^\| (.*) \|$", section.replace("**", ""), re.MULTILINE)
     head, _, *rows = (line.split(" | ") for line in lines)
     assert head[1:] == list(DESIGNS)
