@@ -2,8 +2,8 @@
 
     python tools/pages/pictures.py
 
-Diagrams need the program `d2` (version 0.7, as from conda-forge). Their sources are the .d2 files beside them, and for the layers,
-the import contracts. Plots show bench/results/published.json, and need matplotlib; `make bench-publish` draws them.
+Diagrams need the program `d2` (version 0.7, as from conda-forge). Their sources are the .d2 files beside them.
+Plots show bench/results/published.json, and need matplotlib; `make bench-publish` draws them.
 
 The SVG files are committed, so that neither a repository page nor the site needs a renderer. Each follows the reader's colour
 scheme, and ends with a digest of its source, by which a test notices an outdated picture. After a change of the colours or of
@@ -17,7 +17,6 @@ import json
 import re
 import shutil
 import subprocess
-import tomllib
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -25,7 +24,6 @@ from typing import Any, Final, NamedTuple
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 FOLDER: Final = ROOT / "docs" / "pictures"
-PYPROJECT: Final = ROOT / "pyproject.toml"
 PUBLISHED: Final = ROOT / "bench" / "results" / "published.json"
 DARK_BY_LIGHT: Final = {
     "#ffffff": "#0d1117",  # background
@@ -41,9 +39,6 @@ DARK_BY_LIGHT: Final = {
     "#cf222e": "#ff7b72",  # red
     "#ffebe9": "#42191c",
 }
-ROW_PIXELS, ARROW_PIXELS = 600, 26
-ROW_STARTS: Final = {"contrib", "payments", "lock", "stores", "connection", "keys", "errors"}
-"""The modules with which a new row of the client's layers begins."""
 
 
 class Picture(NamedTuple):
@@ -61,49 +56,11 @@ class Picture(NamedTuple):
         return self.path.exists() and self.path.read_text("utf-8").endswith(self.stamp)
 
 
-def describe_layers() -> str:
-    """Return the D2 source of the import contracts' layers."""
-    contracts = tomllib.loads(PYPROJECT.read_text("utf-8"))["tool"]["importlinter"]["contracts"]
-    layers = {each["name"].split()[0]: each["layers"] for each in contracts if "layers" in each}
-    lines = [
-        "...@_style",
-        "grid-rows: 1; grid-gap: 24",
-        "client: Client (imports lead right or down) {class: group; grid-columns: 1; grid-gap: 20}",
-        "server: Server {class: group; grid-columns: 1; vertical-gap: 56; horizontal-gap: 16}",
-    ]
-    rows: list[list[str]] = []
-    for layer in layers["Client"]:
-        names = re.findall(r"\w+", layer)
-        if not rows or names[0] in ROW_STARTS:
-            rows.append([])
-        rows[-1].append(", ".join(names))
-    for number, labels in enumerate(rows):
-        lines.append(
-            f'client.{number}: "" {{class: band; grid-rows: 1; vertical-gap: 6; horizontal-gap: {ARROW_PIXELS}}}'
-        )
-        weights = [len(label) + 6 for label in labels]
-        room = ROW_PIXELS - ARROW_PIXELS * (len(labels) - 1)
-        lines += describe_chain(
-            f"client.{number}", labels, [room * each // sum(weights) for each in weights]
-        )
-    lines.append(" -> ".join(f"client.{number}" for number in range(len(rows))))
-    names = [each.removeprefix("holdfast_coordinator.") for each in layers["Coordinator"]]
-    lines += describe_chain("server", names, [150] * len(names))
-    return "\n".join(lines)
-
-
-def describe_chain(parent: str, labels: list[str], widths: list[int]) -> Iterator[str]:
-    """Yield the D2 source of boxes with an arrow from each to the next. The protocol and the lock table are blue."""
-    for label, width in zip(labels, widths, strict=True):
-        kind = "ours" if re.search(r"\b(protocol|table)\b", label) else "plain"
-        yield f'{parent}."{label}": {{class: {kind}; width: {width}; height: 42}}'
-    yield " -> ".join(f'{parent}."{label}"' for label in labels)
-
-
 def draw_diagram(source: str) -> str:
     if (program := shutil.which("d2")) is None:
         raise SystemExit("a diagram is outdated, and d2 is not on the PATH; install it")
-    command = [program, "--scale=1", "--elk-nodeNodeBetweenLayers=20", "-", "-"]
+    spacing = ["--elk-nodeNodeBetweenLayers=20", "--elk-edgeNodeBetweenLayers=10"]
+    command = [program, "--scale=1", *spacing, "-", "-"]
     return subprocess.check_output(command, input=source, cwd=FOLDER, encoding="utf-8", timeout=120)  # noqa: S603 - our own source
 
 
@@ -124,7 +81,7 @@ def add_dark_scheme(svg: str) -> str:
 def list_pictures() -> Iterator[Picture]:
     sources = {path.stem: path.read_text("utf-8") for path in sorted(FOLDER.glob("*.d2"))}
     style = sources.pop("_style")
-    for name, source in (sources | {"layers": describe_layers()}).items():
+    for name, source in sources.items():
         yield Picture(FOLDER / f"{name}.svg", style + source, partial(draw_diagram, source))
     results = json.loads(PUBLISHED.read_text("utf-8"))
     code = Path(__file__).with_name("plots.py").read_text("utf-8")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import tomllib
 from pathlib import Path
 
 import pictures
@@ -21,9 +22,6 @@ def test_every_picture_is_drawn_from_its_current_source() -> None:
 @pytest.mark.parametrize(
     ("source", "old", "new", "outdated"),
     [
-        ("PYPROJECT", '"payments", "once"', '"once", "payments"', ["layers"]),
-        ("PYPROJECT", '"holdfast_coordinator.node",', "", ["layers"]),
-        ("PYPROJECT", "aiohttp", "other", []),
         ("PUBLISHED", "grants_ms", "other", ["failover"]),
         ("PUBLISHED", "each_p99_ms", "other", ["sustained"]),
     ],
@@ -47,3 +45,40 @@ def test_pictures_have_a_dark_scheme_and_load_nothing() -> None:
         assert "prefers-color-scheme:dark" in svg
         assert set(re.findall(r"#[0-9a-fA-F]{6}", picture.source)) <= set(pictures.DARK_BY_LIGHT)
         assert not re.search(r"""(href=|url\(|@import )["']?(http|//)""", svg)
+
+
+def list_drawn_packages(group: str) -> list[str]:
+    """Return the packages in one group of layers.d2, from the top. They are the second line of each label."""
+    source = (pictures.FOLDER / "layers.d2").read_text()
+    lines = re.findall(rf'^[\w.]*\b{group}\.\w+: ".*\\n\((.*)\)"', source, re.MULTILINE)
+    return ", ".join(lines).split(", ")
+
+
+def list_contract_modules(name: str) -> list[str]:
+    """Return the modules of the import contract whose name begins with `name`, from the top."""
+    project = tomllib.loads((pictures.ROOT / "pyproject.toml").read_text())
+    contracts = project["tool"]["importlinter"]["contracts"]
+    (layers,) = [each["layers"] for each in contracts if each["name"].startswith(name)]
+    return re.findall(r"[\w.]+", " ".join(layers))
+
+
+def test_layers_picture_has_every_client_package_in_the_order_of_the_contract() -> None:
+    labels = list_drawn_packages("client") + list_drawn_packages("shared")
+    drawn = [each.removesuffix("*") for each in labels]
+    packages = {path.parent.name for path in pictures.ROOT.glob("client/holdfast/*/__init__.py")}
+    assert packages <= set(drawn)
+    assert drawn == [each for each in list_contract_modules("Client layers") if each in drawn]
+
+
+def test_layers_picture_has_the_server_packages_in_the_order_of_the_contract() -> None:
+    drawn = [f"holdfast_coordinator.{each}" for each in list_drawn_packages("server")]
+    modules = list_contract_modules("Coordinator layers")
+    assert drawn == [each for each in modules if each.startswith("holdfast_coordinator.")]
+
+
+def test_layers_picture_marks_the_client_packages_that_the_server_imports() -> None:
+    imported = set()
+    for path in pictures.ROOT.glob("coordinator/holdfast_coordinator/**/*.py"):
+        imported.update(re.findall(r"(?:from|import) holdfast\.([a-z]\w*)", path.read_text()))
+    marked = {each.removesuffix("*") for each in list_drawn_packages("client") if "*" in each}
+    assert marked == imported - set(list_drawn_packages("shared"))
