@@ -75,7 +75,7 @@ Raise all three settings together if the nodes are far apart or their machines p
 leader has died, but cause needless elections when the leader is only slow.""",
     "snapshots": "A second process makes the snapshot. For a short time it needs as much memory as the node.",
     "quotas[]": "See the [examples of quotas](../operations/operators.md#quotas).",
-    "log": "See the [list of log events](../operations/operators.md#the-log).",
+    "log": "See the [list of log events](log.md#events).",
     "limits": """\
 A request beyond a limit gets 429 `limit_reached` (413 if it is too large, 400 for a single value) with the name of the limit.
 The exceptions: `requests_in_flight_max` gives 503 `overloaded`, a connection beyond a limit is closed, and a limit on the

@@ -149,7 +149,7 @@ def test_operator_docs_list_every_log_event() -> None:
         for level, event in call.findall(file.read_text())
     }
     logged.add(("log_lines_dropped", "error"))  # bypasses the loggers
-    page = (root / "docs" / "operations" / "operators.md").read_text().partition("## The log")[2]
+    page = (root / "docs" / "reference" / "log.md").read_text()
     assert set(re.findall(r"^\| `(\w+)` \| (\w+) \|", page, re.MULTILINE)) == logged
 
 
