@@ -204,6 +204,14 @@ def test_awkward_schema_in_the_address_is_created_and_found_again(
     assert schemas_with(postgres_url, table) == [AWKWARD]
 
 
+def test_schema_whose_name_looks_like_parameters_is_usable(postgres_url):
+    schema = "%(a_key)s %(pause_start_ms)s %s :key $1 ?"
+    address = f"{postgres_url}?schema={quote(schema)}"
+    assert pay(address)
+    assert not pay(address)
+    assert schemas_with(postgres_url, "holdfast_locks") == [schema]
+
+
 @BOTH
 def test_search_path_and_temporary_tables_left_in_a_pooled_session_are_ignored(
     postgres_url, pooled, use, table, flags

@@ -15,6 +15,9 @@ if TYPE_CHECKING:
 
 COMPILED_STATEMENTS_MAX: Final = 1_024
 
+_SCHEMA_MARKER: Final = "holdfast_schema_marker"
+"""Stands for the schema until the parameters are numbered, because SQLAlchemy would take `%(key)s` in its name for a parameter."""
+
 
 class Compiled(NamedTuple):
     """A compiled SQL statement. Each entry of `parameters` has a name, an index if the named value is a list, and a default."""
@@ -86,14 +89,20 @@ def _compile(
     lists: tuple[tuple[str, int], ...],
 ) -> Compiled:
     """Compile `statement` to SQL for `schema`. `lists` has the name and length of each list parameter, to expand placeholders."""
-    translation: Any = {"schema_translate_map": {None: schema}, "render_schema_translate": True}
+    translation: Any = {
+        "schema_translate_map": {None: _SCHEMA_MARKER},
+        "render_schema_translate": True,
+    }
     compiled: Any = statement.compile(dialect=dialect, **(translation if schema else {}))
     required = {name: None for name, each in compiled.binds.items() if each.required}
     items = {name: [(name, at) for at in range(length)] for name, length in lists}
     expanded = compiled.construct_expanded_state(required | items)
     values = zip(expanded.positiontup, expanded.positional_parameters, strict=True)
+    text = expanded.statement
+    if schema:
+        text = text.replace(_SCHEMA_MARKER, dialect.identifier_preparer.quote_schema(schema))
     return Compiled(
-        expanded.statement,
+        text,
         tuple(
             (*value, None) if type(value) is tuple else (name, None, value)
             for name, value in values
