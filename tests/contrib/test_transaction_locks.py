@@ -17,7 +17,7 @@ from django import test as django_test
 from django.core.handlers.base import BaseHandler
 from django.db import connections, transaction
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, create_async_engine
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import holdfast
 from holdfast.contrib.django import get_client
@@ -560,6 +560,23 @@ def test_locked_takes_the_session_from_an_argument(shop):
         assert (work(session), work(Session()), work(db=session)) == ("ran", None, "ran")
     with pytest.raises(ValueError, match="not an argument"):
         shop.hf.locked("k", transaction="db")(fail)
+
+
+@only_alchemy
+@pytest.mark.parametrize(("method", "after_block"), [("close", "held"), ("remove", "released")])
+def test_lock_follows_only_the_session_that_a_scoped_session_had_at_the_acquire(
+    shop, method, after_block
+):
+    scoped = scoped_session(sessionmaker(shop.database.engine))
+    scoped.execute(READ)
+    with lock(shop, transaction=scoped):
+        getattr(scoped, method)()
+        gc.collect()
+        scoped.execute(READ)
+        assert state(shop) == "held"
+    assert state(shop) == after_block
+    scoped.remove()
+    assert state(shop) != "held"
 
 
 # -- asyncio
