@@ -22,6 +22,7 @@ from holdfast.options import DEFAULTS
 from holdfast.table.operations import CloseSession
 from interruption.blocking_sweeps import nodes_on_a_thread
 from interruption.driver_steps import at_every_step
+from interruption.forking_handlers import fork_during_acquire
 from interruption.local_nodes import LEADER, TTL_SECONDS
 
 # An interrupt may come after a coroutine was created and before it was handed over.
@@ -398,3 +399,24 @@ def test_a_forked_child_never_uses_the_stream_of_its_parent(hf, loop_calls):
         assert os.waitpid(child, 0)[1] == 0
     cycle(hf, "child")
     assert loop_calls == []
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.parametrize("step", ["check_call", "encode_frame", "recv", "_take_delivery"])
+def test_child_that_a_handler_forks_gets_neither_the_lock_nor_the_response(hf, loop_calls, step):
+    fork_during_acquire(hf, "k", step)
+    assert loop_calls == []
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_child_that_a_handler_forks_sends_nothing_on_a_new_stream(hf, monkeypatch):
+    parent = os.getpid()
+    exchange = DirectStream.exchange
+
+    def exchange_in_parent(stream, entry):
+        assert os.getpid() == parent
+        return exchange(stream, entry)
+
+    monkeypatch.setattr(DirectStream, "exchange", exchange_in_parent)
+    monkeypatch.setattr(thread_streams, "IDLE_SECONDS_MAX", -1.0)
+    fork_during_acquire(hf, "k", "_open_stream")

@@ -25,6 +25,7 @@ from holdfast.stores.memory import store as memory_store
 from holdfast.stores.redis import direct_connections
 from holdfast_jepsen.servers.redis import RedisServer
 from interruption.driver_steps import at_every_step
+from interruption.forking_handlers import fork_during_acquire
 from kit.waiting import block_until
 
 # An interrupt may come after a coroutine was created and before it was handed over.
@@ -197,6 +198,16 @@ def test_forked_child_has_its_own_fast_path_and_leaves_that_of_its_parent_intact
             finally:
                 os._exit(status)
         assert os.waitpid(child, 0)[1] == 0
+    assert loop_calls == []
+
+
+@on_redis
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.parametrize(
+    "step", ["check_call", "can_read", "sendall", "read_response", "_take_delivery"]
+)
+def test_child_that_a_handler_forks_gets_neither_the_lock_nor_the_response(hf, loop_calls, step):
+    fork_during_acquire(hf, "k", step)
     assert loop_calls == []
 
 

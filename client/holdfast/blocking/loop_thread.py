@@ -80,6 +80,7 @@ class LoopThread:
         self._thread: threading.Thread | NativeThread
         self._gevent_thread: NativeThread | None = None
         self._new_queue: Callable[[], ResultQueue] = SimpleQueue
+        forks.register_for_fork_reset(self)
         prepare = functools.partial(self._create_client, settings, ports)
         if is_patched_by_gevent():
             self._start_under_gevent(prepare)
@@ -125,10 +126,15 @@ class LoopThread:
         self._new_queue = gevent_thread.HubResult
         self._thread = self._gevent_thread = gevent_thread.NativeThread()
         self._thread.start(prepare, self._run_loop)
-        forks.register_for_fork_reset(self)
 
     def _reset_after_fork(self) -> None:
-        """Fail the calls of waiting greenlets in a forked child. Unlike threads, they survive the fork."""
+        """Mark the thread as stopped in a forked child, so that a call that the fork interrupted takes delivery of no grant.
+
+        Also fail the calls of waiting greenlets. Unlike threads, they survive the fork.
+        """
+        self.is_stopped = True
+        if self._gevent_thread is None:
+            return
         for call in list(self._calls):
             call.done.put((None, ClientClosed(FORKED_MESSAGE)))
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
+from holdfast.runtime.forks import count_forks
 from holdfast.runtime.logs import log
 from holdfast.runtime.signals import is_from_signal_handler
 from holdfast.runtime.threads import is_patched_by_gevent
@@ -61,6 +62,7 @@ class ThreadStreams:
     def __init__(self, requester: Requester, settings: Settings) -> None:
         self._requester = requester
         self._settings = settings
+        self._forks = count_forks()
         self._parents: dict[str, StreamConnection] = {}
         if settings.store is None and can_call_directly():
             from holdfast.connection.stream.stream_transport import StreamTransport
@@ -118,6 +120,9 @@ class ThreadStreams:
             log.info("cannot open a further stream to %s (%r); sharing one", parent.endpoint, error)
             self._retry_at = max(self._retry_at, now + self._retry_seconds)
             self._retry_seconds = min(2 * self._retry_seconds, RETRY_SECONDS_MAX)
+            return None
+        if count_forks() != self._forks:  # a signal handler has forked during the parent's call
+            stream.close()
             return None
         self._retry_seconds = RETRY_SECONDS_MIN
         return stream

@@ -4,6 +4,7 @@ Invariants:
 * The child starts with new objects and does not touch those of the parent. The two share sockets and the selector: closing a
   connection in the child would remove it from the PARENT's selector as well, and the parent would wait for it in vain. So
   inherited objects are neither closed nor garbage-collected, not even when the child's interpreter ends.
+  The exception is a blocking socket of an application's thread, which is in no selector (see `SocketGuard`).
 * A fork made in C runs none of Python's fork hooks. Code therefore calls `count_forks` before it uses per-process state.
 * `count_forks` returns only after every reset has run, whichever thread or signal handler noticed the fork first.
 """
@@ -143,6 +144,31 @@ class ProcessLocal(Generic[T]):
 
     def _reset_after_fork(self) -> None:
         prevent_garbage_collection(*self._values.values())
+
+
+class SocketGuard:
+    """Cuts every forked child off from a socket that an application's thread uses, for as long as the guard is referenced.
+
+    The child of a signal handler may return into the interrupted call. It would repeat the parent's request, or take its response.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._identity = os.fstat(descriptor)
+        register_for_fork_reset(self)
+
+    def _reset_after_fork(self) -> None:
+        if self._is_same_socket():
+            placeholder = os.open(os.devnull, os.O_RDWR)
+            os.dup2(placeholder, self._descriptor, inheritable=False)
+            os.close(placeholder)
+
+    def _is_same_socket(self) -> bool:
+        """Return whether the descriptor has been neither closed nor reused."""
+        try:
+            return os.path.samestat(os.fstat(self._descriptor), self._identity)
+        except OSError:
+            return False
 
 
 if hasattr(os, "register_at_fork"):

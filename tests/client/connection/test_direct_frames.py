@@ -42,9 +42,6 @@ class ScriptedSocket:
     def recv(self, _):
         return self.reads.pop(0) if self.reads else b""
 
-    def fileno(self):
-        return None  # makes the stream write through `sendall`, as with TLS
-
     def close(self):
         self.reads = None
 
@@ -54,6 +51,7 @@ def open_stream():
     parent = SimpleNamespace(endpoint="http://node:1/prefix", peer_address=None)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(direct_stream, "_connect", lambda *_: socket)
+        patch.setattr(direct_stream, "HAS_POSIX", False)  # the fake has no descriptor
         settings, clock = Settings((), token="t" * 32), SimpleNamespace(now=lambda: 0.0)
         return direct_stream.DirectStream(parent, settings, clock, 1.0), socket
 

@@ -12,7 +12,7 @@ import psycopg
 import pytest
 
 import holdfast
-from holdfast.runtime import threads
+from holdfast.runtime import forks, threads
 from holdfast.stores import direct_calls
 from holdfast.stores.sql.connections import deadlines, poolers
 from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
@@ -169,9 +169,9 @@ def test_child_that_a_handler_forks_does_not_get_its_parents_lock(postgres_url, 
 
 def test_reset_after_a_fork_spares_a_reused_descriptor(postgres_url, tmp_path):
     with connect_admin(postgres_url) as admin, (tmp_path / "log").open("w") as file:
-        pipeline = LibpqPipeline(admin, None)
+        guard = forks.SocketGuard(admin.fileno())
         os.dup2(file.fileno(), admin.fileno())
-        pipeline._reset_after_fork()
+        guard._reset_after_fork()
         assert os.path.sameopenfile(file.fileno(), admin.fileno())
 
 

@@ -5,6 +5,7 @@ Invariants:
 * There is no mutex. A connection in use is out of the list, so a signal handler that interrupts the call cannot use it too.
 * A connection returns to the list only after a complete response. Any exception closes it.
 * All are closed when one fails or the event loop opens a connection of its own. They therefore follow each failover.
+* A forked child uses none. Responses carry no id, so the parent could take the response to a child's command for its own.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from redis.connection import Connection, parse_url
 from redis.exceptions import NoScriptError, RedisError
 
 from holdfast.connection.transport import NotSent
+from holdfast.runtime import forks
 from holdfast.runtime.functions import package_of
 from holdfast.runtime.logs import log
 from holdfast.runtime.signals import is_from_signal_handler
@@ -36,6 +38,8 @@ CONNECTIONS_MAX: Final = 32
 IDLE_SECONDS_MAX: Final = 20.0
 """The idle time after which a connection is not used again, because a firewall may have dropped it silently."""
 
+INHERITED_MESSAGE: Final = "the connection belongs to the parent of this forked process"
+
 
 class DirectConnections:
     """The blocking Redis connections of one client, which its calling threads share."""
@@ -49,6 +53,25 @@ class DirectConnections:
         self._open: weakref.WeakSet[Any] = weakref.WeakSet()
         self._misses = 0
         self._seconds = 0.0
+        self._is_inherited = False
+        forks.register_for_fork_reset(self)
+
+    def _reset_after_fork(self) -> None:
+        """Take the connections away from a forked child, which may return from a signal handler into `execute`.
+
+        redis-py shows no descriptor for a `SocketGuard`, but its `disconnect` closes only the child's copy of a socket.
+        """
+        self._is_inherited = True
+        for connection, _ in list(self._idle):
+            forks.prevent_garbage_collection(connection)
+            self._open.discard(connection)
+        self._idle.clear()
+        for connection in list(self._open):
+            connection.register_connect_callback(self._refuse_reconnect)
+            self._close(connection)
+
+    def _refuse_reconnect(self, _: object) -> None:
+        raise ConnectionError(INHERITED_MESSAGE)
 
     def execute(self, command: tuple[object, ...], seconds: float) -> str | Exception:
         """Send `command`, and return its response or the error. The error is `NotSent` if the command had no effect."""
@@ -69,6 +92,10 @@ class DirectConnections:
             self.close_all()
             is_rejected = isinstance(error, NoScriptError) or classify_script_error(error)
             return error if is_sent and not is_rejected else NotSent(str(error))
+        except (AttributeError, ValueError) as error:
+            if not self._is_inherited or is_from_signal_handler(error):
+                raise
+            return NotSent(INHERITED_MESSAGE)  # redis-py was disconnected in the middle of a call
         finally:
             if response is None:
                 self._close(connection)

@@ -16,7 +16,6 @@ So no transaction waits for that thread.
 
 from __future__ import annotations
 
-import os
 import select
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
@@ -103,19 +102,7 @@ class LibpqPipeline:
         self._row_makers: dict[str, Callable[[Sequence[Any]], Any]] = {}
         self._queue: list[QueuedStatement] = []
         self._is_response_late = False
-        self._descriptor = self._pgconn.socket
-        self._socket_identity = os.fstat(self._descriptor)
-        forks.register_for_fork_reset(self)
-
-    def _reset_after_fork(self) -> None:
-        """Cut a forked child off from the parent's socket, so that its copy of the connection is lost.
-
-        The child of a signal handler may return into `run_unattended`. It would repeat the parent's batch, or take its grant.
-        """
-        if _is_open_as(self._descriptor, self._socket_identity):
-            placeholder = os.open(os.devnull, os.O_RDWR)
-            os.dup2(placeholder, self._descriptor, inheritable=False)
-            os.close(placeholder)
+        self._fork_guard = forks.SocketGuard(self._pgconn.socket)
 
     def send(
         self, connection: Connection, statement: Executable, values: Mapping[str, Any]
@@ -306,14 +293,6 @@ class LibpqPipeline:
         if not poller.poll(silence_ms):
             raise _ResponseLate
         self._pgconn.consume_input()
-
-
-def _is_open_as(descriptor: int, identity: os.stat_result) -> bool:
-    """Return whether `descriptor` has been neither closed nor reused since its `identity` was read."""
-    try:
-        return os.path.samestat(os.fstat(descriptor), identity)
-    except OSError:
-        return False
 
 
 def _count_bytes(queued: QueuedStatement) -> int:
