@@ -26,3 +26,9 @@ def pay(pk: UUID) -> holdfast.Outcome:
 
 def settle(pk: UUID) -> None:
     hf.settle(pay, pk)
+
+
+def recheck(pk: UUID) -> None:
+    outcome = hf.settle(pay, pk)
+    if isinstance(outcome, holdfast.Paid | holdfast.Declined | holdfast.Reversed):
+        book(pk, outcome)  # a restore may have erased a booking that Holdfast has recorded as made

@@ -4,7 +4,7 @@ from unittest.mock import patch
 from uuid import uuid4
 
 from django.contrib.auth.models import User
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import transaction
 from django.http import HttpResponse
 from django.test import TestCase, override_settings
@@ -66,6 +66,26 @@ class CheckoutTests(StoreTestCase):
         Order.objects.get().set_status("Cancelled")
         sweep()
         self.assertEqual(Transfer.objects.get().get_state_display(), "Declined")
+        self.send.assert_not_called()
+
+    def test_recheck_repeats_a_booking_that_the_database_has_lost(self) -> None:
+        with patch("billing.payments.pay"):
+            self.check_out()
+        backup = transaction.savepoint()
+        sweep()
+        transaction.savepoint_rollback(backup)
+        sweep()
+        self.assertEqual(Order.objects.get().status, "Pending")
+        call_command("recheck", 1)
+        self.assertEqual(Order.objects.get().status, "Paid")
+        self.send.assert_called_once()
+
+    def test_recheck_never_charges_and_reports_a_failed_lookup(self) -> None:
+        self.check_out_with_timeout()
+        call_command("recheck", 1)
+        self.look_up.side_effect = TimeoutError
+        with self.assertLogs("billing"), self.assertRaisesMessage(CommandError, "1 of the"):
+            call_command("recheck", 1)
         self.send.assert_not_called()
 
     def test_repeated_and_outdated_outcomes_change_nothing(self) -> None:

@@ -59,6 +59,15 @@ class Provider(MOCK["Server"]):
         self.RequestHandlerClass = Endpoint
         self.is_down, self.has_keys, self.gates = False, True, deque()
 
+    def change_charge(self, user, status):
+        """Give a user's only charge another status, and queue the event."""
+        account = self.account
+        with account.mutex:
+            (charge,) = (
+                each for each in account.intents.values() if each["customer"] == f"cus_{user}"
+            )
+            account._update(charge, status, status=status, last_payment_error=None)
+
     def list_moves(self, user):
         """Return the euros of a user's successful charges, and of the successful refunds as negative numbers."""
         account = self.account

@@ -10,6 +10,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from urllib.parse import quote
 from uuid import uuid4
 
 import psycopg
@@ -34,6 +35,7 @@ class Variant:
     design: str | None = None
     has_keys: bool = True
     has_lookup: bool = True
+    has_second_database: bool = False
     wait: float = 30
     lease: int = 60
     store: str | None = None
@@ -77,6 +79,8 @@ class Shop:
     def vary(self, **changes):
         self.variant = replace(self.variant, **changes)
         self.provider.has_keys = self.variant.has_keys
+        variant = quote(json.dumps(asdict(self.variant)))
+        self.provider.account.webhook_url = f"{self.url}/webhook/?variant={variant}"
 
     def request(self, path, form=None, *, cookies=(), tag="", timeout=WITHIN_SECONDS, **changes):
         variant = json.dumps(asdict(replace(self.variant, **changes)))
@@ -105,6 +109,10 @@ class Shop:
     def deliver_events(self):
         block_until(lambda: self.provider.account.deliver_events()["failed"] == 0)
 
+    def lose_events(self):
+        with self.provider.account.mutex:
+            self.provider.account.events.clear()
+
     def let_days_pass(self):
         with self.provider.account.mutex:
             self.provider.account.advance()
@@ -116,6 +124,23 @@ class Shop:
         self.database.execute(f"{table} ADD CONSTRAINT broken CHECK (false) NOT VALID")
         yield
         self.database.execute(f"{table} DROP CONSTRAINT broken")
+
+    @contextmanager
+    def back_up_and_restore(self, server):
+        """Dump the shop's database, and replace the database with that dump after the block. The workers keep running."""
+        name = self.database.info.dbname
+        address = server.url(name).replace("+psycopg", "")
+        dump = self.folder / "shop.dump"
+        run_tool(server, "pg_dump", address, "--format=custom", "--file", dump)
+        yield
+        self.lose_events()  # a provider does not repeat the events from before a restore
+        copy = server.new_database().replace("+psycopg", "")
+        run_tool(server, "pg_restore", copy, "--single-transaction", dump)
+        self.database.close()
+        with psycopg.connect(server.url().replace("+psycopg", ""), autocommit=True) as admin:
+            admin.execute(f"DROP DATABASE {name} WITH (FORCE)")
+            admin.execute(f"ALTER DATABASE {make_url(copy).database} RENAME TO {name}")
+        self.database = psycopg.connect(address, autocommit=True)
 
 
 class Visitor:
@@ -213,6 +238,11 @@ def build_environment(postgres_url, **more):
     return inherited | {name: str(value) for name, value in ours.items() if value}
 
 
+def run_tool(server, program, address, *arguments):
+    command = [server._binaries / program, "--dbname", address, *arguments]
+    subprocess.run(command, timeout=200, check=True)  # noqa: S603 - the server's own program
+
+
 def run_python(environment, folder, *arguments):
     """Run Python, require success, and return its output."""
     done = subprocess.run(  # noqa: S603 - the test's own command
@@ -255,5 +285,9 @@ def open_shop(folder, postgres_url, store=None):
         stack.callback(provider.shutdown)
         stack.enter_context(run_gunicorn(port, folder, environment))
         address = postgres_url.replace("+psycopg", "")
-        database = stack.enter_context(psycopg.connect(address, autocommit=True))
-        yield Shop(url, folder, environment, provider, database, threads, Variant())
+        database = psycopg.connect(address, autocommit=True)
+        shop = Shop(url, folder, environment, provider, database, threads, Variant())
+        try:
+            yield shop
+        finally:
+            shop.database.close()  # a restore replaces the connection

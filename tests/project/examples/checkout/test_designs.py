@@ -1,10 +1,7 @@
-"""Runs Holdfast and two designs without it through the table of docs/guide/why-holdfast.md. Each scenario returns its cell."""
+"""Checks the table of crashes and timeouts in docs/guide/why-holdfast.md. Each scenario returns its cell."""
 
-import ast
-import re
 from contextlib import contextmanager
 from functools import partial
-from pathlib import Path
 
 import pytest
 import requests
@@ -13,15 +10,11 @@ from holdfast_coordinator.local_cluster import find_free_ports
 from kit.pgbouncer import PgBouncer
 from kit.waiting import WITHIN_SECONDS, block_until
 
-from .rig import EXAMPLE, ROOT, SHORT_LEASE, Customer, Variant, open_shop
+from .comparison import play_table, read_table
+from .rig import SHORT_LEASE, Customer, open_shop
 
 pytestmark = pytest.mark.release
 
-DESIGNS = {
-    "held lock": Path(__file__).parent / "served" / "held_lock.py",
-    "sent mark": Path(__file__).parent / "served" / "sent_mark.py",
-    "Holdfast": EXAMPLE / "billing" / "payments.py",
-}
 POOL_SIZE = 4
 """That of the kit's PgBouncer. The shop has one more worker."""
 ROW_LOCKS = "state = 'idle in transaction' AND application_name <> 'holdfast'"
@@ -156,28 +149,6 @@ def pay_without_cluster(shop):
     return describe(customer)
 
 
-def count_lines(shop):
-    """Count the lines of the design's module, without its docstring, imports and blank lines."""
-    source = DESIGNS[shop.variant.design].read_text()
-    last_import = [each for each in ast.parse(source).body if isinstance(each, ast.ImportFrom)][-1]
-    return str(sum(map(bool, source.splitlines()[last_import.end_lineno :])))
-
-
-def play(shop, scenario, design):
-    shop.database.execute("DELETE FROM billing_transfer")  # some scenarios leave one pending
-    shop.variant = Variant()
-    shop.vary(design=design)
-    return scenario(shop)
-
-
-def read_table():
-    section = (ROOT / "docs/guide/why-holdfast.md").read_text().partition("## Compared with")[2]
-    lines = re.findall(r"^\| (.*) \|$", section.replace("**", ""), re.MULTILINE)
-    head, _, *rows = (line.split(" | ") for line in lines)
-    assert head[1:] == list(DESIGNS)
-    return {name: cells for name, *cells in rows}
-
-
 def test_each_design_behaves_as_the_page_states(postgres_server, tmp_path, request):
     url = postgres_server.new_database()
     request.addfinalizer(lambda: postgres_server.drop_database(url))
@@ -197,10 +168,5 @@ def test_each_design_behaves_as_the_page_states(postgres_server, tmp_path, reque
             "neither keys nor lookup; lost response": lose_response_without_lookup,
             "neither keys nor lookup; `book` fails once": fail_to_book_without_lookup,
             "Holdfast uses a cluster, which is unreachable": pay_without_cluster,
-            "lines of code, without imports": count_lines,
         }
-        results = {
-            name: [play(shop, scenario, design) for design in DESIGNS]
-            for name, scenario in scenarios.items()
-        }
-    assert results == read_table()
+        assert play_table(shop, scenarios) == read_table("Crashes and timeouts")

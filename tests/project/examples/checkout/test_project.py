@@ -1,10 +1,12 @@
 """Tests of the example's own tests and migration, and of the code on its page."""
 
+import ast
 import re
 
 import psycopg
 import pytest
 
+from .comparison import DESIGNS, read_table
 from .rig import EXAMPLE, ROOT, build_environment, run_python
 
 COMMANDS = """
@@ -22,10 +24,25 @@ def test_code_on_the_page_equals_the_example():
         assert code in (EXAMPLE / name).read_text()
 
 
+def count_lines(path):
+    """Count the lines of a module, without its docstring, imports, comments and blank lines."""
+    source = path.read_text()
+    imports = [
+        each for each in ast.parse(source).body if isinstance(each, ast.Import | ast.ImportFrom)
+    ]
+    lines = [line.strip() for line in source.splitlines()[imports[-1].end_lineno :]]
+    return len([line for line in lines if line and not line.startswith("#")])
+
+
+def test_line_counts_of_the_comparison_equal_those_of_the_designs():
+    counts = [str(count_lines(path)) for path in DESIGNS.values()]
+    assert read_table("The three designs") == {"lines of code": counts}
+
+
 @pytest.mark.slow
 def test_django_tests_pass_and_leave_nothing_in_the_development_database(postgres_url):
     environment = build_environment(postgres_url, DJANGO_SETTINGS_MODULE="shop.settings")
-    assert "Ran 6 tests" in run_python(environment, EXAMPLE, "-c", COMMANDS)
+    assert "Ran 8 tests" in run_python(environment, EXAMPLE, "-c", COMMANDS)
     with psycopg.connect(postgres_url.replace("+psycopg", "")) as database:
         assert database.execute("SELECT relname FROM pg_stat_user_tables").fetchall() == []
         left = "SELECT datname FROM pg_database WHERE datname = 'test_' || current_database()"

@@ -1,7 +1,8 @@
-"""The example's URLs, and two that save a test the start of a Django process."""
+"""The example's URLs, and some that save a test the start of a Django process."""
 
 from uuid import uuid4
 
+from billing import payments
 from django.contrib.auth import login
 from django.contrib.auth.models import User
 from django.core.management import call_command
@@ -21,4 +22,22 @@ def sweep(_request):
     return HttpResponse(call_command("sweep"))
 
 
-urlpatterns = [path("sign-up/", sign_up), path("sweep/", sweep), path("", include("shop.urls"))]
+@transaction.non_atomic_requests
+def recheck(_request):
+    call_command("recheck", 30)
+    return HttpResponse()
+
+
+@transaction.non_atomic_requests
+def reconcile(_request):
+    payments.hf.reconcile(payments.pay, older_than=0)
+    return HttpResponse()
+
+
+urlpatterns = [
+    path("sign-up/", sign_up),
+    path("sweep/", sweep),
+    path("recheck/", recheck),
+    path("reconcile/", reconcile),
+    path("", include("shop.urls")),
+]
